@@ -36,7 +36,7 @@ from raftify.core.types import (
     Role,
     Snapshot,
 )
-from raftify.core.validate import validate_message
+from raftify.core.validate import MAX_TERM_STEP, validate_message
 from raftify.errors import (
     CommittedLogConflict,
     ConfigError,
@@ -152,7 +152,8 @@ class RawNode:
             StepLocalMessage: only the node itself may create messages of this type.
             StepPeerNotFound: the message is a response from a node that is not a member.
             ProposalDropped: the message is a forwarded proposal that cannot be accepted.
-            MalformedMessage: the type is unknown, or the fields are invalid for the type.
+            MalformedMessage: the type is unknown, the fields are invalid for the type, or the term
+                is more than 2**32 above that of this node, which has a log.
             StoreIdMismatch: this node has lost entries that it had acknowledged.
             CommittedLogConflict: the leader's log contradicts committed entries of this node.
         """
@@ -167,6 +168,12 @@ class RawNode:
             )
         if message.term == 0 and msg_type in _TERM_TYPES:
             raise MalformedMessage(f"{msg_type.name} from node {message.from_} has no term")
+        # A node without a log must be able to join a cluster at any term.
+        if message.term - self.raft.term > MAX_TERM_STEP and self.raft.raft_log.last_index():
+            raise MalformedMessage(
+                f"{msg_type.name} from node {message.from_} has term {message.term}, more than "
+                f"2**32 above the term {self.raft.term} of this node"
+            )
         validate_message(message)
         self.raft.step(message)
 

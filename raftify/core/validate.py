@@ -14,6 +14,9 @@ from raftify.core.types import Message, MessageType
 from raftify.errors import ConfChangeRejected, MalformedMessage
 
 _READS: Final = frozenset({MessageType.READ_INDEX, MessageType.READ_INDEX_RESP})
+#: One message can raise the term by at most this number. Elections never get that far, and without
+#: a limit one message could use up all 64-bit terms, so that no leader could be elected again.
+MAX_TERM_STEP: Final = 1 << 32
 
 
 def validate_message(message: Message) -> None:
