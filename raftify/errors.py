@@ -15,7 +15,7 @@
     |   +-- TransferRejected            the selected node cannot become leader
     |   +-- JoinRejected                the cluster does not accept this node
     |   +-- QueryFailed                 the state machine could not answer the query
-    |   +-- PermissionDenied            the caller's certificate does not allow this call
+    |   +-- PermissionDenied            the caller's role does not allow this call
     |   +-- StepLocalMessage            RawNode.step received a message type of this node only
     |   +-- StepPeerNotFound            RawNode.step received a response from a non-member
     +-- OutcomeUnknown                  the entry may or may not be applied, now or later
@@ -142,7 +142,7 @@ class QueryFailed(Rejected):
 
 
 class PermissionDenied(Rejected):
-    """The caller's certificate does not allow this call; see `TlsConfig.admin_names`."""
+    """The caller's role does not allow this call, or its machine is blocked; see `TlsConfig`."""
 
 
 class StepLocalMessage(Rejected):
@@ -262,6 +262,9 @@ class PeerRejected(TransportError):
 
     The cluster, the node id or the store id does not match. The message names the difference.
     """
+
+    #: For NodeRemoved and StoreIdMismatch, which stop a node: shows that a member sent the error.
+    proof = ""
 
 
 class NodeRemoved(PeerRejected):

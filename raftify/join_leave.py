@@ -59,6 +59,21 @@ def cluster_settings(
     )
 
 
+def machine_name(name: str, config: Config) -> str:
+    """Return the name of this machine: the one in its certificate, or else `name`.
+
+    Raises:
+        ConfigError: the two names differ.
+    """
+    certified = config.tls.machine_name() if config.tls is not None else ""
+    if name and certified and name != certified:
+        raise ConfigError(
+            f"name is {name!r}, but the certificate belongs to the machine {certified!r}: use the "
+            "certificate of this machine, or omit `name`"
+        )
+    return certified or name
+
+
 async def request_id(
     raft_addr: str, peer_addr: str, *, identity: str, timeout: float | None, config: Config
 ) -> ClusterJoinTicket:
@@ -132,13 +147,11 @@ async def _add_nodes(
     node: RaftNode, tickets: Sequence[ClusterJoinTicket], own: ClusterJoinTicket, deadline: float
 ) -> None:
     """Ask the leader to add the nodes of all tickets."""
-    loop, identity = asyncio.get_running_loop(), node.state.identity
+    loop, state = asyncio.get_running_loop(), node.state
     peers = [
-        Peer(
-            ticket.reserved_id,
-            ticket.raft_addr,
-            identity.store_id if ticket.reserved_id == identity.node_id else "",
-        )
+        Peer(state.node_id, state.address, state.identity.store_id, name=state.name)
+        if ticket.reserved_id == state.node_id
+        else Peer(ticket.reserved_id, ticket.raft_addr)
         for ticket in tickets
     ]
     changes = (ConfChangeSingle(ConfChangeType.ADD_NODE, peer.node_id) for peer in peers)

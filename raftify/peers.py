@@ -11,6 +11,7 @@ from collections.abc import Iterable, Iterator, Mapping
 from collections.abc import Set as AbstractSet
 from dataclasses import dataclass, field, replace
 from enum import StrEnum
+from hashlib import sha256
 from typing import Final
 
 from raftify.core.types import ConfState
@@ -25,6 +26,10 @@ MIN_FEATURE_LEVEL: Final = 0
 #: Maximum number of reserved ids whose nodes have not joined yet. It is a constant and not a
 #: setting, because every node must compute the same membership.
 MAX_RESERVED_IDS: Final = 256
+#: Maximum number of blocked machines. Every snapshot contains their names.
+MAX_BLOCKED_NAMES: Final = 1024
+#: The first character of a fingerprint. Store ids do not have it.
+_FINGERPRINT_MARK: Final = "#"
 #: Maximum size of `Peer.metadata` in bytes. Every snapshot contains the metadata of all members.
 MAX_METADATA_BYTES: Final = 1 << 16
 #: A DNS name has at most 253 characters.
@@ -50,28 +55,43 @@ class Peer:
     Attributes:
         node_id: an integer from 1 to 2**63 - 1. The id of a removed node is never used again.
         address: the `host:port` at which the other nodes and the clients reach the node.
-        store_id: the unique id of the node's storage. It detects wiped and replaced disks. It is
-            empty until the cluster has learned it from the node.
+        store_id: the unique id of the node's storage. It detects wiped and replaced disks, and is
+            the secret with which the node proves its identity. It is empty until the cluster has
+            learned it from the node, and in the responses of other nodes.
         metadata: any bytes that the program attaches to the node, at most 64 KiB.
         initial_role: used only when the cluster is created or the node is added. The current role
             is in `Membership.conf_state`.
         name: identifies the machine when its address or its disk changes. If it is empty, the
             current address is the name; see `machine_name`.
         is_joining: True for a learner that the leader promotes when it has caught up.
+        peer_address: `host:port` of a separate port for the members; empty if there is none.
     """
 
     node_id: int
     address: str
-    store_id: str = ""
+    store_id: str = field(default="", repr=False)
     metadata: bytes = b""
     initial_role: InitialRole = InitialRole.VOTER
     name: str = ""
     is_joining: bool = False
+    peer_address: str = ""
 
     @property
     def machine_name(self) -> str:
         """The name of the machine, by default its address."""
         return self.name or self.address
+
+    @property
+    def address_for_members(self) -> str:
+        """The address to which the other members connect."""
+        return self.peer_address or self.address
+
+
+def fingerprint(store_id: str) -> str:
+    """Return a public value that identifies a store. A fingerprint is returned unchanged."""
+    if not store_id or store_id.startswith(_FINGERPRINT_MARK):
+        return store_id
+    return _FINGERPRINT_MARK + sha256(store_id.encode()).hexdigest()[:32]
 
 
 class Peers(Mapping[int, Peer]):
@@ -167,16 +187,19 @@ class Membership:
         feature_level: all members support the features of this level, now and in future: nodes of
             older releases are rejected. It increases only with `Raft.raise_feature_level`. Before a
             leader appends a new kind of entry, it must check that the level is high enough.
+            New clusters have the highest level of their release.
+        blocked_names: names of the machines that must not join; see `Raft.block_machines`.
     """
 
     index: int = 0
     conf_state: ConfState = field(default_factory=ConfState)
     peers: Mapping[int, Peer] = field(default_factory=dict)
-    reserved_ids: Mapping[str, int] = field(default_factory=dict)
+    reserved_ids: Mapping[str, int] = field(default_factory=dict, repr=False)
     max_id: int = 0
     cluster_uid: str = ""
     predecessor_uids: tuple[str, ...] = ()
     feature_level: int = 0
+    blocked_names: tuple[str, ...] = ()
 
     @classmethod
     def of(cls, peers: Mapping[int, Peer], *, index: int, cluster_uid: str = "") -> Membership:
@@ -191,6 +214,24 @@ class Membership:
             peers={i: replace(peer, initial_role=InitialRole.VOTER) for i, peer in peers.items()},
             max_id=max(peers, default=0),
             cluster_uid=cluster_uid,
+            feature_level=MAX_FEATURE_LEVEL,
+        )
+
+    @property
+    def has_secret_store_ids(self) -> bool:
+        """False while members may run release 0.1.0, which sends store ids instead of proofs."""
+        return self.feature_level >= 1
+
+    def redacted(self, *, fingerprints: bool = False) -> Membership:
+        """Return the membership without secrets. Store ids are empty, or are `fingerprints`."""
+        return replace(
+            self,
+            peers={
+                i: replace(peer, store_id=fingerprint(peer.store_id) if fingerprints else "")
+                for i, peer in self.peers.items()
+            },
+            # `Raft.open` uses the store id as the name of its reservation.
+            reserved_ids={f"node {i}": i for i in self.reserved_ids.values()},
         )
 
     def member_ids(self) -> frozenset[int]:
@@ -219,7 +260,7 @@ class Membership:
         """Return the membership with an id reserved for `identity`.
 
         An existing reservation is kept. If there are already `MAX_RESERVED_IDS` reservations of
-        nodes that have not joined, the oldest one is dropped, because any client may request ids.
+        nodes that have not joined, the oldest one is dropped, because requests need not be used.
         Its node must send a new request.
         """
         if identity in self.reserved_ids:
@@ -274,7 +315,7 @@ class Membership:
     def with_addresses(self, changed: Iterable[Peer], *, index: int) -> Membership:
         """Return the membership with the addresses of `changed`, and with their names if set.
 
-        Ids of non-members are ignored.
+        A store id is used only if the member has none yet. Ids of non-members are ignored.
         """
         peers = dict(self.peers)
         for peer in changed:
@@ -283,8 +324,16 @@ class Membership:
                     peers[peer.node_id],
                     address=peer.address,
                     name=peer.name or peers[peer.node_id].name,
+                    store_id=peers[peer.node_id].store_id or peer.store_id,
+                    peer_address=peer.peer_address,
                 )
         return replace(self, index=index, peers=peers)
+
+    def with_blocked(self, names: Iterable[str], *, unblock: bool, index: int) -> Membership:
+        """Return the membership after the machines `names` were blocked or unblocked."""
+        before = set(self.blocked_names)
+        after = before.difference(names) if unblock else before.union(names)
+        return replace(self, index=index, blocked_names=tuple(sorted(after)))
 
 
 def _reserve(
@@ -342,6 +391,8 @@ class DiscoveryAnswer:
         leader_id: id of the leader, or 0.
         leader_address: address of the leader, or an empty string.
         membership: empty if the node has received none.
+
+    Store ids are replaced by their fingerprints, unless new nodes need them to create a cluster.
     """
 
     process_id: str
@@ -408,6 +459,8 @@ def check_peer(peer: object) -> None:
         raise ConfigError(f"a peer must be a Peer, not {type(peer).__name__}")
     check_node_id(peer.node_id)
     Address.parse(peer.address)
+    if peer.peer_address != "":
+        Address.parse(peer.peer_address)
     name = f"of node {peer.node_id}"
     role: object = peer.initial_role
     if not isinstance(role, InitialRole):
@@ -421,3 +474,11 @@ def check_peer(peer: object) -> None:
             f"the metadata {name} is too large: {len(peer.metadata)} bytes, the maximum is "
             f"{MAX_METADATA_BYTES}"
         )
+
+
+def check_blocked_names(names: Iterable[object]) -> None:
+    """Raise ConfigError unless all `names` can be the name of a machine."""
+    for name in names:
+        is_text = isinstance(name, str) and name.isprintable()
+        if not (is_text and 0 < len(str(name)) <= _MAX_ADDRESS_LENGTH):
+            raise ConfigError(f"{name!r:.60} is not the name of a machine")

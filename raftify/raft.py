@@ -91,6 +91,7 @@ class Raft(MembershipChanges, Generic[Machine_co]):
         logger: logging.Logger | None = None,
         *,
         listen_address: str | None = None,
+        peer_address: str | None = None,
         transport: Transport | None = None,
         random: Random | None = None,
     ) -> Raft[Machine]:
@@ -112,6 +113,7 @@ class Raft(MembershipChanges, Generic[Machine_co]):
             logger: receives messages for operators.
             listen_address: `host:port` to listen on if it differs from `raft_addr`, for example
                 "0.0.0.0:7171" behind NAT or in a container with a published port.
+            peer_address: a separate port for the members; see `open`.
             transport: gRPC by default.
             random: source of the random election timeouts. Use a seeded one to repeat a run.
 
@@ -124,10 +126,13 @@ class Raft(MembershipChanges, Generic[Machine_co]):
         config = Config() if config is None else config
         logger = logging.getLogger("raftify") if logger is None else logger
         address = _check_arguments(raft_addr, log_storage, fsm, config, logger, transport, random)
-        if listen_address is not None:
-            Address.parse(listen_address)
-            if transport is not None:
-                raise ConfigError("listen_address has no effect with transport: give it only one")
+        if transport is None:
+            transport = _grpc_transport(address, listen_address, peer_address, config, logger)
+        elif listen_address is not None or peer_address is not None:
+            raise ConfigError(
+                "peer_address or listen_address has no effect with transport: give only one"
+            )
+        name = join_leave.machine_name("", config)
         with _owned(log_storage):
             settings = open_or_initialize_storage(
                 log_storage, node_id=node_id, address=address, config=config, logger=logger
@@ -137,10 +142,10 @@ class Raft(MembershipChanges, Generic[Machine_co]):
                 config=config,
                 storage=log_storage,
                 state_machine=fsm,
-                transport=transport or GrpcTransport(listen_address or address, config, logger),
+                transport=transport,
                 random=random or Random(),
                 logger=logger,
-                cluster=settings,
+                cluster=replace(settings, name=name, peer_address=peer_address or ""),
             )
         return cast("type[Raft[Machine]]", cls)(node)
 
@@ -158,6 +163,7 @@ class Raft(MembershipChanges, Generic[Machine_co]):
         create: bool = True,
         rejoin: bool = False,
         listen_address: str | None = None,
+        peer_address: str | None = None,
         config: Config | None = None,
     ) -> AsyncIterator[Raft[Machine]]:
         """Run a node in every situation. All nodes make the same call at every start.
@@ -181,7 +187,8 @@ class Raft(MembershipChanges, Generic[Machine_co]):
             initial_size: number of nodes that create the cluster. Required if `cluster` has DNS
                 names with several records, because DNS responses can be incomplete.
             name: unique name of the machine. It identifies the machine when its address and its
-                disk change. By default, the address is the name. Set it at the first start.
+                disk change. Set it at the first start. The default is the name in the member
+                certificate, or else the address.
             create: False if this node must only join.
             rejoin: if an operator removed this node, keep its old data in a subdirectory, and join
                 with a new id. A node that was stopped during its removal first learns of it from
@@ -189,6 +196,9 @@ class Raft(MembershipChanges, Generic[Machine_co]):
                 argument afterwards; otherwise the node joins again after each removal.
             listen_address: `host:port` to listen on if it differs from `address`, for example with
                 a published container port.
+            peer_address: `host:port` of a second port that serves only the members, so that client
+                connections cannot block them. `address` and `cluster` still name the client port.
+                With `listen_address`, the node listens for it on that host.
             config: the defaults suit machines in one data centre.
 
         Raises:
@@ -201,9 +211,10 @@ class Raft(MembershipChanges, Generic[Machine_co]):
         config = Config() if config is None else config
         logger = logging.getLogger("raftify")
         own = _check_machine("address", address, "state_machine", state_machine, config)
-        if listen_address is not None:
-            Address.parse(listen_address)
+        transport = _grpc_transport(own, listen_address, peer_address, config, logger)
         settings = join_leave.cluster_settings(address, cluster, initial_size, name, create=create)
+        name = join_leave.machine_name(settings.name, config)
+        settings = replace(settings, name=name, peer_address=peer_address or "")
         check_bool("rejoin", rejoin)
         if not isinstance(data_dir, str | os.PathLike) or not os.fspath(data_dir):
             raise ConfigError(f"data_dir must be the path of a directory, not {data_dir!r:.60}")
@@ -221,7 +232,7 @@ class Raft(MembershipChanges, Generic[Machine_co]):
                 config=config,
                 storage=storage,
                 state_machine=state_machine,
-                transport=GrpcTransport(listen_address or own, config, logger),
+                transport=transport,
                 random=Random(),
                 logger=logger,
                 cluster=replace(settings, was_member=was_member(storage)),
@@ -913,17 +924,41 @@ def _check_machine(
     """Check the arguments that `bootstrap` and `open` have in common; return the parsed address."""
     if not isinstance(config, Config):
         raise ConfigError(f"config must be a Config, not {type(config).__name__}")
-    parsed = Address.parse(address)
-    if parsed.host in ("0.0.0.0", "[::]"):  # noqa: S104 - rejected, not bound
-        raise ConfigError(
-            f"{address_name} {parsed} does not identify a machine: the other nodes connect to it, "
-            "so use the address or host name under which they can reach this machine"
-        )
+    parsed = _reachable(address_name, address)
     if not isinstance(machine, AbstractStateMachine):
         raise ConfigError(
             f"{machine_name} must be an AbstractStateMachine, not {type(machine).__name__}"
         )
     return parsed
+
+
+def _reachable(argument: str, address: str) -> Address:
+    """Parse an address to which other nodes connect."""
+    parsed = Address.parse(address)
+    if parsed.host in ("0.0.0.0", "[::]"):  # noqa: S104 - rejected, not bound
+        raise ConfigError(
+            f"{argument} {parsed} does not identify a machine: the other nodes connect to it, "
+            "so use the address or host name under which they can reach this machine"
+        )
+    return parsed
+
+
+def _grpc_transport(
+    address: Address,
+    listen_address: str | None,
+    peer_address: str | None,
+    config: Config,
+    logger: logging.Logger,
+) -> GrpcTransport:
+    """Check the addresses of this node; return a transport that will listen on them."""
+    listen = address if listen_address is None else Address.parse(listen_address)
+    if peer_address is None:
+        return GrpcTransport(listen, config, logger)
+    peer = _reachable("peer_address", peer_address)
+    for_peers = peer if listen_address is None else f"{listen.host}:{peer.port}"
+    if peer == address or for_peers == listen:
+        raise ConfigError(f"peer_address {peer} is the port for clients: choose another port")
+    return GrpcTransport(listen, config, logger, peer_listen_address=for_peers)
 
 
 def _check_term(term: object) -> int:

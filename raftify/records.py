@@ -120,11 +120,19 @@ class SetFeatureLevel:
     level: int
 
 
+@dataclass(frozen=True, slots=True)
+class BlockMachines:
+    """Internal command: add `names` to `Membership.blocked_names`, or remove them."""
+
+    names: tuple[str, ...]
+    unblock: bool = False
+
+
 #: Internal commands that are executed when the state machine has applied all entries before them.
 StateCommand = CompareStates | StateDifference
 #: A log entry for raftify itself, not for the state machine. A node that cannot decode it stops, so
 #: each new command needs a new feature level (decision 0022).
-InternalCommand = ReserveId | SetAddresses | SetFeatureLevel | StateCommand
+InternalCommand = ReserveId | SetAddresses | SetFeatureLevel | BlockMachines | StateCommand
 
 
 def encode_command(command: InternalCommand) -> bytes:
@@ -136,6 +144,8 @@ def encode_command(command: InternalCommand) -> bytes:
             wire = pb.InternalCommand(set_addresses=peer_list)
         case SetFeatureLevel(level):
             wire = pb.InternalCommand(set_feature_level=level)
+        case BlockMachines(names, unblock):
+            wire = pb.InternalCommand(block_machines=pb.MachineNames(names=names, unblock=unblock))
         case CompareStates():
             wire = pb.InternalCommand(compare_states=pb.Empty())
         case StateDifference(index, digest, install_snapshot):
@@ -158,6 +168,8 @@ def decode_command(data: bytes) -> InternalCommand | None:
             return ReserveId(wire.reserve_id_for)
         case "set_addresses":
             return SetAddresses(tuple(peer_from_wire(p) for p in wire.set_addresses.peers))
+        case "block_machines":
+            return BlockMachines(tuple(wire.block_machines.names), wire.block_machines.unblock)
         case "compare_states":
             return CompareStates()
         case "report_difference":
@@ -186,6 +198,7 @@ def peer_to_wire(peer: Peer) -> pb.Peer:
         metadata=peer.metadata,
         name=peer.name,
         is_joining=peer.is_joining,
+        peer_address=peer.peer_address,
     )
 
 
@@ -197,6 +210,7 @@ def peer_from_wire(wire: pb.Peer) -> Peer:
         metadata=wire.metadata,
         name=wire.name,
         is_joining=wire.is_joining,
+        peer_address=wire.peer_address,
     )
 
 
@@ -242,6 +256,7 @@ def membership_to_wire(membership: Membership) -> pb.Membership:
         cluster_uid=membership.cluster_uid,
         predecessor_uids=membership.predecessor_uids,
         feature_level=membership.feature_level,
+        blocked_names=membership.blocked_names,
     )
 
 
@@ -255,6 +270,7 @@ def membership_from_wire(wire: pb.Membership) -> Membership:
         cluster_uid=wire.cluster_uid,
         predecessor_uids=tuple(wire.predecessor_uids),
         feature_level=wire.feature_level,
+        blocked_names=tuple(wire.blocked_names),
     )
 
 

@@ -18,7 +18,13 @@ from raftify.cli.options import (
     node_id,
     open_client,
 )
-from raftify.cli.output import make_console, membership_table, print_json, print_warning
+from raftify.cli.output import (
+    make_console,
+    membership_table,
+    print_json,
+    print_result,
+    print_warning,
+)
 from raftify.client import RaftServiceClient
 from raftify.errors import ConfChangeRejected, RaftifyError
 from raftify.node.debug import describe_membership
@@ -56,11 +62,7 @@ def add_member(commands: Commands) -> None:
     demote = _add_change(members, "demote", "demote voters to learners", _demote)
     _add_ids(demote)
     _add_force(demote)
-    remove = _add_change(
-        members, "remove", "remove members; their ids cannot be used again", _remove
-    )
-    _add_ids(remove)
-    _add_force(remove)
+    _add_removal_commands(members)
     change = _add_change(
         members,
         "change",
@@ -94,6 +96,24 @@ def add_member(commands: Commands) -> None:
         _raise_feature_level,
         details="After this command, no member can return to the previous release.",
     )
+
+
+def _add_removal_commands(members: Commands) -> None:
+    remove = _add_change(
+        members, "remove", "remove members; their ids cannot be used again", _remove
+    )
+    _add_ids(remove)
+    _add_force(remove)
+    remove.add_argument(
+        "--block", action="store_true", help="also block their machines, so that they cannot return"
+    )
+    for name, purpose in (
+        ("block", "forbid machines to join, and reject their certificates"),
+        ("unblock", "allow blocked machines to join again"),
+    ):
+        command = _add_change(members, name, purpose, _block)
+        command.add_argument("names", nargs="+", metavar="NAME", help="name of a machine")
+        command.set_defaults(unblock=name == "unblock")
 
 
 def _add_new_member_commands(members: Commands) -> None:
@@ -259,9 +279,28 @@ async def _check_members(client: RaftServiceClient, ids: Collection[int]) -> Non
 
 async def _remove(client: RaftServiceClient, arguments: argparse.Namespace) -> Membership:
     membership = (await client.get_peers()).membership
-    for missing in (i for i in arguments.ids if not membership.is_member(i)):
+    ids = arguments.ids
+    for missing in (i for i in ids if not membership.is_member(i)):
+        if arguments.block:
+            raise ConfChangeRejected(
+                f"node {missing} is not a member, so the name of its machine is unknown: use "
+                "`member block NAME`"
+            )
         print_warning(f"node {missing} is not a member")
-    return await client.change_config(remove=arguments.ids, force=arguments.force)
+    if arguments.block:
+        names = {membership.peers[i].machine_name for i in ids}
+        membership = await client.block_machines(sorted(names))
+        # A machine has two ids while it replaces a lost disk.
+        ids = sorted({*ids, *(i for i, p in membership.peers.items() if p.machine_name in names)})
+    return await client.change_config(remove=ids, force=arguments.force)
+
+
+async def _block(client: RaftServiceClient, arguments: argparse.Namespace) -> Membership:
+    membership = await client.block_machines(arguments.names, unblock=arguments.unblock)
+    for peer in membership.peers.values():
+        if peer.machine_name in membership.blocked_names:
+            print_warning(f"node {peer.node_id} keeps its rights until you remove it")
+    return membership
 
 
 async def _change(client: RaftServiceClient, arguments: argparse.Namespace) -> Membership:
@@ -343,7 +382,7 @@ def _transfer(arguments: argparse.Namespace, _decoders: Decoders) -> None:
             return await client.transfer_leader(arguments.to)
 
     leader_id = asyncio.run(transfer())
-    _print_result(arguments, {"leader_id": leader_id}, f"node {leader_id} is the leader")
+    print_result({"leader_id": leader_id}, f"node {leader_id} is the leader", raw=arguments.raw)
 
 
 def _snapshot(arguments: argparse.Namespace, _decoders: Decoders) -> None:
@@ -352,11 +391,4 @@ def _snapshot(arguments: argparse.Namespace, _decoders: Decoders) -> None:
             return await client.create_snapshot()
 
     index = asyncio.run(create_snapshot())
-    _print_result(arguments, {"index": index}, f"the latest snapshot is at index {index}")
-
-
-def _print_result(arguments: argparse.Namespace, values: dict[str, object], text: str) -> None:
-    if arguments.raw:
-        print_json(values)
-    else:
-        make_console().print(text)
+    print_result({"index": index}, f"the latest snapshot is at index {index}", raw=arguments.raw)

@@ -29,6 +29,7 @@ from raftify.node.applier import EMPTY_PROPOSAL
 from raftify.node.debug import EntryDecoder, FormatResult, as_decoder, format_safely, reason_of
 from raftify.peers import Peer
 from raftify.records import (
+    BlockMachines,
     CompareStates,
     ReserveId,
     SetAddresses,
@@ -232,6 +233,9 @@ def _view_command(entry: Entry) -> EntryView:
                 "command": "set_addresses",
                 "peers": [{"node_id": peer.node_id, "address": peer.address} for peer in peers],
             }
+        case BlockMachines(names, unblock):
+            text = f"{'unblock' if unblock else 'block'} the machines {', '.join(names)}"
+            content = {"command": "block_machines", "names": list(names), "unblock": unblock}
         case SetFeatureLevel(level):
             text = f"raise the feature level to {level}"
             content = {"command": "set_feature_level", "level": level}

@@ -10,6 +10,7 @@ from collections.abc import Sequence
 from contextlib import suppress
 from importlib.metadata import PackageNotFoundError, version
 
+from raftify.cli.certs import add_certs
 from raftify.cli.cluster import add_cluster, add_member
 from raftify.cli.describe import add_describe
 from raftify.cli.format import Decoders, MachineDecoder
@@ -92,6 +93,7 @@ def make_parser(prog: str = PROGRAM) -> argparse.ArgumentParser:
     add_member(commands)
     add_cluster(commands)
     add_recover(commands)
+    add_certs(commands)
     return parser
 
 

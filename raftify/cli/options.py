@@ -103,6 +103,9 @@ def add_address(parser: argparse.ArgumentParser, *, timeout: float, single: bool
         "TLS", "for clusters that use it; docs/guide/security.md describes the certificates"
     )
     tls.add_argument(
+        "--certs", type=Path, metavar="DIR", help="directory that `certs issue` has created"
+    )
+    tls.add_argument(
         "--ca-cert", type=Path, metavar="FILE", help="CA certificate that verifies the nodes"
     )
     tls.add_argument("--cert", type=Path, metavar="FILE", help="client certificate")
@@ -146,14 +149,15 @@ def client_config(arguments: argparse.Namespace) -> Config:
 
 def _tls_config(arguments: argparse.Namespace) -> TlsConfig | None:
     given = (arguments.ca_cert, arguments.cert, arguments.key, arguments.server_name)
-    if not any(given):
+    if not (arguments.certs or any(given)):
         return None
     return TlsConfig(
+        directory=arguments.certs,
         ca_cert=arguments.ca_cert or "",
         cert=arguments.cert,
         key=arguments.key,
         # The node decides whether it accepts clients without a certificate.
-        require_client_cert=False,
+        require_client_cert=bool(arguments.certs),
         server_name_override=arguments.server_name,
     )
 

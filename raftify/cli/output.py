@@ -45,6 +45,14 @@ def print_json(value: object) -> None:
     sys.stdout.write(json.dumps(value, ensure_ascii=not is_utf8) + "\n")
 
 
+def print_result(values: Json, text: str, *, raw: bool) -> None:
+    """Print the result of a command: `values` as JSON if `raw` is set, otherwise `text`."""
+    if raw:
+        print_json(values)
+    else:
+        make_console().print(text, soft_wrap=True)
+
+
 def key_value_table(title: str, rows: Iterable[tuple[str, object]]) -> Table:
     """Return a table with a name and a value in each row."""
     table = Table(title=title, title_justify="left", box=box.SIMPLE, show_header=False)

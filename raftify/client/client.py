@@ -37,7 +37,8 @@ from raftify.peers import (
 )
 from raftify.state_machine import AbstractLogEntry
 from raftify.transport import connect as connect_over_grpc
-from raftify.transport.interface import NodeApi, RemoteNode
+from raftify.transport.handshake import sender_proof
+from raftify.transport.interface import Handshake, NodeApi, RemoteNode
 
 T = TypeVar("T")
 
@@ -392,12 +393,33 @@ class RaftServiceClient(MembershipChanges):
             lambda node, remaining: node.create_snapshot(timeout=remaining), timeout
         )
 
-    async def send_message(self, message: Message, *, timeout: float | None = None) -> None:
-        """Send a Raft message to the node at the client's first address. For tools and tests."""
-        wanted = checked_message(message)
-        await self._on_node(
-            lambda node, remaining: node.send_message(wanted, timeout=remaining), timeout
-        )
+    async def send_message(
+        self, message: Message, *, store_id: str, timeout: float | None = None
+    ) -> None:
+        """Send a Raft message to the node at the client's first address. For tools and tests.
+
+        Args:
+            store_id: of the member in `message.from_`. With TLS, the client also needs the
+                certificate of that member.
+            timeout: seconds.
+
+        Raises:
+            PeerRejected, PermissionDenied: the client has not proved that it is this member.
+        """
+        wanted, endpoints = checked_message(message), self._endpoints
+        if not (isinstance(store_id, str) and store_id.isprintable()):
+            raise ConfigError("store_id must be the store id of the sending member, as a string")
+        proof = sender_proof(store_id, wanted.from_, wanted.to)
+        caller = Handshake("", wanted.from_, "", wanted.to, sender_proof=proof)
+
+        async def send(_node: NodeApi, remaining: float) -> None:
+            node = endpoints.connect_as_member(endpoints.seeds[0], caller)
+            try:
+                await node.send_message(wanted, timeout=remaining)
+            finally:
+                await node.close()
+
+        await self._on_node(send, timeout)
 
     # -- requests ---------------------------------------------------------------------------
 

@@ -14,11 +14,12 @@ from raftify.errors import (
     ConfigError,
     PeerRejected,
     PeerUnreachable,
+    PermissionDenied,
     RaftifyError,
     TransportError,
 )
 from raftify.peers import Address, ClusterView, Membership
-from raftify.transport.interface import RemoteNode
+from raftify.transport.interface import Handshake, RemoteNode
 
 #: Seconds within which a node must answer a question.
 PROBE_TIMEOUT: Final = 1.0
@@ -162,6 +163,12 @@ class EndpointTracker:
             nodes[address] = node
         return node
 
+    def connect_as_member(self, address: str, caller: Handshake) -> RemoteNode:
+        """Return a new connection whose calls have the proof of a member. Close it after use."""
+        node = self._connect(address, self._config, cluster_id=self._cluster_id)
+        node.bind(self._cluster_id, self._cluster_uid, forward=False, caller=caller)
+        return node
+
     def _check_open(self) -> None:
         if self._closed:
             raise TransportError("this client is closed: create another one")
@@ -229,12 +236,16 @@ class EndpointTracker:
         answer = self._answers.get(address)
         return answer.text if answer is not None and answer.when >= since else "no answer"
 
-    def rejection_by_all(self, since: float) -> PeerRejected | None:
+    def rejection_by_all(self, since: float) -> RaftifyError | None:
         """Return a rejection if every address has rejected this client: retrying is useless."""
         rejection = None
         for address in self.addresses():
             answer = self._answers.get(address)
-            if answer is None or answer.when < since or not isinstance(answer.error, PeerRejected):
+            if (
+                answer is None
+                or answer.when < since
+                or not isinstance(answer.error, PeerRejected | PermissionDenied)
+            ):
                 return None
             rejection = answer.error
         return rejection and type(rejection)(self.describe_answers(since))

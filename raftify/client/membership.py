@@ -16,7 +16,15 @@ from raftify.core.types import (
     ConfState,
 )
 from raftify.errors import ConfigError, LocalApplyPending, NotLeader
-from raftify.peers import InitialRole, Membership, Peer, Peers, check_node_id, check_peer
+from raftify.peers import (
+    InitialRole,
+    Membership,
+    Peer,
+    Peers,
+    check_blocked_names,
+    check_node_id,
+    check_peer,
+)
 from raftify.records import decode_peers, encode_peers
 from raftify.transport.interface import NodeApi
 
@@ -444,6 +452,35 @@ class MembershipChanges(ABC):
             lambda leader, remaining: leader.change_config(wanted, timeout=remaining, force=force),
             timeout=self._change_timeout(timeout),
             what="the configuration change",
+        )
+
+    async def block_machines(
+        self, names: Iterable[str], *, unblock: bool = False, timeout: float | None = None
+    ) -> Membership:
+        """Forbid machines to join; return the membership with its `blocked_names`.
+
+        With TLS, the members also reject all calls with the certificates of these machines. A
+        member keeps its rights until it is removed. Block it first, so that it cannot join again in
+        between. If the call is cancelled, the change may still take effect.
+
+        Args:
+            names: see `Peer.machine_name`.
+            unblock: allow the machines again. Do this while all members run: a member that has
+                missed the change does not accept such a machine as its leader.
+            timeout: seconds.
+
+        Raises:
+            UnsupportedFeatureLevel: call `raise_feature_level` first.
+            ConfChangeRejected: more than 1,024 machines would be blocked.
+            ConfigError, NoLeader, OutcomeUnknown: see `MembershipChanges`.
+        """
+        wanted = cast("list[str]", as_list("a list of machine names", names))
+        check_blocked_names(wanted)
+        check_bool("unblock", unblock)
+        return await self._ask_leader(
+            lambda leader, left: leader.block_machines(wanted, unblock=unblock, timeout=left),
+            timeout=self._change_timeout(timeout),
+            what="the change of the blocked machines",
         )
 
     async def raise_feature_level(self, *, timeout: float | None = None) -> Membership:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import re
 import ssl
+from collections.abc import Iterable
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, Final
@@ -13,7 +14,20 @@ from raftify.config.load import absolute_path
 _CERTIFICATE: Final = "-----BEGIN CERTIFICATE-----"
 _KEY: Final = re.compile(r"-----BEGIN [A-Z ]*PRIVATE KEY-----")
 _ENCRYPTED: Final = ("BEGIN ENCRYPTED PRIVATE KEY", "Proc-Type: 4,ENCRYPTED")
-_NODE_ID: Final = "{node_id}"
+_NAME: Final = "{name}"
+_FILES: Final = {"ca_cert": "ca.pem", "cert": "cert.pem", "key": "key.pem", "crl": "crl.pem"}
+_ROLE_SETTINGS: Final = ("admin_names", "client_names", "read_only_names")
+#: The content of a PEM file, also in base64 or without its first line.
+_PEM_TEXT: Final = re.compile(r"-----BEGIN|LS0tLS1CRUdJT|\n.|\AM[HI][A-Za-z0-9+/=]{100}")
+#: Replaces such a value, because `repr` and error messages show paths.
+_HIDDEN: Final = "<not a path>"
+#: `raftify-cli certs` writes the name NAME.DOMAIN into a certificate, with the domain of its role.
+DOMAIN: Final = "raftify"
+ROLE_DOMAINS: Final = {
+    role: f"{role}.{DOMAIN}" for role in ("member", "admin", "client", "read-only")
+}
+#: A machine name in a certificate. TLS ignores case, so only one spelling is valid.
+MACHINE_NAME: Final = re.compile(r"[a-z0-9_-]{1,63}(\.[a-z0-9_-]{1,63})*")
 _DNS_NAME: Final = re.compile(r"(?=.{1,253}\Z)[a-z0-9_-]{1,63}(\.[a-z0-9_-]{1,63})*", re.IGNORECASE)
 _Path = str | Path
 
@@ -22,82 +36,139 @@ _Path = str | Path
 class TlsConfig:
     """Certificates for the connections of a node or client, as paths of PEM files.
 
-    Both sides of a connection show a certificate and verify the other one with `ca_cert`. Every
-    certificate of this CA gives access, so use a separate CA for each cluster. The certificate of a
-    node must also contain the host name or IP address at which it is called, unless
-    `server_name_override` or `node_name` is set.
+        TlsConfig(directory="certs/alpha")   # created by `raftify-cli certs issue alpha`
+
+    The other settings are for certificates of your own authority. Both sides of a connection show a
+    certificate and verify the other one with `ca_cert`. The DNS names in a certificate decide its
+    role; see docs/guide/security.md. The certificate of a node must also contain the host name or
+    IP address at which it is called, unless `server_name_override` is set.
 
     The files can be replaced while the program runs; new connections use the new ones. `Config`
     checks all settings and files when it is created. Relative paths refer to the working directory
     at that time.
 
     Attributes:
+        directory: created by `raftify-cli certs issue`. It provides the strictest value for each
+            setting that is not given.
         ca_cert: certificates of the trusted CAs. The file can contain several, for example to
             replace a CA.
         cert, key: certificate of this program, followed by the intermediate certificates, and its
             unencrypted private key. Nodes need both. Clients need them unless the nodes turn
             `require_client_cert` off.
+        crl: certificate revocation lists of the CAs. After a change of the file, calls and open
+            streams with a revoked certificate fail within two seconds. Needs the extra `tls`.
         require_client_cert: if True, a node rejects callers without a certificate of `ca_cert`. If
             False, everyone who can reach the port can call, and only the nodes prove their
             identity.
         server_name_override: DNS name that all node certificates have in common. Set it if they do
             not contain host names.
-        node_name: template for the DNS name that identifies each node, for example
-            "node-{node_id}.orders.raft". A caller that identifies itself as node 3 then needs a
-            certificate with the name of node 3, and connections to node 3 succeed only if the other
-            end has it. If empty, every certificate of `ca_cert` can act as any node.
-        admin_names: DNS names of the certificates that can change the membership, transfer
-            leadership, take snapshots and read the complete state. Nodes can always do so. This
-            setting requires `node_name`. If `admin_names` is empty, all certificates can do so.
+        node_name: template for the DNS name that identifies each machine, for example
+            "{name}.member.example.org". Only such certificates can join and send Raft messages, and
+            a node takes its `name` from its certificate. If empty, every certificate has all roles.
+        admin_names: DNS names of administrators. They can change the membership, transfer
+            leadership, take snapshots and read the complete state. A name may start with "*.". If
+            this and `client_names` are empty, certificates without another role are administrators.
+        client_names: likewise for clients, which can propose and query. If it is not empty,
+            certificates without a role are rejected.
+        read_only_names: likewise for clients that can only query.
     """
 
+    directory: str | Path | None = None
     ca_cert: str | Path = ""
     cert: str | Path | None = None
     key: str | Path | None = None
+    crl: str | Path | None = None
     require_client_cert: bool = True
     server_name_override: str = ""
     node_name: str = ""
     admin_names: tuple[str, ...] = ()
+    client_names: tuple[str, ...] = ()
+    read_only_names: tuple[str, ...] = ()
 
     def __post_init__(self) -> None:
-        for name in ("ca_cert", "cert", "key"):
+        for name in ("directory", *_FILES):
             path: object = getattr(self, name)
-            if isinstance(path, str | Path) and str(path).strip():
+            if isinstance(path, bytes | bytearray) or _PEM_TEXT.search(str(path)):
+                object.__setattr__(self, name, _HIDDEN)
+            elif isinstance(path, str | Path) and str(path).strip() not in ("", _HIDDEN):
                 object.__setattr__(self, name, absolute_path(path))
+        if self.directory and isinstance(self.directory, str | Path):
+            defaults = {
+                **{name: Path(self.directory, file) for name, file in _FILES.items()},
+                "server_name_override": ROLE_DOMAINS["member"],
+                "node_name": f"{_NAME}.{ROLE_DOMAINS['member']}",
+                "admin_names": (f"*.{ROLE_DOMAINS['admin']}",),
+                "client_names": (f"*.{ROLE_DOMAINS['client']}",),
+                "read_only_names": (f"*.{ROLE_DOMAINS['read-only']}",),
+            }
+            for name, value in defaults.items():
+                object.__setattr__(self, name, getattr(self, name) or value)
 
-    def dns_name_of(self, node_id: int) -> str:
-        """Return the DNS name that the certificate of a node must contain; empty if any is valid.
+    def dns_name_of(self, machine_name: str) -> str:
+        """Return the DNS name that the certificate of a node must contain; empty for its host.
 
-        `node_id` is 0 if the caller does not know the id.
+        `machine_name` is empty if the caller does not know it.
         """
-        if self.node_name and node_id:
-            return self.node_name.replace(_NODE_ID, str(node_id))
+        if self.node_name and machine_name:
+            return self.node_name.replace(_NAME, machine_name)
         return self.server_name_override
+
+    def machines_in(self, dns_names: Iterable[str]) -> list[str]:
+        """Return the machine names in those of `dns_names` that match `node_name`."""
+        before, has_name, after = self.node_name.lower().partition(_NAME)
+        pattern = f"{re.escape(before)}({MACHINE_NAME.pattern}){re.escape(after)}"
+        names = {name.lower() for name in dns_names} - {self.server_name_override.lower()}
+        return sorted(m[1] for name in names if has_name and (m := re.fullmatch(pattern, name)))
+
+    def machine_name(self) -> str:
+        """Return the machine name in `cert`; empty unless it is a valid certificate of a member."""
+        if not (self.node_name and self.cert and self.key) or self.problems_for_node():
+            return ""
+        return self.machines_in(_dns_names(self.ca_cert, self.cert, self.key))[0]
+
+    def role_warning(self) -> str:
+        """Return advice if the settings of a node do not separate the roles; else ""."""
+        if not self.require_client_cert:
+            problem = "require_client_cert is off, so anyone can join and administer the cluster"
+        elif not self.node_name:
+            problem = "without node_name, every certificate can join and administer the cluster"
+        elif not (self.admin_names or self.client_names):
+            problem = "without admin_names, client certificates can administer the cluster"
+        else:
+            return ""
+        return f"the settings do not separate roles: {problem}. See docs/guide/security.md"
 
     def problems(self) -> list[str]:
         """Return descriptions of all problems of the settings and the files."""
         problems = self._setting_problems() + self._file_problems()
         return problems or _certificate_problems(self.ca_cert, self.cert, self.key)
 
-    def problems_for_node(self, node_id: int) -> list[str]:
-        """Return why node `node_id` cannot use these settings. Call `problems` first."""
+    def problems_for_node(self) -> list[str]:
+        """Return why a node cannot use these settings. Call `problems` first."""
         if not self.cert or not self.key:
             return ["a node needs cert and key to prove its identity"]
         problem = _node_use_problem(self.ca_cert, self.cert, self.key)
         if problem:
             return [problem]
-        name = self.dns_name_of(node_id)
         names = _dns_names(self.ca_cert, self.cert, self.key)
-        if name and name not in names:
-            required = f"cert {self.cert} must have the DNS name {name!r} for node {node_id}"
-            return [f"{required}; its DNS names are: {', '.join(names) or 'none'}"]
-        return []
+        if self.node_name and len(self.machines_in(names)) != 1:
+            required = f"exactly one DNS name of the form {self.node_name!r}"
+        elif self.server_name_override not in ("", *names):
+            required = f"the DNS name {self.server_name_override!r}"
+        else:
+            return []
+        return [
+            f"cert {self.cert} of a node must have {required}; its DNS names are: "
+            f"{', '.join(names) or 'none'}"
+        ]
 
     def _setting_problems(self) -> list[str]:
         problems = []
-        for name, value in (("ca_cert", self.ca_cert), ("cert", self.cert), ("key", self.key)):
-            given: object = value
-            if given is not None and not isinstance(given, str | Path):
+        for name in ("directory", *_FILES):
+            given: object = getattr(self, name)
+            if given == _HIDDEN:
+                problems.append(f"{name} must be the path of a file, not its content")
+            elif given is not None and not isinstance(given, str | Path):
                 problems.append(f"{name} must be a path, not {given!r}")
         if isinstance(self.ca_cert, str) and not self.ca_cert.strip():
             problems.append("ca_cert must be the path of the CA certificate")
@@ -108,7 +179,7 @@ class TlsConfig:
             problems.append("cert and key must be given together")
         elif not self.cert and self.require_client_cert:
             problems.append("cert and key must be given, unless require_client_cert is off")
-        return problems + self._name_problems() + self._admin_problems()
+        return problems + self._name_problems() + self._role_problems()
 
     def _name_problems(self) -> list[str]:
         problems = []
@@ -118,32 +189,41 @@ class TlsConfig:
             problems.append(f"server_name_override must be a DNS name, not {override!r}")
         if template == "":
             return problems
-        if not isinstance(template, str) or template.count(_NODE_ID) != 1:
-            problems.append(f"node_name must be a DNS name with {_NODE_ID} in it, not {template!r}")
-        elif not _DNS_NAME.fullmatch(template.replace(_NODE_ID, str((1 << 64) - 1))):
-            problems.append(f"node_name must be a valid DNS name for every id, not {template!r}")
+        if not isinstance(template, str) or template.count(_NAME) != 1:
+            problems.append(
+                f"node_name must be a DNS name with {_NAME} in it, not {template!r}: certificates "
+                "contain the name of the machine, not its node id"
+            )
+        elif template == _NAME or not _DNS_NAME.fullmatch(template.replace(_NAME, "a")):
+            problems.append(f"node_name must be like '{_NAME}.member.example', not {template!r}")
         if not self.require_client_cert:
             problems.append("node_name requires require_client_cert, to identify the callers")
         return problems
 
-    def _admin_problems(self) -> list[str]:
-        given: object = self.admin_names
-        if not isinstance(given, tuple):
-            return [f"admin_names must be a tuple of DNS names, not {given!r:.60}"]
-        problems = [
-            f"admin_names must contain DNS names, not {name!r:.60}"
-            for name in given
-            if not (isinstance(name, str) and _DNS_NAME.fullmatch(name))
-        ]
-        if given and not self.node_name:
-            problems.append("admin_names requires node_name: otherwise all certificates are admins")
+    def _role_problems(self) -> list[str]:
+        problems = []
+        for setting in _ROLE_SETTINGS:
+            given: object = getattr(self, setting)
+            if not isinstance(given, tuple):
+                problems.append(f"{setting} must be a tuple of DNS names, not {given!r:.60}")
+                continue
+            problems += [
+                f"{setting} must contain DNS names, not {name!r:.60}"
+                for name in given
+                if not (isinstance(name, str) and _DNS_NAME.fullmatch(name.removeprefix("*.")))
+            ]
+            if given and not self.node_name:
+                problems.append(
+                    f"{setting} requires node_name: otherwise all certificates can join"
+                )
         return problems
 
     def _file_problems(self) -> list[str]:
+        # The transport checks `crl`. A damaged list must not prevent the renewal of a certificate.
         problems = []
         for name, path in (("ca_cert", self.ca_cert), ("cert", self.cert), ("key", self.key)):
             given: object = path
-            if not isinstance(given, str | Path) or not given:
+            if not isinstance(given, str | Path) or given in ("", _HIDDEN):
                 continue
             try:
                 text = Path(given).read_text(encoding="latin-1")
@@ -193,8 +273,8 @@ def _node_use_problem(ca_cert: _Path, cert: _Path, key: _Path) -> str:
         problem = _verification_problem(ca_cert, cert, key, as_client=as_client)
         if problem:
             return (
-                f"a node cannot use cert {cert}: {problem} (if the certificate has an extended key "
-                f"usage, it must include {usage})"
+                f"a node cannot use cert {cert}: {problem} (it needs the role member; "
+                f"if the certificate has an extended key usage, it must include {usage})"
             )
     return ""
 

@@ -6,6 +6,7 @@ import asyncio
 import json
 from collections.abc import Callable, Sequence
 from contextlib import suppress
+from dataclasses import replace
 from typing import Final
 
 from raftify.core.types import ConfChangeTransition, ConfChangeV2, Entry, Message, Snapshot
@@ -36,12 +37,13 @@ from raftify.node.leader_client import LeaderClient
 from raftify.node.leader_transfer import LeaderTransfer
 from raftify.node.loop_queue import Proposal, RaftLoopExecutor
 from raftify.node.raft_loop import RaftLoop
-from raftify.node.removal import VoterRemoval, check_not_removed
+from raftify.node.removal import VoterRemoval
 from raftify.node.snapshot_turns import SnapshotTurns
 from raftify.node.snapshots import SnapshotManager
 from raftify.node.state_comparison import StateComparison
 from raftify.node.state_machine_runner import StateMachineRunner
 from raftify.peers import (
+    MAX_BLOCKED_NAMES,
     Address,
     ClusterJoinTicket,
     ClusterView,
@@ -50,8 +52,11 @@ from raftify.peers import (
     Peer,
     Peers,
     ReservedId,
+    check_blocked_names,
+    check_peer,
 )
 from raftify.records import (
+    BlockMachines,
     InternalCommand,
     ReserveId,
     SetAddresses,
@@ -75,7 +80,7 @@ class NodeService:
         loop: RaftLoop,
         snapshots: SnapshotManager,
         runner: StateMachineRunner,
-        answer: Callable[[str, str], DiscoveryAnswer],
+        answer: Callable[[str, str, str], DiscoveryAnswer],
         report: Callable[[], dict[str, object]],
     ) -> None:
         self._config = context.config
@@ -340,6 +345,27 @@ class NodeService:
         )
         return await self._executor.submit(propose, max(start + timeout - loop.time(), 0))
 
+    async def block_machines(
+        self, names: Sequence[str], *, timeout: float, unblock: bool = False
+    ) -> Membership:
+        check_blocked_names(names)
+
+        def propose(future: asyncio.Future[Membership], deadline: float) -> None:
+            membership = self._raft_loop.conf_changes.membership
+            if membership.feature_level < 1:
+                raise UnsupportedFeatureLevel(
+                    "blocking machines needs feature level 1: upgrade all members, and run "
+                    "`raftify-cli member raise-feature-level`"
+                )
+            if not unblock and len({*membership.blocked_names, *names}) > MAX_BLOCKED_NAMES:
+                raise ConfChangeRejected(
+                    f"at most {MAX_BLOCKED_NAMES} machines can be blocked: revoke the certificates "
+                    "of older ones, and unblock them"
+                )
+            self._propose_command(BlockMachines(tuple(names), unblock), future, deadline)
+
+        return await self._executor.submit(propose, timeout)
+
     async def wait_until_caught_up(self, node_id: int, *, timeout: float) -> int:
         """Wait until member `node_id` has all entries that were committed before the call.
 
@@ -412,7 +438,7 @@ class NodeService:
             cluster_id=self._state.identity.cluster_id,
             leader_id=self._state.node_id,
             leader_addr=self._state.address,
-            peers=dict(membership.peers),
+            peers=membership.redacted().peers,
             cluster_uid=membership.cluster_uid,
         )
 
@@ -428,9 +454,9 @@ class NodeService:
         )
 
     async def discover(
-        self, caller_address: str, cluster_uid: str, *, timeout: float
+        self, caller_address: str, cluster_uid: str, *, timeout: float, store_id: str = ""
     ) -> DiscoveryAnswer:
-        return self._answer(caller_address, cluster_uid)
+        return self._answer(caller_address, cluster_uid, store_id)
 
     async def set_peers(self, peers: Sequence[Peer], *, timeout: float) -> None:
         unknown = [p.node_id for p in peers if p.node_id not in self._state.membership.peers]
@@ -439,12 +465,16 @@ class NodeService:
                 f"set_peers only changes the addresses of members, and {unknown} are not members"
             )
         for peer in peers:
-            Address.parse(peer.address)
+            check_peer(peer)
+            is_renamed = peer.name != self._state.membership.peers[peer.node_id].name
             for other in self._state.membership.peers.values():
-                if peer.name == other.machine_name and peer.node_id != other.node_id:
+                if is_renamed and peer.name == other.machine_name and peer.node_id != other.node_id:
                     raise ConfigError(
                         f"nodes {peer.node_id} and {other.node_id} have the same name {peer.name!r}"
                     )
+        if not self._state.membership.has_secret_store_ids:
+            # Release 0.1.0 would ignore these fields, and get another membership.
+            peers = [replace(peer, store_id="", peer_address="") for peer in peers]
         command = SetAddresses(tuple(peers))
         await self._executor.submit(
             lambda future, deadline: self._propose_command(command, future, deadline), timeout
@@ -482,8 +512,6 @@ class NodeService:
     ) -> bool:
         if not self._state.is_leader:
             raise self._raft_loop.not_leader()
-        if not self._state.membership.is_member(node_id):
-            raise PeerRejected(f"node {node_id} is not a member, so it takes no snapshots")
         return self.snapshot_turns.answer(node_id, pause)
 
     async def state_digest(self, index: int, *, timeout: float) -> bytes:
@@ -505,17 +533,10 @@ class NodeService:
     # -- the core ---------------------------------------------------------------------------
 
     async def send_message(self, message: Message, *, timeout: float) -> None:
-        """See `NodeApi.send_message`. Without a membership, this node accepts any sender."""
-        node_id, peers = self._state.node_id, self._state.membership.peers
+        """See `NodeApi.send_message`. The transport has checked the sender."""
+        node_id = self._state.node_id
         if message.to != node_id:
             raise PeerRejected(f"this is node {node_id}, but the message is for node {message.to}")
-        check_not_removed(message.from_, self._state, self.voter_removal)
-        if peers and message.from_ not in peers:
-            raise PeerRejected(
-                f"node {message.from_} is not a member of cluster "
-                f"{self._state.identity.cluster_id!r}, and only members may send Raft messages: "
-                "add the node with change_config first"
-            )
         await self._queue.put_message(message, timeout=timeout)
 
     async def ping(self, *, timeout: float) -> None:

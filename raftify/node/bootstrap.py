@@ -11,6 +11,7 @@ import json
 import logging
 import uuid
 from collections.abc import Awaitable, Callable
+from dataclasses import replace
 from hashlib import sha256
 from pathlib import Path
 from typing import Final
@@ -285,10 +286,7 @@ def _check_identity(identity: StoreIdentity, node_id: int, config: Config) -> No
 def _initial_membership(
     node_id: int, address: Address, config: Config, store_id: str
 ) -> Membership:
-    """Return the first membership of a new storage. It is empty if the node waits for others.
-
-    The UID of a cluster with one member is the store id.
-    """
+    """Return the first membership of a new storage. It is empty if the node waits for others."""
     if isinstance(node_id, ReservedId):
         return Membership()
     peers = config.initial_peers
@@ -297,7 +295,14 @@ def _initial_membership(
         if len(peers) > 1:
             return Membership()
     own = Peer(node_id, address) if peers is None else peers[node_id]
-    return Membership.of({node_id: own}, index=1, cluster_uid=store_id)
+    return _cluster_of_one(own, store_id)
+
+
+def _cluster_of_one(own: Peer, store_id: str) -> Membership:
+    """Return the first membership of a single node. Its UID does not reveal the store id."""
+    cluster_uid = sha256(f"cluster of {store_id}".encode()).hexdigest()[:32]
+    peers = {own.node_id: replace(own, store_id=store_id)}
+    return Membership.of(peers, index=BOOTSTRAP_INDEX, cluster_uid=cluster_uid)
 
 
 def _check_initial_member(node_id: int, address: str, peers: Peers, name: str) -> None:
@@ -367,7 +372,7 @@ def _recover(
     identity = StoreIdentity(config.cluster_id, node_id, store_id)
     _check_has_no_log(storage, identity)
     file = _find_snapshot(Path(config.bootstrap_from_snapshot))
-    membership = Membership.of({node_id: Peer(node_id, address)}, index=1, cluster_uid=store_id)
+    membership = _cluster_of_one(Peer(node_id, address), store_id)
     descriptor = _copy_snapshot(storage, file, membership)
     if storage.identity() is None:
         # After a crash from here on, the storage has no log, and this function starts again.

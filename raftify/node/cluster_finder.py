@@ -32,7 +32,15 @@ from raftify.node.loop_queue import RaftLoopExecutor
 from raftify.node.membership_monitor import MembershipMonitor
 from raftify.node.raft_loop import RaftLoop
 from raftify.node.state import RunningState
-from raftify.peers import DiscoveryAnswer, InitialRole, Membership, Peer, Peers
+from raftify.peers import (
+    MAX_FEATURE_LEVEL,
+    DiscoveryAnswer,
+    InitialRole,
+    Membership,
+    Peer,
+    Peers,
+    fingerprint,
+)
 from raftify.records import encode_peers
 from raftify.storage.log_state import BOOTSTRAP_INDEX, bootstrap_state
 
@@ -141,13 +149,15 @@ class ClusterFinder:
             self._wait_for("")
             self._check_settings()
             return
+        is_new = self.discovery.is_new()
+        if not is_new:
+            answers = {a: answer for a, answer in answers.items() if self.discovery.is_listed(a)}
         self._record_addresses(answers.values())
         members = [
             answer
             for address, answer in answers.items()
             if answer.membership.member_ids() and self._is_relevant(address, answer)
         ]
-        is_new = self.discovery.is_new()
         if state.cluster_uid and not is_new:
             members = [a for a in members if a.membership.cluster_uid == state.cluster_uid]
         elif own := [a for a in members if self._find_own(a.membership) is not None]:
@@ -182,12 +192,12 @@ class ClusterFinder:
         A member that is still new may not know its id.
         """
         membership = self._state.membership
-        ids = {peer.store_id: peer.node_id for peer in membership.peers.values() if peer.store_id}
+        ids = {_store(peer): i for i, peer in membership.peers.items() if peer.store_id}
         for answer in answers:
             is_member = answer.membership.cluster_uid == membership.cluster_uid
-            node_id = answer.node.node_id if is_member else ids.get(answer.node.store_id, 0)
+            node_id = answer.node.node_id if is_member else ids.get(_store(answer.node), 0)
             if node_id in membership.peers:
-                self._context.addresses.record_address(node_id, answer.node.address)
+                self._context.addresses.record_address(node_id, answer.node.address_for_members)
 
     def _is_relevant(self, address: str, answer: DiscoveryAnswer) -> bool:
         """Return True if the answer is from the configured cluster, or one with this machine."""
@@ -227,9 +237,10 @@ class ClusterFinder:
             self._fail_if_repeated(error, after=_LOST_DISK_TIMEOUT)
         elif own or (newest.is_member(state.node_id) and (self._has_fixed_id or not is_new)):
             # The leader may have an old address of this node, or this node one of the leader.
-            address = state.membership.address_of(leader.leader_id)
-            if leader.membership.index >= state.membership.index or not address:
-                address = leader.leader_address
+            known = state.membership.peers.get(leader.leader_id)
+            if leader.membership.index >= state.membership.index or known is None:
+                known = leader.membership.peers.get(leader.leader_id)
+            address = known.address_for_members if known else leader.leader_address
             self._context.addresses.record_address(leader.leader_id, address)
             self._monitor.contact_members(leader.leader_id)
         elif is_new or not newest.was_removed(state.node_id):
@@ -247,7 +258,7 @@ class ClusterFinder:
     def _has_lost_disk(self, membership: Membership) -> bool:
         """Return True if `membership` contains this node's id with another store."""
         known = membership.peers.get(self._state.node_id)
-        return known is not None and known.store_id not in ("", self._state.identity.store_id)
+        return known is not None and _store(known) not in ("", _store(self.discovery.own_peer()))
 
     def _create_or_wait(self) -> None:
         plan, missing = self._plan()
@@ -280,7 +291,8 @@ class ClusterFinder:
             )
         elif any(a.planned_uid not in ("", plan.cluster_uid) for a in answers):
             self._wait_for(
-                "the same settings on all nodes: their lists of nodes differ", needs_operator=True
+                "the same settings on all nodes: their lists of nodes differ, or their releases",
+                needs_operator=True,
             )
         elif not all(a.planned_uid for a in answers):
             self._wait_for("the other new nodes; their logs contain the reason")
@@ -305,8 +317,8 @@ class ClusterFinder:
 
     def _find_own(self, membership: Membership) -> Peer | None:
         """Return the member that has this node's store."""
-        store_id = self._state.identity.store_id
-        return next((p for p in membership.peers.values() if p.store_id == store_id), None)
+        own = _store(self.discovery.own_peer())
+        return next((p for p in membership.peers.values() if _store(p) == own), None)
 
     def _callers_with_data(self) -> list[str]:
         """Return the callers of existing clusters. While there are any, this node creates none.
@@ -388,8 +400,8 @@ class ClusterFinder:
         voters = [
             membership.peers[i] for i in membership.conf_state.voters if i in membership.peers
         ]
-        stores = {a.node.store_id for a in answers.values() if not a.is_new}
-        present = {a.node.node_id for a in answers.values() if a.node.store_id in stores} | {own_id}
+        stores = {_store(a.node) for a in answers.values() if not a.is_new}
+        present = {a.node.node_id for a in answers.values() if _store(a.node) in stores} | {own_id}
         # The last answer of a node that stopped just after the creation of the cluster was that it
         # is new, but its disk is the one in the membership.
         empty = [
@@ -397,7 +409,7 @@ class ClusterFinder:
             for peer in voters
             if peer.address in answers
             and answers[peer.address].is_new
-            and answers[peer.address].node.store_id != peer.store_id
+            and _store(answers[peer.address].node) != _store(peer)
             and peer.node_id not in present
         ]
         silent = [
@@ -490,7 +502,8 @@ class ClusterFinder:
         All members start with the same log if they have the first membership. After a change of
         the membership, only the leader can send the log.
         """
-        is_first = membership.index == BOOTSTRAP_INDEX
+        self._state.expects_proof = membership.has_secret_store_ids
+        is_first = membership.index == BOOTSTRAP_INDEX and own.store_id != _store(own)
         first_log = bootstrap_state(membership).snapshot if is_first else None
         await self._assign_id(own.node_id, membership.cluster_uid, first_log, creates=creates)
         self._context.addresses.add_peers(membership.peers)
@@ -514,8 +527,9 @@ class ClusterFinder:
         try:
             if is_new and not self._has_fixed_id:
                 ticket = await remote.request_id(peer.address, peer.store_id, timeout=self._timeout)
+                state.expects_proof = leader.membership.has_secret_store_ids
                 await self._assign_id(ticket.reserved_id, ticket.cluster_uid)
-                # With TLS, the certificate of this id authorizes the change.
+                # With TLS, a leader of release 0.1.0 needs this id in the metadata.
                 await remote.close()
                 remote = connect(leader.leader_address)
             self._context.addresses.add_peers(leader.membership.peers)
@@ -563,10 +577,10 @@ class ClusterFinder:
         # This node can also answer itself, at another name for its address.
         nodes = {own_uid: {self.discovery.process_id}}
         claiming: set[str] = set()
-        stores = {peer.store_id for peer in state.membership.peers.values()}
+        stores = {_store(peer) for peer in state.membership.peers.values()}
         for answer in answers.values():
             # A new node may belong to this cluster, and need this node as the leader.
-            uid = own_uid if answer.node.store_id in stores else answer.membership.cluster_uid
+            uid = own_uid if _store(answer.node) in stores else answer.membership.cluster_uid
             nodes.setdefault(uid, set()).add(answer.process_id)
             if uid != own_uid and any(map(self._is_same_machine, answer.membership.peers.values())):
                 claiming.add(uid)
@@ -574,13 +588,15 @@ class ClusterFinder:
         if state.is_leader:
             is_inactive = self._context.activity.is_inactive
             supporters = sum(not is_inactive(node_id) for node_id in state.membership.peers)
-        rival = next((uid for uid in claiming if len(nodes[uid]) >= supporters), "")
-        for uid in sorted(claiming - {rival} - self._smaller_clusters):
-            self._smaller_clusters.add(uid)
+        credible = sorted(claiming & self._credible_clusters(answers))
+        rival = next((uid for uid in credible if len(nodes[uid]) >= supporters), "")
+        reported, self._smaller_clusters = self._smaller_clusters, claiming - {rival}
+        for uid in sorted(self._smaller_clusters - reported):
             addresses = [a for a, x in answers.items() if x.membership.cluster_uid == uid]
             self._logger.error(
                 "another cluster with the same name (%s) also contains this machine, but fewer "
-                "nodes answer for it: stop its nodes at %s", uid, ", ".join(sorted(addresses)),
+                "nodes answer for it at known addresses: stop its nodes at %s",
+                uid, ", ".join(sorted(addresses)),
             )  # fmt: skip
         if not rival and state.rival_uid == _UNKNOWN:
             if asyncio.get_running_loop().time() - self._started_at >= _LISTEN_BEFORE_LEADING:
@@ -604,6 +620,21 @@ class ClusterFinder:
         state.rival_uid = rival
         if rival and state.is_leader:
             self._context.queue.put_call(self._context.raw.step_down)
+
+    def _credible_clusters(self, answers: Mapping[str, DiscoveryAnswer]) -> set[str]:
+        """Return the UIDs of the clusters that can stop this node from leading.
+
+        Any caller can invent a cluster. Only a node that could create its cluster without asking
+        other nodes depends on callers.
+        """
+        state = self._state
+        is_alone = len(state.membership.conf_state.voters) == 1
+        trusts_callers = is_alone or self._settings.addresses == (state.address,)
+        return {
+            answer.membership.cluster_uid
+            for address, answer in answers.items()
+            if trusts_callers or self.discovery.is_listed(address)
+        }
 
     def _is_same_machine(self, peer: Peer) -> bool:
         own = self.discovery.own_peer()
@@ -637,20 +668,29 @@ def first_membership(
     is a hash that includes the random store ids.
     """
     if initial_peers is not None:
-        stores = {peer.node_id: peer.store_id for peer in nodes}
-        peers = {i: replace(p, store_id=stores[i]) for i, p in initial_peers.items()}
+        found = {peer.node_id: peer for peer in nodes}
+        peers = {
+            i: replace(p, store_id=found[i].store_id, name=found[i].name or p.name)
+            for i, p in initial_peers.items()
+        }
     else:
         ordered = sorted(nodes, key=lambda peer: (peer.machine_name, peer.store_id))
         peers = {i: replace(peer, node_id=i) for i, peer in enumerate(ordered, start=1)}
     fields = [
         cluster_id,
+        MAX_FEATURE_LEVEL,
         *(
-            (i, p.address, p.name, p.store_id, p.initial_role, p.metadata.hex())
+            (i, p.address, p.peer_address, p.name, p.store_id, p.initial_role, p.metadata.hex())
             for i, p in peers.items()
         ),
     ]
     cluster_uid = sha256(json.dumps(fields).encode()).hexdigest()[:32]
     return Membership.of(peers, index=BOOTSTRAP_INDEX, cluster_uid=cluster_uid)
+
+
+def _store(peer: Peer) -> str:
+    """Return a value that identifies the store of `peer`. Most answers have no store ids."""
+    return fingerprint(peer.store_id)
 
 
 def _without_predecessors(members: Iterable[DiscoveryAnswer]) -> list[DiscoveryAnswer]:

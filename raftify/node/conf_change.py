@@ -6,6 +6,7 @@ import asyncio
 import logging
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import replace
+from typing import Final
 
 from raftify.core.confchange_codec import decode_conf_change, decode_conf_change_v2, into_v2
 from raftify.core.raw_node import RawNode
@@ -22,6 +23,7 @@ from raftify.errors import (
     ConfChangeRejected,
     JoinRejected,
     MalformedMessage,
+    PermissionDenied,
     RaftifyError,
     UnsupportedStorageVersion,
 )
@@ -37,6 +39,7 @@ from raftify.peers import (
     check_peer,
 )
 from raftify.records import (
+    BlockMachines,
     CompareStates,
     ReserveId,
     SetAddresses,
@@ -47,6 +50,10 @@ from raftify.records import (
     decode_peers,
     encode_peers,
 )
+
+#: A new id can be at most this far above the highest one. Lower ids count as used, so without a
+#: limit one change could use up all ids.
+_MAX_ID_STEP: Final = 1 << 32
 
 # -- before the proposal --------------------------------------------------------------------
 
@@ -101,13 +108,44 @@ def _check_added_node(node_id: int, peer: Peer | None, membership: Membership) -
             raise ConfChangeRejected(
                 f"the change contains no address for node {node_id}: add the node to its peers"
             )
+        if node_id > membership.max_id + _MAX_ID_STEP:
+            raise ConfChangeRejected(
+                f"id {node_id} is more than 2**32 above the highest id of this cluster, and lower "
+                f"ids could not be used afterwards: use id {membership.max_id + 1}"
+            )
+        if peer.machine_name in membership.blocked_names:
+            raise JoinRejected(
+                f"the machine {peer.machine_name!r} is blocked in this cluster; an administrator "
+                "can undo this with `raftify-cli member unblock`"
+            )
         return
     if peer is not None and peer.store_id and known.store_id not in ("", peer.store_id):
         raise JoinRejected(
-            f"node {node_id} is a member already, with another store (store_id "
-            f"{known.store_id}, not {peer.store_id}). If its disk was lost, remove node "
-            f"{node_id} from the cluster and join again with a new id"
+            f"node {node_id} is a member already, with another store. If its disk was lost, remove "
+            f"node {node_id} from the cluster and join again with a new id"
         )
+
+
+def check_adds_only_itself(name: str, change: ConfChangeV2, membership: Membership) -> None:
+    """Raise PermissionDenied unless `change` only adds one node of the machine `name`."""
+    peers = added_peers(change)
+    if len(change.changes) == len(peers) == 1:
+        single, peer = change.changes[0], peers[0]
+        known = membership.peers.get(peer.node_id)
+        # An administrator may have added the node already, without knowing its name and its store.
+        is_free = known is None or not (known.name or known.store_id)
+        if (
+            is_free
+            and peer.store_id
+            and (peer.node_id, peer.name) == (single.node_id, name)
+            and single.change_type is not ConfChangeType.REMOVE_NODE
+            and change.transition is ConfChangeTransition.AUTO
+        ):
+            return
+    raise PermissionDenied(
+        f"the machine {name!r} is not a member, so it can only add itself: other changes need the "
+        "certificate of an administrator"
+    )
 
 
 def _check_addresses(peers: Iterable[Peer], membership: Membership) -> None:
@@ -215,6 +253,8 @@ def _merge_known_fields(peer: Peer, membership: Membership) -> Peer:
         peer,
         store_id=peer.store_id or known.store_id,
         name=peer.name or known.name,
+        peer_address=peer.peer_address
+        or (known.peer_address if peer.address == known.address else ""),
         metadata=peer.metadata or known.metadata,
     )
 
@@ -401,6 +441,13 @@ class ConfChangeApplier:
                 self.membership = self.membership.reserve(identity, index=entry.index)
             case SetAddresses(peers):
                 self.membership = self.membership.with_addresses(peers, index=entry.index)
+            case BlockMachines(names, unblock):
+                self.membership = self.membership.with_blocked(
+                    names, unblock=unblock, index=entry.index
+                )
+                self._logger.info(
+                    "%s the machines %s", "unblocked" if unblock else "blocked", list(names)
+                )
             case CompareStates() | StateDifference() as command:
                 self._on_state_command(entry.index, command)
             case SetFeatureLevel(level):

@@ -38,7 +38,7 @@ class PeerAddresses:
         self._reported: dict[int, tuple[str, str]] = {}
         # All nodes of a static cluster may be restarted at other addresses at the same time.
         for node_id, peer in (configured or {}).items():
-            if node_id in state.membership.peers:
+            if state.membership.address_of(node_id) not in ("", peer.address):
                 self._record(node_id, peer.address)
 
     def publish(self) -> None:
@@ -53,10 +53,12 @@ class PeerAddresses:
         self._reported = {
             node_id: (address, before)
             for node_id, (address, before) in self._reported.items()
-            if node_id in members and members[node_id].address == before
+            if node_id in members and members[node_id].address_for_members == before
         }
-        moved = {i: replace(members[i], address=a) for i, (a, _) in self._reported.items()}
-        peers = {**self._non_members, **members, **moved}
+        peers = {**self._non_members}
+        for node_id, member in members.items():
+            address, _ = self._reported.get(node_id, (member.address_for_members, ""))
+            peers[node_id] = replace(member, address=address)
         # A machine that lost its disk joins at the address of its old id, which no longer exists.
         joining = {peer.address: i for i, peer in peers.items() if peer.is_joining}
         self._transport.update_peers(
@@ -71,7 +73,7 @@ class PeerAddresses:
     def add_peers(self, peers: Mapping[int, Peer]) -> None:
         """Add the members in a join ticket: a joining node must be able to respond to them."""
         for peer in peers.values():
-            self.record_address(peer.node_id, peer.address)
+            self.record_address(peer.node_id, peer.address_for_members)
 
     def _record(self, node_id: int, address: str) -> bool:
         """Return True if the address was not known."""
@@ -81,17 +83,17 @@ class PeerAddresses:
         if member is None:
             before = self._non_members.pop(node_id, None)
             while len(self._non_members) >= _MAX_NON_MEMBERS:
-                # Any caller can invent ids, and this node connects to each address.
+                # A caller can invent ids, and this node connects to each address.
                 del self._non_members[next(iter(self._non_members))]
             self._non_members[node_id] = Peer(node_id, address)
             return before is None or before.address != address
-        known, _ = self._reported.get(node_id, (member.address, ""))
+        known, _ = self._reported.get(node_id, (member.address_for_members, ""))
         if address == known:
             return False
-        if address == member.address:
+        if address == member.address_for_members:
             self._reported.pop(node_id, None)
         else:
-            self._reported[node_id] = (address, member.address)
+            self._reported[node_id] = (address, member.address_for_members)
         return True
 
 

@@ -8,14 +8,17 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Collection, Coroutine
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from random import Random
 from typing import Final, NamedTuple
 
+from raftify.config.tls import MACHINE_NAME
 from raftify.core.types import INVALID_ID, INVALID_INDEX, HardState
-from raftify.errors import ConfigError, PeerRejected, RaftifyError
+from raftify.errors import ConfigError, PeerRejected, PermissionDenied, RaftifyError
 from raftify.node.context import NodeContext
-from raftify.peers import Address, DiscoveryAnswer, Peer, Peers
+from raftify.peers import Address, DiscoveryAnswer, Peer, Peers, fingerprint
+from raftify.storage.log_state import BOOTSTRAP_INDEX
+from raftify.transport.handshake import is_same_secret
 
 #: Seconds between two questions to the same address.
 _INTERVAL: Final = 1.0
@@ -32,6 +35,8 @@ _TIMEOUT: Final = 2.0
 _EXPIRY: Final = 10.0
 #: Maximum number of callers of other clusters that this node asks in return.
 _MAX_CALLERS: Final = 16
+#: Maximum number of addresses that this node asks because answers named them.
+_MAX_NAMED: Final = 16
 
 
 @dataclass(frozen=True, slots=True)
@@ -43,6 +48,7 @@ class ClusterSettings:
         initial_size: number of nodes that create the cluster, if the addresses are DNS names that
             can have several or missing records. None: each address is one node.
         name: name of this machine; empty for its address.
+        peer_address: see `Peer.peer_address`.
         can_create: create a cluster if all nodes are new.
         was_member: the data directory has the log of an earlier member. The node then creates no
             cluster.
@@ -56,6 +62,7 @@ class ClusterSettings:
     can_create: bool = False
     was_member: bool = False
     initial_peers: Peers | None = None
+    peer_address: str = ""
 
 
 class _Received(NamedTuple):
@@ -88,6 +95,8 @@ class Discovery:
         self._settings = settings
         self._on_answer = on_answer
         self._plan = plan
+        tls = context.config.tls
+        self._has_certified_names = tls is not None and bool(tls.node_name)
         self.process_id = f"{random.getrandbits(64):016x}"
         self._next_round = 0.0
         self._rounds = 0
@@ -102,25 +111,41 @@ class Discovery:
 
     # -- answers ----------------------------------------------------------------------------
 
-    def answer(self, caller_address: str, cluster_uid: str) -> DiscoveryAnswer:
+    def answer(self, caller_address: str, cluster_uid: str, store_id: str) -> DiscoveryAnswer:
         """Return this node's answer; see `NodeApi.discover`."""
         state = self._state
         if caller_address:
             self.record_caller(caller_address, cluster_uid)
+        node, membership = self.own_peer(), state.membership
+        # All nodes that create a cluster store the same first membership.
+        needs_first_log = membership.index == BOOTSTRAP_INDEX and any(
+            is_same_secret(store_id, peer.store_id) for peer in membership.peers.values()
+        )
+        has_old_members = membership.peers and not membership.has_secret_store_ids
+        if not (needs_first_log or has_old_members):
+            membership = membership.redacted(fingerprints=True)
+            if not (self.is_new() and self._settings.addresses):
+                node = replace(node, store_id=fingerprint(node.store_id))
         return DiscoveryAnswer(
             process_id=self.process_id,
-            node=self.own_peer(),
+            node=node,
             is_new=self.is_new(),
             planned_uid=self._plan(),
             leader_id=state.leader_id,
             leader_address=state.leader_address,
-            membership=state.membership,
+            membership=membership,
         )
 
     def own_peer(self) -> Peer:
         """Return this node as a peer. Its id is 0 if it has none yet."""
         state = self._state
-        return Peer(state.node_id, state.address, state.identity.store_id, name=self._settings.name)
+        return Peer(
+            state.node_id,
+            state.address,
+            state.identity.store_id,
+            name=state.name,
+            peer_address=state.peer_address,
+        )
 
     def is_new(self) -> bool:
         """Return True if this node has no log and no vote, and did not receive a join ticket."""
@@ -164,6 +189,14 @@ class Discovery:
         """Return the latest answer of each address, if it is at most `max_age` seconds old."""
         oldest = asyncio.get_running_loop().time() - max_age
         return {a: found.answer for a, found in self._received.items() if found.asked_at >= oldest}
+
+    def is_listed(self, address: str) -> bool:
+        """Return True if the settings or the membership contain `address`.
+
+        Any program can make this node ask another address, and answer there.
+        """
+        members = self._state.membership.peers.values()
+        return address in self.addresses or any(peer.address == address for peer in members)
 
     def has_leader(self) -> bool:
         """Return True if this node leads, or is in contact with a leader."""
@@ -210,13 +243,17 @@ class Discovery:
                 if answer.membership.cluster_uid == state.cluster_uid
                 and answer.node.node_id in active
             }
-        if self.is_new():
-            wanted.update(answer.node.address for answer in self.answers().values())
-        else:
-            for answer in self.answers().values():
+        named: list[str] = []
+        for address, answer in self.answers().items():
+            if self.is_new() and address in self.addresses:
+                wanted.add(answer.node.address)
+            elif self.is_new():
+                named.append(answer.node.address)
+            elif answer.membership.cluster_uid not in ("", state.cluster_uid):
                 # Count all members of another cluster, not only the ones that call.
-                if answer.membership.cluster_uid not in ("", state.cluster_uid):
-                    wanted.update(peer.address for peer in answer.membership.peers.values())
+                named += (peer.address for peer in answer.membership.peers.values())
+        wanted.update(list(dict.fromkeys(named))[:_MAX_NAMED])
+        if not self.is_new():
             wanted.discard(state.address)
         return wanted
 
@@ -238,12 +275,11 @@ class Discovery:
         self.addresses = tuple(dict.fromkeys(found))
 
     async def _ask(self, address: str, now: float) -> None:
-        state = self._state
-        remote = self._transport.connect(address)
-        cluster_uid = "" if self.is_new() else state.cluster_uid
         try:
-            answer = await remote.discover(state.address, cluster_uid, timeout=_TIMEOUT)
-        except PeerRejected as error:
+            answer = await self._call(address)
+            if self._has_certified_names:
+                answer = await self._call_machine(address, answer.node.name)
+        except (PeerRejected, PermissionDenied) as error:
             if address in self.addresses:  # any program can cause a question to another address
                 self.rejections[address] = str(error)
             self._received.pop(address, None)
@@ -253,6 +289,33 @@ class Discovery:
         else:
             self.rejections.pop(address, None)
             self._received[address] = _Received(answer, now)
+        self._on_answer()
+
+    async def _call(self, address: str, name: str = "") -> DiscoveryAnswer:
+        state, is_new = self._state, self.is_new()
+        remote = self._transport.connect(address, name=name)
+        try:
+            return await remote.discover(
+                state.address,
+                "" if is_new else state.cluster_uid,
+                store_id=state.identity.store_id if is_new and self._settings.addresses else "",
+                timeout=_TIMEOUT,
+            )
         finally:
             await remote.close()
-        self._on_answer()
+
+    async def _call_machine(self, address: str, name: str) -> DiscoveryAnswer:
+        """Ask again, and require the certificate of the machine `name`, which is not blocked.
+
+        gRPC does not show the certificate of a server, so the first answer could have any name.
+        """
+        membership = self._state.membership
+        is_member = any(peer.name == name for peer in membership.peers.values())
+        is_blocked = name in membership.blocked_names and not is_member
+        if MACHINE_NAME.fullmatch(name) and not is_blocked:
+            answer = await self._call(address, name)
+            if answer.node.name == name:
+                return answer
+        raise PeerRejected(
+            f"the name {name!r:.60} of the machine at {address} is blocked or invalid"
+        )

@@ -267,7 +267,7 @@ class LeaderClient:
             raise NoLeader(f"{reason}{detail}") from last_error
         if state.is_leader:
             return self._local
-        key = (state.leader_id, state.leader_address)
+        key = self._current_leader()
         remote = self._remotes.get(key)
         if remote is None:
             remote = self._remotes[key] = self._transport.connect(key[1], to_id=key[0])
@@ -284,7 +284,7 @@ class LeaderClient:
         state = self._state
 
         def is_current() -> bool:
-            return key == (state.leader_id, state.leader_address)
+            return key == self._current_leader()
 
         with suppress(NodeStopped):
             while True:
@@ -297,6 +297,11 @@ class LeaderClient:
                 await state.wait_forever_until(is_current)
             self._remotes.pop(key, None)
             await leader.close()
+
+    def _current_leader(self) -> tuple[int, str]:
+        """Return the leader's id, and the address at which members call it."""
+        leader = self._state.membership.peers.get(self._state.leader_id)
+        return self._state.leader_id, leader.address_for_members if leader else ""
 
     def _has_leader(self) -> bool:
         state = self._state

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Coroutine
 from collections.abc import Set as AbstractSet
+from dataclasses import replace
 from typing import Final
 
 from raftify.core.types import INVALID_INDEX, Message, MessageType
@@ -52,16 +53,28 @@ class MembershipMonitor:
         own = state.membership.peers.get(state.node_id)
         if own is not None and not own.store_id and (is_due or self._ticks == 1):
             self._announce_store_id()
+        # Until the membership has the store id, new members cannot verify this node.
+        is_urgent = own is not None and not own.store_id and self._task is None
+        if own is not None and (is_due or is_urgent) and not self._is_busy():
+            current = self._current(own)
+            if current != own and (is_due or state.leader_id):
+                self._start(self._update_own_peer(own, current), "report its address")
         if not is_due:
             return
         if own is None:
             if state.membership.was_removed(state.node_id):
                 self._confirm_removal()
             return
-        has_changed = own.address != state.address or (state.name and own.name != state.name)
-        if has_changed and not self._is_busy():
-            self._start(self._update_own_address(own), "report its address")
         self._check_leader()
+
+    def _current(self, own: Peer) -> Peer:
+        """Return what the membership should contain about this node."""
+        state = self._state
+        own = replace(own, address=state.address, name=state.name or own.name)
+        if not state.membership.has_secret_store_ids:
+            return own  # release 0.1.0 would ignore the other fields
+        store_id = own.store_id or state.identity.store_id
+        return replace(own, store_id=store_id, peer_address=state.peer_address)
 
     def _check_leader(self) -> None:
         """Contact the members if this learner had no contact with a leader for a long time.
@@ -98,7 +111,7 @@ class MembershipMonitor:
         self.contact_members()
 
     def _announce_store_id(self) -> None:
-        """Let every member record this node's store id, which is not in the log (decision 19).
+        """Let the members record this node's proof until the log has its store id (decision 19).
 
         Without it they could not detect that this node lost its disk and returned with an empty
         one. Followers may have no other reason to contact each other before the first election. The
@@ -139,10 +152,9 @@ class MembershipMonitor:
             self._task.cancel()
             await asyncio.wait([self._task])
 
-    async def _update_own_address(self, old: Peer) -> None:
-        """Ask the leader to record this node's current address and name in the membership."""
+    async def _update_own_peer(self, old: Peer, peer: Peer) -> None:
+        """Ask the leader to record this node's addresses, name and store id in the membership."""
         state = self._state
-        peer = Peer(state.node_id, state.address, name=state.name)
         try:
             await self._leader.call(
                 lambda leader, remaining: leader.set_peers([peer], timeout=remaining),
@@ -150,8 +162,13 @@ class MembershipMonitor:
                 what="the change of this node's address",
             )
         except RaftifyError as error:
-            self._logger.warning("could not update own address to %s: %s", state.address, error)
+            if state.leader_id or old.address != peer.address:
+                self._logger.warning("could not update own address to %s: %s", state.address, error)
         else:
-            self._logger.info(
-                "node %d moved from %s to %s", state.node_id, old.machine_name, peer.machine_name
-            )
+            if (old.address, old.name) != (peer.address, peer.name):
+                self._logger.info(
+                    "node %d moved from %s to %s",
+                    state.node_id,
+                    old.machine_name,
+                    peer.machine_name,
+                )

@@ -91,6 +91,7 @@ class RaftNode(Generic[Machine_co]):
         cluster = cluster or ClusterSettings()
         self.state = NodeState(identity, address, storage.membership(), cluster.name)
         self.state.state_machine = state_machine
+        self.state.peer_address = cluster.peer_address
         log = WriteBehindLog(storage, self._on_snapshot_missing)
         self.context = self._create_context(log, transport, executors)
         self._runner = StateMachineRunner(state_machine, self.context.executors)
@@ -151,8 +152,8 @@ class RaftNode(Generic[Machine_co]):
             skip_bcast_commit=settings.skip_bcast_commit or self.config.commit_broadcast_delay > 0,
         )
 
-    def _answer(self, caller_address: str, cluster_uid: str) -> DiscoveryAnswer:
-        return self._finder.discovery.answer(caller_address, cluster_uid)
+    def _answer(self, caller_address: str, cluster_uid: str, store_id: str) -> DiscoveryAnswer:
+        return self._finder.discovery.answer(caller_address, cluster_uid, store_id)
 
     def report(self) -> dict[str, object]:
         """Return the internal state as plain values. A stopped node returns its last state."""

@@ -8,18 +8,20 @@ from collections.abc import Callable, Sequence
 from typing import BinaryIO, Final
 
 from raftify.core.raw_node import SnapshotStatus
-from raftify.core.types import INVALID_ID, Message, Snapshot
+from raftify.core.types import INVALID_ID, ConfChangeV2, Message, Snapshot
 from raftify.errors import NodeRemoved, NodeStopped, PeerRejected, RaftifyError, StoreIdMismatch
 from raftify.node.api import NodeService
+from raftify.node.authentication import Authenticator
+from raftify.node.conf_change import check_adds_only_itself
 from raftify.node.context import NodeContext
 from raftify.node.discovery import Discovery
 from raftify.node.membership_monitor import MembershipMonitor
 from raftify.node.removal import check_not_removed
 from raftify.node.snapshots import SnapshotManager
-from raftify.peers import MIN_FEATURE_LEVEL
 from raftify.records import SnapshotDescriptor, SnapshotSink
 from raftify.transport.handshake import check_feature_levels
 from raftify.transport.interface import Handshake, check_cluster_uid
+from raftify.transport.roles import Caller
 
 #: Seconds after which an unchanged rejection is logged again, as a warning.
 _REPEAT_INTERVAL: Final = 30.0
@@ -54,40 +56,36 @@ class PeerServiceImpl:
         self._rejected_by: set[int] = set()
         #: The last error of each peer, and when it was logged. It repeats about once a second.
         self._logged: dict[int, tuple[str, float]] = {}
-        #: The store id that each member had at the first contact.
-        self._store_ids = context.storage.known_store_ids()
+        self._authenticator = Authenticator(context, discovery.has_leader)
         self.api = api
         self.leader = api.leader
 
     # -- handshakes -------------------------------------------------------------------------
 
-    def handshake(self) -> Handshake:
-        state, identity = self._state, self._state.identity
-        return Handshake(
-            cluster_id=identity.cluster_id,
-            from_id=identity.node_id,
-            from_store_id=identity.store_id,
-            to_id=INVALID_ID,
-            from_address=state.address,
-            cluster_uid=state.cluster_uid,
-            feature_level=max(state.membership.feature_level, MIN_FEATURE_LEVEL),
-        )
+    def handshake(self, to_id: int = INVALID_ID) -> Handshake:
+        return self._authenticator.handshake(to_id)
 
-    def is_member(self, node_id: int, store_id: str) -> bool:
-        known = self._known_store_id(node_id)
-        return bool(known) and known == store_id
+    def is_member(self, node_id: int) -> bool:
+        return node_id in self._state.membership.peers
+
+    def identify(self, certified: Caller, handshake: Handshake | None) -> Caller:
+        return self._authenticator.identify(certified, handshake)
+
+    def check_join(self, machine_name: str, change: ConfChangeV2) -> None:
+        check_adds_only_itself(machine_name, change, self._state.membership)
 
     def check_handshake(self, handshake: Handshake) -> None:
         """Check the caller's identity, and record its address.
 
         Raises:
             PeerRejected: the caller belongs to another cluster, possibly of the same name, or looks
-                for another node, or is neither a member nor knows the cluster's UID, or its release
-                does not support the feature level of this cluster.
+                for another node, or its release does not support the feature level of this cluster.
+            PermissionDenied: the caller has not proved that it belongs to this cluster.
             NodeRemoved: the caller was removed from the cluster.
             StoreIdMismatch: the caller's id is known with another store, so its disk was wiped.
         """
         identity, membership = self._state.identity, self._state.membership
+        self._authenticator.check_certificate(handshake)
         if handshake.cluster_id != identity.cluster_id:
             raise PeerRejected(
                 f"this node belongs to cluster {identity.cluster_id!r}, the caller to "
@@ -109,48 +107,16 @@ class PeerServiceImpl:
             handshake.max_feature_level,
             required=membership.feature_level,
         )
-        check_not_removed(handshake.from_id, self._state, self.api.voter_removal)
-        self._check_store_id(handshake.from_id, handshake.from_store_id)
-        if (
-            self._state.cluster_uid
-            and not handshake.cluster_uid
-            and not self._is_known(handshake.from_id)
-        ):
-            raise PeerRejected(
-                f"node {handshake.from_id} is not a member of cluster {identity.cluster_id!r} and "
-                "did not send its cluster_uid: request a join ticket with Raft.request_id"
-            )
+        try:
+            check_not_removed(handshake.from_id, self._state, self.api.voter_removal)
+            self._authenticator.check_sender(handshake)
+        except (NodeRemoved, StoreIdMismatch) as error:
+            self._authenticator.sign(error, handshake)
+            raise
         if handshake.from_id in membership.peers:
             self._context.activity.feature_levels[handshake.from_id] = handshake.max_feature_level
         if handshake.from_address:
             self._context.addresses.record_address(handshake.from_id, handshake.from_address)
-
-    def _is_known(self, node_id: int) -> bool:
-        membership = self._state.membership
-        return membership.is_member(node_id) or node_id in membership.peers
-
-    def _known_store_id(self, node_id: int) -> str:
-        peer = self._state.membership.peers.get(node_id)
-        return (peer.store_id if peer else "") or self._store_ids.get(node_id, "")
-
-    def _check_store_id(self, node_id: int, store_id: str) -> None:
-        known = self._known_store_id(node_id)
-        if not known:
-            # The number of callers that are not members has no limit, so they are not stored.
-            if self._state.membership.is_member(node_id):
-                self._store_ids[node_id] = store_id
-                self._context.background.add(
-                    self._context.executors.storage.run(
-                        self._storage.save_peer_store_id, node_id, store_id
-                    ),
-                    "save the store id of a peer",
-                )
-        elif known != store_id:
-            raise StoreIdMismatch(
-                f"node {node_id} has another store than before (store_id {store_id}, known "
-                f"{known}): its disk was wiped or replaced, so its votes are lost. Remove node "
-                f"{node_id} from the cluster and let the machine join with a new id"
-            )
 
     # -- messages and reports ---------------------------------------------------------------
 
@@ -187,6 +153,10 @@ class PeerServiceImpl:
         Rejections with either error count together. If this node has no membership to compare with,
         one rejection is sufficient.
         """
+        is_from_member = self._authenticator.is_from_member
+        if isinstance(error, NodeRemoved | StoreIdMismatch) and not is_from_member(node_id, error):
+            # Its text is not logged: it could advise the operator to delete data.
+            error = PeerRejected(f"ignored {type(error).__name__} without the proof of a member")
         self._log_rejection(node_id, error)
         if not isinstance(error, NodeRemoved | StoreIdMismatch):
             return

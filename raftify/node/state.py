@@ -88,6 +88,10 @@ class NodeState:
         self.joining_cluster_uid = ""
         #: `Peer.name` of this node, from its settings.
         self.name = name
+        #: `Peer.peer_address` of this node, from its settings.
+        self.peer_address = ""
+        #: For a node without a membership: True if the members of its cluster have its store id.
+        self.expects_proof = False
         #: What a node without a leader waits for, for messages to the user.
         self.waiting_for = ""
         #: The UID of another cluster to which this machine belongs. While it is set, the node does

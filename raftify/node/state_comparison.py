@@ -90,7 +90,9 @@ class StateComparison:
     async def _compare(self) -> None:
         index = await self._append(CompareStates())
         peers = self._state.membership.peers
-        found = await asyncio.gather(*(self._ask(i, p.address, index) for i, p in peers.items()))
+        found = await asyncio.gather(
+            *(self._ask(i, p.address_for_members, index) for i, p in peers.items())
+        )
         digests = {i: digest for i, digest in zip(peers, found, strict=True) if digest}
         if len(set(digests.values())) > 1:
             await self._report(index, digests)

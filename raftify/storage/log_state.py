@@ -237,7 +237,9 @@ def recovered_peer(membership: Membership, identity: StoreIdentity, address: str
             f"the membership does not contain node {identity.node_id}: specify its address"
         )
     address = address or own.address
-    return replace(own, address=address, store_id=identity.store_id, is_joining=False)
+    return replace(
+        own, address=address, store_id=identity.store_id, is_joining=False, peer_address=""
+    )
 
 
 def plan_recovery(
@@ -267,6 +269,7 @@ def plan_recovery(
         cluster_uid=cluster_uid,
         predecessor_uids=tuple(filter(None, (*old.predecessor_uids, old.cluster_uid))),
         feature_level=old.feature_level,
+        blocked_names=old.blocked_names,
     )
     descriptor = replace(decode_descriptor(state.snapshot), membership=membership)
     metadata = state.snapshot.metadata

@@ -9,7 +9,6 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
-from dataclasses import replace
 from functools import partial
 from typing import Final
 
@@ -18,6 +17,7 @@ from raftify.core.types import Message, MessageType
 from raftify.errors import AddressInUse, NodeStopped, PeerRejected, PeerUnreachable, RaftifyError
 from raftify.peers import Peer
 from raftify.transport.interface import (
+    Handshake,
     PeerService,
     RemoteNode,
     Transport,
@@ -58,7 +58,9 @@ class MemoryRemote(RpcClient):
             self._find_service(any_cluster=rpc.any_cluster).api, request, Config(), timeout
         )
 
-    def bind(self, cluster_id: str, cluster_uid: str, *, forward: bool) -> None:
+    def bind(
+        self, cluster_id: str, cluster_uid: str, *, forward: bool, caller: Handshake | None = None
+    ) -> None:
         """Do nothing: only nodes use this connection, and they check the cluster themselves."""
 
     async def close(self) -> None:
@@ -144,7 +146,7 @@ class MemoryTransport(Transport):
                 task.add_done_callback(self._tasks.discard)
             queue.put_nowait(message)
 
-    def connect(self, address: str, *, to_id: int = 0) -> RemoteNode:
+    def connect(self, address: str, *, to_id: int = 0, name: str = "") -> RemoteNode:
         return MemoryRemote(partial(self._find_service, address))
 
     def _find_service(self, address: str, *, any_cluster: bool = False) -> PeerService:
@@ -194,7 +196,7 @@ class MemoryTransport(Transport):
             raise PeerUnreachable(f"no node listens on {address}")
         if self.service is None:
             raise NodeStopped("this node has stopped")
-        receiver.service.check_handshake(replace(self.service.handshake(), to_id=to))
+        receiver.service.check_handshake(self.service.handshake(to))
         copied = message_from_wire(message_to_wire(message))
         if copied.msg_type is MessageType.SNAPSHOT:
             await self._send_snapshot(to, copied, receiver.service)

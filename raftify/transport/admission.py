@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Iterator
+from collections import Counter
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
 from contextlib import AbstractContextManager, contextmanager
 from functools import partial
 from typing import Any, Final, TypeAlias, TypeVar, cast
@@ -12,6 +13,7 @@ import grpc
 
 from raftify.errors import MalformedMessage, Overloaded, RaftifyError, TransportError
 from raftify.transport.channel import MESSAGES_METHOD
+from raftify.transport.roles import Caller
 from raftify.transport.rpc_errors import Context, abort
 from raftify.transport.rpcs import RPCS
 from raftify.wire import codec
@@ -30,7 +32,7 @@ _NON_MEMBERS: Final = 0
 
 
 class ConcurrencyLimiter:
-    """Limits the number of running calls. Other callers cannot use up the capacity of members.
+    """Limits the number of running calls. Each role has its own capacity.
 
     Args:
         max_client_calls: see `Config.max_client_calls`.
@@ -38,27 +40,30 @@ class ConcurrencyLimiter:
 
     def __init__(self, max_client_calls: int) -> None:
         self._max_client_calls = max_client_calls
-        self._client_calls = 0
+        self._calls: Counter[Caller] = Counter()
         self._streams: dict[tuple[str, int], list[asyncio.Task[object]]] = {}
         self._preempted: set[asyncio.Task[object]] = set()
 
     @contextmanager
-    def client_call(self) -> Iterator[None]:
-        """Count a client call while it runs.
+    def call(self, caller: Caller) -> Iterator[None]:
+        """Count a call while it runs.
 
         Raises:
-            Overloaded: too many client calls are running.
+            Overloaded: too many calls of such callers are running.
         """
-        if self._client_calls >= self._max_client_calls:
+        # A member forwards the calls of many clients.
+        if not caller.node_id and self._calls[caller] >= self._max_client_calls:
             raise Overloaded(
                 f"this node already serves {self._max_client_calls} client calls "
                 "(Config.max_client_calls): retry later, or use fewer concurrent calls"
             )
-        self._client_calls += 1
+        self._calls[caller] += 1
         try:
             yield
         finally:
-            self._client_calls -= 1
+            self._calls[caller] -= 1
+            if not self._calls[caller]:
+                del self._calls[caller]
 
     @contextmanager
     def peer_stream(self, kind: str, from_id: int, *, is_member: bool) -> Iterator[None]:
@@ -114,9 +119,8 @@ _MAX_PROPOSALS: Final = 65_536
 _MESSAGE_FIELD: Final = 1
 
 _Handler: TypeAlias = "grpc.RpcMethodHandler[_Q, _A]"
-_Metadata: TypeAlias = "Iterable[tuple[str, str | bytes]] | None"
-#: Counts a call with this metadata while it runs, or raises Overloaded.
-Admit: TypeAlias = Callable[[_Metadata], AbstractContextManager[None]]
+#: Checks the caller of the RPC with this name, and counts the call while it runs.
+Admit: TypeAlias = Callable[[str, Context], AbstractContextManager[None]]
 
 
 class DecodeErrorInterceptor(grpc.aio.ServerInterceptor):
@@ -124,7 +128,7 @@ class DecodeErrorInterceptor(grpc.aio.ServerInterceptor):
 
     For a unary call, gRPC would read the request before the handler starts, without a time limit
     and with its own error. Therefore the interceptor turns each unary call into a stream with one
-    request, and `admit` counts it before the request is read.
+    request, and `admit` checks it before the request is read.
     """
 
     def __init__(self, admit: Admit) -> None:
@@ -139,11 +143,12 @@ class DecodeErrorInterceptor(grpc.aio.ServerInterceptor):
         if handler is None or handler.request_deserializer is None:
             return handler
         method = handler_call_details.method
+        name = method.rpartition("/")[2]
         # `RaftServicer.Messages` decodes its batches itself.
         read = (
             None
             if method == MESSAGES_METHOD
-            else partial(_read, handler.request_deserializer, method.rpartition("/")[2])
+            else partial(_read, handler.request_deserializer, name)
         )
         if handler.stream_stream is not None:
             return grpc.stream_stream_rpc_method_handler(
@@ -159,7 +164,7 @@ class DecodeErrorInterceptor(grpc.aio.ServerInterceptor):
 
         async def read_and_serve(_: AsyncIterator[bytes], context: Context) -> _A:
             try:
-                with self._admit(context.invocation_metadata()):
+                with self._admit(name, context):
                     return await serve(parse(await _read_single(context)), context)
             except RaftifyError as error:
                 await abort(context, error)

@@ -22,6 +22,7 @@ from raftify.errors import ConfigError, PeerUnreachable, TransportError
 from raftify.fork import FORK_HINT
 from raftify.transport.rpc_errors import classify_connection_error, describe
 from raftify.transport.tls import channel_credentials, version_of
+from raftify.transport.trust import revocations_of, verify_server
 from raftify.wire import raft_service_pb2 as pb
 from raftify.wire.raft_service_pb2_grpc import (
     RaftServiceServicer,
@@ -46,8 +47,10 @@ _IDLE_MS: Final = 120_000
 #: Concurrent calls on one connection. gRPC queues further calls on the client.
 _STREAMS_PER_CONNECTION: Final = 256
 _METADATA_BYTES: Final = 16 * 1024
-#: File descriptors for the log, snapshots and outgoing connections.
+#: File descriptors for the log, snapshots, outgoing connections and the port for members.
 _OWN_FILES: Final = 200
+#: A member needs at most four connections.
+PEER_PORT_CONNECTIONS: Final = 100
 _MIN_CONNECTIONS: Final = 64
 _NO_LIMIT: Final = (1 << 31) - 1
 
@@ -142,17 +145,17 @@ def check_process() -> None:
     os.environ.setdefault("GRPC_ENABLE_FORK_SUPPORT", "0")
 
 
-def open_channel(address: str, config: Config, *, to_id: int = 0) -> grpc.aio.Channel:
+def open_channel(address: str, config: Config, *, dns_name: str = "") -> grpc.aio.Channel:
     """Return a new channel to `address`. It connects at the first call.
 
-    With TLS and `TlsConfig.node_name`, it accepts only the certificate of node `to_id`.
+    With TLS, the certificate of the server must have `dns_name` if that is given.
     """
     check_process()
     tls, options = config.tls, channel_options(config)
     if tls is None:
         channel = grpc.aio.insecure_channel(address, options=options)
     else:
-        if name := tls.dns_name_of(to_id):
+        if name := dns_name or tls.server_name_override:
             options = (*options, ("grpc.ssl_target_name_override", name))
         channel = grpc.aio.secure_channel(address, channel_credentials(tls), options=options)
     _in_use.add(channel)
@@ -228,12 +231,14 @@ class Dialer:
     (grpc/grpc#43360). With a node that is down, this would use more and more memory.
 
     The channel of a failed attempt is closed, because gRPC would delay the next attempt. If `stub`
-    raises an exception, nothing was sent.
+    raises an exception, nothing was sent. With TLS, `name` is the machine that must answer.
     """
 
-    def __init__(self, address: str, config: Config, *, to_id: int = 0) -> None:
+    def __init__(self, address: str, config: Config, *, name: str = "") -> None:
         self._address = address
-        self._to_id = to_id
+        self._name = name
+        #: The certificate of the server, if there is a revocation list.
+        self._server_certificate = b""
         self._config = config
         self._channel: grpc.aio.Channel | None = None
         self._stub: RaftStub | None = None
@@ -250,7 +255,12 @@ class Dialer:
         """
         self._check_open()
         channel, stub = self._channel, self._stub
-        if channel is not None and stub is not None and _is_ready(channel):
+        if (
+            channel is not None
+            and stub is not None
+            and _is_ready(channel)
+            and not self.is_revoked()
+        ):
             return stub
         if self._attempt is None:
             self._attempt = asyncio.get_running_loop().create_task(
@@ -274,6 +284,11 @@ class Dialer:
             await asyncio.wait((self._attempt,))
         await self._close_channel()
 
+    def is_revoked(self) -> bool:
+        """Return True if the server's certificate was revoked after the connection was made."""
+        tls, certificate = self._config.tls, self._server_certificate
+        return tls is not None and bool(certificate) and revocations_of(tls).contains(certificate)
+
     def _check_open(self) -> None:
         if self._closed:
             raise PeerUnreachable(f"the connection to {self._address} was closed by this program")
@@ -286,9 +301,15 @@ class Dialer:
 
     async def _connect(self) -> RaftStub:
         await self.renew_certificates()
+        tls = self._config.tls
+        dns_name = "" if tls is None else tls.dns_name_of(self._name)
+        if tls is not None and tls.crl:
+            await self._close_channel()  # the server may have a new certificate
+            self._server_certificate = await verify_server(self._address, tls, self._name)
+            dns_name = revocations_of(tls).unique_name(self._server_certificate) or dns_name
         if self._channel is None or self._stub is None:
-            self._certificates = version_of(self._config.tls)
-            self._channel = open_channel(self._address, self._config, to_id=self._to_id)
+            self._certificates = version_of(tls)
+            self._channel = open_channel(self._address, self._config, dns_name=dns_name)
             self._stub = stub_of(self._channel)
         channel, stub = self._channel, self._stub
         state = channel.get_state(try_to_connect=True)
@@ -312,7 +333,7 @@ class Dialer:
         except grpc.aio.AioRpcError as error:
             if error.code() is grpc.StatusCode.UNAVAILABLE:
                 return classify_connection_error(
-                    error.details() or "", self._address, self._config.tls, node_id=self._to_id
+                    error.details() or "", self._address, self._config.tls, name=self._name
                 )
             reason = describe(error)
         else:
@@ -332,4 +353,4 @@ class Dialer:
 
 
 def _is_ready(channel: grpc.aio.Channel) -> bool:
-    return channel.get_state(try_to_connect=True) is _READY
+    return channel.get_state() is _READY

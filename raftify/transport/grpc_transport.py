@@ -9,7 +9,8 @@ import logging
 import random
 import re
 import socket
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import replace
 from typing import Final
 
 import grpc
@@ -19,7 +20,7 @@ from raftify.core.types import INVALID_ID, Message, MessageType
 from raftify.errors import AddressInUse, ConfigError, NodeStopped, PeerUnreachable
 from raftify.peers import Peer
 from raftify.transport.admission import DecodeErrorInterceptor
-from raftify.transport.channel import create_server, register
+from raftify.transport.channel import PEER_PORT_CONNECTIONS, create_server, register
 from raftify.transport.interface import PeerService, RemoteNode, Transport
 from raftify.transport.peer_stream import PeerStream
 from raftify.transport.remote_node import GrpcRemoteNode
@@ -27,6 +28,7 @@ from raftify.transport.rpc_errors import settle
 from raftify.transport.server import RaftServicer
 from raftify.transport.snapshot_sender import SnapshotSender
 from raftify.transport.tls import CertificateExpiryMonitor, server_credentials
+from raftify.transport.trust import revocations_of
 
 #: Seconds in which the server sends the remaining bytes of finished calls.
 _SERVER_GRACE: Final = 0.5
@@ -46,6 +48,7 @@ class GrpcTransport(Transport):
     Args:
         listen_address: `host:port` to listen on. Port 0 selects a free port; see `port`. It can
             differ from the address to which the other nodes connect.
+        peer_listen_address: `host:port` of a second port, which serves only members.
         source: random source of the reconnect delays.
     """
 
@@ -55,17 +58,18 @@ class GrpcTransport(Transport):
         config: Config,
         logger: logging.Logger,
         *,
+        peer_listen_address: str = "",
         source: random.Random | None = None,
     ) -> None:
-        self._listen_address = listen_address
         self._config = config
         self._logger = logger
         self._source = source if source is not None else random.Random()
-        self._server: grpc.aio.Server | None = None
-        #: gRPC uses this object at each TLS handshake, but does not keep a reference to it.
-        self._credentials: grpc.ServerCredentials | None = None
-        self._serving: set[asyncio.Task[object]] = set()
-        self._servicer: RaftServicer | None = None
+        self._listeners = [_Listener(listen_address, config, logger)]
+        if peer_listen_address:
+            limited = replace(config, max_connections=PEER_PORT_CONNECTIONS)
+            self._listeners.append(
+                _Listener(peer_listen_address, limited, logger, is_peer_port=True)
+            )
         self._service: PeerService | None = None
         self._streams: dict[int, PeerStream] = {}
         self._snapshots: SnapshotSender | None = None
@@ -75,29 +79,19 @@ class GrpcTransport(Transport):
         self._expiry = (
             CertificateExpiryMonitor(config.tls, logger) if config.tls is not None else None
         )
-        #: The port on which the server listens; 0 before `start`.
-        self.port = 0
+
+    @property
+    def port(self) -> int:
+        """The port of `listen_address`; 0 before `start`."""
+        return self._listeners[0].port
 
     async def start(self, service: PeerService) -> None:
-        if self._server is not None or self._stopped:
+        if self.port or self._stopped:
             raise NodeStopped("a transport can be started only once: create a new one")
-        _check_certificate(self._config, service.handshake().from_id)
-        addresses = await self._wait_for_own_address()
+        _check_certificate(self._config, self._logger)
         self._service = service
-        self._servicer = RaftServicer(service, self._config, self._logger, self._on_contact)
-        interceptor = DecodeErrorInterceptor(self._servicer.admission)
-        server = create_server(self._config, [interceptor])
-        register(self._servicer, server)
-        try:
-            self._bind(server, addresses)
-        except RuntimeError as error:
-            raise _in_use(self._listen_address) from error
-        before = asyncio.all_tasks()
-        # `stop` must also stop a server whose start was cancelled.
-        self._server = server
-        await server.start()
-        # Other code may have started tasks, too. gRPC's tasks have a known coroutine name.
-        self._serving = {t for t in asyncio.all_tasks() - before if _is_server_task(t)}
+        for listener in self._listeners:
+            await listener.start(service, self._on_contact)
         if self._expiry is not None:
             self._expiry.start()
         self._snapshots = SnapshotSender(
@@ -106,31 +100,6 @@ class GrpcTransport(Transport):
             source=self._source,
             logger=self._logger,
         )
-
-    async def _wait_for_own_address(self) -> list[str]:
-        """Return the result of `_resolve_own_address`. Wait while the host name is unknown."""
-        loop = asyncio.get_running_loop()
-        next_warning = loop.time()
-        while True:
-            try:
-                return await _resolve_own_address(self._listen_address)
-            except OSError as error:
-                if loop.time() >= next_warning:
-                    self._logger.warning(
-                        "cannot listen on %s yet, trying again: %s",
-                        self._listen_address, error.strerror,
-                    )  # fmt: skip
-                    next_warning = loop.time() + _WARNING_INTERVAL
-            await asyncio.sleep(_RESOLVE_INTERVAL)
-
-    def _bind(self, server: grpc.aio.Server, addresses: Sequence[str]) -> None:
-        if self._config.tls is not None:
-            self._credentials = server_credentials(self._config.tls)
-        for address in addresses:
-            if self._credentials is None:
-                self.port = server.add_insecure_port(address)
-            else:
-                self.port = server.add_secure_port(address, self._credentials)
 
     def update_peers(self, peers: Mapping[int, Peer]) -> None:
         service, snapshots = self._service, self._snapshots
@@ -170,13 +139,14 @@ class GrpcTransport(Transport):
             if stream is not None:
                 stream.send(message)
 
-    def connect(self, address: str, *, to_id: int = 0) -> RemoteNode:
-        own = self._service.handshake() if self._service is not None else None
+    def connect(self, address: str, *, to_id: int = 0, name: str = "") -> RemoteNode:
+        own = self._service.handshake(to_id) if self._service is not None else None
         remote = GrpcRemoteNode(
             address,
             self._config,
             cluster_id=own.cluster_id if own is not None else "",
             to_id=to_id,
+            name=own.to_name if own is not None and to_id else name,
             cluster_uid=own.cluster_uid if own is not None else "",
             caller=own if own is not None and own.from_id != INVALID_ID else None,
             forward=False,
@@ -214,15 +184,8 @@ class GrpcTransport(Transport):
         if self._retiring:
             await asyncio.wait(self._retiring, timeout=max(deadline - loop.time(), 0))
             await settle(*self._retiring)
-        if self._servicer is not None:
-            await self._servicer.close(grace=max(deadline - loop.time(), 0))
-        if self._server is not None:
-            server, self._server = self._server, None
-            if any(task.cancelled() for task in self._serving):
-                _leak_server(server, self._credentials)
-                return
-            # All calls have ended. Without a grace period gRPC would still log an error.
-            await server.stop(_SERVER_GRACE)
+        remaining = max(deadline - loop.time(), 0)
+        await asyncio.gather(*(listener.stop(grace=remaining) for listener in self._listeners))
 
     def _retire(self, stream: PeerStream) -> None:
         closing = asyncio.get_running_loop().create_task(
@@ -230,6 +193,79 @@ class GrpcTransport(Transport):
         )
         self._retiring.add(closing)
         closing.add_done_callback(self._retiring.discard)
+
+
+class _Listener:
+    """A gRPC server on one port. Each has its own limits for connections and calls."""
+
+    def __init__(
+        self, address: str, config: Config, logger: logging.Logger, *, is_peer_port: bool = False
+    ) -> None:
+        self._listen_address = address
+        self._config = config
+        self._logger = logger
+        self._is_peer_port = is_peer_port
+        self._server: grpc.aio.Server | None = None
+        #: gRPC uses this object at each TLS handshake, but does not keep a reference to it.
+        self._credentials: grpc.ServerCredentials | None = None
+        self._serving: set[asyncio.Task[object]] = set()
+        self._servicer: RaftServicer | None = None
+        self.port = 0
+
+    async def start(self, service: PeerService, on_contact: Callable[[int], None]) -> None:
+        addresses = await self._wait_for_own_address()
+        self._servicer = RaftServicer(
+            service, self._config, self._logger, on_contact, is_peer_port=self._is_peer_port
+        )
+        interceptor = DecodeErrorInterceptor(self._servicer.admission)
+        server = create_server(self._config, [interceptor])
+        register(self._servicer, server)
+        try:
+            self._bind(server, addresses)
+        except RuntimeError as error:
+            raise _in_use(self._listen_address) from error
+        before = asyncio.all_tasks()
+        # `stop` must also stop a server whose start was cancelled.
+        self._server = server
+        await server.start()
+        # Other code may have started tasks, too. gRPC's tasks have a known coroutine name.
+        self._serving = {t for t in asyncio.all_tasks() - before if _is_server_task(t)}
+
+    async def _wait_for_own_address(self) -> list[str]:
+        """Return the result of `_resolve_own_address`. Wait while the host name is unknown."""
+        loop = asyncio.get_running_loop()
+        next_warning = loop.time()
+        while True:
+            try:
+                return await _resolve_own_address(self._listen_address)
+            except OSError as error:
+                if loop.time() >= next_warning:
+                    self._logger.warning(
+                        "cannot listen on %s yet, trying again: %s",
+                        self._listen_address, error.strerror,
+                    )  # fmt: skip
+                    next_warning = loop.time() + _WARNING_INTERVAL
+            await asyncio.sleep(_RESOLVE_INTERVAL)
+
+    def _bind(self, server: grpc.aio.Server, addresses: Sequence[str]) -> None:
+        if self._config.tls is not None:
+            self._credentials = server_credentials(self._config.tls)
+        for address in addresses:
+            if self._credentials is None:
+                self.port = server.add_insecure_port(address)
+            else:
+                self.port = server.add_secure_port(address, self._credentials)
+
+    async def stop(self, *, grace: float) -> None:
+        if self._servicer is not None:
+            await self._servicer.close(grace=grace)
+        if self._server is not None:
+            server, self._server = self._server, None
+            if any(task.cancelled() for task in self._serving):
+                _leak_server(server, self._credentials)
+                return
+            # All calls have ended. Without a grace period gRPC would still log an error.
+            await server.stop(_SERVER_GRACE)
 
 
 def connect(address: str, config: Config, *, cluster_id: str = "", to_id: int = 0) -> RemoteNode:
@@ -259,14 +295,18 @@ def _is_server_task(task: asyncio.Task[object]) -> bool:
     return name == "AioServer._server_main_loop"
 
 
-def _check_certificate(config: Config, node_id: int) -> None:
-    """Raise ConfigError if the TLS settings are not valid for node `node_id`."""
+def _check_certificate(config: Config, logger: logging.Logger) -> None:
+    """Raise ConfigError if the TLS settings are not valid for a node. Warn if they are weak."""
     if config.tls is None:
         return
     # The files may have changed since the Config was created.
-    faults = config.tls.problems() or config.tls.problems_for_node(node_id)
+    faults = config.tls.problems() or config.tls.problems_for_node()
     if faults:
         raise ConfigError("; ".join(f"tls: {fault}" for fault in faults))
+    if config.tls.crl:
+        revocations_of(config.tls)
+    if warning := config.tls.role_warning():
+        logger.warning("tls: %s", warning)
 
 
 async def _resolve_own_address(address: str) -> list[str]:

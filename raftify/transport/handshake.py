@@ -2,22 +2,33 @@
 
 from __future__ import annotations
 
+import hmac
 from collections.abc import Iterable, Sequence
+from functools import lru_cache
 from typing import Final
 from urllib.parse import quote, unquote
 
 import grpc
 
 from raftify.core.types import INVALID_ID, LOCAL_MESSAGE_TYPES, Message, MessageType
-from raftify.errors import JoinRejected, MalformedMessage, PeerRejected, StepLocalMessage
+from raftify.errors import (
+    JoinRejected,
+    MalformedMessage,
+    NodeRemoved,
+    PeerRejected,
+    StepLocalMessage,
+)
 from raftify.peers import FEATURE_LEVEL_RELEASES, MAX_FEATURE_LEVEL, MIN_FEATURE_LEVEL
 from raftify.transport.interface import Handshake, check_cluster_uid
 
 Metadata = tuple[tuple[str, str | bytes], ...]
+ReceivedMetadata = Iterable[tuple[str, str | bytes]] | None
 
 CLUSTER_KEY: Final = "raftify-cluster"
 FROM_KEY: Final = "raftify-from"
 STORE_ID_KEY: Final = "raftify-store-id"
+SENDER_PROOF_KEY: Final = "raftify-sender-proof"
+RECEIVER_PROOF_KEY: Final = "raftify-receiver-proof"
 TO_KEY: Final = "raftify-to"
 ADDRESS_KEY: Final = "raftify-address"
 #: The cluster's unique id (`Membership.cluster_uid`). Empty or missing until the caller knows it.
@@ -33,9 +44,50 @@ ACCEPTED_KEY: Final = "raftify-accepted-by"
 #: Likewise: the size of the largest message that it accepts (`Config.max_grpc_message_bytes`).
 LIMIT_KEY: Final = "raftify-max-message-bytes"
 
-_INVALID_SENDER: Final = "the caller's node id is 0, which is not a valid id"
+#: A node stores the first proof of some members.
+_MAX_PROOF_LENGTH: Final = 256
 #: The protocol version at feature level 0. Each feature level has the next version.
 _FIRST_PROTOCOL_VERSION: Final = 2
+
+
+def sender_proof(store_id: str, from_id: int, to_id: int) -> str:
+    """Return the proof for node `to_id` that node `from_id` has the store `store_id`."""
+    return _proof(store_id, f"sender {from_id} {to_id}")
+
+
+def receiver_proof(store_id: str, from_id: int, to_id: int) -> str:
+    """Return the proof that node `from_id` knows `store_id`, the store id of node `to_id`."""
+    return _proof(store_id, f"receiver {from_id} {to_id}")
+
+
+def rejection_proof(store_id: str, error: PeerRejected, handshake: Handshake) -> str:
+    """Return the proof that the node with `store_id` has answered `handshake` with `error`.
+
+    It covers the caller's proof. So an attacker cannot pass on the answer to its own handshake.
+    """
+    is_acked = isinstance(error, NodeRemoved) and error.acked_by_quorum
+    caller = f"{handshake.from_id} {handshake.sender_proof}"
+    return _proof(store_id, f"rejection {type(error).__name__} {is_acked} {caller}")
+
+
+def is_same_secret(shown: str, secret: str) -> bool:
+    """Compare in constant time. An empty value proves nothing."""
+    return bool(shown) and hmac.compare_digest(shown.encode(), secret.encode())
+
+
+@lru_cache(maxsize=256)  # the handshake is checked for each batch of messages
+def _proof(store_id: str, statement: str) -> str:
+    return hmac.digest(store_id.encode(), statement.encode(), "sha256").hex() if store_id else ""
+
+
+def _identity_metadata(handshake: Handshake) -> Metadata:
+    fields = (
+        (FROM_KEY, str(handshake.from_id)),
+        (STORE_ID_KEY, quote(handshake.from_store_id)),
+        (SENDER_PROOF_KEY, handshake.sender_proof),
+        (RECEIVER_PROOF_KEY, handshake.receiver_proof),
+    )
+    return tuple((key, value) for key, value in fields if value)
 
 
 def peer_metadata(handshake: Handshake) -> Metadata:
@@ -43,8 +95,7 @@ def peer_metadata(handshake: Handshake) -> Metadata:
     return (
         *_protocol_metadata(handshake.feature_level, handshake.max_feature_level),
         (CLUSTER_KEY, quote(handshake.cluster_id)),
-        (FROM_KEY, str(handshake.from_id)),
-        (STORE_ID_KEY, quote(handshake.from_store_id)),
+        *_identity_metadata(handshake),
         (TO_KEY, str(handshake.to_id)),
         (ADDRESS_KEY, quote(handshake.from_address)),
         (CLUSTER_UID_KEY, quote(handshake.cluster_uid)),
@@ -73,16 +124,13 @@ def caller_metadata(
     if cluster_uid:
         metadata += ((CLUSTER_UID_KEY, quote(cluster_uid)),)
     if caller is not None:
-        metadata += (
-            (FROM_KEY, str(caller.from_id)),
-            (STORE_ID_KEY, quote(caller.from_store_id)),
-        )
+        metadata += _identity_metadata(caller)
     if not forward:
         metadata += ((FORWARD_KEY, "no"),)
     return metadata
 
 
-def wants_forwarding(metadata: Iterable[tuple[str, str | bytes]] | None) -> bool:
+def wants_forwarding(metadata: ReceivedMetadata) -> bool:
     """Return True if a member that does not lead must forward this call to the leader.
 
     Calls of nodes are never forwarded, so two nodes cannot forward a call to each other forever.
@@ -94,7 +142,7 @@ def wants_forwarding(metadata: Iterable[tuple[str, str | bytes]] | None) -> bool
     return FROM_KEY not in fields and fields.get(FORWARD_KEY) != "no" and not is_release_0_1_0
 
 
-def read_handshake(metadata: Iterable[tuple[str, str | bytes]] | None) -> Handshake:
+def read_handshake(metadata: ReceivedMetadata) -> Handshake:
     """Return the handshake in the metadata of a peer's call.
 
     Raises:
@@ -104,21 +152,23 @@ def read_handshake(metadata: Iterable[tuple[str, str | bytes]] | None) -> Handsh
     fields = _text_fields(metadata)
     feature_level, max_feature_level = _feature_levels(fields)
     check_feature_levels(feature_level, max_feature_level)
-    missing = [k for k in (CLUSTER_KEY, FROM_KEY, STORE_ID_KEY, TO_KEY) if k not in fields]
+    missing = [k for k in (CLUSTER_KEY, FROM_KEY, TO_KEY) if k not in fields]
     if missing:
         raise PeerRejected(f"the handshake is incomplete: {', '.join(missing)} is missing")
     from_id = _number(fields, FROM_KEY)
     if from_id == INVALID_ID:
-        raise PeerRejected(_INVALID_SENDER)
+        raise PeerRejected("the caller's node id is 0, which is not a valid id")
     return Handshake(
         cluster_id=unquote(fields[CLUSTER_KEY]),
         from_id=from_id,
-        from_store_id=unquote(fields[STORE_ID_KEY]),
+        from_store_id=unquote(fields.get(STORE_ID_KEY, ""))[:_MAX_PROOF_LENGTH],
         to_id=_number(fields, TO_KEY),
         from_address=unquote(fields.get(ADDRESS_KEY, "")),
         cluster_uid=unquote(fields.get(CLUSTER_UID_KEY, "")),
         feature_level=feature_level,
         max_feature_level=max_feature_level,
+        sender_proof=fields.get(SENDER_PROOF_KEY, "")[:_MAX_PROOF_LENGTH],
+        receiver_proof=fields.get(RECEIVER_PROOF_KEY, "")[:_MAX_PROOF_LENGTH],
     )
 
 
@@ -127,7 +177,7 @@ def is_accepted(answer: grpc.aio.Metadata) -> bool:
     return answer.get(ACCEPTED_KEY) is not None
 
 
-def negotiated_message_bytes(metadata: Iterable[tuple[str, str | bytes]] | None, own: int) -> int:
+def negotiated_message_bytes(metadata: ReceivedMetadata, own: int) -> int:
     """Return the size of the largest message that both ends accept; `own` is this end's limit."""
     fields = _text_fields(metadata).get(LIMIT_KEY, "")
     if fields.isascii() and fields.isdigit() and 0 < len(fields) < 20:
@@ -135,9 +185,7 @@ def negotiated_message_bytes(metadata: Iterable[tuple[str, str | bytes]] | None,
     return own
 
 
-def check_caller(
-    metadata: Iterable[tuple[str, str | bytes]] | None, own: Handshake, *, joins: bool = False
-) -> None:
+def check_caller(metadata: ReceivedMetadata, own: Handshake, *, joins: bool = False) -> None:
     """Check the cluster and the node that a client call is meant for, if it names them.
 
     Args:
@@ -172,33 +220,19 @@ def check_caller(
         )
 
 
-def caller_node_id(
-    metadata: Iterable[tuple[str, str | bytes]] | None,
-) -> tuple[int, str] | None:
-    """Return the node id and the store id that the caller claims; None for a client.
+def handshake_of_call(metadata: ReceivedMetadata) -> Handshake | None:
+    """Return the handshake of a caller that claims to be a member; None for other callers.
+
+    A joining node does not name the receiver, and sends no proof.
 
     Raises:
-        PeerRejected: the node id is invalid.
+        PeerRejected: see `read_handshake`.
     """
     fields = _text_fields(metadata)
-    if FROM_KEY not in fields:
-        return None
-    from_id = _number(fields, FROM_KEY)
-    if from_id == INVALID_ID:
-        raise PeerRejected(_INVALID_SENDER)
-    return from_id, unquote(fields.get(STORE_ID_KEY, ""))
+    return read_handshake(metadata) if FROM_KEY in fields and TO_KEY in fields else None
 
 
-def check_names_cluster(metadata: Iterable[tuple[str, str | bytes]] | None) -> None:
-    """Raise PeerRejected if the metadata has no cluster name. `check_caller` compares the name."""
-    if not _text_fields(metadata).get(CLUSTER_KEY):
-        raise PeerRejected(
-            f"the call has a Raft message but names no cluster: send the cluster's id as metadata "
-            f"{CLUSTER_KEY} (the argument cluster_id of raftify.transport.connect)"
-        )
-
-
-def _text_fields(metadata: Iterable[tuple[str, str | bytes]] | None) -> dict[str, str]:
+def _text_fields(metadata: ReceivedMetadata) -> dict[str, str]:
     pairs = metadata if metadata is not None else ()
     return {key: value for key, value in pairs if isinstance(value, str)}
 
@@ -274,7 +308,7 @@ def check_messages(messages: Sequence[Message], handshake: Handshake, *, to_id: 
 
 
 def validate_unary_message(message: Message, *, to_id: int) -> None:
-    """Check a message that came without a handshake. The node checks that `from_` is a member.
+    """Check a message that came outside of a stream.
 
     Raises:
         PeerRejected: the message has no sender, or is for another node.

@@ -9,7 +9,7 @@ from __future__ import annotations
 import asyncio
 from abc import ABC, abstractmethod
 from collections.abc import Awaitable, Callable, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import BinaryIO, Protocol, TypeVar
 
 from raftify.core.types import ConfChangeV2, Message, Snapshot
@@ -25,6 +25,7 @@ from raftify.peers import (
     Peers,
 )
 from raftify.records import SnapshotSink
+from raftify.transport.roles import Caller
 
 T = TypeVar("T")
 
@@ -34,20 +35,30 @@ class Handshake:
     """Sent at the start of each call between nodes. The receiver rejects a mismatch (PeerRejected).
 
     Attributes:
+        from_store_id: only at feature level 0, for release 0.1.0; otherwise empty.
         from_address: the caller's address. A node without a membership sends its responses there.
         cluster_uid: see `Membership.cluster_uid`; empty until known.
         feature_level: `Membership.feature_level` of the caller. The receiver must support it.
         max_feature_level: the highest level that the caller's release supports.
+        sender_proof: shows that the caller has its own store id.
+        receiver_proof: shows that the caller knows the receiver's store id.
+        from_name: the machine name in the caller's certificate. It is not sent: the transport of
+            the receiver sets it.
+        to_name: the machine name that the receiver's certificate must have. It is not sent.
     """
 
     cluster_id: str
     from_id: int
-    from_store_id: str
+    from_store_id: str = field(repr=False)
     to_id: int
     from_address: str = ""
     cluster_uid: str = ""
     feature_level: int = MIN_FEATURE_LEVEL
     max_feature_level: int = MAX_FEATURE_LEVEL
+    sender_proof: str = field(default="", repr=False)
+    receiver_proof: str = field(default="", repr=False)
+    from_name: str = ""
+    to_name: str = ""
 
 
 def check_cluster_uid(theirs: str, ours: str, cluster_id: str) -> None:
@@ -104,6 +115,12 @@ class NodeApi(Protocol):
         """See `MembershipChanges.raise_feature_level`."""
         ...
 
+    async def block_machines(
+        self, names: Sequence[str], *, timeout: float, unblock: bool = False
+    ) -> Membership:
+        """See `MembershipChanges.block_machines`."""
+        ...
+
     async def initialize(self, peers: Peers, *, timeout: float) -> Membership:
         """Create a cluster of `peers`, starting at this node; return the membership.
 
@@ -136,13 +153,15 @@ class NodeApi(Protocol):
     async def get_peers(self, *, timeout: float) -> ClusterView: ...
 
     async def discover(
-        self, caller_address: str, cluster_uid: str, *, timeout: float
+        self, caller_address: str, cluster_uid: str, *, timeout: float, store_id: str = ""
     ) -> DiscoveryAnswer:
         """Return what this node knows about its cluster, for a node without a leader.
 
         Args:
             caller_address: address of the calling node. This node may ask it in return.
             cluster_uid: of the caller's cluster; empty if it has none.
+            store_id: of the caller if it is new. It then receives the store ids of a first
+                membership that contains this one.
         """
         ...
 
@@ -188,11 +207,10 @@ class NodeApi(Protocol):
         ...
 
     async def send_message(self, message: Message, *, timeout: float) -> None:
-        """Deliver one Raft message. For tools, tests and programs without streams.
+        """Deliver one Raft message of the calling member. For tools and tests.
 
         Raises:
             PeerRejected: the sender is not a member, or the message is for another node or cluster.
-            NodeRemoved: the sender was removed from the cluster.
             StepLocalMessage: nodes do not send this message type.
         """
         ...
@@ -201,12 +219,15 @@ class NodeApi(Protocol):
 class RemoteNode(NodeApi, Protocol):
     """A connection to a remote node."""
 
-    def bind(self, cluster_id: str, cluster_uid: str, *, forward: bool) -> None:
+    def bind(
+        self, cluster_id: str, cluster_uid: str, *, forward: bool, caller: Handshake | None = None
+    ) -> None:
         """Set for which cluster the further calls are. Nodes of other clusters reject them.
 
         Args:
             forward: a member that does not lead forwards the calls of a client to the leader.
                 Otherwise it rejects them with NotLeader, which names the leader.
+            caller: make the calls as this member.
         """
         ...
 
@@ -254,20 +275,39 @@ class PeerService(Protocol):
     @property
     def leader(self) -> LeaderApi: ...
 
-    def handshake(self) -> Handshake:
-        """Return the current handshake of this node, with `to_id` 0.
+    def handshake(self, to_id: int = 0) -> Handshake:
+        """Return this node's current handshake for node `to_id`; without proofs if that is 0.
 
         A new node has the id 0 until it receives one, and a joining node has no `cluster_uid` until
         it knows its cluster.
         """
         ...
 
-    def is_member(self, node_id: int, store_id: str) -> bool:
-        """Return True if `node_id` is a member and `store_id` is the known id of its store."""
+    def is_member(self, node_id: int) -> bool:
+        """Return True if this node's membership contains `node_id`."""
         ...
 
     def check_handshake(self, handshake: Handshake) -> None:
-        """Raise PeerRejected if the caller may not send messages to this node."""
+        """Raise PeerRejected or PermissionDenied if the caller may not send Raft messages.
+
+        PermissionDenied is normal for a moment while a node joins. The caller tries again soon.
+        """
+        ...
+
+    def identify(self, certified: Caller, handshake: Handshake | None) -> Caller:
+        """Return a caller with its current role in the cluster.
+
+        Args:
+            certified: the caller according to its certificate alone.
+            handshake: None unless the caller claims to be a member.
+
+        Raises:
+            PeerRejected, PermissionDenied: the claim is false, or the machine is blocked.
+        """
+        ...
+
+    def check_join(self, machine_name: str, change: ConfChangeV2) -> None:
+        """Raise PermissionDenied unless `change` only adds one node of this machine."""
         ...
 
     def broadcast_commit(self) -> None:
@@ -330,10 +370,11 @@ class Transport(ABC):
         """
 
     @abstractmethod
-    def connect(self, address: str, *, to_id: int = 0) -> RemoteNode:
+    def connect(self, address: str, *, to_id: int = 0, name: str = "") -> RemoteNode:
         """Return a connection to `address`, which is opened at the first call.
 
-        If `to_id` is given, a node with another id rejects the calls.
+        If `to_id` is given, this node calls as a member, and a node with another id rejects the
+        calls. Otherwise `name` can be the machine name that the node's certificate must have.
         """
 
     async def resolve(self, address: str) -> Sequence[str]:

@@ -7,14 +7,13 @@ import logging
 import random
 from collections import deque
 from contextlib import suppress
-from dataclasses import replace
 from typing import Final
 
 import grpc
 
 from raftify.config import Config
 from raftify.core.types import Message
-from raftify.errors import PeerRejected, RaftifyError, TransportError
+from raftify.errors import PeerRejected, PermissionDenied, RaftifyError, TransportError
 from raftify.transport.channel import Dialer, max_payload_bytes, max_reassembled_bytes
 from raftify.transport.handshake import is_accepted, negotiated_message_bytes, peer_metadata
 from raftify.transport.interface import PeerService
@@ -133,8 +132,9 @@ class PeerStream:
         self.address = address
         self._peer_id = peer_id
         self._name = f"node {peer_id} at {address}"
-        self._handshake = replace(service.handshake(), to_id=peer_id)
+        self._handshake = service.handshake(peer_id)
         self._config = config
+        self._dialer = Dialer(address, config, name=self._handshake.to_name)
         self._service = service
         self._source = source
         self._logger = logger
@@ -185,12 +185,15 @@ class PeerStream:
     # -- the task ---------------------------------------------------------------------------
 
     async def _run(self) -> None:
-        dialer = Dialer(self.address, self._config, to_id=self._peer_id)
+        name = self._handshake.to_name
         try:
             while not self._closing:
                 self._contacted.clear()
+                if name != (known := self._service.handshake(self._peer_id).to_name):
+                    await self._dialer.close()
+                    name, self._dialer = known, Dialer(self.address, self._config, name=known)
                 try:
-                    pause = await self._connect_and_send(dialer)
+                    pause = await self._connect_and_send()
                 except Exception:
                     # A bug in one stream must not stop the node's communication with this peer.
                     self._logger.exception("sending to %s failed, reconnecting", self._name)
@@ -198,7 +201,7 @@ class PeerStream:
                 if not self._closing:
                     await self._pause(*pause)
         finally:
-            await dialer.close()
+            await self._dialer.close()
 
     async def _pause(self, shortest: float, longest: float) -> None:
         """Wait for a random time. It is `shortest` if the peer connects to this node."""
@@ -208,17 +211,17 @@ class PeerStream:
             async with asyncio.timeout(delay - shortest):
                 await self._contacted.wait()
 
-    async def _connect_and_send(self, dialer: Dialer) -> tuple[float, float]:
+    async def _connect_and_send(self) -> tuple[float, float]:
         """Connect, and run one stream; return the range of the delay before the next one."""
         try:
-            await dialer.renew_certificates()
-            stub = await dialer.stub(timeout=self._config.request_timeout)
+            await self._dialer.renew_certificates()
+            stub = await self._dialer.stub(timeout=self._config.request_timeout)
         except TransportError as error:
             if self._config.tls is not None and is_tls_failure(error):
                 self._on_untrusted(error)
                 return _RETRY_REJECTED
             return self._on_connection_lost(str(error))
-        self._handshake = replace(self._service.handshake(), to_id=self._peer_id)
+        self._handshake = self._service.handshake(self._peer_id)
         return await self._run_stream(stub.Messages(metadata=peer_metadata(self._handshake)))
 
     async def _run_stream(self, call: _Call) -> tuple[float, float]:
@@ -232,6 +235,8 @@ class PeerStream:
                 await self._send_batches(call)
                 if (self._closing or self._needs_new_handshake()) and not call.done():
                     await finish_writing(call)
+                    async with asyncio.timeout(self._config.request_timeout):
+                        await asyncio.shield(ending)
             error = await ending
         except StreamEnded:
             # The batch is lost. Raft sends it again.
@@ -269,10 +274,11 @@ class PeerStream:
                 await queue.filled.wait()
 
     def _needs_new_handshake(self) -> bool:
-        # A joining node learns the cluster uid during the stream, and must send it from then on.
+        # A joining node learns the cluster uid and the store ids during the stream.
         # After the feature level was raised, a peer of an older release must reject this node.
-        now, sent = self._service.handshake(), self._handshake
-        return (now.cluster_uid, now.feature_level) != (sent.cluster_uid, sent.feature_level)
+        return (
+            self._service.handshake(self._peer_id) != self._handshake or self._dialer.is_revoked()
+        )
 
     # -- events -----------------------------------------------------------------------------
 
@@ -309,6 +315,12 @@ class PeerStream:
         if isinstance(typed, PeerRejected):
             self._on_rejected(typed)
             return _RETRY_REJECTED
+        if isinstance(typed, PermissionDenied):
+            # The peer accepts a joining node as soon as it has the new membership.
+            since = self._lost_since
+            if since is not None and self._loop.time() - since > _KEEP_QUEUE_SECONDS:
+                self._on_rejected(typed)
+            return self._on_connection_lost(str(typed))
         if error is None or error.code() in _UNREACHABLE_CODES:
             return self._on_connection_lost(
                 describe(error) if error is not None else "it closed the stream"

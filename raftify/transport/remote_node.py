@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Sequence
+from typing import Final
 
 import grpc
 
@@ -46,6 +47,10 @@ from raftify.wire import codec
 from raftify.wire import eraftpb_pb2 as epb
 from raftify.wire import raft_service_pb2 as pb
 
+#: Limits for the response to Discover, because any caller can make a node ask its address.
+_MAX_ANSWER_BYTES: Final = 2 << 20
+_MAX_ANSWER_NODES: Final = 2048
+
 
 class RpcClient(ABC):
     """Implements `NodeApi` for a remote node. Subclasses provide the connection and `propose`."""
@@ -56,7 +61,9 @@ class RpcClient(ABC):
         """See `NodeApi.applied_index`."""
 
     @abstractmethod
-    def bind(self, cluster_id: str, cluster_uid: str, *, forward: bool) -> None:
+    def bind(
+        self, cluster_id: str, cluster_uid: str, *, forward: bool, caller: Handshake | None = None
+    ) -> None:
         """See `RemoteNode.bind`."""
 
     @abstractmethod
@@ -104,6 +111,13 @@ class RpcClient(ABC):
             ) from error
         return membership_from_wire(response.membership)
 
+    async def block_machines(
+        self, names: Sequence[str], *, timeout: float, unblock: bool = False
+    ) -> Membership:
+        request = pb.BlockMachinesRequest(machines=pb.MachineNames(names=names, unblock=unblock))
+        response = await self._call(rpcs.BLOCK_MACHINES, request, timeout=timeout)
+        return membership_from_wire(response.membership)
+
     async def wait_until_caught_up(self, node_id: int, *, timeout: float) -> int:
         request = pb.WaitUntilCaughtUpRequest(node_id=node_id)
         return (await self._call(rpcs.WAIT_UNTIL_CAUGHT_UP, request, timeout=timeout)).matched
@@ -140,10 +154,15 @@ class RpcClient(ABC):
         )
 
     async def discover(
-        self, caller_address: str, cluster_uid: str, *, timeout: float
+        self, caller_address: str, cluster_uid: str, *, timeout: float, store_id: str = ""
     ) -> DiscoveryAnswer:
-        request = pb.DiscoverRequest(address=caller_address, cluster_uid=cluster_uid)
+        request = pb.DiscoverRequest(
+            address=caller_address, cluster_uid=cluster_uid, store_id=store_id
+        )
         response = await self._call(rpcs.DISCOVER, request, timeout=timeout)
+        nodes = len(response.membership.peers) + len(response.membership.reservations)
+        if nodes > _MAX_ANSWER_NODES or response.ByteSize() > _MAX_ANSWER_BYTES:
+            raise MalformedMessage("the response to Discover is too large")
         return DiscoveryAnswer(
             process_id=response.process_id,
             node=peer_from_wire(response.node),
@@ -205,6 +224,7 @@ class GrpcRemoteNode(RpcClient):
         *,
         cluster_id: str = "",
         to_id: int = 0,
+        name: str = "",
         cluster_uid: str = "",
         caller: Handshake | None = None,
         forward: bool = True,
@@ -212,7 +232,7 @@ class GrpcRemoteNode(RpcClient):
     ) -> None:
         self.address = address
         self._config = config
-        self._cluster_id = cluster_id
+        self._name = name
         self._to_id = to_id
         self._caller = caller
         self._metadata = caller_metadata(cluster_id, to_id, cluster_uid, caller, forward=forward)
@@ -224,9 +244,12 @@ class GrpcRemoteNode(RpcClient):
     def applied_index(self) -> int:
         return self._proposals.applied_index
 
-    def bind(self, cluster_id: str, cluster_uid: str, *, forward: bool) -> None:
+    def bind(
+        self, cluster_id: str, cluster_uid: str, *, forward: bool, caller: Handshake | None = None
+    ) -> None:
         """See `RemoteNode.bind`. A proposal stream that is already open is not affected."""
-        self._cluster_id = cluster_id
+        if caller is not None:
+            self._caller, self._to_id = caller, caller.to_id
         self._metadata = caller_metadata(
             cluster_id, self._to_id, cluster_uid, self._caller, forward=forward
         )
@@ -257,21 +280,12 @@ class GrpcRemoteNode(RpcClient):
                 "create a client for each thread, or use asyncio.run_coroutine_threadsafe"
             )
         self._loop = loop
-        self._dialer = Dialer(self.address, self._config, to_id=self._to_id)
+        self._dialer = Dialer(self.address, self._config, name=self._name)
         self._proposals = ProposalStream(self.address, self._config, self._dialer, self._metadata)
 
     def propose(self, data: bytes, *, timeout: float) -> asyncio.Future[bytes]:
         self._enter_loop()
         return self._proposals.propose(data, timeout=timeout)
-
-    async def send_message(self, message: Message, *, timeout: float) -> None:
-        """See `NodeApi.send_message`. Without a cluster id, request it from the node first."""
-        loop = asyncio.get_running_loop()
-        deadline = loop.time() + timeout
-        if not self._cluster_id:
-            view = await self.get_peers(timeout=timeout)
-            self.bind(view.cluster_id, view.membership.cluster_uid, forward=True)
-        await super().send_message(message, timeout=max(deadline - loop.time(), 0))
 
     async def _send(self, rpc: Rpc[Q, A], request: Q, timeout: float) -> A:
         self._enter_loop()

@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import asyncio
 import re
-from collections.abc import Iterable, Mapping
 from typing import Final, Never, Protocol, TypeAlias, TypeVar
 
 import grpc
@@ -21,7 +20,6 @@ from raftify.errors import (
     MalformedMessage,
     OutcomeUnknown,
     PeerUnreachable,
-    PermissionDenied,
     ProposalTooLarge,
     RaftifyError,
     TransportError,
@@ -249,7 +247,7 @@ _CAUSES: Final = (
 
 
 def classify_connection_error(
-    details: str, where: str, tls: TlsConfig | None, *, node_id: int = 0
+    details: str, where: str, tls: TlsConfig | None, *, name: str = ""
 ) -> PeerUnreachable | CertificateRejected:
     """Return a typed error with the cause of a failed connection.
 
@@ -259,6 +257,7 @@ def classify_connection_error(
     Args:
         details: gRPC's error text.
         where: the address or name of the other node.
+        name: the machine name that its certificate must have.
     """
     if tls is None:
         if _CLOSED.search(details):
@@ -272,8 +271,8 @@ def classify_connection_error(
             f"the certificate of {where} is not valid for ca_cert {tls.ca_cert}: {reason}"
         )
     if _NAME.search(details):
-        name = tls.dns_name_of(node_id)
-        wanted = f"the DNS name {name!r}" if name else "the host name that was used"
+        dns_name = tls.dns_name_of(name)
+        wanted = f"the DNS name {dns_name!r}" if dns_name else "the host name that was used"
         return CertificateRejected(f"the certificate of {where} is not issued for {wanted}")
     if _NO_TLS.search(details):
         return CertificateRejected(
@@ -310,51 +309,3 @@ def _certificate_hint(tls: TlsConfig) -> str:
     if faults:
         return "; ".join(faults)
     return f"the node may have rejected the certificate {tls.cert}: see its log"
-
-
-def check_names_node(
-    auth: Mapping[str, Iterable[bytes]], tls: TlsConfig | None, node_id: int
-) -> None:
-    """Check that a caller's certificate is issued for node `node_id` (see `TlsConfig.node_name`).
-
-    Args:
-        auth: `context.auth_context()`. Wildcards in DNS names are not supported.
-
-    Raises:
-        CertificateRejected: the certificate has another name.
-    """
-    if tls is None or not tls.node_name or not node_id:
-        return
-    wanted = tls.dns_name_of(node_id)
-    names = _names_in(auth)
-    if wanted.lower() not in (name.lower() for name in names):
-        raise CertificateRejected(
-            f"the caller claims to be node {node_id}, but its certificate does not have the DNS "
-            f"name {wanted!r}; its DNS names are: {_listed(names)}"
-        )
-
-
-def check_names_admin(
-    auth: Mapping[str, Iterable[bytes]], tls: TlsConfig | None, call: str
-) -> None:
-    """Check that a client's certificate has one of `TlsConfig.admin_names`.
-
-    Raises:
-        PermissionDenied: it has none of them.
-    """
-    if tls is None or not tls.admin_names:
-        return
-    names = _names_in(auth)
-    if not {name.lower() for name in tls.admin_names} & {name.lower() for name in names}:
-        raise PermissionDenied(
-            f"{call} requires a certificate with one of the DNS names in TlsConfig.admin_names "
-            f"({_listed(tls.admin_names)}); the caller's DNS names are: {_listed(names)}"
-        )
-
-
-def _names_in(auth: Mapping[str, Iterable[bytes]]) -> list[str]:
-    return [name.decode("ascii", "replace") for name in auth.get("peer_dns", ())]
-
-
-def _listed(names: Iterable[str]) -> str:
-    return ", ".join(names) or "none"

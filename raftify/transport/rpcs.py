@@ -1,4 +1,4 @@
-"""The table of unary RPCs: name, messages, handler, default timeout and required role of each.
+"""The table of unary RPCs: name, messages, handler, default timeout and allowed roles of each.
 
 `RaftServicer` serves the table, and `RpcClient` (remote_node.py) calls it. To add an RPC:
 
@@ -12,7 +12,8 @@
    An RPC for administrators is also listed in tests/transport/test_tls.py and
    docs/guide/security.md.
 
-The streaming RPCs (Messages, InstallSnapshot, ProposeStream) are in separate modules.
+The streaming RPCs (Messages, InstallSnapshot, ProposeStream) are in separate modules. The first two
+are for nodes of the cluster. ProposeStream has the roles of Propose.
 """
 
 from __future__ import annotations
@@ -20,13 +21,12 @@ from __future__ import annotations
 import math
 from collections.abc import Awaitable, Callable, Mapping
 from dataclasses import dataclass
-from enum import Enum
 from types import MappingProxyType
 from typing import Any, Final, Generic, TypeVar
 
 from raftify.config import Config
 from raftify.errors import OutcomeUnknown, QueryFailed
-from raftify.peers import ClusterJoinTicket, ClusterView
+from raftify.peers import ClusterJoinTicket, ClusterView, Membership
 from raftify.records import (
     initial_peers_from_wire,
     membership_to_wire,
@@ -36,6 +36,7 @@ from raftify.records import (
 from raftify.transport.channel import payload_limit
 from raftify.transport.handshake import validate_unary_message
 from raftify.transport.interface import LeaderApi, NodeApi
+from raftify.transport.roles import CallerRole
 from raftify.wire import codec
 from raftify.wire import raft_service_pb2 as pb
 
@@ -47,16 +48,6 @@ A = TypeVar("A")
 _DEADLINE_MARGIN: Final = 0.1
 
 
-class CallerRole(Enum):
-    """The role that a call requires. With TLS, the caller proves its role by its certificate."""
-
-    CLIENT = "client"
-    #: For calls that change the membership or the leader, read the whole state or take a snapshot.
-    ADMINISTRATOR = "administrator"
-    #: For calls of members. The request names the member in `node_id`, or in its `message`.
-    MEMBER = "member"
-
-
 @dataclass(frozen=True, slots=True)
 class Rpc(Generic[Q, A]):
     """One unary RPC.
@@ -65,6 +56,7 @@ class Rpc(Generic[Q, A]):
         name: as in protos/raft_service.proto.
         handler: takes the node, the request and the timeout in seconds.
         default_timeout: the `Config` setting that applies if the caller sets no time limit.
+        roles: the callers that may make the call; see `authorization.authorize`.
         is_mutation: the call may have taken effect if its response is lost.
         has_payload: the request carries an entry, a query or a message, so it may be as large as
             `Config.max_grpc_message_bytes`. Other requests are limited to 256 KiB.
@@ -78,7 +70,7 @@ class Rpc(Generic[Q, A]):
     response: type[A]
     handler: Callable[[NodeApi, Q, float], Awaitable[A]]
     default_timeout: str
-    role: CallerRole
+    roles: tuple[CallerRole, ...]
     is_mutation: bool = True
     has_payload: bool = False
     any_cluster: bool = False
@@ -149,7 +141,7 @@ async def _initialize(
 ) -> pb.ChangeConfigResponse:
     peers = initial_peers_from_wire(request.members)
     membership = await node.initialize(peers, timeout=timeout)
-    return pb.ChangeConfigResponse(membership=membership_to_wire(membership))
+    return _changed(membership)
 
 
 async def _request_id(
@@ -164,21 +156,28 @@ async def _change_config(
 ) -> pb.ChangeConfigResponse:
     change = codec.conf_change_from_wire(request.change)
     membership = await node.change_config(change, timeout=timeout, force=request.force)
-    return pb.ChangeConfigResponse(membership=membership_to_wire(membership))
+    return _changed(membership)
 
 
 async def _leave_joint(
     node: NodeApi, _request: pb.Empty, timeout: float
 ) -> pb.ChangeConfigResponse:
     membership = await node.leave_joint(timeout=timeout)
-    return pb.ChangeConfigResponse(membership=membership_to_wire(membership))
+    return _changed(membership)
 
 
 async def _raise_feature_level(
     node: NodeApi, _request: pb.Empty, timeout: float
 ) -> pb.ChangeConfigResponse:
     membership = await node.raise_feature_level(timeout=timeout)
-    return pb.ChangeConfigResponse(membership=membership_to_wire(membership))
+    return _changed(membership)
+
+
+async def _block_machines(
+    node: NodeApi, request: pb.BlockMachinesRequest, timeout: float
+) -> pb.ChangeConfigResponse:
+    names, unblock = tuple(request.machines.names), request.machines.unblock
+    return _changed(await node.block_machines(names, unblock=unblock, timeout=timeout))
 
 
 async def _wait_until_caught_up(
@@ -195,7 +194,9 @@ async def _get_peers(node: NodeApi, _request: pb.Empty, timeout: float) -> pb.Ge
 async def _discover(
     node: NodeApi, request: pb.DiscoverRequest, timeout: float
 ) -> pb.DiscoverResponse:
-    answer = await node.discover(request.address, request.cluster_uid, timeout=timeout)
+    answer = await node.discover(
+        request.address, request.cluster_uid, timeout=timeout, store_id=request.store_id
+    )
     return pb.DiscoverResponse(
         process_id=answer.process_id,
         node=peer_to_wire(answer.node),
@@ -256,8 +257,13 @@ async def _send_message(node: NodeApi, request: pb.SendMessageRequest, timeout: 
     return pb.Empty()
 
 
-_ADMIN: Final = CallerRole.ADMINISTRATOR
-_CLIENT: Final = CallerRole.CLIENT
+_MEMBER: Final = (CallerRole.MEMBER,)
+_ADMIN: Final = (*_MEMBER, CallerRole.ADMINISTRATOR)
+#: A non-member can only add itself; see `authorization.check_request`.
+_JOIN: Final = (*_ADMIN, CallerRole.NON_MEMBER)
+_WRITE: Final = (*_ADMIN, CallerRole.CLIENT)
+_READ: Final = (*_WRITE, CallerRole.READ_ONLY)
+_ALL: Final = tuple(CallerRole)
 
 PROPOSE = Rpc(
     "Propose",
@@ -265,7 +271,7 @@ PROPOSE = Rpc(
     pb.ProposeResponse,
     _propose,
     "proposal_timeout",
-    _CLIENT,
+    _WRITE,
     has_payload=True,
     for_leader=True,
 )
@@ -275,7 +281,7 @@ READ_INDEX = Rpc(
     pb.ReadIndexResponse,
     _read_index,
     "proposal_timeout",
-    _CLIENT,
+    _READ,
     is_mutation=False,
     for_leader=True,
 )
@@ -285,7 +291,7 @@ QUERY = Rpc(
     pb.QueryResponse,
     _query,
     "proposal_timeout",
-    _CLIENT,
+    _READ,
     is_mutation=False,
     has_payload=True,
     for_leader=True,
@@ -304,7 +310,7 @@ REQUEST_ID = Rpc(
     pb.RequestIdResponse,
     _request_id,
     "proposal_timeout",
-    _CLIENT,
+    _JOIN,
     for_leader=True,
 )
 CHANGE_CONFIG = Rpc(
@@ -313,7 +319,7 @@ CHANGE_CONFIG = Rpc(
     pb.ChangeConfigResponse,
     _change_config,
     "conf_change_request_timeout",
-    _ADMIN,
+    _JOIN,
     for_leader=True,
 )
 LEAVE_JOINT = Rpc(
@@ -334,13 +340,22 @@ RAISE_FEATURE_LEVEL = Rpc(
     _ADMIN,
     for_leader=True,
 )
+BLOCK_MACHINES = Rpc(
+    "BlockMachines",
+    pb.BlockMachinesRequest,
+    pb.ChangeConfigResponse,
+    _block_machines,
+    "conf_change_request_timeout",
+    _ADMIN,
+    for_leader=True,
+)
 WAIT_UNTIL_CAUGHT_UP = Rpc(
     "WaitUntilCaughtUp",
     pb.WaitUntilCaughtUpRequest,
     pb.WaitUntilCaughtUpResponse,
     _wait_until_caught_up,
     "conf_change_request_timeout",
-    _CLIENT,
+    _READ,
     is_mutation=False,
     for_leader=True,
 )
@@ -350,7 +365,7 @@ GET_PEERS = Rpc(
     pb.GetPeersResponse,
     _get_peers,
     "request_timeout",
-    _CLIENT,
+    _ALL,
     is_mutation=False,
     # A client compares the cluster itself, because a recovered cluster has another unique id.
     any_cluster=True,
@@ -361,7 +376,7 @@ DISCOVER = Rpc(
     pb.DiscoverResponse,
     _discover,
     "request_timeout",
-    _CLIENT,
+    _JOIN,
     is_mutation=False,
     any_cluster=True,
 )
@@ -397,7 +412,7 @@ SNAPSHOT_TURN = Rpc(
     pb.SnapshotTurnResponse,
     _snapshot_turn,
     "request_timeout",
-    CallerRole.MEMBER,
+    _MEMBER,
     is_mutation=False,
 )
 STATE_DIGEST = Rpc(
@@ -406,7 +421,7 @@ STATE_DIGEST = Rpc(
     pb.StateDigestResponse,
     _state_digest,
     "proposal_timeout",
-    _CLIENT,
+    _MEMBER,
     is_mutation=False,
 )
 DEBUG_NODE = Rpc(
@@ -415,7 +430,7 @@ DEBUG_NODE = Rpc(
     pb.DebugNodeResponse,
     _debug_node,
     "request_timeout",
-    _CLIENT,
+    _READ,
     is_mutation=False,
 )
 READ_STATE = Rpc(
@@ -433,7 +448,7 @@ SEND_MESSAGE = Rpc(
     pb.Empty,
     _send_message,
     "request_timeout",
-    CallerRole.MEMBER,
+    _MEMBER,
     has_payload=True,
 )
 
@@ -441,6 +456,10 @@ SEND_MESSAGE = Rpc(
 RPCS: Final[Mapping[str, Rpc[Any, Any]]] = MappingProxyType(
     {value.name: value for value in list(globals().values()) if isinstance(value, Rpc)}
 )
+
+
+def _changed(membership: Membership) -> pb.ChangeConfigResponse:
+    return pb.ChangeConfigResponse(membership=membership_to_wire(membership.redacted()))
 
 
 def _ticket_to_wire(ticket: ClusterJoinTicket) -> pb.RequestIdResponse:
@@ -462,6 +481,6 @@ def _view_to_wire(view: ClusterView) -> pb.GetPeersResponse:
         cluster_id=view.cluster_id,
         leader_id=view.leader_id,
         leader_address=view.leader_address,
-        membership=membership_to_wire(view.membership),
+        membership=membership_to_wire(view.membership.redacted()),
         problems=view.problems,
     )

@@ -6,8 +6,8 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import AsyncIterator, Awaitable, Callable, Iterable
-from contextlib import AbstractContextManager, nullcontext
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
+from contextlib import AbstractContextManager, contextmanager
 from dataclasses import replace
 from functools import partial
 from typing import Any, Final
@@ -16,26 +16,26 @@ import grpc
 
 from raftify.config import Config
 from raftify.core.types import Message
-from raftify.errors import NodeStopped, RaftifyError
+from raftify.errors import NodeStopped, PermissionDenied, RaftifyError
 from raftify.transport.admission import INSTALL_SNAPSHOT, MESSAGES, ConcurrencyLimiter
+from raftify.transport.authorization import authorize, check_request
 from raftify.transport.channel import max_reassembled_bytes
 from raftify.transport.handshake import (
     ACCEPTED_KEY,
     LIMIT_KEY,
     Metadata,
-    caller_node_id,
-    check_caller,
     check_messages,
-    check_names_cluster,
     negotiated_message_bytes,
     read_handshake,
     wants_forwarding,
 )
-from raftify.transport.interface import Handshake, PeerService
+from raftify.transport.interface import Handshake, LeaderApi, PeerService
 from raftify.transport.propose_server import ProposeSession
-from raftify.transport.rpc_errors import Context, abort, check_names_admin, check_names_node, settle
-from raftify.transport.rpcs import REQUEST_ID, RPCS, A, CallerRole, Q, Rpc
+from raftify.transport.roles import Caller, CallerRole
+from raftify.transport.rpc_errors import Context, abort, settle
+from raftify.transport.rpcs import PROPOSE, RPCS, A, Q, Rpc
 from raftify.transport.snapshot_receiver import SnapshotReceiver
+from raftify.transport.trust import identify
 from raftify.wire import raft_service_pb2 as pb
 from raftify.wire.framing import Reassembler, unpack_batch
 from raftify.wire.raft_service_pb2_grpc import RaftServiceServicer
@@ -45,6 +45,8 @@ from raftify.wire.raft_service_pb2_grpc import RaftServiceServicer
 _MAX_INLINE_BYTES: Final = 2 << 20
 #: The same for callers that are not members.
 _MAX_INLINE_BYTES_NON_MEMBER: Final = 64 << 10
+#: Seconds between two checks of the certificate of an open stream.
+_RECHECK_INTERVAL: Final = 1.0
 _INTERNAL_ERROR: Final = "internal error; see the log of this node"
 
 
@@ -52,6 +54,7 @@ class RaftServicer(RaftServiceServicer):
     """Serves a node's `PeerService`. It must be used with `DecodeErrorInterceptor`.
 
     `on_contact(node_id)` is called when a peer has connected to this node.
+    With `is_peer_port`, it serves no clients.
     """
 
     def __init__(
@@ -60,7 +63,10 @@ class RaftServicer(RaftServiceServicer):
         config: Config,
         logger: logging.Logger,
         on_contact: Callable[[int], None],
+        *,
+        is_peer_port: bool = False,
     ) -> None:
+        self._is_peer_port = is_peer_port
         self._service = service
         self._config = config
         self._logger = logger
@@ -79,19 +85,14 @@ class RaftServicer(RaftServiceServicer):
         self._other_calls: set[asyncio.Task[object]] = set()
         self._closing = False
 
-    def admission(
-        self, metadata: Iterable[tuple[str, str | bytes]] | None
-    ) -> AbstractContextManager[None]:
-        """Count a client call while it runs. Calls of members are not limited.
+    def admission(self, name: str, context: Context) -> AbstractContextManager[None]:
+        """Check the caller of the RPC `name`, and count the call while it runs.
 
         Raises:
-            Overloaded: too many client calls are running.
-            PeerRejected: the caller's node id is invalid.
+            Overloaded: too many calls are running.
+            PeerRejected, PermissionDenied: see `authorize`.
         """
-        caller = caller_node_id(metadata)
-        if caller is not None and self._service.is_member(*caller):
-            return nullcontext()
-        return self._limiter.client_call()
+        return self._limiter.call(self._authorize(RPCS[name], context))
 
     async def close(self, *, grace: float) -> None:
         """End the calls of peers immediately, and other calls after at most `grace` seconds."""
@@ -117,13 +118,66 @@ class RaftServicer(RaftServiceServicer):
             (LIMIT_KEY, str(self._config.max_grpc_message_bytes)),
         )
 
+    # -- callers ----------------------------------------------------------------------------
+
+    def _certified(self, context: Context) -> Caller:
+        tls = self._config.tls
+        return Caller() if tls is None else identify(context.auth_context(), tls)
+
+    def _authorize(self, rpc: Rpc[Any, Any], context: Context) -> Caller:
+        metadata = context.invocation_metadata()
+        caller = authorize(self._service, rpc, metadata, self._certified(context))
+        if self._is_peer_port and caller.role is not CallerRole.MEMBER and not rpc.any_cluster:
+            raise PermissionDenied(
+                "this port is the node's peer_address, which serves only members: use its `address`"
+            )
+        return caller
+
+    @contextmanager
+    def _until_revoked(self, context: Context) -> Iterator[None]:
+        """End the current stream when its certificate is revoked or blocked, even if it is idle."""
+        if self._config.tls is None:
+            yield
+            return
+        loop, task = asyncio.get_running_loop(), asyncio.current_task()
+        assert task is not None
+        errors: list[RaftifyError] = []
+        timer: asyncio.TimerHandle
+
+        def check() -> None:
+            nonlocal timer
+            try:
+                self._service.identify(self._certified(context), None)
+            except RaftifyError as error:
+                errors.append(error)
+                task.cancel()
+            else:
+                timer = loop.call_later(_RECHECK_INTERVAL, check)
+
+        timer = loop.call_later(_RECHECK_INTERVAL, check)
+        try:
+            yield
+        except asyncio.CancelledError:
+            if not errors or task.uncancel():
+                raise
+            raise errors.pop() from None
+        finally:
+            timer.cancel()
+
+    def _leader_for(self, caller: Caller, context: Context) -> LeaderApi | None:
+        """Return the object that forwards the call to the leader; None if it is not forwarded.
+
+        The leader accepts all calls of this member. It must check a machine itself, because this
+        member may not know yet that the machine was removed.
+        """
+        forward = not caller.machine_name and wants_forwarding(context.invocation_metadata())
+        return self._service.leader if forward else None
+
     # -- peers ------------------------------------------------------------------------------
 
     async def Messages(self, requests: AsyncIterator[bytes], context: Context) -> pb.MessagesClosed:
         async def receive() -> pb.MessagesClosed:
-            handshake = read_handshake(context.invocation_metadata())
-            self._check_certificate(context, handshake.from_id)
-            with self._accept_peer(handshake, MESSAGES):
+            with self._accept_peer(context, MESSAGES) as handshake:
                 self._on_contact(handshake.from_id)
                 await context.send_initial_metadata(self._accepted())
                 pieces = Reassembler(max_reassembled_bytes(self._config))
@@ -145,9 +199,7 @@ class RaftServicer(RaftServiceServicer):
         self, requests: AsyncIterator[pb.SnapshotChunk], context: Context
     ) -> pb.SnapshotReceipt:
         async def receive() -> pb.SnapshotReceipt:
-            handshake = read_handshake(context.invocation_metadata())
-            self._check_certificate(context, handshake.from_id)
-            with self._accept_peer(handshake, INSTALL_SNAPSHOT):
+            with self._accept_peer(context, INSTALL_SNAPSHOT) as handshake:
                 await context.send_initial_metadata(self._accepted())
                 return await self._snapshots.receive(requests, handshake, to_id=self._own_id())
 
@@ -165,16 +217,20 @@ class RaftServicer(RaftServiceServicer):
         return await asyncio.to_thread(unpack)
 
     def _is_member(self, handshake: Handshake) -> bool:
-        return self._service.is_member(handshake.from_id, handshake.from_store_id)
+        return self._service.is_member(handshake.from_id)
 
-    def _accept_peer(self, handshake: Handshake, kind: str) -> AbstractContextManager[None]:
+    @contextmanager
+    def _accept_peer(self, context: Context, kind: str) -> Iterator[Handshake]:
         """Check the handshake of a peer, and count its stream while it runs."""
+        name = self._certified(context).machine_name
+        handshake = replace(read_handshake(context.invocation_metadata()), from_name=name)
         self._service.check_handshake(handshake)
-        is_member = self._service.is_member(handshake.from_id, handshake.from_store_id)
-        return self._limiter.peer_stream(kind, handshake.from_id, is_member=is_member)
-
-    def _check_certificate(self, context: Context, node_id: int) -> None:
-        check_names_node(context.auth_context(), self._config.tls, node_id)
+        is_member = self._is_member(handshake)
+        with (
+            self._limiter.peer_stream(kind, handshake.from_id, is_member=is_member),
+            self._until_revoked(context),
+        ):
+            yield handshake
 
     # -- clients ----------------------------------------------------------------------------
 
@@ -186,24 +242,30 @@ class RaftServicer(RaftServiceServicer):
             self._service.broadcast_commit()
             await context.write(results)
 
+        async def from_machine() -> AsyncIterator[pb.ProposeBatch]:
+            async for batch in requests:
+                # The machine may have been removed since the last batch.
+                self._authorize(PROPOSE, context)
+                yield batch
+
         async def serve() -> None:
-            with self.admission(context.invocation_metadata()):
+            caller = self._authorize(PROPOSE, context)
+            with self._limiter.call(caller), self._until_revoked(context):
                 await context.send_initial_metadata(self._accepted())
                 limit = negotiated_message_bytes(
                     context.invocation_metadata(), self._config.max_grpc_message_bytes
                 )
-                forward = wants_forwarding(context.invocation_metadata())
-                is_client = caller_node_id(context.invocation_metadata()) is None
                 session = ProposeSession(
                     self._service.api,
                     self._config,
-                    context.write if is_client else write_to_node,
+                    write_to_node if caller.node_id else context.write,
                     limit,
-                    leader=self._service.leader if forward else None,
+                    leader=self._leader_for(caller, context),
                 )
                 self._sessions.add(session)
                 try:
-                    await session.serve(requests)
+                    is_machine = caller.node_id or caller.machine_name
+                    await session.serve(from_machine() if is_machine else requests)
                 finally:
                     self._sessions.discard(session)
 
@@ -211,31 +273,18 @@ class RaftServicer(RaftServiceServicer):
 
     async def _serve_unary(self, rpc: Rpc[Q, A], request: Q, context: Context) -> A:
         async def serve() -> A:
-            if rpc.role is CallerRole.MEMBER:
-                self._check_sender(context, request)
+            # The caller may have lost its rights since `admission`, while the request was read.
+            caller = self._authorize(rpc, context)
+            check_request(self._service, rpc, request, caller)
             return await rpc.serve(
                 self._service.api,
                 request,
                 self._config,
                 context.time_remaining(),
-                self._service.leader if wants_forwarding(context.invocation_metadata()) else None,
+                self._leader_for(caller, context),
             )
 
-        return await self._run_call(rpc.name, context, self._other_calls, serve, rpc)
-
-    def _check_sender(self, context: Context, request: Any) -> None:
-        """Check that the caller is the member that `request` names.
-
-        This call must contain the name of the cluster. In other client calls it is optional.
-        """
-        metadata = context.invocation_metadata()
-        check_names_cluster(metadata)
-        message = getattr(request, "message", None)
-        sender = request.node_id if message is None else getattr(message, "from")
-        self._check_certificate(context, sender)
-        if caller_node_id(metadata) is not None:
-            # A node that lost its disk must not send messages under its old id.
-            self._service.check_handshake(read_handshake(metadata))
+        return await self._run_call(rpc.name, context, self._other_calls, serve)
 
     # -- all calls --------------------------------------------------------------------------
 
@@ -245,24 +294,12 @@ class RaftServicer(RaftServiceServicer):
         context: Context,
         calls: set[asyncio.Task[object]],
         work: Callable[[], Awaitable[A]],
-        rpc: Rpc[Any, Any] | None = None,
     ) -> A:
         task = asyncio.current_task()
         assert task is not None
         calls.add(task)
         try:
             self._check_open()
-            if calls is self._other_calls:
-                metadata = context.invocation_metadata()
-                own = self._service.handshake()
-                if rpc is not None and rpc.any_cluster:
-                    own = replace(own, cluster_uid="")
-                check_caller(metadata, own, joins=rpc is REQUEST_ID)
-                caller = caller_node_id(metadata)
-                if caller is not None:
-                    self._check_certificate(context, caller[0])
-                elif rpc is not None and rpc.role is CallerRole.ADMINISTRATOR:
-                    check_names_admin(context.auth_context(), self._config.tls, name)
             return await work()
         except RaftifyError as error:
             await abort(context, error)

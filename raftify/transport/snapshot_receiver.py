@@ -76,6 +76,8 @@ class SnapshotReceiver:
                 await run(thread, arrival.write, first)
             while (chunk := await _next(requests)) is not None:
                 await run(thread, arrival.write, chunk)
+            # The sender may have been removed during the transfer.
+            self._service.check_handshake(handshake)
             await run(thread, arrival.finish)
         except BaseException:
             # Runs after the writes that the thread still has to finish.

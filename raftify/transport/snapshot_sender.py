@@ -10,7 +10,6 @@ import zlib
 from abc import ABC, abstractmethod
 from collections.abc import AsyncIterator, Mapping
 from contextlib import AsyncExitStack, asynccontextmanager, suppress
-from dataclasses import replace
 from random import Random
 from typing import BinaryIO, Final
 
@@ -175,11 +174,12 @@ class SnapshotSender(SnapshotQueue):
             file = await self._open(snapshot)
             if file is not None:
                 stack.callback(file.close_soon)
-            dialer = Dialer(self.addresses[peer_id], self._config, to_id=peer_id)
+            handshake = self._service.handshake(peer_id)
+            dialer = Dialer(self.addresses[peer_id], self._config, name=handshake.to_name)
             stack.push_async_callback(dialer.close)
             stub = await dialer.stub(timeout=_PROGRESS_TIMEOUT)
             call: _Call = stub.InstallSnapshot(
-                metadata=peer_metadata(replace(self._service.handshake(), to_id=peer_id)),
+                metadata=peer_metadata(handshake),
                 timeout=self._config.snapshot_timeout,
             )
             stack.callback(call.cancel)

@@ -8,7 +8,7 @@ import ssl
 import threading
 import time
 from collections.abc import Callable, Iterator
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from datetime import UTC, datetime
 from functools import lru_cache
 from pathlib import Path
@@ -126,9 +126,10 @@ _Signature = tuple[tuple[int, int, int], ...]
 class Pem:
     """Contents of the files. `version` increases with each successful reload."""
 
-    ca_cert: bytes
-    cert: bytes | None
-    key: bytes | None
+    # A file of certificates may contain the key, too.
+    ca_cert: bytes = field(repr=False)
+    cert: bytes | None = field(repr=False)
+    key: bytes | None = field(repr=False)
     version: int
     #: Earliest expiry in seconds since 1970; None without a certificate, or if it is unreadable.
     expires_at: float | None

@@ -28,6 +28,7 @@ from raftify.errors import (
     MalformedMessage,
     NodeRemoved,
     NotLeader,
+    PeerRejected,
     RaftifyError,
 )
 from raftify.wire import eraftpb_pb2 as epb
@@ -276,7 +277,8 @@ def error_to_wire(error: BaseException) -> pb.Error:
             leader_address=error.leader_address,
         )
     acked_by_quorum = isinstance(error, NodeRemoved) and error.acked_by_quorum
-    return pb.Error(kind=kind.__name__, message=text, acked_by_quorum=acked_by_quorum)
+    proof = error.proof if isinstance(error, PeerRejected) else ""
+    return pb.Error(kind=kind.__name__, message=text, acked_by_quorum=acked_by_quorum, proof=proof)
 
 
 def error_from_wire(wire: pb.Error) -> RaftifyError:
@@ -286,9 +288,12 @@ def error_from_wire(wire: pb.Error) -> RaftifyError:
         return RaftifyError(f"{wire.kind}: {wire.message}" if wire.kind else wire.message)
     if issubclass(kind, NotLeader):
         return kind(wire.message, leader_id=wire.leader_id, leader_address=wire.leader_address)
-    if issubclass(kind, NodeRemoved):
-        return kind(wire.message, acked_by_quorum=wire.acked_by_quorum)
-    return kind(wire.message)
+    error = kind(wire.message)
+    if isinstance(error, NodeRemoved):
+        error.acked_by_quorum = wire.acked_by_quorum
+    if isinstance(error, PeerRejected) and wire.proof:
+        error.proof = wire.proof
+    return error
 
 
 def encode_error(error: BaseException) -> bytes:

@@ -98,20 +98,22 @@ class SnapshotDescriptor(_message.Message):
     def __init__(self, file_id: _Optional[str] = ..., size_bytes: _Optional[int] = ..., crc32: _Optional[int] = ..., membership: _Optional[_Union[Membership, _Mapping]] = ..., pause_ms: _Optional[int] = ...) -> None: ...
 
 class Peer(_message.Message):
-    __slots__ = ("node_id", "address", "store_id", "metadata", "name", "is_joining")
+    __slots__ = ("node_id", "address", "store_id", "metadata", "name", "is_joining", "peer_address")
     NODE_ID_FIELD_NUMBER: _ClassVar[int]
     ADDRESS_FIELD_NUMBER: _ClassVar[int]
     STORE_ID_FIELD_NUMBER: _ClassVar[int]
     METADATA_FIELD_NUMBER: _ClassVar[int]
     NAME_FIELD_NUMBER: _ClassVar[int]
     IS_JOINING_FIELD_NUMBER: _ClassVar[int]
+    PEER_ADDRESS_FIELD_NUMBER: _ClassVar[int]
     node_id: int
     address: str
     store_id: str
     metadata: bytes
     name: str
     is_joining: bool
-    def __init__(self, node_id: _Optional[int] = ..., address: _Optional[str] = ..., store_id: _Optional[str] = ..., metadata: _Optional[bytes] = ..., name: _Optional[str] = ..., is_joining: bool = ...) -> None: ...
+    peer_address: str
+    def __init__(self, node_id: _Optional[int] = ..., address: _Optional[str] = ..., store_id: _Optional[str] = ..., metadata: _Optional[bytes] = ..., name: _Optional[str] = ..., is_joining: bool = ..., peer_address: _Optional[str] = ...) -> None: ...
 
 class Reservation(_message.Message):
     __slots__ = ("identity", "node_id")
@@ -122,7 +124,7 @@ class Reservation(_message.Message):
     def __init__(self, identity: _Optional[str] = ..., node_id: _Optional[int] = ...) -> None: ...
 
 class Membership(_message.Message):
-    __slots__ = ("index", "conf_state", "peers", "reservations", "max_id", "cluster_uid", "predecessor_uids", "feature_level")
+    __slots__ = ("index", "conf_state", "peers", "reservations", "max_id", "cluster_uid", "predecessor_uids", "feature_level", "blocked_names")
     INDEX_FIELD_NUMBER: _ClassVar[int]
     CONF_STATE_FIELD_NUMBER: _ClassVar[int]
     PEERS_FIELD_NUMBER: _ClassVar[int]
@@ -131,6 +133,7 @@ class Membership(_message.Message):
     CLUSTER_UID_FIELD_NUMBER: _ClassVar[int]
     PREDECESSOR_UIDS_FIELD_NUMBER: _ClassVar[int]
     FEATURE_LEVEL_FIELD_NUMBER: _ClassVar[int]
+    BLOCKED_NAMES_FIELD_NUMBER: _ClassVar[int]
     index: int
     conf_state: _eraftpb_pb2.ConfState
     peers: _containers.RepeatedCompositeFieldContainer[Peer]
@@ -139,21 +142,32 @@ class Membership(_message.Message):
     cluster_uid: str
     predecessor_uids: _containers.RepeatedScalarFieldContainer[str]
     feature_level: int
-    def __init__(self, index: _Optional[int] = ..., conf_state: _Optional[_Union[_eraftpb_pb2.ConfState, _Mapping]] = ..., peers: _Optional[_Iterable[_Union[Peer, _Mapping]]] = ..., reservations: _Optional[_Iterable[_Union[Reservation, _Mapping]]] = ..., max_id: _Optional[int] = ..., cluster_uid: _Optional[str] = ..., predecessor_uids: _Optional[_Iterable[str]] = ..., feature_level: _Optional[int] = ...) -> None: ...
+    blocked_names: _containers.RepeatedScalarFieldContainer[str]
+    def __init__(self, index: _Optional[int] = ..., conf_state: _Optional[_Union[_eraftpb_pb2.ConfState, _Mapping]] = ..., peers: _Optional[_Iterable[_Union[Peer, _Mapping]]] = ..., reservations: _Optional[_Iterable[_Union[Reservation, _Mapping]]] = ..., max_id: _Optional[int] = ..., cluster_uid: _Optional[str] = ..., predecessor_uids: _Optional[_Iterable[str]] = ..., feature_level: _Optional[int] = ..., blocked_names: _Optional[_Iterable[str]] = ...) -> None: ...
 
 class InternalCommand(_message.Message):
-    __slots__ = ("reserve_id_for", "set_addresses", "compare_states", "report_difference", "set_feature_level")
+    __slots__ = ("reserve_id_for", "set_addresses", "compare_states", "report_difference", "set_feature_level", "block_machines")
     RESERVE_ID_FOR_FIELD_NUMBER: _ClassVar[int]
     SET_ADDRESSES_FIELD_NUMBER: _ClassVar[int]
     COMPARE_STATES_FIELD_NUMBER: _ClassVar[int]
     REPORT_DIFFERENCE_FIELD_NUMBER: _ClassVar[int]
     SET_FEATURE_LEVEL_FIELD_NUMBER: _ClassVar[int]
+    BLOCK_MACHINES_FIELD_NUMBER: _ClassVar[int]
     reserve_id_for: str
     set_addresses: PeerList
     compare_states: Empty
     report_difference: StateDifference
     set_feature_level: int
-    def __init__(self, reserve_id_for: _Optional[str] = ..., set_addresses: _Optional[_Union[PeerList, _Mapping]] = ..., compare_states: _Optional[_Union[Empty, _Mapping]] = ..., report_difference: _Optional[_Union[StateDifference, _Mapping]] = ..., set_feature_level: _Optional[int] = ...) -> None: ...
+    block_machines: MachineNames
+    def __init__(self, reserve_id_for: _Optional[str] = ..., set_addresses: _Optional[_Union[PeerList, _Mapping]] = ..., compare_states: _Optional[_Union[Empty, _Mapping]] = ..., report_difference: _Optional[_Union[StateDifference, _Mapping]] = ..., set_feature_level: _Optional[int] = ..., block_machines: _Optional[_Union[MachineNames, _Mapping]] = ...) -> None: ...
+
+class MachineNames(_message.Message):
+    __slots__ = ("names", "unblock")
+    NAMES_FIELD_NUMBER: _ClassVar[int]
+    UNBLOCK_FIELD_NUMBER: _ClassVar[int]
+    names: _containers.RepeatedScalarFieldContainer[str]
+    unblock: bool
+    def __init__(self, names: _Optional[_Iterable[str]] = ..., unblock: bool = ...) -> None: ...
 
 class StateDifference(_message.Message):
     __slots__ = ("index", "digest", "install_snapshot")
@@ -182,18 +196,20 @@ class StoreIdentity(_message.Message):
     def __init__(self, cluster_id: _Optional[str] = ..., node_id: _Optional[int] = ..., store_id: _Optional[str] = ...) -> None: ...
 
 class Error(_message.Message):
-    __slots__ = ("kind", "message", "leader_id", "leader_address", "acked_by_quorum")
+    __slots__ = ("kind", "message", "leader_id", "leader_address", "acked_by_quorum", "proof")
     KIND_FIELD_NUMBER: _ClassVar[int]
     MESSAGE_FIELD_NUMBER: _ClassVar[int]
     LEADER_ID_FIELD_NUMBER: _ClassVar[int]
     LEADER_ADDRESS_FIELD_NUMBER: _ClassVar[int]
     ACKED_BY_QUORUM_FIELD_NUMBER: _ClassVar[int]
+    PROOF_FIELD_NUMBER: _ClassVar[int]
     kind: str
     message: str
     leader_id: int
     leader_address: str
     acked_by_quorum: bool
-    def __init__(self, kind: _Optional[str] = ..., message: _Optional[str] = ..., leader_id: _Optional[int] = ..., leader_address: _Optional[str] = ..., acked_by_quorum: bool = ...) -> None: ...
+    proof: str
+    def __init__(self, kind: _Optional[str] = ..., message: _Optional[str] = ..., leader_id: _Optional[int] = ..., leader_address: _Optional[str] = ..., acked_by_quorum: bool = ..., proof: _Optional[str] = ...) -> None: ...
 
 class ProposeRequest(_message.Message):
     __slots__ = ("data", "timeout_ms")
@@ -360,12 +376,14 @@ class GetPeersResponse(_message.Message):
     def __init__(self, node_id: _Optional[int] = ..., cluster_id: _Optional[str] = ..., leader_id: _Optional[int] = ..., leader_address: _Optional[str] = ..., membership: _Optional[_Union[Membership, _Mapping]] = ..., problems: _Optional[_Iterable[str]] = ...) -> None: ...
 
 class DiscoverRequest(_message.Message):
-    __slots__ = ("address", "cluster_uid")
+    __slots__ = ("address", "cluster_uid", "store_id")
     ADDRESS_FIELD_NUMBER: _ClassVar[int]
     CLUSTER_UID_FIELD_NUMBER: _ClassVar[int]
+    STORE_ID_FIELD_NUMBER: _ClassVar[int]
     address: str
     cluster_uid: str
-    def __init__(self, address: _Optional[str] = ..., cluster_uid: _Optional[str] = ...) -> None: ...
+    store_id: str
+    def __init__(self, address: _Optional[str] = ..., cluster_uid: _Optional[str] = ..., store_id: _Optional[str] = ...) -> None: ...
 
 class DiscoverResponse(_message.Message):
     __slots__ = ("process_id", "node", "is_new", "planned_uid", "leader_id", "leader_address", "membership")
@@ -392,6 +410,14 @@ class SetPeersRequest(_message.Message):
     peers: _containers.RepeatedCompositeFieldContainer[Peer]
     timeout_ms: int
     def __init__(self, peers: _Optional[_Iterable[_Union[Peer, _Mapping]]] = ..., timeout_ms: _Optional[int] = ...) -> None: ...
+
+class BlockMachinesRequest(_message.Message):
+    __slots__ = ("machines", "timeout_ms")
+    MACHINES_FIELD_NUMBER: _ClassVar[int]
+    TIMEOUT_MS_FIELD_NUMBER: _ClassVar[int]
+    machines: MachineNames
+    timeout_ms: int
+    def __init__(self, machines: _Optional[_Union[MachineNames, _Mapping]] = ..., timeout_ms: _Optional[int] = ...) -> None: ...
 
 class TransferLeaderRequest(_message.Message):
     __slots__ = ("to", "timeout_ms")

@@ -94,6 +94,11 @@ class RaftServiceStub(object):
                 request_serializer=raft__service__pb2.SetPeersRequest.SerializeToString,
                 response_deserializer=raft__service__pb2.Empty.FromString,
                 )
+        self.BlockMachines = channel.unary_unary(
+                '/raftify.RaftService/BlockMachines',
+                request_serializer=raft__service__pb2.BlockMachinesRequest.SerializeToString,
+                response_deserializer=raft__service__pb2.ChangeConfigResponse.FromString,
+                )
         self.TransferLeader = channel.unary_unary(
                 '/raftify.RaftService/TransferLeader',
                 request_serializer=raft__service__pb2.TransferLeaderRequest.SerializeToString,
@@ -144,7 +149,7 @@ class RaftServiceServicer(object):
         raise NotImplementedError('Method not implemented!')
 
     def SendMessage(self, request, context):
-        """A single Raft message, for tools, tests and clients without streaming.
+        """A single Raft message of a member, for tools and tests.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -231,6 +236,13 @@ class RaftServiceServicer(object):
 
     def SetPeers(self, request, context):
         """Missing associated documentation comment in .proto file."""
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def BlockMachines(self, request, context):
+        """Forbid machines to join, or allow it again. Since release 0.2.0.
+        """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
@@ -357,6 +369,11 @@ def add_RaftServiceServicer_to_server(servicer, server):
                     servicer.SetPeers,
                     request_deserializer=raft__service__pb2.SetPeersRequest.FromString,
                     response_serializer=raft__service__pb2.Empty.SerializeToString,
+            ),
+            'BlockMachines': grpc.unary_unary_rpc_method_handler(
+                    servicer.BlockMachines,
+                    request_deserializer=raft__service__pb2.BlockMachinesRequest.FromString,
+                    response_serializer=raft__service__pb2.ChangeConfigResponse.SerializeToString,
             ),
             'TransferLeader': grpc.unary_unary_rpc_method_handler(
                     servicer.TransferLeader,
@@ -667,6 +684,23 @@ class RaftService(object):
         return grpc.experimental.unary_unary(request, target, '/raftify.RaftService/SetPeers',
             raft__service__pb2.SetPeersRequest.SerializeToString,
             raft__service__pb2.Empty.FromString,
+            options, channel_credentials,
+            insecure, call_credentials, compression, wait_for_ready, timeout, metadata)
+
+    @staticmethod
+    def BlockMachines(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(request, target, '/raftify.RaftService/BlockMachines',
+            raft__service__pb2.BlockMachinesRequest.SerializeToString,
+            raft__service__pb2.ChangeConfigResponse.FromString,
             options, channel_credentials,
             insecure, call_credentials, compression, wait_for_ready, timeout, metadata)
 

@@ -55,7 +55,7 @@ class RoutedTransport(GrpcTransport):
             {i: replace(peer, address=self._route(peer.address)) for i, peer in peers.items()}
         )
 
-    def connect(self, address: str, *, to_id: int = 0) -> RemoteNode:
+    def connect(self, address: str, *, to_id: int = 0, name: str = "") -> RemoteNode:
         return super().connect(self._route(address), to_id=to_id)
 
     def _route(self, address: str) -> str:

@@ -20,6 +20,7 @@ from raftify.peers import (
     Peers,
     ReservedId,
 )
+from raftify.transport.interface import Handshake
 
 Script = deque[RaftifyError | Callable[[], None]]
 
@@ -96,7 +97,9 @@ class FakeRemote:
         self.cluster_id = self.cluster_uid = ""
         self.forward = True
 
-    def bind(self, cluster_id: str, cluster_uid: str, *, forward: bool) -> None:
+    def bind(
+        self, cluster_id: str, cluster_uid: str, *, forward: bool, caller: Handshake | None = None
+    ) -> None:
         self.cluster_id, self.cluster_uid, self.forward = cluster_id, cluster_uid, forward
 
     def propose(self, data: bytes, *, timeout: float) -> asyncio.Future[bytes]:
@@ -138,6 +141,11 @@ class FakeRemote:
         await self.node.enter("raise_feature_level", timeout)
         return self.node.cluster.membership
 
+    async def block_machines(
+        self, names: Sequence[str], *, timeout: float, unblock: bool = False
+    ) -> Membership:
+        raise NotImplementedError
+
     async def read_index(self, *, timeout: float) -> int:
         await self.node.enter("read_index", timeout)
         return len(self.node.applied)
@@ -151,7 +159,7 @@ class FakeRemote:
         )
 
     async def discover(
-        self, caller_address: str, cluster_uid: str, *, timeout: float
+        self, caller_address: str, cluster_uid: str, *, timeout: float, store_id: str = ""
     ) -> DiscoveryAnswer:
         raise NotImplementedError
 

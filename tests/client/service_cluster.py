@@ -24,6 +24,7 @@ from raftify.peers import (
 from raftify.records import SnapshotSink
 from raftify.transport.grpc_transport import GrpcTransport
 from raftify.transport.interface import Handshake, NodeApi
+from raftify.transport.roles import Caller, CallerRole
 
 T = TypeVar("T")
 
@@ -126,6 +127,11 @@ class ServedNode:
         self._check()
         return self.cluster.membership()
 
+    async def block_machines(
+        self, names: Sequence[str], *, timeout: float, unblock: bool = False
+    ) -> Membership:
+        raise NotImplementedError
+
     async def read_index(self, *, timeout: float) -> int:
         self._check()
         return len(self.applied)
@@ -140,7 +146,7 @@ class ServedNode:
         )
 
     async def discover(
-        self, caller_address: str, cluster_uid: str, *, timeout: float
+        self, caller_address: str, cluster_uid: str, *, timeout: float, store_id: str = ""
     ) -> DiscoveryAnswer:
         raise NotImplementedError
 
@@ -182,11 +188,16 @@ class ServedNode:
 
     # -- PeerService: not used by clients ---------------------------------------------------
 
-    def handshake(self) -> Handshake:
+    def handshake(self, to_id: int = 0) -> Handshake:
         return Handshake(CLUSTER_ID, self.node_id, f"store-{self.node_id}", 0)
 
-    def is_member(self, node_id: int, store_id: str) -> bool:
+    def is_member(self, node_id: int) -> bool:
         return False
+
+    def identify(self, certified: Caller, handshake: Handshake | None) -> Caller:
+        return Caller(CallerRole.MEMBER, node_id=handshake.from_id) if handshake else certified
+
+    def check_join(self, machine_name: str, change: ConfChangeV2) -> None: ...
 
     def check_handshake(self, handshake: Handshake) -> None:
         raise AssertionError("not used by clients")

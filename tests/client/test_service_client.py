@@ -284,7 +284,7 @@ async def test_calls_to_one_node_are_not_sent_to_the_leader() -> None:
     async with cluster.client(2, 3) as client:
         assert await client.debug_node() == {"node_id": 2, "role": "Follower"}
         assert await client.create_snapshot() == 77
-        await client.send_message(Message(to=2))
+        await client.send_message(Message(to=2), store_id="one")
     assert cluster.nodes[2].calls == ["get_peers", "debug_node", "create_snapshot", "send_message"]
     assert cluster.nodes[1].calls == cluster.nodes[3].calls == []
 

@@ -31,6 +31,7 @@ LAYERS: list[set[str]] = [
 USERS = {
     "grpc": {"transport", "client", "wire"},
     "google": {"wire"},
+    "cryptography": {"transport"},
     "lmdb": {"storage"},
     "rocksdict": {"storage"},
     "pytest": {"testing"},

@@ -38,7 +38,7 @@ class RecordingTransport(Transport):
 
     def send(self, messages: Sequence[Message]) -> None: ...
 
-    def connect(self, address: str, *, to_id: int = 0) -> RemoteNode:
+    def connect(self, address: str, *, to_id: int = 0, name: str = "") -> RemoteNode:
         raise NotImplementedError
 
     async def stop(self, *, grace: float) -> None: ...

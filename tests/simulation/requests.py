@@ -20,6 +20,7 @@ from raftify.testing.fault_injection.context import (
 from raftify.testing.history.recorder import Call
 from raftify.testing.simulation.node import SimulatedNode
 from raftify.testing.simulation.observer import NodeView, Observer
+from tests.simulation.attacker import attack_by_outsider
 
 #: Timeout of each request.
 _TIMEOUT = 3.0
@@ -266,6 +267,16 @@ async def transfer_leader_by_client(context: RunContext, random: Random) -> None
         _check_transfer(context, target, await client.transfer_leader(target))
 
 
+async def block_machine(context: RunContext, random: Random) -> None:
+    """Block or unblock a machine that never joins. All members must get the same membership."""
+    unblock = random.random() < 0.5
+    async with _connect(context) as client:
+        changes = client if random.random() < 0.5 else context.pick_node(random).raft
+        membership = await changes.block_machines(["other"], unblock=unblock, timeout=_TIMEOUT)
+    if ("other" in membership.blocked_names) == unblock:
+        context.fail(f"block_machines(unblock={unblock}) returned {membership.blocked_names}")
+
+
 async def second_initialize(context: RunContext, random: Random) -> None:
     """Call `initialize` with other members at a node that has a cluster. It must be rejected."""
     candidates = [node for node in context.running() if _has_durable_cluster(context, node)]
@@ -347,13 +358,15 @@ async def replayed_message(context: RunContext, random: Random) -> None:
     if None in nodes or any(machine.disk_lost or machine.reserved for machine in machines):
         # Raft permits duplicates only if the disks of both nodes have kept their state.
         raise NotPossible("the sender or the receiver was removed or replaced")
-    node = nodes[1]
+    sender, node = nodes
+    assert sender is not None
     assert node is not None
-    if random.random() < 0.5:
+    if random.random() < 0.5 or not sender.running:
         await node.raft.send_message(message, timeout=_TIMEOUT)
     else:
+        store_id = sender.runtime.state.identity.store_id
         async with _connect(context, node) as client:
-            await client.send_message(message)
+            await client.send_message(message, store_id=store_id)
 
 
 REQUESTS = (
@@ -362,5 +375,5 @@ REQUESTS = (
     concurrent_proposals, concurrent_proposals, disable_timers, rolling_config_change,
     write_without_waiting, concurrent_proposals_by_client, inspection_by_client,
     transfer_leader_by_client, second_initialize, wrong_address, replayed_message,
-    replayed_message,
+    replayed_message, attack_by_outsider, attack_by_outsider, block_machine,
 )  # fmt: skip

@@ -35,6 +35,8 @@ def node_8(errors: list[RaftifyError], probes: list[int]) -> PeerServiceImpl:
     service._on_rejected = errors.append
     monitor: Any = SimpleNamespace(contact_members_soon=lambda: probes.append(len(probes)))
     service._monitor = monitor
+    authenticator: Any = SimpleNamespace(is_from_member=lambda node_id, error: True)
+    service._authenticator = authenticator
     return service
 
 

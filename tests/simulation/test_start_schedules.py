@@ -568,9 +568,9 @@ def test_other_names_for_the_addresses(monkeypatch: pytest.MonkeyPatch) -> None:
         asked: list[str] = []
         answer = Discovery.answer
 
-        def count(self: Discovery, caller_address: str, cluster_uid: str) -> DiscoveryAnswer:
+        def count(self: Discovery, caller_address: str, *rest: str) -> DiscoveryAnswer:
             asked.append(caller_address)
-            return answer(self, caller_address, cluster_uid)
+            return answer(self, caller_address, *rest)
 
         monkeypatch.setattr(Discovery, "answer", count)
         await asyncio.sleep(60)

@@ -19,7 +19,7 @@ from raftify.records import (
     decode_peers,
     membership_from_wire,
 )
-from raftify.transport.handshake import check_caller, check_names_cluster, read_handshake
+from raftify.transport.handshake import check_caller, handshake_of_call, read_handshake
 from raftify.transport.interface import Handshake
 from raftify.wire import codec
 from raftify.wire import eraftpb_pb2 as epb
@@ -108,7 +108,7 @@ def test_any_caller_metadata_is_accepted_or_rejected(
 ) -> None:
     own = Handshake("default", 1, "store", 0)
     for check in (
-        check_names_cluster,
+        handshake_of_call,
         lambda metadata_: check_caller(metadata_, own),
     ):
         try:

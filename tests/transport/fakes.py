@@ -33,6 +33,7 @@ from raftify.peers import (
 from raftify.records import SnapshotDescriptor, SnapshotSink
 from raftify.transport.grpc_transport import GrpcTransport
 from raftify.transport.interface import Handshake, LeaderApi, NodeApi
+from raftify.transport.roles import Caller, CallerRole
 from tests.ports import free_port
 
 T = TypeVar("T")
@@ -153,11 +154,19 @@ class FakeNode:
         """Process the call on this node. It does not check whether it leads."""
         return await send(self, timeout)
 
-    def handshake(self) -> Handshake:
-        return replace(self.own, cluster_uid=self.cluster_cluster_uid)
+    def handshake(self, to_id: int = 0) -> Handshake:
+        return replace(self.own, to_id=to_id, cluster_uid=self.cluster_cluster_uid)
 
-    def is_member(self, node_id: int, store_id: str) -> bool:
-        return self.known.get(node_id) == store_id
+    def is_member(self, node_id: int) -> bool:
+        return node_id in self.known
+
+    def identify(self, certified: Caller, handshake: Handshake | None) -> Caller:
+        if handshake is None:
+            return certified
+        self.check_handshake(handshake)
+        return Caller(CallerRole.MEMBER, certified.machine_name, handshake.from_id)
+
+    def check_join(self, machine_name: str, change: ConfChangeV2) -> None: ...
 
     def check_handshake(self, handshake: Handshake) -> None:
         if handshake.cluster_id != CLUSTER:
@@ -256,6 +265,12 @@ class FakeNode:
         self._called("raise_feature_level", timeout=timeout)
         return MEMBERSHIP
 
+    async def block_machines(
+        self, names: Sequence[str], *, timeout: float, unblock: bool = False
+    ) -> Membership:
+        self._called("block_machines", tuple(names), unblock, timeout=timeout)
+        return MEMBERSHIP
+
     async def read_index(self, *, timeout: float) -> int:
         self._called("read_index", timeout=timeout)
         return 77
@@ -269,7 +284,7 @@ class FakeNode:
         )
 
     async def discover(
-        self, caller_address: str, cluster_uid: str, *, timeout: float
+        self, caller_address: str, cluster_uid: str, *, timeout: float, store_id: str = ""
     ) -> DiscoveryAnswer:
         self._called("discover", caller_address, cluster_uid, timeout=timeout)
         return DISCOVERED

@@ -296,8 +296,8 @@ class TestErrors:
         monkeypatch.setattr(one.node, name, never)
         calling = asyncio.ensure_future(call(remote, 60))
         await reached.wait()
-        assert one.transport._server is not None
-        await one.transport._server.stop(None)
+        assert one.transport._listeners[0]._server is not None
+        await one.transport._listeners[0]._server.stop(None)
         expected = OutcomeUnknown if is_mutation else PeerUnreachable
         with pytest.raises(expected):
             await calling

@@ -181,7 +181,7 @@ class TestConnectionLoss:
         self, one: Running, remote: RemoteNode
     ) -> None:
         """NodeStopped for the whole stream was once treated as an unknown outcome."""
-        servicer = one.transport._servicer
+        servicer = one.transport._listeners[0]._servicer
         assert servicer is not None
         servicer._closing = True
         with pytest.raises(PeerUnreachable, match=r"failed before this proposal .*stopping"):

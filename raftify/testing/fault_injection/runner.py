@@ -6,9 +6,11 @@ import asyncio
 import time
 from collections import Counter
 from collections.abc import Awaitable, Callable, Collection, Iterable, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, field
 from random import Random
 
+from raftify.errors import RaftifyError
 from raftify.peers import Membership
 from raftify.state_machine import AbstractStateMachine
 from raftify.testing.fault_injection.actors import default_actors
@@ -373,8 +375,11 @@ async def _wait_for_members(cluster: SimulatedCluster) -> None:
         membership = leader.runtime.state.membership
         for node in list(cluster.nodes.values()):
             if membership.is_member(node.id):
-                continue
-            if node.running and _cannot_learn_of_removal(node, membership):
+                if node.running and _cannot_report_address(node, membership):
+                    with suppress(RaftifyError):
+                        async with cluster.client(leader.address) as operator:
+                            await operator.set_peers({node.id: node.address})
+            elif node.running and _cannot_learn_of_removal(node, membership):
                 await node.stop()
                 cluster.nodes.pop(node.id, None)
         if set(cluster.nodes) == set(membership.member_ids()) and all(
@@ -383,6 +388,13 @@ async def _wait_for_members(cluster: SimulatedCluster) -> None:
         ):
             return
         await asyncio.sleep(0.2)
+
+
+def _cannot_report_address(node: SimulatedNode, membership: Membership) -> bool:
+    """Return True if `node` has moved, and all other members that it knows were removed."""
+    known = node.runtime.state.membership.member_ids() - {node.id}
+    has_moved = membership.address_of(node.id) != node.address
+    return has_moved and bool(known) and known.isdisjoint(membership.member_ids())
 
 
 def _cannot_learn_of_removal(node: SimulatedNode, membership: Membership) -> bool:

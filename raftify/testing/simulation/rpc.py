@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable
-from dataclasses import replace
 from typing import Any, cast
 
 from raftify.config import Config
@@ -20,10 +19,12 @@ from raftify.errors import (
 )
 from raftify.testing.simulation.network import ConnectionBroken, Host, Port, SimulatedNetwork
 from raftify.testing.simulation.trace import describe_result
-from raftify.transport.handshake import caller_metadata, check_caller, wants_forwarding
+from raftify.transport.authorization import authorize, check_request
+from raftify.transport.handshake import caller_metadata, wants_forwarding
 from raftify.transport.interface import Handshake, LeaderApi, NodeApi, PeerService
 from raftify.transport.remote_node import GrpcRemoteNode
-from raftify.transport.rpcs import REQUEST_ID, RPCS, A, Q, Rpc
+from raftify.transport.roles import Caller
+from raftify.transport.rpcs import RPCS, A, Q, Rpc
 from raftify.wire import codec
 from raftify.wire import raft_service_pb2 as pb
 from raftify.wire.codec import decode_error, encode_error
@@ -48,7 +49,7 @@ class SimulatedRemote(GrpcRemoteNode):
         forward: bool = True,
     ) -> None:
         self.address = address
-        self._cluster_id = cluster_id
+        self._loop = None
         self._to_id = to_id
         self._caller = caller
         self._metadata = caller_metadata(cluster_id, to_id, cluster_uid, caller, forward=forward)
@@ -61,13 +62,6 @@ class SimulatedRemote(GrpcRemoteNode):
     @property
     def applied_index(self) -> int:
         return self._applied_index
-
-    def bind(self, cluster_id: str, cluster_uid: str, *, forward: bool) -> None:
-        """See `RemoteNode.bind`."""
-        self._cluster_id = cluster_id
-        self._metadata = caller_metadata(
-            cluster_id, self._to_id, cluster_uid, self._caller, forward=forward
-        )
 
     async def close(self) -> None:
         """Close the connection. Pending calls fail. A second call has no effect."""
@@ -186,10 +180,10 @@ class CallServer:
         try:
             if self._closing:
                 raise NodeStopped("this node is stopping")
-            rpc, own = RPCS[name], self._service.handshake()
-            own = replace(own, cluster_uid="") if rpc.any_cluster else own
-            check_caller(metadata, own, joins=rpc is REQUEST_ID)
+            rpc = RPCS[name]
+            caller = authorize(self._service, rpc, metadata, Caller())
             request = codec.parse(rpc.request, data)
+            check_request(self._service, rpc, request, caller)
             leader = self._service.leader if wants_forwarding(metadata) else None
             if name == "Propose":
                 self._propose(leader or self._service.api, request, timeout, reply)

@@ -12,13 +12,19 @@ import zlib
 from collections import deque
 from collections.abc import Callable, Coroutine, Generator, Mapping, Sequence
 from contextlib import suppress
-from dataclasses import replace
 from random import Random
 from typing import Any, BinaryIO, Final
 
 from raftify.config import Config
 from raftify.core.types import INVALID_ID, Message, MessageType
-from raftify.errors import NodeStopped, PeerRejected, RaftifyError, StorageCorrupted, TransportError
+from raftify.errors import (
+    NodeStopped,
+    PeerRejected,
+    PermissionDenied,
+    RaftifyError,
+    StorageCorrupted,
+    TransportError,
+)
 from raftify.peers import Peer
 from raftify.records import SnapshotDescriptor
 from raftify.testing.simulation.network import (
@@ -135,8 +141,8 @@ class SimulatedTransport(Transport):
             if stream is not None:
                 stream.put(message)
 
-    def connect(self, address: str, *, to_id: int = 0) -> RemoteNode:
-        own = self.service.handshake()
+    def connect(self, address: str, *, to_id: int = 0, name: str = "") -> RemoteNode:
+        own = self.service.handshake(to_id)
         return SimulatedRemote(
             self.network,
             self.host,
@@ -211,11 +217,10 @@ class _PeerStream:
         if self._closed:
             return
         connection = self._connection
-        if (
-            connection is not None
-            and connection.handshake.cluster_uid != self._transport.service.handshake().cluster_uid
+        if connection is not None and connection.handshake != self._transport.service.handshake(
+            self._peer_id
         ):
-            # A joining node has received the UID of its cluster. Its handshakes must contain it.
+            # A joining node has received the UID of its cluster, or the store ids.
             self._disconnect()
             connection = None
         if connection is None:
@@ -233,7 +238,7 @@ class _PeerStream:
             return
         self._connecting = True
         transport = self._transport
-        handshake = replace(transport.service.handshake(), to_id=self._peer_id)
+        handshake = transport.service.handshake(self._peer_id)
         ports: list[Port] = []
 
         def serve(port: Port, _data: bytes, reply: Callable[[bytes], None]) -> None:
@@ -281,6 +286,9 @@ class _PeerStream:
             self._on_rejected(decode_error(error))
 
     def _on_rejected(self, error: RaftifyError) -> None:
+        if isinstance(error, PermissionDenied):
+            self._on_connection_lost()
+            return
         now = self._loop.time()
         self._lost_since = now if self._lost_since is None else self._lost_since
         self._queue.clear()
@@ -537,7 +545,7 @@ class _Transfer:
     ) -> None:
         self._transport = transport
         self._address = address
-        self._metadata = peer_metadata(replace(transport.service.handshake(), to_id=peer_id))
+        self._metadata = peer_metadata(transport.service.handshake(peer_id))
         # Identifies the transfer at the receiver: the sending process and the number of the
         # transfer.
         process = transport.host.process
@@ -578,13 +586,14 @@ class _SnapshotReceiver:
     def receive(
         self,
         key: tuple[str, int],
-        handshake: object,
+        handshake: Handshake,
         data: bytes,
         reply: Callable[[bytes], None],
     ) -> None:
         """Process one chunk of the transfer `key`, or its end if `data` is empty."""
         try:
             if not data:
+                self._service.check_handshake(handshake)
                 self._finish(key, reply)
                 return
             chunk = codec.parse(pb.SnapshotChunk, data)
@@ -600,10 +609,10 @@ class _SnapshotReceiver:
         else:
             reply(_OK)
 
-    def _begin(self, key: tuple[str, int], handshake: object, chunk: pb.SnapshotChunk) -> None:
-        self._service.check_handshake(handshake)  # type: ignore[arg-type]
+    def _begin(self, key: tuple[str, int], handshake: Handshake, chunk: pb.SnapshotChunk) -> None:
+        self._service.check_handshake(handshake)
         message = snapshot_message(chunk)
-        check_snapshot(message, handshake, to_id=self._service.handshake().from_id)  # type: ignore[arg-type]
+        check_snapshot(message, handshake, to_id=self._service.handshake().from_id)
         assert message.snapshot is not None
         snapshot = IncomingSnapshot(SnapshotDescriptor.decode(message.snapshot.data))
         snapshot.open(self._service, message.snapshot)
