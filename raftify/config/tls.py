@@ -158,8 +158,10 @@ class TlsConfig:
         else:
             return []
         return [
-            f"cert {self.cert} of a node must have {required}; its DNS names are: "
-            f"{', '.join(names) or 'none'}"
+            (
+                f"cert {self.cert} of a node must have {required}; its DNS names are: "
+                f"{', '.join(names) or 'none'}"
+            )
         ]
 
     def _setting_problems(self) -> list[str]:
