@@ -19,6 +19,7 @@ MIB = 1 << 20
 #: Numeric settings that can be 0, usually to turn a feature off. All others must be above 0.
 _CAN_BE_ZERO: Final = frozenset(
     [
+        "storage_reserve_bytes",
         "entry_cache_bytes",
         "snapshot_entries",
         "snapshot_interval",
@@ -78,8 +79,11 @@ class Config:
             are not delayed.
         log_dir: log directory that `LmdbStorage.create` uses if it gets no path. Each node needs
             its own.
-        lmdb_map_size: maximum size of the LMDB file. The node stops with StorageFull if the log
-            reaches it. The file is sparse: it occupies only the disk space that the log needs.
+        lmdb_map_size: maximum size of the LMDB file. The file is sparse: it occupies only the
+            disk space that the log needs. It can exceed the size if its free pages are scattered.
+        storage_reserve_bytes: space on the disk and in the LMDB file that proposals cannot use:
+            they fail with QuotaExceeded. At most an eighth of the disk and a quarter of the file
+            are reserved. 0 turns the quota off: a full storage then stops the node.
         entry_cache_bytes: memory for recent log entries, so that they need not be read from disk. 0
             turns the cache off.
         compaction_batch_entries: number of old entries that are deleted in one transaction. New
@@ -154,6 +158,7 @@ class Config:
 
     log_dir: str | Path = "./logs"
     lmdb_map_size: int = 64 << 30
+    storage_reserve_bytes: int = 64 * MIB
     entry_cache_bytes: int = 64 * MIB
     compaction_batch_entries: int = 16_384
     archive_compacted_logs: bool = False

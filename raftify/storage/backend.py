@@ -10,12 +10,14 @@ from __future__ import annotations
 import contextlib
 import errno
 import os
+import shutil
 import sys
 import threading
 from collections.abc import Iterator
 from contextlib import AbstractContextManager
+from dataclasses import dataclass
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Final, Protocol, Self, TypeAlias
+from typing import TYPE_CHECKING, Any, Final, Protocol, Self, TypeAlias, runtime_checkable
 
 from raftify.errors import StorageError, StorageFull
 
@@ -38,6 +40,28 @@ RECOVERY_HINT: Final = (
 )
 
 _WRITE_BUFFER_BYTES: Final = 1 << 20
+
+#: A number of bytes that is never reached.
+UNLIMITED: Final = 1 << 62
+
+
+@dataclass(frozen=True, slots=True)
+class StorageSpace:
+    """The used and the free space of a storage."""
+
+    #: Size of the file system with the log and the snapshots, and its free space.
+    disk_bytes: int
+    disk_free_bytes: int
+    #: Space that the entries occupy.
+    log_bytes: int
+    #: Limit of `log_bytes`, apart from the disk.
+    max_log_bytes: int = UNLIMITED
+    #: Unused space within the files of the log. It is available for entries, but not for snapshots.
+    reusable_bytes: int = 0
+
+    def reserve(self, configured_bytes: int) -> int:
+        """Return `Config.storage_reserve_bytes`, reduced if this storage is small."""
+        return min(configured_bytes, self.disk_bytes // 8, self.max_log_bytes // 4)
 
 
 class Cursor(Protocol):
@@ -126,6 +150,19 @@ class Environment(Protocol):
         ...
 
     def close(self) -> None: ...
+
+
+@runtime_checkable
+class MeasuredEnvironment(Protocol):
+    """Optional methods of an `Environment`. The storage quota needs them."""
+
+    def space(self) -> StorageSpace:
+        """Measure the space. Can be called from any thread."""
+        ...
+
+    def reclaim_space(self) -> None:
+        """Free the space of deleted records now, if the database would do it later."""
+        ...
 
 
 class Lock(Protocol):
@@ -237,6 +274,15 @@ class DiskFile:
 
     def close(self) -> None:
         self._file.close()
+
+
+def disk_space(path: Path) -> tuple[int, int]:
+    """Return the size and the free bytes of the file system with `path`; UNLIMITED if unknown."""
+    with contextlib.suppress(OSError):
+        usage = shutil.disk_usage(path)
+        if usage.total:
+            return usage.total, usage.free
+    return UNLIMITED, UNLIMITED
 
 
 def make_directories(path: Path) -> None:

@@ -18,7 +18,7 @@ from typing import BinaryIO
 from raftify.core.types import Entry, HardState, RaftState, Snapshot
 from raftify.peers import Membership
 from raftify.records import SnapshotSink
-from raftify.storage.backend import Directory, LocalDirectory
+from raftify.storage.backend import Directory, LocalDirectory, StorageSpace
 
 
 @dataclass(frozen=True, slots=True)
@@ -174,6 +174,13 @@ class StableStorage(ABC):
         """
         return None
 
+    def space_check(self) -> Callable[[], StorageSpace] | None:
+        """Return a function that measures the space, or None if the store has no quota.
+
+        The node calls the function on several threads, but not on the event loop.
+        """
+        return None
+
     def was_copied(self) -> bool:
         """Return True if the log was copied or restored from a backup, or if it is invalid.
 
@@ -267,6 +274,12 @@ class StableStorage(ABC):
     @abstractmethod
     def save_peer_store_id(self, node_id: int, store_id: str) -> None:
         """Store the `store_id` of another node. An empty `store_id` deletes the stored one."""
+
+    def reclaim_space(self) -> None:  # noqa: B027 - optional
+        """Free the space of all compacted entries now, if `compact` leaves this for later.
+
+        Called from the storage thread when space is short.
+        """
 
     def invalidate(self) -> None:  # noqa: B027 - optional
         """Let `was_copied` return True at all later starts, because the node's state is wrong.

@@ -19,13 +19,14 @@ from uuid import uuid4
 
 from raftify.config import Config
 from raftify.config.load import absolute_path
-from raftify.core.types import INVALID_ID, NO_LIMIT, Entry, RaftState, Snapshot
-from raftify.errors import ConfigError, StorageError
+from raftify.core.types import INVALID_ID, NO_LIMIT, Entry, EntryType, RaftState, Snapshot
+from raftify.errors import ConfigError, StorageError, StorageFull
 from raftify.fork import FORK_HINT, forbid_after_fork
 from raftify.peers import Membership
 from raftify.records import SnapshotSink
 from raftify.storage import entry_blocks, records
 from raftify.storage import record_format as schema
+from raftify.storage.backend import UNLIMITED, MeasuredEnvironment, StorageSpace
 from raftify.storage.base import StableStorage, StoreIdentity, WriteBatch
 from raftify.storage.directory import LogDirectory
 from raftify.storage.log_state import (
@@ -83,6 +84,7 @@ class RecordStorage(StableStorage):
         self._file_identity = directory.file_identity
         self._logger = logger
         self._cache_bytes = config.entry_cache_bytes
+        self._reserve_bytes = config.storage_reserve_bytes
         self._write_lock = threading.Lock()
         # Notified when `_view` is replaced.
         self._view_changed = threading.Condition()
@@ -182,6 +184,9 @@ class RecordStorage(StableStorage):
     def directory_check(self) -> Callable[[], None] | None:
         return None if self._file_identity is None else self._file_identity.check
 
+    def space_check(self) -> Callable[[], StorageSpace] | None:
+        return self._env.space if isinstance(self._env, MeasuredEnvironment) else None
+
     def was_copied(self) -> bool:
         return self._was_copied
 
@@ -206,6 +211,29 @@ class RecordStorage(StableStorage):
             self._publish(state, EntryCache(state.last_index + 1), view.generation + 1)
 
     def write(self, batch: WriteBatch) -> None:
+        try:
+            self._write(batch)
+        except StorageFull:
+            if not self._may_exceed_limit(batch):
+                raise
+            with self._env.reserved_space():
+                self._write(batch)
+
+    def _may_exceed_limit(self, batch: WriteBatch) -> bool:
+        """Return True if the storage quota allows `batch`, although the database had no space.
+
+        A large entry needs consecutive pages, but the free pages of LMDB can be scattered. Votes
+        and entries of the framework must also be stored if the limit was reduced.
+        """
+        check = self.space_check()
+        if check is None or not self._reserve_bytes:
+            return False
+        space = check()
+        size = sum(len(e.data) for e in batch.entries if e.entry_type is EntryType.NORMAL)
+        limit = space.max_log_bytes - space.reserve(self._reserve_bytes) // 2
+        return space.max_log_bytes < UNLIMITED and (not size or space.log_bytes + size <= limit)
+
+    def _write(self, batch: WriteBatch) -> None:
         with self._write_lock:
             view = self._initialized()
             change = plan_write(view.state, batch, self.term)
@@ -249,6 +277,12 @@ class RecordStorage(StableStorage):
                 if self._env.is_more_than_half_full():
                     self._free_pages(state)
                 # Otherwise the next writes delete the remaining blocks.
+
+    def reclaim_space(self) -> None:
+        with self._write_lock, self._env.reserved_space():
+            self._free_pages(self._initialized().state)
+            if isinstance(self._env, MeasuredEnvironment):
+                self._env.reclaim_space()
 
     def save_peer_store_id(self, node_id: int, store_id: str) -> None:
         with self._write_lock:

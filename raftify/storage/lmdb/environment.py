@@ -19,7 +19,14 @@ from raftify.errors import (
     StorageFull,
     StorageLocked,
 )
-from raftify.storage.backend import FULL_ERRORS, RECOVERY_HINT, Transaction, from_os_error
+from raftify.storage.backend import (
+    FULL_ERRORS,
+    RECOVERY_HINT,
+    StorageSpace,
+    Transaction,
+    disk_space,
+    from_os_error,
+)
 from raftify.storage.record_format import LOG_DB, META_DB
 
 #: Name of the LMDB file in a log directory. LMDB adds a reader table with the suffix "-lock".
@@ -152,6 +159,18 @@ class LmdbEnvironment:
 
     def last_txn_id(self) -> int:
         return self._env.info()["last_txnid"]
+
+    def space(self) -> StorageSpace:
+        with self.reading() as txn:
+            log, meta = (
+                stat["psize"] * (stat["branch_pages"] + stat["leaf_pages"] + stat["overflow_pages"])
+                for stat in (txn.stat(self.log_db), txn.stat(self.meta_db))
+            )
+            reusable = self._used_bytes() - log - meta
+        return StorageSpace(*disk_space(self.path), log, self._map_size, reusable)
+
+    def reclaim_space(self) -> None:
+        """Do nothing, because the file never shrinks. LMDB uses its free pages again."""
 
     def is_more_than_half_full(self) -> bool:
         """Return True if the file has reached more than half of the map size."""

@@ -22,7 +22,7 @@ import rocksdict
 
 from raftify.errors import StorageCorrupted, StorageError, StorageFull, StorageLocked
 from raftify.storage import record_format as schema
-from raftify.storage.backend import RECOVERY_HINT
+from raftify.storage.backend import RECOVERY_HINT, StorageSpace, disk_space
 
 _LOG_PREFIX: Final = b"l"
 _META_PREFIX: Final = b"m"
@@ -118,6 +118,17 @@ class RocksEnvironment:
 
     def last_txn_id(self) -> int:
         return self._txn_id
+
+    def space(self) -> StorageSpace:
+        # The tables in memory have about the size of the write-ahead log.
+        names = ("rocksdb.total-sst-files-size", "rocksdb.cur-size-all-mem-tables")
+        with self._read_lock, self._translate_errors("read"):
+            log = sum(self._db.property_int_value(name) or 0 for name in names)
+        return StorageSpace(*disk_space(self.path), log)
+
+    def reclaim_space(self) -> None:
+        with self._translate_errors("compact"):
+            self._db.compact_range(None, None)
 
     def is_more_than_half_full(self) -> bool:
         """Return False, because RocksDB has no size limit and frees space in the background."""

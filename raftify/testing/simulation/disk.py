@@ -24,6 +24,7 @@ from raftify.peers import Membership
 from raftify.records import decode_membership
 from raftify.storage import LmdbStorage, StableStorage, records
 from raftify.storage import record_format as schema
+from raftify.storage.backend import UNLIMITED, StorageSpace
 from raftify.storage.directory import SNAPSHOT_DIRECTORY, LogDirectory
 from raftify.storage.lmdb.environment import DATA_FILE
 from raftify.storage.log_state import LogState
@@ -82,11 +83,14 @@ class SimulatedDisk:
         # A separate source, so that the generated ids do not depend on the number of crashes.
         self._ids = Random(random.getrandbits(64))
         self._random = Random(random.getrandbits(64))
-        self._health = DiskHealth()
+        self._health = DiskHealth(free_bytes=self._free_bytes)
         self._handle: DiskHandle | None = None
         self._origin = _SimulatedOrigin(0)
         #: True after `set_aside`, until the disk is wiped.
         self.was_set_aside = False
+        #: The size of the disk, which the storage quota can measure. Set it before the node starts.
+        #: It can then be changed at any time.
+        self.size_bytes = UNLIMITED
         self._erase()
 
     def _erase(self) -> None:
@@ -131,7 +135,23 @@ class SimulatedDisk:
             raise
         storage = _Storage(directory, config, logger or logging.getLogger("raftify.storage"))
         storage.archive = SimulatedFolder(self._path / ARCHIVE_DIRECTORY, self._archive, handle)
+        if self.size_bytes < UNLIMITED or config.lmdb_map_size < Config.lmdb_map_size:
+            storage.measure = lambda: self._space(config.lmdb_map_size)
         return storage
+
+    def _free_bytes(self) -> int:
+        if self.size_bytes == UNLIMITED:
+            return UNLIMITED
+        files = [*self._folder.names.values(), *self._archive.names.values()]
+        used = self._tables.peak_bytes + sum(len(file.data) for file in files)
+        return max(self.size_bytes - used, 0)
+
+    def _space(self, map_size: int) -> StorageSpace:
+        log, reusable = (
+            self._tables.log.size_bytes,
+            self._tables.peak_bytes - self._tables.size_bytes,
+        )
+        return StorageSpace(self.size_bytes, self._free_bytes(), log, map_size, reusable)
 
     @property
     def is_open(self) -> bool:
@@ -208,7 +228,7 @@ class SimulatedDisk:
     def room_bytes(self) -> int | None:
         """Bytes that can be written until the disk is full; None for no limit.
 
-        Removing data does not increase it.
+        Removing data does not increase it. The storage quota does not see this limit.
         """
         return self._health.room_bytes
 
@@ -348,6 +368,10 @@ class _Storage(LmdbStorage):
     """The real storage, with its archive on the simulated disk instead of the configured path."""
 
     archive: SimulatedFolder
+    measure: Callable[[], StorageSpace] | None = None
+
+    def space_check(self) -> Callable[[], StorageSpace] | None:
+        return self.measure
 
     def archive_folder(self, path: Path) -> SimulatedFolder:
         return self.archive

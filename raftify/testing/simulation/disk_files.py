@@ -17,7 +17,7 @@ from random import Random
 from typing import TYPE_CHECKING
 
 from raftify.errors import StorageError
-from raftify.storage.backend import from_os_error
+from raftify.storage.backend import UNLIMITED, from_os_error
 
 if TYPE_CHECKING:
     from _typeshed import WriteableBuffer
@@ -37,11 +37,13 @@ class DiskHealth:
     Attributes:
         room_bytes: bytes that can be written until the disk is full; None for no limit.
         fail_reads, fail_writes: True if all reads or writes fail.
+        free_bytes: returns the unused part of `SimulatedDisk.size_bytes`.
     """
 
     room_bytes: int | None = None
     fail_reads: bool = False
     fail_writes: bool = False
+    free_bytes: Callable[[], int] = lambda: UNLIMITED
 
 
 class DiskHandle:
@@ -73,12 +75,17 @@ class DiskHandle:
         self.check_alive()
         return errno.EIO if self._health.fail_reads else 0
 
-    def write_error(self, size_bytes: int) -> int:
-        """Return the errno of a write of `size_bytes` at this moment; 0 if it succeeds."""
+    def write_error(self, size_bytes: int, growth_bytes: int = 0) -> int:
+        """Return the errno of a write of `size_bytes` at this moment; 0 if it succeeds.
+
+        The write enlarges its file by `growth_bytes`.
+        """
         self.check_alive()
         health = self._health
         if health.fail_writes:
             return errno.EIO
+        if growth_bytes > health.free_bytes():
+            return errno.ENOSPC
         if health.room_bytes is not None:
             if size_bytes >= health.room_bytes:
                 return errno.ENOSPC
@@ -254,7 +261,7 @@ class SimulatedFile:
         self._handle = handle
 
     def write(self, data: bytes, /) -> int:
-        _check(self._handle.write_error(len(data)))
+        _check(self._handle.write_error(len(data), len(data)))
         self._handle.write(keep=lambda: self._file.data.extend(data), drop=_do_nothing)
         return len(data)
 

@@ -165,7 +165,9 @@ class SimulatedEnvironment:
             try:
                 yield SimulatedTransaction(tables.last_txn_id + 1, changes)
                 self._check_room()
-                self._check_error(self._handle.write_error(_written_bytes(changes)), "write to")
+                growth = tables.size_bytes - tables.peak_bytes
+                number = self._handle.write_error(_written_bytes(changes), growth)
+                self._check_error(number, "write to")
             except BaseException:
                 undo(changes)
                 raise
