@@ -13,6 +13,7 @@ from raftify.errors import (
     OutcomeUnknown,
     PeerUnreachable,
     ProposalTooLarge,
+    QuotaExceeded,
     RaftifyError,
     Rejected,
     SnapshotTemporarilyUnavailable,
@@ -23,6 +24,7 @@ from raftify.errors import (
 _STATUS: Final[tuple[tuple[type[RaftifyError], HTTPStatus], ...]] = (
     (ConfigError, HTTPStatus.BAD_REQUEST),
     (ProposalTooLarge, HTTPStatus.REQUEST_ENTITY_TOO_LARGE),
+    (QuotaExceeded, HTTPStatus.INSUFFICIENT_STORAGE),
     (ConfChangeRejected, HTTPStatus.CONFLICT),
     (JoinRejected, HTTPStatus.CONFLICT),
     (TransferRejected, HTTPStatus.CONFLICT),

@@ -9,6 +9,7 @@
     |   |   +-- Overloaded              too many waiting requests or uncommitted bytes
     |   |   +-- LeaderTransferring      a leader transfer is in progress
     |   |   +-- ProposalTooLarge        the request exceeds a configured size limit
+    |   |   +-- QuotaExceeded           the leader or a majority has too little storage space
     |   +-- ConfChangeRejected          the membership change is impossible or unsafe
     |   |   +-- PendingConfChange       another membership change is in progress
     |   |   +-- UnsupportedFeatureLevel  a member has an older release, or is not connected
@@ -109,6 +110,14 @@ class LeaderTransferring(ProposalDropped):
 
 class ProposalTooLarge(ProposalDropped):
     """The proposal or another request exceeds a size limit. The message names the setting."""
+
+
+class QuotaExceeded(ProposalDropped):
+    """The leader or a majority has too little storage space. The message names the nodes.
+
+    Retry later: a snapshot may free space. Otherwise free disk space or increase
+    `Config.lmdb_map_size`. Reads and membership changes continue.
+    """
 
 
 class ConfChangeRejected(Rejected):

@@ -9,7 +9,7 @@ from typing import Final
 from raftify.core.confchange_codec import decode_conf_change, decode_conf_change_v2, into_v2
 from raftify.core.config import ReadOnlyOption
 from raftify.core.election import hup
-from raftify.core.progress import ProgressState
+from raftify.core.progress import Progress, ProgressState
 from raftify.core.raft_core import RaftCore
 from raftify.core.read_index import record_read_ack
 from raftify.core.replication import bcast_append, send_append, send_timeout_now, update_committed
@@ -139,6 +139,14 @@ def handle_heartbeat_response(core: RaftCore, message: Message) -> None:
         return
     update_committed(core, progress, message.commit)
     progress.recent_active = True
+    # A follower without space for entries sets `reject` (decision 25).
+    if not message.reject:
+        _resume_appends(core, message, progress)
+    if message.context and core.read_only.option is ReadOnlyOption.SAFE:
+        record_read_ack(core, message.from_, message.context)
+
+
+def _resume_appends(core: RaftCore, message: Message, progress: Progress) -> None:
     progress.resume()
     if progress.state is ProgressState.REPLICATE and progress.ins.full():
         # The responses may have been lost. Free one slot, so that another append can be sent.
@@ -148,8 +156,6 @@ def handle_heartbeat_response(core: RaftCore, message: Message) -> None:
         or progress.pending_request_snapshot != INVALID_INDEX
     ):
         send_append(core, message.from_)
-    if message.context and core.read_only.option is ReadOnlyOption.SAFE:
-        record_read_ack(core, message.from_, message.context)
 
 
 def handle_unreachable(core: RaftCore, message: Message) -> None:

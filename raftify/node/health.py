@@ -44,6 +44,7 @@ class HealthMonitor:
         context: NodeContext,
         runner: StateMachineRunner,
         disk_stalled_for: Callable[[float], float],
+        quota_problem: Callable[[], str],
     ) -> None:
         config = context.config
         self._state = context.state
@@ -51,6 +52,7 @@ class HealthMonitor:
         self._logger = context.logger
         self._runner = runner
         self._disk_stalled_for = disk_stalled_for
+        self._quota_problem = quota_problem
         self._tick_interval = config.tick_interval
         election_timeout = config.raft_config.election_tick * config.tick_interval
         self._limit = _ELECTION_TIMEOUTS * election_timeout
@@ -99,6 +101,8 @@ class HealthMonitor:
             )
         if (stalled := self._disk_stalled_for(now)) > _SLOW_CALL:
             found["disk"] = f"a write to the log has not finished for {stalled:.0f} s"
+        if problem := self._quota_problem():
+            found["storage quota"] = problem
         is_running = state.running is RunningState.RUNNING
         if is_running and state.membership.is_member(state.node_id):
             found |= self._problems_of_cluster(now)

@@ -100,6 +100,7 @@ class RaftNode(Generic[Machine_co]):
         self._snapshots = SnapshotManager(
             self.context,
             self._runner,
+            self.raft_loop.quota,
             lambda is_urgent: self.api.snapshot_turns.turn(is_urgent=is_urgent),
             self._on_snapshot_saved,
         )
@@ -113,7 +114,12 @@ class RaftNode(Generic[Machine_co]):
             self.context, cluster, self.raft_loop, self._monitor, random, self._on_rejected
         )
         self._joining = JoiningMembers(self.context, self.api)
-        self._health = HealthMonitor(self.context, self._runner, self.raft_loop.writer.stalled_for)
+        self._health = HealthMonitor(
+            self.context,
+            self._runner,
+            self.raft_loop.writer.stalled_for,
+            self.raft_loop.quota.problem,
+        )
         self._last_report: dict[str, object] = {}
         self._rejection: RaftifyError | None = None
         self._quit_before_run = False
@@ -259,6 +265,7 @@ class RaftNode(Generic[Machine_co]):
         if not snapshot.is_empty():
             await self.raft_loop.applier.restore_initial_snapshot(snapshot)
             self.state.conf_applied_index = snapshot.metadata.index
+        await self.raft_loop.quota.measure()
         service = PeerServiceImpl(
             self.context,
             self.api,
@@ -292,6 +299,8 @@ class RaftNode(Generic[Machine_co]):
             "ticker": run_ticker(self.config.tick_interval, on_tick),
             "finder": run_ticker(_FINDER_INTERVAL, (self._finder.on_tick,)),
         }
+        if self.raft_loop.quota.is_enabled:
+            coroutines["quota"] = self.raft_loop.quota.run(self.api.leader_transfer)
         check = self.storage.directory_check()
         if check is not None:
             coroutines["directory-check"] = watch_log_directory(

@@ -234,5 +234,4 @@ class PeerServiceImpl:
         return self._storage.open_snapshot(snapshot)
 
     def create_snapshot_sink(self, snapshot: Snapshot) -> SnapshotSink | None:
-        file_id = SnapshotDescriptor.decode(snapshot.data).file_id
-        return self._storage.create_snapshot_sink(file_id) if file_id else None
+        return self._snapshots.create_sink_for(snapshot)

@@ -18,11 +18,13 @@ from raftify.errors import (
     NotLeader,
     Overloaded,
     ProposalDropped,
+    QuotaExceeded,
     RaftifyError,
     Rejected,
 )
 from raftify.node.context import NodeContext
 from raftify.node.loop_queue import Proposal
+from raftify.node.quota import StorageQuota
 
 T = TypeVar("T")
 
@@ -38,10 +40,15 @@ class RequestQueue:
     """
 
     def __init__(
-        self, context: NodeContext, on_sent: Callable[[], None], not_leader: Callable[[], NotLeader]
+        self,
+        context: NodeContext,
+        quota: StorageQuota,
+        on_sent: Callable[[], None],
+        not_leader: Callable[[], NotLeader],
     ) -> None:
         self._raw = context.raw
         self._queue = context.queue
+        self._quota = quota
         self._on_sent = on_sent
         self._not_leader = not_leader
         self._max_reads = context.config.max_pending_requests
@@ -120,8 +127,9 @@ class RequestQueue:
             self._propose_halves(proposals)
             return
         try:
+            self._quota.check(size, len(proposals))
             term, index = self._propose_entries(proposals)
-        except Overloaded as error:
+        except (Overloaded, QuotaExceeded) as error:
             if len(proposals) == 1:
                 _fail(proposals[0].future, error)
                 return
@@ -132,6 +140,7 @@ class RequestQueue:
             for proposal in proposals:
                 _fail(proposal.future, _clone_error(error))
             return
+        self._quota.admit(size, len(proposals))
         self._on_sent()
         add = self.proposals.add
         for proposal in proposals:

@@ -23,6 +23,7 @@ from raftify.node.conf_change import ConfChangeApplier
 from raftify.node.context import NodeContext
 from raftify.node.log_writer import LogWriter, WriteBehindLog
 from raftify.node.proposals import RequestQueue
+from raftify.node.quota import REPORTS, StorageQuota
 from raftify.node.state import RuntimeConfig
 from raftify.node.state_machine_runner import StateMachineRunner
 from raftify.peers import Membership
@@ -107,8 +108,10 @@ class RaftLoop:
         self.conf_changes = ConfChangeApplier(
             raw, context.state.membership, context.logger, self.applier.add_command
         )
+        self.quota = StorageQuota(context)
         self.requests = RequestQueue(
             context,
+            self.quota,
             on_sent=lambda: self._commit_broadcaster.on_sent(raw.raft.raft_log.committed),
             not_leader=self.not_leader,
         )
@@ -149,6 +152,10 @@ class RaftLoop:
                 if self.first_log is not None and message.msg_type in _FIRST_MESSAGES:
                     first, self.first_log = self.first_log, None
                     self._raw.bootstrap(first)
+                if message.msg_type is MessageType.APPEND:
+                    message = self.quota.limit_append(message)
+                elif message.msg_type in REPORTS:
+                    self.quota.on_report(message)
                 self._raw.step(message)
                 if message.msg_type is MessageType.SNAPSHOT and not self._state.cluster_uid:
                     self._bind_to_cluster()
@@ -305,6 +312,7 @@ class RaftLoop:
         self._in_flight.append(
             _InFlightReady(ready.number, ready.persisted_messages, snapshot, membership)
         )
+        self.quota.on_ready(ready.number, ready.persisted_messages)
         self._log.add_in_flight(ready.number, snapshot, ready.entries)
         self.writer.submit(
             ready.number,
@@ -343,6 +351,7 @@ class RaftLoop:
         self.applier.advance_to(min(self._state.conf_applied_index, self._storage.last_index()))
 
     def _on_persisted(self, number: int) -> None:
+        self.quota.on_persisted(number)
         self._persisted_number = number
         self._queue.wake()
 

@@ -21,9 +21,11 @@ from raftify.errors import (
     StateMachineError,
     StorageCorrupted,
     StorageError,
+    StorageFull,
     StorageIdentityMismatch,
 )
 from raftify.node.context import NodeContext
+from raftify.node.quota import StorageQuota
 from raftify.node.state_machine_runner import StateMachineRunner
 from raftify.node.tasks import SerialExecutor
 from raftify.peers import Membership
@@ -38,7 +40,7 @@ _ARCHIVE_BATCH_BYTES: Final = 16 << 20
 
 
 class SnapshotManager:
-    """Takes a snapshot when the policy in `Config`, a follower or a caller requires one.
+    """Takes a snapshot when the policy in `Config`, the quota, a follower or a caller requires one.
 
     Only one snapshot is taken at a time, and only in this node's `turn` (see `SnapshotTurns`).
     `on_saved` is called with each new snapshot.
@@ -48,6 +50,7 @@ class SnapshotManager:
         self,
         context: NodeContext,
         runner: StateMachineRunner,
+        quota: StorageQuota,
         take_turn: Callable[[bool], AbstractAsyncContextManager[None]],
         on_saved: Callable[[Snapshot], None],
     ) -> None:
@@ -55,6 +58,10 @@ class SnapshotManager:
         self._state = context.state
         self._storage = context.storage
         self._runner = runner
+        self._quota = quota
+        #: The space of all entries up to this index is free, see `_reclaim_space`.
+        self._reclaimed_index = 0
+        self._reclaim_time = 0.0
         self._storage_worker = context.executors.storage
         self._writer = context.executors.writer
         self._take_turn = take_turn
@@ -123,7 +130,7 @@ class SnapshotManager:
         self.on_tick()
 
     def on_tick(self) -> None:
-        if self._is_due():
+        if self._is_due() or self._can_reclaim():
             self._wake.set()
 
     def _is_due(self) -> bool:
@@ -143,7 +150,24 @@ class SnapshotManager:
         new_bytes = self._sizes.total - self._bytes_before_snapshot
         by_bytes = 0 < config.snapshot_bytes <= new_bytes
         by_time = 0 < config.snapshot_interval <= now - self._last_snapshot_time
-        return by_entries or by_bytes or by_time
+        return by_entries or by_bytes or by_time or self._frees_space(latest)
+
+    def _frees_space(self, latest: int) -> bool:
+        """Return True if space is short, and a new snapshot would free most of the log."""
+        config, applied = self._config, self._state.applied
+        return (
+            self._quota.needs_compaction
+            and any((config.snapshot_entries, config.snapshot_bytes, config.snapshot_interval))
+            and self._reclaimed_index == latest
+            and applied - latest >= self._state.committed - applied
+        )
+
+    def _can_reclaim(self) -> bool:
+        return (
+            self._quota.needs_compaction
+            and self._reclaimed_index < self._storage.latest_snapshot().metadata.index
+            and asyncio.get_running_loop().time() >= self._reclaim_time
+        )
 
     def _is_needed_now(self) -> bool:
         """Return True if a caller or a follower waits for a new snapshot."""
@@ -170,11 +194,34 @@ class SnapshotManager:
         while True:
             await self._wake.wait()
             self._wake.clear()
+            await self._reclaim_space()
             while self._requests or self._is_due():
                 async with self._take_turn(self._is_needed_now()):
                     is_done = await self._take_for_requests()
                 if not is_done:
                     break
+
+    async def _reclaim_space(self) -> None:
+        """If space is short, also delete the entries that are normally kept before the snapshot."""
+        if not self._can_reclaim():
+            return
+        index = self._storage.latest_snapshot().metadata.index
+        try:
+            if await self.purge(index) >= index:
+                await self._storage_worker.run(self._storage.reclaim_space)
+                await self._quota.measure()
+                self._reclaimed_index = index
+                return
+        except StorageFull as error:
+            self._logger.warning("compacting the log failed: %s", error)
+        self._reclaim_time = asyncio.get_running_loop().time() + _RETRY_SECONDS
+
+    def create_sink_for(self, received: Snapshot) -> SnapshotSink | None:
+        """See `PeerService.create_snapshot_sink`."""
+        descriptor = SnapshotDescriptor.decode(received.data)
+        if not descriptor.file_id:
+            return None
+        return self._quota.create_snapshot_sink(descriptor.file_id, descriptor.size_bytes)
 
     async def _take_for_requests(self) -> bool:
         """Take a snapshot for all pending requests; return False if none can be taken now."""
@@ -213,7 +260,7 @@ class SnapshotManager:
         try:
             # Creating the file may block. The thread stores the sink in the list, so that the file
             # is removed even if this task is cancelled meanwhile.
-            await self._writer.run(lambda: sinks.append(self._storage.create_snapshot_sink()))
+            await self._writer.run(lambda: sinks.append(self._quota.create_snapshot_sink()))
             sink = sinks[0]
             metadata = await self._runner.snapshot(lambda: self._get_metadata(memberships), sink)
             if metadata is None:
@@ -260,6 +307,7 @@ class SnapshotManager:
         index = snapshot.metadata.index
         kept = index - self._config.snapshot_keep_entries
         await self.purge(max(kept, self._sizes.index_before_limit()))
+        await self._reclaim_space()
         self._bytes_before_snapshot = self._bytes_at_snapshot
         self._last_snapshot_time = asyncio.get_running_loop().time()
         self._logger.info("node %d took a snapshot at index %d", self._state.node_id, index)

@@ -54,6 +54,7 @@ _CODES: Final[dict[type[BaseException], grpc.StatusCode]] = {
     errors.Rejected: _Code.FAILED_PRECONDITION,
     errors.NoLeader: _Code.UNAVAILABLE,
     errors.Overloaded: _Code.RESOURCE_EXHAUSTED,
+    errors.QuotaExceeded: _Code.RESOURCE_EXHAUSTED,
     errors.LeaderTransferring: _Code.UNAVAILABLE,
     errors.ProposalTooLarge: _Code.INVALID_ARGUMENT,
     errors.PendingConfChange: _Code.ABORTED,

@@ -23,8 +23,8 @@ async def disk_full(context: RunContext) -> None:
     """Fill the disk of a node. It must stop with an error and continue when there is free space."""
     victim = await context.leader_or_any()
     await context.cluster.end(victim)
-    # Without snapshots, the log is not compacted and needs more space.
-    await context.cluster.start(victim, snapshot_entries=0)
+    # Without snapshots and the quota, the log is not compacted and needs more space.
+    await context.cluster.start(victim, snapshot_entries=0, storage_reserve_bytes=0)
     if context.random.random() < 0.5:
         # A node can only become leader after it has caught up.
         await context.cluster.wait_recovered()
@@ -48,8 +48,10 @@ async def map_full(context: RunContext) -> None:
     """Limit the LMDB map of a node. It must stop with an error and continue with a larger map."""
     victim = await context.leader_or_any()
     await context.cluster.end(victim)
-    # Without snapshots, the log is not compacted and fills the map.
-    await context.cluster.start(victim, lmdb_map_size=_SMALL_MAP, snapshot_entries=0)
+    # Without snapshots and the quota, the log is not compacted and fills the map.
+    await context.cluster.start(
+        victim, lmdb_map_size=_SMALL_MAP, snapshot_entries=0, storage_reserve_bytes=0
+    )
     if not await _write_until_exit(context, victim, _FULL_TIMEOUT):
         raise FaultNotDetected(
             f"{victim.name} still runs although its map of {_SMALL_MAP:,} bytes is full"

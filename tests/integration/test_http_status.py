@@ -27,11 +27,13 @@ def test_the_status_shows_whether_the_request_had_an_effect(kind: type[RaftifyEr
         assert status in {
             HTTPStatus.SERVICE_UNAVAILABLE,
             HTTPStatus.CONFLICT,
+            HTTPStatus.INSUFFICIENT_STORAGE,
             HTTPStatus.REQUEST_ENTITY_TOO_LARGE,
         }
 
 
 def test_common_errors() -> None:
     assert http_status(errors.ProposalTooLarge("")) is HTTPStatus.REQUEST_ENTITY_TOO_LARGE
+    assert http_status(errors.QuotaExceeded("")) is HTTPStatus.INSUFFICIENT_STORAGE
     assert http_status(errors.NoLeader("")) is HTTPStatus.SERVICE_UNAVAILABLE
     assert http_status(errors.ConfigError("")) is HTTPStatus.BAD_REQUEST

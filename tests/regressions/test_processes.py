@@ -124,7 +124,8 @@ def small_disk(directory: Path, megabytes: int) -> Iterator[Path]:
 async def test_a_full_file_system(tmp_path: Path, leads: bool) -> None:
     """Bug 58: the node stops with StorageFull, and the others continue. It can restart later."""
     with small_disk(tmp_path / "small", 4) as disk:
-        async with ProcessCluster(tmp_path) as cluster:
+        # With the quota, the node stops only if it writes before its next measurement.
+        async with ProcessCluster(tmp_path, storage_reserve_bytes=0) as cluster:
             cluster.directory = disk
             first = await cluster.add()
             cluster.directory = tmp_path
