@@ -5,6 +5,7 @@ See the README for a quick guide.
 
 Layers, lowest first. A module imports only from lower layers:
 
+    text
     errors, event_loop, fork
     core
     wire

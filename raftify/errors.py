@@ -59,9 +59,15 @@ from __future__ import annotations
 
 from typing import Any
 
+from raftify.text import printable
+
 
 class RaftifyError(Exception):
     """Base class of all exceptions that raftify raises on purpose."""
+
+    def __str__(self) -> str:
+        # Many messages contain text from other programs.
+        return printable(super().__str__())
 
 
 class ConfigError(RaftifyError, ValueError):

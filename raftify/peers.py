@@ -7,10 +7,12 @@ every snapshot. All classes here are immutable.
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterable, Iterator, Mapping
 from collections.abc import Set as AbstractSet
 from dataclasses import dataclass, field, replace
 from enum import StrEnum
+from ipaddress import IPv6Address
 from typing import Final
 
 from raftify.core.types import ConfState
@@ -29,6 +31,18 @@ MAX_RESERVED_IDS: Final = 256
 MAX_METADATA_BYTES: Final = 1 << 16
 #: A DNS name has at most 253 characters.
 _MAX_ADDRESS_LENGTH: Final = 300
+_HOST_NAME: Final = re.compile(r"(?:[\w-]{1,63}\.)*[\w-]{1,63}\.?", re.ASCII)
+#: gRPC reads `unix:7171` as the path of a socket. Earlier releases pass it addresses unchanged.
+_GRPC_SCHEMES: Final = (
+    "dns",
+    "google-c2p",
+    "ipv4",
+    "ipv6",
+    "unix",
+    "unix-abstract",
+    "vsock",
+    "xds",
+)
 
 
 class InitialRole(StrEnum):
@@ -381,9 +395,12 @@ class Address(str):
             raise ConfigError(f"the address {text[:40]!r}... is too long: {len(text)} characters")
         if not text.isprintable():
             raise ConfigError(f"the address {text!r} contains invalid characters")
-        host, colon, port = text.rpartition(":")
-        bare_ipv6 = ":" in host and not (host.startswith("[") and host.endswith("]"))
-        if not colon or not host or bare_ipv6 or any(c.isspace() or c == "/" for c in text):
+        host, _, port = text.rpartition(":")
+        if host.lower() in _GRPC_SCHEMES:
+            raise ConfigError(
+                f"invalid address {text!r}: gRPC reserves the name {host!r}; use the full host name"
+            )
+        if not _is_host(host):
             raise ConfigError(
                 f"invalid address {text!r}: write it as 'host:port', for example "
                 "'10.0.0.1:7171' or '[::1]:7171'"
@@ -391,6 +408,24 @@ class Address(str):
         if not (port.isascii() and port.isdigit() and 1 <= int(port) <= 65535):
             raise ConfigError(f"invalid address {text!r}: the port must be from 1 to 65535")
         return cls(text)
+
+
+def _is_host(host: str) -> bool:
+    """Return True for a DNS name, an IPv4 address, or an IPv6 address in brackets."""
+    if not (host.startswith("[") and host.endswith("]")):
+        return _HOST_NAME.fullmatch(host) is not None
+    try:
+        return IPv6Address(host[1:-1]).scope_id is None
+    except ValueError:
+        return False
+
+
+def check_name(what: str, name: object) -> None:
+    """Raise ConfigError unless `name` is a printable string that is not longer than an address."""
+    if not isinstance(name, str) or len(name) > _MAX_ADDRESS_LENGTH or not name.isprintable():
+        raise ConfigError(
+            f"{what} must be a string of at most {_MAX_ADDRESS_LENGTH} printable characters"
+        )
 
 
 def check_node_id(node_id: int) -> None:
@@ -412,8 +447,8 @@ def check_peer(peer: object) -> None:
     role: object = peer.initial_role
     if not isinstance(role, InitialRole):
         raise ConfigError(f"the initial_role {name} must be an InitialRole, not {role!r:.60}")
-    if not isinstance(peer.store_id, str):
-        raise ConfigError(f"the store_id {name} must be a string")
+    check_name(f"the store_id {name}", peer.store_id)
+    check_name(f"the name {name}", peer.name)
     if not isinstance(peer.metadata, bytes):
         raise ConfigError(f"the metadata {name} must be bytes, not {type(peer.metadata).__name__}")
     if len(peer.metadata) > MAX_METADATA_BYTES:

@@ -53,6 +53,7 @@ from raftify.state_machine import AbstractLogEntry, AbstractStateMachine, Machin
 from raftify.storage import LmdbStorage
 from raftify.storage.base import StableStorage
 from raftify.storage.directory import set_aside_log
+from raftify.text import line_logger
 from raftify.transport.grpc_transport import GrpcTransport
 from raftify.transport.handshake import validate_unary_message
 from raftify.transport.interface import NodeApi, Transport
@@ -124,6 +125,7 @@ class Raft(MembershipChanges, Generic[Machine_co]):
         config = Config() if config is None else config
         logger = logging.getLogger("raftify") if logger is None else logger
         address = _check_arguments(raft_addr, log_storage, fsm, config, logger, transport, random)
+        logger = line_logger(logger)
         if listen_address is not None:
             Address.parse(listen_address)
             if transport is not None:
@@ -199,7 +201,7 @@ class Raft(MembershipChanges, Generic[Machine_co]):
             RaftifyError: the node failed; see `run`.
         """
         config = Config() if config is None else config
-        logger = logging.getLogger("raftify")
+        logger = line_logger(logging.getLogger("raftify"))
         own = _check_machine("address", address, "state_machine", state_machine, config)
         if listen_address is not None:
             Address.parse(listen_address)

@@ -6,6 +6,7 @@ This module covers memberships, snapshot descriptors, peers and internal command
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterable
 from dataclasses import dataclass, field, replace
 from typing import Protocol
@@ -64,12 +65,12 @@ class SnapshotDescriptor:
         """Decode a descriptor.
 
         Raises:
-            MalformedMessage: `data` is not a descriptor, or its file id has other characters than
+            MalformedMessage: `data` is not a descriptor, or its file id is not made of at most 64
                 ASCII letters and digits. Such an id could lead to another directory.
         """
         wire = codec.parse(pb.SnapshotDescriptor, data)
-        if wire.file_id and not (wire.file_id.isascii() and wire.file_id.isalnum()):
-            raise MalformedMessage(f"invalid snapshot file id {wire.file_id!r}")
+        if not re.fullmatch(r"[A-Za-z0-9]{0,64}", wire.file_id):
+            raise MalformedMessage(f"invalid snapshot file id {wire.file_id[:80]!r}")
         return cls(
             file_id=wire.file_id,
             size_bytes=wire.size_bytes,

@@ -31,6 +31,7 @@ from raftify.node.debug import FormatResult, describe_membership
 from raftify.records import SnapshotDescriptor
 from raftify.storage.log_archive import ArchiveReader
 from raftify.storage.log_reader import LogReader
+from raftify.text import printable
 
 _KIND_WIDTH: Final = len("conf-change-v2")
 _SIZE_WIDTH: Final = 8
@@ -174,7 +175,7 @@ def _print_table(entries: Iterator[Entry], high: int, term: int, decoders: Decod
         sys.stdout.write(
             f"{entry.index:>{index_width}}  {entry.term:>{term_width}}  "
             f"{view.kind:<{_KIND_WIDTH}}  {len(entry.data):>{_SIZE_WIDTH}}  "
-            f"{_truncate(view.text, text_width)}\n"
+            f"{_truncate(printable(view.text), text_width)}\n"
         )
         count += 1
     return count

@@ -17,6 +17,7 @@ from raftify.cli.options import EPILOG
 from raftify.cli.recover import add_recover
 from raftify.errors import ConfigError, OutcomeUnknown, RaftifyError, StorageError
 from raftify.node.debug import EntryDecoder
+from raftify.text import printable
 
 PROGRAM = "raftify-cli"
 
@@ -105,7 +106,7 @@ def _version() -> str:
 def _fail(prog: str, error: Exception, code: int, hint: str = "") -> int:
     with suppress(OSError):  # print the output before the error message
         sys.stdout.flush()
-    text = " ".join(str(error).split())
+    text = printable(str(error))
     print(f"{prog}: error: {text or type(error).__name__}{hint}", file=sys.stderr)
     return code
 

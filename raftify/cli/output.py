@@ -5,12 +5,14 @@ from __future__ import annotations
 import json
 import sys
 from collections.abc import Iterable, Mapping, Sequence
-from typing import cast
+from typing import Any, cast
 
 from rich import box
 from rich.console import Console
 from rich.table import Table
 from rich.text import Text
+
+from raftify.text import printable
 
 #: A description of a node, log or membership. A node of another version may leave keys out.
 Json = Mapping[str, object]
@@ -21,6 +23,10 @@ class PipedConsole(Console):
 
     def on_broken_pipe(self) -> None:
         raise BrokenPipeError
+
+    def render_str(self, text: str, **options: Any) -> Text:
+        """Replace control characters. rich calls this for each string, also in a table."""
+        return super().render_str(printable(text), **options)
 
 
 def make_console() -> Console:
@@ -36,13 +42,14 @@ def make_console() -> Console:
 def print_warning(text: str) -> None:
     """Print a warning to standard error, so that scripts can read standard output."""
     sys.stdout.flush()
-    print(f"warning: {text}", file=sys.stderr)
+    print(f"warning: {printable(text)}", file=sys.stderr)
 
 
 def print_json(value: object) -> None:
-    """Print `value` as one line of JSON, in ASCII if the output is not UTF-8."""
+    """Print `value` as one line of JSON, in ASCII unless it can be shown as printable UTF-8."""
     is_utf8 = sys.stdout.encoding.lower().replace("-", "") == "utf8"
-    sys.stdout.write(json.dumps(value, ensure_ascii=not is_utf8) + "\n")
+    line = json.dumps(value, ensure_ascii=not is_utf8)
+    sys.stdout.write((line if line.isprintable() else json.dumps(value)) + "\n")
 
 
 def key_value_table(title: str, rows: Iterable[tuple[str, object]]) -> Table:
@@ -73,11 +80,7 @@ def _cell(value: object) -> Text:
         return Text("-", style="dim")
     if isinstance(value, bool):
         value = "yes" if value else "no"
-    text = value if isinstance(value, str) else str(value)
-    printable = "".join(
-        c if c.isprintable() or c == "\n" else "\N{REPLACEMENT CHARACTER}" for c in text
-    )
-    return Text(printable, overflow="fold")
+    return Text(printable(str(value)), overflow="fold")
 
 
 def format_bytes(size: int) -> str:

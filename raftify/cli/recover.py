@@ -131,7 +131,8 @@ def _print_log(log: dict[str, object]) -> None:
     )
     console = make_console()
     console.print(key_value_table("Log", rows))
-    console.print(_EXPLANATION)
+    for line in _EXPLANATION.splitlines():
+        console.print(line)
 
 
 def _confirm() -> None:

@@ -366,7 +366,7 @@ class RaftServiceClient(MembershipChanges):
         )
         try:
             state = json.loads(text)
-        except ValueError as error:
+        except (ValueError, RecursionError) as error:
             raise MalformedMessage(f"the node's state is not JSON: {error}") from error
         if not isinstance(state, dict):
             raise MalformedMessage(f"the node's state is not a JSON object: {text[:60]!r}")

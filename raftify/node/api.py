@@ -50,6 +50,7 @@ from raftify.peers import (
     Peer,
     Peers,
     ReservedId,
+    check_peer,
 )
 from raftify.records import (
     InternalCommand,
@@ -390,6 +391,8 @@ class NodeService:
             raise JoinRejected(
                 f"identity has {len(identity)} characters; the maximum is {_MAX_IDENTITY_LENGTH}"
             )
+        if not identity.isprintable():
+            raise JoinRejected("identity must have only printable characters")
 
         def reserve(future: asyncio.Future[Membership], deadline: float) -> None:
             membership = self._raft_loop.conf_changes.membership
@@ -439,7 +442,7 @@ class NodeService:
                 f"set_peers only changes the addresses of members, and {unknown} are not members"
             )
         for peer in peers:
-            Address.parse(peer.address)
+            check_peer(peer)
             for other in self._state.membership.peers.values():
                 if peer.name == other.machine_name and peer.node_id != other.node_id:
                     raise ConfigError(

@@ -19,6 +19,7 @@ from raftify.node.raft_loop import RaftLoop
 from raftify.peers import Membership
 from raftify.state_machine import AbstractLogEntry
 from raftify.storage.base import StableStorage
+from raftify.text import printable
 
 #: A program's class of log entries, or a function from bytes to an object with a readable `str`.
 EntryDecoder: TypeAlias = type[AbstractLogEntry] | Callable[[bytes], object]
@@ -241,12 +242,6 @@ def format_safely(decode: Callable[[], object]) -> FormatResult:
         return FormatResult(text=printable(str(decode())))
     except Exception as error:  # noqa: BLE001 - see above
         return FormatResult(error=printable(reason_of(error)))
-
-
-def printable(text: str) -> str:
-    """Return `text` on one line, without characters that could control a terminal."""
-    line = " ".join(text.splitlines())
-    return "".join(c if c.isprintable() else "\N{REPLACEMENT CHARACTER}" for c in line)
 
 
 def reason_of(error: Exception) -> str:

@@ -51,6 +51,7 @@ from raftify.peers import DiscoveryAnswer
 from raftify.records import StateCommand
 from raftify.state_machine import Machine_co
 from raftify.storage.base import StableStorage, WriteBatch
+from raftify.text import line_logger
 from raftify.transport.interface import RemoteNode, Transport
 
 #: Id of the core until the node has one. It sends no messages before.
@@ -87,7 +88,7 @@ class RaftNode(Generic[Machine_co]):
         self.storage = storage
         self.state_machine = state_machine
         self.random = random
-        self.logger = logger
+        self.logger = line_logger(logger)
         cluster = cluster or ClusterSettings()
         self.state = NodeState(identity, address, storage.membership(), cluster.name)
         self.state.state_machine = state_machine

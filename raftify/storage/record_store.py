@@ -42,6 +42,7 @@ from raftify.storage.log_state import (
     recovered_peer,
 )
 from raftify.storage.origin import existing_origins
+from raftify.text import line_logger
 from raftify.wire.codec import encode_entry
 
 _T = TypeVar("_T")
@@ -119,7 +120,7 @@ class RecordStorage(StableStorage):
             raise ConfigError(f"log_dir {log_dir!r:.60} is not a valid path: it has a null byte")
         if logger is not None and not isinstance(logger, logging.Logger | logging.LoggerAdapter):
             raise ConfigError(f"logger must be a logging.Logger, not {type(logger).__name__}")
-        logger = logger or logging.getLogger("raftify.storage")
+        logger = line_logger(logger or logging.getLogger("raftify.storage"))
         path = absolute_path(config.log_dir if log_dir is None else log_dir)
         storage = cls(open_directory(path, config), config, logger)
         state = storage._state()

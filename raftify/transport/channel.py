@@ -20,6 +20,7 @@ from grpc.aio import (
 from raftify.config import Config
 from raftify.errors import ConfigError, PeerUnreachable, TransportError
 from raftify.fork import FORK_HINT
+from raftify.peers import Address
 from raftify.transport.rpc_errors import classify_connection_error, describe
 from raftify.transport.tls import channel_credentials, version_of
 from raftify.wire import raft_service_pb2 as pb
@@ -146,8 +147,16 @@ def open_channel(address: str, config: Config, *, to_id: int = 0) -> grpc.aio.Ch
     """Return a new channel to `address`. It connects at the first call.
 
     With TLS and `TlsConfig.node_name`, it accepts only the certificate of node `to_id`.
+
+    Raises:
+        PeerUnreachable: `address` is invalid. It may come from another node.
     """
     check_process()
+    try:
+        # With an explicit scheme, gRPC cannot read the host as another one.
+        address = f"dns:///{Address.parse(address)}"
+    except ConfigError as error:
+        raise PeerUnreachable(f"cannot connect: {error}") from error
     tls, options = config.tls, channel_options(config)
     if tls is None:
         channel = grpc.aio.insecure_channel(address, options=options)

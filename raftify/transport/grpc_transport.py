@@ -18,6 +18,7 @@ from raftify.config import Config
 from raftify.core.types import INVALID_ID, Message, MessageType
 from raftify.errors import AddressInUse, ConfigError, NodeStopped, PeerUnreachable
 from raftify.peers import Peer
+from raftify.text import line_logger
 from raftify.transport.admission import DecodeErrorInterceptor
 from raftify.transport.channel import create_server, register
 from raftify.transport.interface import PeerService, RemoteNode, Transport
@@ -59,7 +60,7 @@ class GrpcTransport(Transport):
     ) -> None:
         self._listen_address = listen_address
         self._config = config
-        self._logger = logger
+        self._logger = line_logger(logger)
         self._source = source if source is not None else random.Random()
         self._server: grpc.aio.Server | None = None
         #: gRPC uses this object at each TLS handshake, but does not keep a reference to it.

@@ -26,6 +26,7 @@ from raftify.errors import (
     RaftifyError,
     TransportError,
 )
+from raftify.text import short_line
 from raftify.transport.tls import files_of
 from raftify.wire.codec import decode_error, encode_error
 
@@ -293,7 +294,7 @@ def _unreachable(where: str, details: str) -> PeerUnreachable:
     """Return an error with the meaning of `details`, which are in the notes of the error."""
     cause = next((words for pattern, words in _CAUSES if pattern.search(details)), details)
     error = PeerUnreachable(f"cannot connect to {where}: {cause}")
-    error.add_note(f"gRPC reported: {details}")
+    error.add_note(f"gRPC reported: {short_line(details)}")
     return error
 
 

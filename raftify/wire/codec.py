@@ -30,6 +30,7 @@ from raftify.errors import (
     NotLeader,
     RaftifyError,
 )
+from raftify.text import short_line
 from raftify.wire import eraftpb_pb2 as epb
 from raftify.wire import raft_service_pb2 as pb
 
@@ -243,11 +244,6 @@ def conf_change_from_wire(wire: epb.ConfChangeV2) -> ConfChangeV2:
 # -- errors -----------------------------------------------------------------------------------
 
 
-#: The text is sent in the trailing metadata, which is limited to 8 KiB by default, and again in the
-#: status details.
-_MAX_MESSAGE_CHARACTERS: Final = 1000
-
-
 def _with_subclasses(root: type[RaftifyError]) -> Iterator[type[RaftifyError]]:
     yield root
     for child in root.__subclasses__():
@@ -267,7 +263,7 @@ def error_to_wire(error: BaseException) -> pb.Error:
     if not isinstance(error, RaftifyError):
         return pb.Error(kind=RaftifyError.__name__, message="internal error; see the node's log")
     kind = next(c for c in type(error).__mro__ if _ERROR_CLASSES.get(c.__name__) is c)
-    text = _truncated(str(error))
+    text = short_line(str(error))
     if isinstance(error, NotLeader):
         return pb.Error(
             kind=kind.__name__,
@@ -281,14 +277,14 @@ def error_to_wire(error: BaseException) -> pb.Error:
 
 def error_from_wire(wire: pb.Error) -> RaftifyError:
     """Convert an error. A class unknown to this version becomes a RaftifyError."""
-    kind = _ERROR_CLASSES.get(wire.kind)
+    kind, text = _ERROR_CLASSES.get(wire.kind), short_line(wire.message)
     if kind is None:
-        return RaftifyError(f"{wire.kind}: {wire.message}" if wire.kind else wire.message)
+        return RaftifyError(short_line(f"{wire.kind}: {text}") if wire.kind else text)
     if issubclass(kind, NotLeader):
-        return kind(wire.message, leader_id=wire.leader_id, leader_address=wire.leader_address)
+        return kind(text, leader_id=wire.leader_id, leader_address=short_line(wire.leader_address))
     if issubclass(kind, NodeRemoved):
-        return kind(wire.message, acked_by_quorum=wire.acked_by_quorum)
-    return kind(wire.message)
+        return kind(text, acked_by_quorum=wire.acked_by_quorum)
+    return kind(text)
 
 
 def encode_error(error: BaseException) -> bytes:
@@ -301,10 +297,3 @@ def decode_error(data: bytes) -> RaftifyError:
         return error_from_wire(parse(pb.Error, data))
     except MalformedMessage as error:
         return error
-
-
-def _truncated(text: str) -> str:
-    if len(text) > _MAX_MESSAGE_CHARACTERS:
-        text = text[:_MAX_MESSAGE_CHARACTERS] + "..."
-    # Lone surrogates, for example from file names, cannot be encoded as UTF-8.
-    return text.encode("utf-8", "replace").decode("utf-8")

@@ -286,7 +286,7 @@ class TestErrors:
 
     def test_a_text_that_is_not_valid_utf8(self) -> None:
         decoded = codec.decode_error(codec.encode_error(RaftifyError("a\udc80b")))
-        assert str(decoded) == "a?b"
+        assert str(decoded) == "a\N{REPLACEMENT CHARACTER}b"
 
     @given(st.text(max_size=3000))
     def test_long_texts_are_truncated(self, text: str) -> None:

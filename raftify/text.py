@@ -1,0 +1,47 @@
+"""Converts text from other programs so that it cannot control a terminal or forge a log line."""
+
+from __future__ import annotations
+
+import logging
+from typing import Any, Final, cast
+
+#: An error is sent in gRPC's trailing metadata, which is limited to 8 KiB by default, and again in
+#: the status details, where a byte can take three.
+_MAX_ERROR_BYTES: Final = 1000
+_MAX_LOG_BYTES: Final = 4000
+
+
+def printable(text: str) -> str:
+    """Return `text` on one line, without characters that could control a terminal."""
+    if text.isprintable():
+        return text
+    line = " ".join(text.splitlines())
+    return "".join(c if c.isprintable() else "\N{REPLACEMENT CHARACTER}" for c in line)
+
+
+def short_line(text: str, max_bytes: int = _MAX_ERROR_BYTES) -> str:
+    """Return `printable(text)`, truncated to `max_bytes` of UTF-8."""
+    data = printable(text[:max_bytes]).encode()
+    if max(len(text), len(data)) > max_bytes:
+        data = data[: max_bytes - 3] + b"..."
+    return data.decode(errors="ignore")
+
+
+class _LineLogger(logging.LoggerAdapter[logging.Logger]):
+    def log(self, level: int, msg: object, *args: object, **kwargs: Any) -> None:
+        if self.isEnabledFor(level):
+            text = str(msg) % args if args else str(msg)
+            if (line := short_line(text, _MAX_LOG_BYTES)) != text:
+                msg, args = line, ()
+            self.logger.log(level, msg, *args, stacklevel=2, **kwargs)
+
+
+def line_logger(logger: logging.Logger) -> logging.Logger:
+    """Return an adapter that passes each message to `logger` as one short, printable line.
+
+    A filter would also change the messages that the user's program writes to `logger`.
+    """
+    adapter: object = logger
+    return (
+        logger if isinstance(adapter, _LineLogger) else cast("logging.Logger", _LineLogger(logger))
+    )
