@@ -33,6 +33,7 @@ from raftify.core.types import (
     MessageType,
     Role,
 )
+from raftify.errors import RejectEntry
 from raftify.event_loop import new_event_loop
 from raftify.node.metrics import Metrics, PeerMetrics
 from raftify.node.state import RunningState
@@ -80,6 +81,7 @@ __all__ = [
     "RaftConfig",
     "RaftServiceClient",
     "ReadOnlyOption",
+    "RejectEntry",
     "ReservedId",
     "Role",
     "RunningState",

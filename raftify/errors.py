@@ -14,6 +14,7 @@
     |   |   +-- UnsupportedFeatureLevel  a member has an older release, or is not connected
     |   +-- TransferRejected            the selected node cannot become leader
     |   +-- JoinRejected                the cluster does not accept this node
+    |   +-- RejectEntry                 the state machine's `apply` rejected the entry
     |   +-- QueryFailed                 the state machine could not answer the query
     |   +-- PermissionDenied            the caller's certificate does not allow this call
     |   +-- StepLocalMessage            RawNode.step received a message type of this node only
@@ -59,7 +60,7 @@ from __future__ import annotations
 
 from typing import Any
 
-from raftify.text import printable
+from raftify.text import short_line
 
 
 class RaftifyError(Exception):
@@ -67,7 +68,7 @@ class RaftifyError(Exception):
 
     def __str__(self) -> str:
         # Many messages contain text from other programs.
-        return printable(super().__str__())
+        return short_line(super().__str__(), max_bytes=16_000)
 
 
 class ConfigError(RaftifyError, ValueError):
@@ -141,6 +142,15 @@ class TransferRejected(Rejected):
 
 class JoinRejected(Rejected):
     """The cluster does not accept this node. The message gives the reason and the solution."""
+
+
+class RejectEntry(Rejected):
+    """Raised by `apply` to reject an entry. `propose` raises it, and all nodes continue.
+
+    `apply` must raise it on every node for the same entries, and before it changes the state. The
+    caller receives this class, not a subclass, and the message as one line of at most 1000 bytes.
+    raftify never proposes the entry again.
+    """
 
 
 class QueryFailed(Rejected):

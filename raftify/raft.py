@@ -482,6 +482,7 @@ class Raft(MembershipChanges, Generic[Machine_co]):
             NotLeader, LeaderTransferring, ProposalDropped: only with `term`. This node does not
                 lead in it, or transfers its leadership. Nothing was appended.
             NoLeader: no leader accepted the entry within `timeout`. Nothing was appended.
+            RejectEntry: `apply` rejected the entry.
             ProposalTooLarge, Overloaded: nothing was appended.
             OutcomeUnknown (also as LeadershipLost or DeadlineExceeded): the entry may or may not
                 take effect.

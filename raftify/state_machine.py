@@ -54,8 +54,9 @@ class AbstractStateMachine(ABC):
     all later entries again. A state machine that keeps its data on a disk implements
     `applied_index`, so that no entry is applied twice.
 
-    If `apply` or `restore` raises, the node stops with StateMachineError, because it must not skip
-    an entry. Return an error value from `apply` for an invalid request instead.
+    A client can propose any bytes. `apply` raises RejectEntry for an invalid entry, before it
+    changes the state: only this request fails. After any other exception in `apply` or `restore`,
+    the node stops with StateMachineError, because it must not skip an entry.
 
     `apply`, `query`, `snapshot` and `restore` are never called at the same time. Each of them can
     be a plain `def` or an `async def`. A plain `def` runs on a thread of the state machine, so a

@@ -152,6 +152,7 @@ class RaftServiceClient(MembershipChanges):
 
         Raises:
             ConfigError: `data` is neither bytes nor an entry.
+            RejectEntry: `apply` rejected the entry.
             ProposalTooLarge: the entry exceeds the leader's `Config.max_proposal_bytes`.
         """
         wanted = data if type(data) is bytes else payload(data)

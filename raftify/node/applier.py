@@ -15,6 +15,7 @@ from raftify.errors import (
     InvariantViolation,
     LogTemporarilyUnavailable,
     SnapshotOutOfDate,
+    StateMachineError,
     StorageError,
 )
 from raftify.node.state_machine_runner import StateMachineRunner
@@ -169,7 +170,16 @@ class Applier:
         stored = self._runner.stored_index + 1 - low
         if stored > 0:
             payloads[:stored] = [None] * min(stored, len(payloads))
-        results = await self._runner.apply(low, payloads)
+        try:
+            results = await self._runner.apply(low, payloads)
+        except StateMachineError as error:
+            raise StateMachineError(
+                f"{error}. This entry of term {entries[error.index - low].term} is committed and "
+                "cannot be skipped. If it fails on all nodes, make `apply` raise RejectEntry for "
+                "it; otherwise correct the cause on this machine. Then start the stopped nodes "
+                "with their existing data",
+                index=error.index,
+            ) from error.__cause__
         if len(results) < len(entries):
             entries, rest = entries[: len(results)], entries[len(results) :]
             self._put_back(rest)

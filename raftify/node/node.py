@@ -39,7 +39,7 @@ from raftify.node.promotion import JoiningMembers
 from raftify.node.raft_loop import RaftLoop
 from raftify.node.snapshots import SnapshotManager
 from raftify.node.state import NodeState, PeerActivity, RunningState
-from raftify.node.state_machine_runner import StateMachineRunner
+from raftify.node.state_machine_runner import Rejection, StateMachineRunner
 from raftify.node.tasks import (
     BackgroundTasks,
     Executors,
@@ -405,7 +405,11 @@ class RaftNode(Generic[Machine_co]):
         if len(waiters):
             for entry, result in zip(entries, results, strict=True):
                 future = waiters.pop(term=entry.term, index=entry.index)
-                if future is not None:
+                if future is None:
+                    continue
+                if type(result) is Rejection:
+                    future.set_exception(result.error())
+                else:
                     future.set_result(result)
         self._snapshots.on_applied(entries)
         self.state.notify()

@@ -4,18 +4,28 @@ from __future__ import annotations
 
 import asyncio
 import inspect
+import traceback
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from contextlib import asynccontextmanager
 from functools import partial
 from hashlib import blake2b
+from pathlib import Path
 from typing import BinaryIO, Final, ParamSpec, TypeVar
 
 from raftify.core.types import SnapshotMetadata
-from raftify.errors import NodeStopped, QueryFailed, StateMachineError, StorageError
+from raftify.errors import (
+    ConfigError,
+    NodeStopped,
+    QueryFailed,
+    RejectEntry,
+    StateMachineError,
+    StorageError,
+)
 from raftify.node.state import StateMachineCall
 from raftify.node.tasks import Executors
 from raftify.records import SnapshotSink
 from raftify.state_machine import AbstractStateMachine, StreamingStateMachine
+from raftify.text import short_line
 
 P = ParamSpec("P")
 T = TypeVar("T")
@@ -29,11 +39,27 @@ _BATCH_SECONDS: Final = 0.02
 _LOOP_SHARE_SECONDS: Final = 0.002
 
 
+class Rejection(bytes):
+    """The result of an entry for which `apply` raised RejectEntry.
+
+    It is bytes, so that the test tools compare it between nodes like any other result.
+    """
+
+    _PREFIX: Final = b"RejectEntry: "
+
+    @classmethod
+    def of(cls, error: RejectEntry) -> Rejection:
+        return cls(cls._PREFIX + short_line(str(error)).encode())
+
+    def error(self) -> RejectEntry:
+        return RejectEntry(self.removeprefix(self._PREFIX).decode())
+
+
 class StateMachineRunner:
     """The only caller of the user's state machine. Its calls never overlap.
 
     Coroutine functions run on the event loop, all others on the state machine's thread. Exceptions
-    in `apply`, `snapshot` and `restore` become StateMachineError.
+    in `apply`, `snapshot` and `restore` become StateMachineError, except RejectEntry in `apply`.
     """
 
     def __init__(self, state_machine: AbstractStateMachine, executors: Executors) -> None:
@@ -126,7 +152,15 @@ class StateMachineRunner:
     ) -> asyncio.Future[T]:
         """Run a function of the state machine on its thread, as part of the current call."""
         call = self._call
-        return self._worker.run(lambda: call.run(function, *args, **kwargs))
+
+        def run() -> T:
+            try:
+                return call.run(function, *args, **kwargs)
+            except StopIteration as error:
+                # A future of Python 3.11 cannot hold this exception, and would never be done.
+                raise RuntimeError("the method raised StopIteration") from error
+
+        return self._worker.run(run)
 
     def _check_consistent(self) -> None:
         if self._is_inconsistent:
@@ -147,6 +181,8 @@ class StateMachineRunner:
             machine.entry_index = first_index + len(results)
             try:
                 result = await apply(payload)  # type: ignore[misc]  # `_apply_is_async` is set
+            except RejectEntry as error:
+                result = Rejection.of(error)
             except Exception as error:
                 raise self._failure("apply", first_index + len(results), error) from error
             results.append(self._checked(result, first_index + len(results)))
@@ -174,6 +210,8 @@ class StateMachineRunner:
             machine.entry_index = first_index + len(results)
             try:
                 result = apply(payload)
+            except RejectEntry as error:
+                result = Rejection.of(error)
             except Exception as error:
                 raise self._failure("apply", first_index + len(results), error) from error
             results.append(self._checked(result, first_index + len(results)))
@@ -262,8 +300,15 @@ class StateMachineRunner:
 
     def _failure(self, operation: str, index: int, error: Exception) -> StateMachineError:
         name = type(self.state_machine).__name__
+        frames = traceback.extract_tb(error.__traceback__)
+        if operation == "apply" and frames and not isinstance(error, ConfigError):
+            # The text of the exception often contains the entry, and clients receive this message.
+            frame = frames[:2][-1]  # that of `apply`, if it was entered
+            detail = f"see {Path(frame.filename).name}, line {frame.lineno}"
+        else:
+            detail = str(error)
         return StateMachineError(
-            f"{operation} of {name} raised {type(error).__name__} at index {index}: {error}",
+            f"{operation} of {name} raised {type(error).__name__} at index {index}: {detail}",
             index=index,
             operation=operation,
         )

@@ -12,6 +12,8 @@ from collections.abc import Awaitable, Sequence
 from io import BytesIO
 from typing import cast
 
+from raftify.errors import RejectEntry
+from raftify.node.state_machine_runner import Rejection
 from raftify.state_machine import AbstractStateMachine, StreamingStateMachine
 from raftify.testing.subprocess_env import class_reference, subprocess_environment
 
@@ -90,7 +92,14 @@ class StateMachineSuite:
 
     def test_apply_returns_bytes(self) -> None:
         results: list[object] = [*apply_all(self.make(), self.entries())]
-        assert [type(result).__name__ for result in results] == ["bytes"] * len(results)
+        assert [result for result in results if not isinstance(result, bytes)] == []
+
+    def test_a_rejected_entry_does_not_change_the_state(self) -> None:
+        machine = self.make()
+        for entry in self.entries():
+            before = self.state_of(machine)
+            if isinstance(apply_all(machine, [entry])[0], Rejection):
+                assert self.state_of(machine) == before, entry
 
     def test_entries_change_the_state(self) -> None:
         """Checks `entries`: if they do not change the state, the other tests cannot fail."""
@@ -216,7 +225,10 @@ def apply_all(machine: AbstractStateMachine, entries: Sequence[bytes]) -> list[b
     results = []
     for entry in entries:
         machine.entry_index += 1
-        results.append(cast("bytes", _run(machine.apply(entry))))
+        try:
+            results.append(cast("bytes", _run(machine.apply(entry))))
+        except RejectEntry as error:
+            results.append(Rejection.of(error))
     return results
 
 

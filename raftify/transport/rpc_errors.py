@@ -57,6 +57,7 @@ _CODES: Final[dict[type[BaseException], grpc.StatusCode]] = {
     errors.Overloaded: _Code.RESOURCE_EXHAUSTED,
     errors.LeaderTransferring: _Code.UNAVAILABLE,
     errors.ProposalTooLarge: _Code.INVALID_ARGUMENT,
+    errors.RejectEntry: _Code.INVALID_ARGUMENT,
     errors.PendingConfChange: _Code.ABORTED,
     errors.PermissionDenied: _Code.PERMISSION_DENIED,
     errors.OutcomeUnknown: _Code.ABORTED,

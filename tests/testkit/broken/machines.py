@@ -6,6 +6,7 @@ import json
 from collections.abc import Sequence
 from typing import BinaryIO, Self
 
+from raftify.errors import RejectEntry
 from raftify.state_machine import AbstractStateMachine, BinaryWriter, StreamingStateMachine
 from raftify.testing import StateMachineSuite
 
@@ -201,11 +202,30 @@ class ReadsOnce(StreamedWords):
         self.words, self.count = json.loads(file.read(1 << 20))
 
 
-CORRECT: list[type[Words]] = [Words, AwaitedWords, StreamedWords]
+class RejectsRepetitions(Words):
+    """Rejects a word that it has."""
+
+    def apply(self, data: bytes) -> bytes:
+        if data.decode() in self.words:
+            raise RejectEntry("repeated")
+        return super().apply(data)
+
+
+class CountsRejections(RejectsRepetitions):
+    """Changes its state before it rejects an entry."""
+
+    caught_by = "test_a_rejected_entry_does_not_change_the_state"
+
+    def apply(self, data: bytes) -> bytes:
+        self.count += 1
+        return super().apply(data)
+
+
+CORRECT: list[type[Words]] = [Words, AwaitedWords, StreamedWords, RejectsRepetitions]
 BROKEN: list[type[Words]] = [
     CountsForAll, KeepsWordsInASet, AnswersInText, NeverChanges, ForgetsItsCount, HidesAState,
     ClearsAtASnapshot, SharesItsSnapshot, AddsWhatItRestores, DecodesHalf, CountsQuestions,
-    ReadsOnce,
+    ReadsOnce, CountsRejections,
 ]  # fmt: skip
 
 
