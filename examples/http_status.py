@@ -15,6 +15,7 @@ from raftify.errors import (
     ProposalTooLarge,
     RaftifyError,
     Rejected,
+    RejectEntry,
     SnapshotTemporarilyUnavailable,
     TransferRejected,
 )
@@ -22,6 +23,7 @@ from raftify.errors import (
 #: The first matching class determines the status.
 _STATUS: Final[tuple[tuple[type[RaftifyError], HTTPStatus], ...]] = (
     (ConfigError, HTTPStatus.BAD_REQUEST),
+    (RejectEntry, HTTPStatus.CONFLICT),
     (ProposalTooLarge, HTTPStatus.REQUEST_ENTITY_TOO_LARGE),
     (ConfChangeRejected, HTTPStatus.CONFLICT),
     (JoinRejected, HTTPStatus.CONFLICT),

@@ -21,7 +21,7 @@ class WriteCounter(AbstractStateMachine):
 
     async def apply(self, data: bytes) -> bytes:
         """Count the write with the id `data`. Return how often it has been applied."""
-        write_id = data.decode()
+        write_id = data.decode(errors="replace")
         self.counts[write_id] = self.counts.get(write_id, 0) + 1
         return str(self.counts[write_id]).encode()
 

@@ -38,7 +38,7 @@ class Command(AbstractLogEntry):
     def decode(cls, data: bytes) -> Self:
         """Decode a log entry. Raise ValueError if it is invalid."""
         try:
-            command = json.loads(data)
+            command = json.loads(data, object_pairs_hook=_unique_fields)
         except RecursionError:
             raise ValueError("the command is nested too deeply") from None
         if command == {"Open": {}}:
@@ -75,6 +75,14 @@ class Command(AbstractLogEntry):
         for name in names:
             check_text(values[name], name)
         return cls(kind, session=session, seq=seq, **values)
+
+
+def _unique_fields(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
+    """Reject repeated fields. They could hide a value that only some nodes can parse."""
+    fields = dict(pairs)
+    if len(fields) < len(pairs):
+        raise ValueError("a field occurs twice")
+    return fields
 
 
 def check_text(value: object, name: str) -> str:

@@ -41,9 +41,9 @@ class KvStore(AbstractStateMachine):
     async def apply(self, data: bytes) -> bytes:
         try:
             command = Command.decode(data)
-        except ValueError as error:
-            # Any client can propose any bytes. An exception would stop every node of the cluster.
-            return _error("BadCommand", str(error))
+        except ValueError:
+            # A client can propose any bytes. The text of the error can differ between nodes.
+            return _error("BadCommand", "the entry is not a valid command")
         if command.kind == "Open":
             return self._open_session()
         if not command.session:

@@ -7,7 +7,7 @@ from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
 from typing import Self
 
-from raftify import AbstractLogEntry, AbstractStateMachine
+from raftify import AbstractLogEntry, AbstractStateMachine, RejectEntry
 
 _LENGTH = struct.Struct(">I")
 
@@ -56,9 +56,8 @@ class HashStore(AbstractStateMachine):
         try:
             command = SetCommand.decode(data)
         except ValueError as error:
-            # Any client can propose any bytes. An exception would stop every node of the cluster,
-            # and again after each restart. Return an error instead: it is the same on all nodes.
-            return f"invalid command: {error}".encode()
+            # A client can propose any bytes. Another exception would stop every node.
+            raise RejectEntry(f"invalid command: {error}") from error
         self._values[command.key] = command.value
         return command.value
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import pytest
 
 from examples.memstore.store import HashStore, SetCommand
+from raftify import RejectEntry
 
 
 @pytest.mark.parametrize(
@@ -26,7 +27,8 @@ async def test_apply_stores_and_returns_the_value() -> None:
 @pytest.mark.parametrize("data", [b"", b"abc", b"\0\0\0\x09k", b"\0\0\0\x01\xff"])
 async def test_an_invalid_command_changes_nothing(data: bytes) -> None:
     store = HashStore({"k": b"v"})
-    assert (await store.apply(data)).startswith(b"invalid command")
+    with pytest.raises(RejectEntry, match="invalid command"):
+        await store.apply(data)
     assert store.encode() == HashStore({"k": b"v"}).encode()
 
 

@@ -1,0 +1,102 @@
+"""The state machines of the README, the guides and the examples accept any bytes (issue 15)."""
+
+from __future__ import annotations
+
+import ast
+import inspect
+import re
+import sys
+from collections.abc import Iterator
+from contextlib import suppress
+from random import Random
+from typing import Any
+
+import pytest
+
+from examples.children import TOP
+from examples.demo.node import WriteCounter
+from examples.kvstore.store import KvStore
+from examples.matchengine.machine import MatchMachine
+from examples.matchengine.orders import CancelOrder, Kind, PlaceOrder, Side
+from examples.memstore.store import HashStore, SetCommand
+from examples.sqlite_counters import SqliteCounters
+from raftify import AbstractStateMachine, RejectEntry
+
+VALUES = [
+    b"", b"1", b"-1", b"9" * 4300, b"9" * 4300, b"9" * 5000, b"NaN", b"1e999", b"null", b"true",
+    b"[]", b"{}", b'"a"', b'"\\ud800"', b'"\xed\xa0\x80"', b'"\xed\xa0\x80\\udc00"', b"\xff",
+    b"\0", b"a\nb\n", b"[" * 1500 + b"]" * 1500, b"[" * 100_000,
+]  # fmt: skip
+FORMS = [
+    b"%s", b'["a",%s]', b'[%s,"a"]', b"[%s,1]", b"{%s:1}", b"ann %s", b"%s 1",
+    b'{"Set":{"key":%s,"value":"v"}}', b'{"Append":{"key":"k","value":%s}}',
+    b'{"Delete":{"key":"k"},"session":1,"seq":%s}', b'{"Open":%s,"Open":{}}',
+]  # fmt: skip
+VALID = [
+    b'{"Open":{}}',
+    SetCommand("k", b"v").encode(),
+    CancelOrder("BUY").encode(),
+    *(PlaceOrder(side.name, "X", side, Kind.LIMIT, 5, 5).encode() for side in Side),
+]
+
+
+def entries() -> Iterator[bytes]:
+    fixed, random = [*VALID, *(form % value for form in FORMS for value in VALUES)], Random(0)
+    yield from fixed
+    for data in [*fixed, *VALID * 100]:
+        at = random.randint(0, len(data))
+        yield data[:at] + random.randbytes(random.randrange(3)) + data[at + 1 :]
+
+
+def documented() -> Iterator[Any]:
+    """Yield the state machine classes of all pages. The guides continue getting-started.md."""
+    names: dict[str, Any] = {"__name__": __name__}
+    for page in [TOP / "README.md", *sorted(TOP.glob("docs/**/*.md"))]:
+        text = page.read_text(encoding="utf-8")
+        for snippet in re.findall(r"^```python.*?\n(.*?)^```$", text, re.MULTILINE | re.DOTALL):
+            for node in ast.parse(snippet).body if "def apply(self, data" in snippet else ():
+                if isinstance(node, ast.Import | ast.ImportFrom | ast.ClassDef):
+                    exec(ast.unparse(node), names)
+                if isinstance(node, ast.ClassDef) and hasattr(names[node.name], "restore"):
+                    yield pytest.param(names[node.name], id=f"{page.stem}-{node.name}")
+
+
+async def result_of(call: Any) -> Any:
+    return await call if inspect.isawaitable(call) else call
+
+
+async def apply(machine: AbstractStateMachine, data: bytes) -> object:
+    try:
+        return bytes(await result_of(machine.apply(data)))
+    except RejectEntry as error:
+        return str(error)
+
+
+@pytest.mark.filterwarnings("ignore:unclosed database:ResourceWarning")
+@pytest.mark.parametrize(
+    "make", [*documented(), WriteCounter, KvStore, MatchMachine, HashStore, SqliteCounters]
+)
+async def test_any_bytes_have_the_same_effect_on_all_replicas(
+    make: type[AbstractStateMachine],
+) -> None:
+    first, second, accepted, restored = make(), make(), make(), make()
+    results = [await apply(first, data) for data in entries()]
+    # Another replica can have other limits, for example with another version of Python.
+    depth, digits = sys.getrecursionlimit(), sys.get_int_max_str_digits()
+    sys.setrecursionlimit(depth + 1000)
+    sys.set_int_max_str_digits(0)
+    try:
+        for data, result in zip(entries(), results, strict=True):
+            assert await apply(second, data) == result
+            with suppress(Exception):  # the node converts it to QueryFailed
+                await result_of(second.query(data))
+            if isinstance(result, bytes):
+                await apply(accepted, data)
+    finally:
+        sys.setrecursionlimit(depth)
+        sys.set_int_max_str_digits(digits)
+    await result_of(restored.restore(await result_of(first.snapshot())))
+    assert len({machine.encode() for machine in (first, second, accepted, restored)}) == 1
+    for name in ("values", "lines"):  # `encode` can hide a difference
+        is_equal = getattr(restored, name, None) == getattr(first, name, None)
+        assert is_equal
