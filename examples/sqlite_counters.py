@@ -38,7 +38,8 @@ class SqliteCounters(StreamingStateMachine):
     def __init__(self, path: Path | str = ":memory:") -> None:
         self._path = path
         if path != ":memory:":
-            Path(path).parent.mkdir(parents=True, exist_ok=True)
+            Path(path).parent.mkdir(0o700, parents=True, exist_ok=True)
+            Path(path).touch(0o600)
         # All calls of the node run on one thread, but not on the thread that creates the object.
         self._database = sqlite3.connect(path, check_same_thread=False)
         # With a write-ahead log, a snapshot can be read while entries are applied.

@@ -18,6 +18,10 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final, Protocol, Self, TypeAlias
 
 from raftify.errors import StorageError, StorageFull
+from raftify.storage.permissions import (
+    DIRECTORY_MODE,
+    private_opener,
+)
 
 if TYPE_CHECKING:
     from _typeshed import WriteableBuffer
@@ -228,7 +232,7 @@ class DiskFile:
     """A `NewFile` on the real disk."""
 
     def __init__(self, path: Path) -> None:
-        self._file = path.open("xb", buffering=_WRITE_BUFFER_BYTES)
+        self._file = open(path, "xb", _WRITE_BUFFER_BYTES, opener=private_opener)  # noqa: SIM115 - see `close`
         self.write = self._file.write
 
     def sync(self) -> None:
@@ -246,7 +250,8 @@ def make_directories(path: Path) -> None:
     """
     path = path.absolute()
     missing = [directory for directory in (path, *path.parents) if not directory.exists()]
-    path.mkdir(parents=True, exist_ok=True)
+    for directory in (*reversed(missing[1:]), path):
+        directory.mkdir(DIRECTORY_MODE, exist_ok=True)
     for directory in missing:
         sync_directory(directory.parent)
 

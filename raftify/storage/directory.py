@@ -37,6 +37,10 @@ from raftify.storage.lmdb.environment import DATA_FILE, LmdbEnvironment
 from raftify.storage.lmdb.pages import check_pages
 from raftify.storage.log_state import decode_descriptor
 from raftify.storage.origin import Origin, OriginFile, is_copy, replace_origin
+from raftify.storage.permissions import (
+    DIRECTORY_MODE,
+    FILE_MODE,
+)
 from raftify.storage.snapshot_files import FINISHED_SUFFIX, SnapshotFiles
 
 if sys.platform == "win32":
@@ -200,7 +204,7 @@ def set_aside_log(path: Path) -> None:
         for name in (DATA_FILE, ROCKSDB_NAME):
             if (path / name).exists():
                 target = _next_subdirectory(path)
-                target.mkdir()
+                target.mkdir(DIRECTORY_MODE)
                 (path / name).rename(target / name)
                 sync_directory(target)
         _set_aside_snapshots(path)
@@ -271,7 +275,7 @@ def _set_aside_snapshots(path: Path) -> None:
     source = path / SNAPSHOT_DIRECTORY
     for old in _logs_set_aside(path)[-1:]:
         if not (old / SNAPSHOT_DIRECTORY).exists():
-            source.mkdir(exist_ok=True)
+            source.mkdir(DIRECTORY_MODE, exist_ok=True)
             source.rename(old / SNAPSHOT_DIRECTORY)
             sync_directory(old)
 
@@ -290,7 +294,7 @@ class DirectoryLock:
             StorageError: the file cannot be opened, or the file system does not support locks.
         """
         try:
-            self._descriptor = os.open(path, os.O_RDWR | os.O_CREAT, 0o644)
+            self._descriptor = os.open(path, os.O_RDWR | os.O_CREAT, FILE_MODE)
         except OSError as error:
             raise StorageError(f"cannot open the lock file {path}: {error.strerror}") from error
         self._held = True

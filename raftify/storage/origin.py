@@ -17,6 +17,7 @@ import ctypes
 import os
 import secrets
 import struct
+from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
 from typing import Final, Protocol
@@ -25,6 +26,9 @@ from raftify.errors import StorageFull
 from raftify.storage import record_format as schema
 from raftify.storage import records
 from raftify.storage.backend import Environment, from_os_error, sync_directory
+from raftify.storage.permissions import (
+    private_opener,
+)
 from raftify.storage.record_format import Origins
 
 ORIGIN_FILE: Final = "ORIGIN"
@@ -83,11 +87,13 @@ class OriginFile:
         token = secrets.token_hex(8)
         try:
             self._next.unlink(missing_ok=True)
-            with self._next.open("x", encoding="ascii") as file:
+            with open(self._next, "x", encoding="ascii", opener=private_opener) as file:
                 file.write(f"{token}\n{_NOTE}")
                 file.flush()
                 # An administrator can run `raftify-cli recover` for the user of the service.
-                self._next.chmod(0o644)
+                if os.name == "posix":
+                    with suppress(OSError):
+                        os.fchown(file.fileno(), self._path.with_name("LOCK").stat().st_uid, -1)
                 os.fsync(file.fileno())
         except OSError as error:
             raise from_os_error(error, self._next, "create the file") from error

@@ -42,6 +42,11 @@ from raftify.storage.log_state import (
     recovered_peer,
 )
 from raftify.storage.origin import existing_origins
+from raftify.storage.permissions import (
+    ARCHIVE_NAMES,
+    LOG_NAMES,
+    restrict,
+)
 from raftify.text import line_logger
 from raftify.wire.codec import encode_entry
 
@@ -123,6 +128,9 @@ class RecordStorage(StableStorage):
         logger = line_logger(logger or logging.getLogger("raftify.storage"))
         path = absolute_path(config.log_dir if log_dir is None else log_dir)
         storage = cls(open_directory(path, config), config, logger)
+        restrict(path, LOG_NAMES, logger)
+        if config.archive_compacted_logs:
+            restrict(Path(config.compacted_log_dir), ARCHIVE_NAMES, logger)
         state = storage._state()
         logger.info(
             "opened log in %s: first index %d, last index %d, term %d, commit index %d",

@@ -70,14 +70,15 @@ def test_a_restart_is_no_copy(open_store: Open, path: Path) -> None:
     assert not was_copied(open_store, path.with_name("moved"))
 
 
-def test_another_user_can_read_the_file(open_store: Open, path: Path) -> None:
-    """`raftify-cli recover` may run as root, with a strict umask."""
-    umask = os.umask(0o077)
-    try:
-        open_store(path).close()
-    finally:
-        os.umask(umask)
-    assert (path / "ORIGIN").stat().st_mode & 0o777 == 0o644
+@pytest.mark.skipif(os.geteuid() != 0, reason="changes the owner of files")
+def test_the_owner_can_read_the_files_that_root_creates(open_store: Open, path: Path) -> None:
+    """`raftify-cli recover` may run as root."""
+    for file in path.rglob("*"):
+        os.chown(file, 1234, -1)
+    open_store(path).close()
+    assert (path / "ORIGIN").stat().st_uid == 1234
+    for file in path.rglob("*"):
+        assert file.stat().st_uid == 1234 or file.stat().st_mode & 0o004, file
 
 
 def test_a_copy_is_detected_at_every_start(open_store: Open, path: Path) -> None:

@@ -20,6 +20,9 @@ from raftify.errors import (
     StorageLocked,
 )
 from raftify.storage.backend import FULL_ERRORS, RECOVERY_HINT, Transaction, from_os_error
+from raftify.storage.permissions import (
+    FILE_MODE,
+)
 from raftify.storage.record_format import LOG_DB, META_DB
 
 #: Name of the LMDB file in a log directory. LMDB adds a reader table with the suffix "-lock".
@@ -56,6 +59,7 @@ def _allocate_lock_file(path: Path) -> None:
     if path.exists():
         return
     try:
+        path.touch(FILE_MODE)
         path.write_bytes(bytes(_LOCK_FILE_BYTES))
     except OSError as error:
         with contextlib.suppress(OSError):
@@ -114,7 +118,7 @@ class LmdbEnvironment:
                 meminit=True,
                 max_dbs=4,
                 max_spare_txns=2,
-                mode=0o644,
+                mode=FILE_MODE,
             )
 
     def open_databases(self, *, create: bool) -> None:

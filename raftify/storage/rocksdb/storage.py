@@ -28,6 +28,9 @@ from raftify.storage.directory import (
     check_empty,
 )
 from raftify.storage.origin import OriginFile
+from raftify.storage.permissions import (
+    DIRECTORY_MODE,
+)
 from raftify.storage.readonly_view import ConcurrentWrite, LogView, retry_on_concurrent_write
 from raftify.storage.record_store import RecordStorage
 from raftify.storage.rocksdb.environment import RocksEnvironment
@@ -100,6 +103,8 @@ def _create(database: Path) -> None:
     temporary = database.with_name(database.name + NEW_SUFFIX)
     if temporary.exists():
         shutil.rmtree(temporary)
+    # RocksDB has no setting for the mode of its files.
+    temporary.mkdir(DIRECTORY_MODE)
     environment = RocksEnvironment(temporary, create=True)
     try:
         records.put_format(environment)
