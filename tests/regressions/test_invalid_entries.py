@@ -98,8 +98,11 @@ async def test_a_long_reason_reaches_grpc_clients(tmp_path: Path) -> None:
                 await client.propose(data)
         async with grpc.aio.insecure_channel(node.address) as channel:
             request = pb.ProposeRequest(data=data).SerializeToString()
+            call: grpc.aio.UnaryUnaryMultiCallable[bytes, bytes] = channel.unary_unary(
+                "/raftify.RaftService/Propose"
+            )
             with pytest.raises(grpc.aio.AioRpcError) as caught:
-                await channel.unary_unary("/raftify.RaftService/Propose")(request)
+                await call(request)
         assert caught.value.code() is grpc.StatusCode.INVALID_ARGUMENT
         assert isinstance(typed_error_in(caught.value), RejectEntry)
 

@@ -62,7 +62,7 @@ def test_the_cli_prints_no_control_characters(capsys: pytest.CaptureFixture[str]
     show_node(make_console(), report)
     show_metrics(make_console(), report)
     entry = Entry(context=encode_command(SetAddresses((Peer(1, FORGED),))))
-    _print_table([entry], 1, 1, Decoders())
+    _print_table(iter([entry]), 1, 1, Decoders())
     print_warning(FORGED)
     print_json(FORGED)
     out, err = capsys.readouterr()
