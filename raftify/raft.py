@@ -835,8 +835,8 @@ class Raft(MembershipChanges, Generic[Machine_co]):
     def inspect(self, *, decoder: EntryDecoder | None = None) -> dict[str, object]:
         """Return the node's internal state as plain values, for debugging and tests.
 
-        `state_machine` is the state machine's `repr`. `last_entries` are the last log entries, with
-        their bytes in hexadecimal if they are short.
+        `state_machine` is the name of its class. `last_entries` are the last log entries, with
+        the bytes of short proposals in hexadecimal.
 
         Args:
             decoder: the class of the program's log entries, or a function from bytes to an object

@@ -211,7 +211,7 @@ async def _ask_member(arguments: argparse.Namespace, address: str) -> ClusterVie
 
 def _print_membership(membership: Membership, *, raw: bool, leader_id: int | None = None) -> None:
     """Print the membership, and the leader if `leader_id` is given; 0: there is no leader."""
-    described = describe_membership(membership)
+    described = describe_membership(membership, store_ids=True)
     if raw:
         print_json(described if leader_id is None else {**described, "leader_id": leader_id})
         return

@@ -18,7 +18,7 @@ from raftify.cli.describe_directory import (
     describe_logs,
     describe_metadata,
 )
-from raftify.cli.format import Decoders, find_decoder, preview, view_entry
+from raftify.cli.format import Decoders, find_decoder, preview
 from raftify.cli.options import (
     Commands,
     add_address,
@@ -31,7 +31,6 @@ from raftify.cli.options import (
 from raftify.cli.output import (
     Json,
     as_dict,
-    as_list,
     by_id,
     format_range,
     key_value_table,
@@ -41,9 +40,8 @@ from raftify.cli.output import (
     rows_table,
 )
 from raftify.client import RaftServiceClient
-from raftify.core.types import Entry, EntryType
 from raftify.errors import RaftifyError
-from raftify.node.debug import FormatResult, with_decoded
+from raftify.node.debug import FormatResult
 
 #: Maximum length of the state machine's description in a table, in characters.
 MAX_STATE_LENGTH: Final = 600
@@ -116,7 +114,6 @@ def _add_metadata(group: Commands) -> None:
 def _add_node(group: Commands) -> None:
     node = add_command(group, "node", "show the state of a running node", _node)
     add_address(node, timeout=_TIMEOUT, single=True)
-    _add_decoder(node)
     node.add_argument(
         "--state",
         action="store_true",
@@ -197,11 +194,9 @@ async def describe_node(
     if state is not None:
         report |= {"state_machine": state.text or None, "state_machine_error": state.error or None}
     if raw:
-        if decoders.decoder is not None:
-            report = with_decoded(report, decoders.decoder)
         print_json(report)
     else:
-        show_node(make_console(), report, decoders)
+        show_node(make_console(), report)
 
 
 async def _read_state(client: RaftServiceClient, decoders: Decoders) -> FormatResult:
@@ -213,12 +208,11 @@ async def _read_state(client: RaftServiceClient, decoders: Decoders) -> FormatRe
     return decoders.state(data) or FormatResult(text=preview(data))
 
 
-def show_node(console: Console, report: Json, decoders: Decoders = _NO_DECODERS) -> None:
+def show_node(console: Console, report: Json) -> None:
     """Print the report of a node as tables. Keys that another version leaves out are tolerated."""
     title = f"Node {report.get('node_id', '?')}"
     console.print(key_value_table(title, _identity_rows(report)))
     console.print(key_value_table("Log", _log_rows(report)))
-    _print_last_entries(console, report, decoders)
     console.print(membership_table(as_dict(report.get("membership")), report.get("leader_id")))
     _print_progress(console, report)
     console.print(key_value_table("Waiting requests", _waiting_rows(report)))
@@ -231,7 +225,6 @@ def _identity_rows(report: Json) -> list[tuple[str, object]]:
     rows = [
         ("address", report.get("address")),
         ("cluster id", report.get("cluster_id")),
-        ("store id", report.get("store_id")),
         ("state", report.get("running_state")),
         ("role", report.get("role")),
         ("term", report.get("term")),
@@ -254,33 +247,6 @@ def _log_rows(report: Json) -> list[tuple[str, object]]:
         ("applied up to", report.get("applied")),
         ("snapshot", f"index {snapshot}, term {term}" if snapshot else "none"),
     ]
-
-
-def _print_last_entries(console: Console, report: Json, decoders: Decoders) -> None:
-    rows: list[tuple[object, ...]] = []
-    for entry in map(_parse_entry, as_list(report.get("last_entries"))):
-        if entry is not None:
-            view = view_entry(entry, None, decoders)
-            text = _shorten(view.text)
-            rows.append((entry.index, entry.term, view.kind, len(entry.data), text))
-    if rows:
-        titles = ("index", "term", "type", "bytes", "data")
-        console.print(rows_table("Last entries", titles, rows))
-
-
-def _parse_entry(value: object) -> Entry | None:
-    """Return an entry of the report. Returns None if the node left out its data due to the size."""
-    item = as_dict(value)
-    try:
-        return Entry(
-            EntryType[str(item["type"]).upper()],
-            term=int(str(item["term"])),
-            index=int(str(item["index"])),
-            data=bytes.fromhex(str(item["data_hex"])),
-            context=bytes.fromhex(str(item["context_hex"])),
-        )
-    except (KeyError, ValueError):
-        return None
 
 
 def _print_progress(console: Console, report: Json) -> None:

@@ -233,7 +233,7 @@ def read_metadata(reader: LogReader) -> dict[str, object]:
         "last_index": reader.last_index,
         "snapshot": _snapshot_values(reader.snapshot),
         "membership": {
-            **describe_membership(membership),
+            **describe_membership(membership, store_ids=True),
             "reserved_ids": dict(membership.reserved_ids),
         },
         "known_store_ids": {str(i): name for i, name in reader.known_store_ids.items()},

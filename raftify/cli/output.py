@@ -111,13 +111,14 @@ def membership_table(membership: Json, leader_id: object = None) -> Table:
     if isinstance(leader_id, int) and leader_id in roles:
         roles[leader_id] += ", leader"
     peers = dict(by_id(membership.get("peers")))
-    name = ("name",) if any(peer.get("name") for peer in peers.values()) else ()
+    optional = ["name"] if any(peer.get("name") for peer in peers.values()) else []
+    optional += ["store_id"] if any("store_id" in peer for peer in peers.values()) else []
     rows = []
     for node_id in sorted(roles.keys() | peers.keys()):
         peer = peers.get(node_id, {})
-        fields = [peer.get(field) for field in ("address", *name, "store_id")]
+        fields = [peer.get(field) for field in ("address", *optional)]
         rows.append((node_id, roles.get(node_id), *fields))
-    headings = ("id", "role", "address", *name, "store id")
+    headings = ("id", "role", "address", *(key.replace("_", " ") for key in optional))
     return rows_table(_membership_title(membership), headings, rows)
 
 

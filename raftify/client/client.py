@@ -359,6 +359,8 @@ class RaftServiceClient(MembershipChanges):
     async def debug_node(self, *, timeout: float | None = None) -> dict[str, object]:
         """Return the internal state of the node at the client's first address; see `Raft.inspect`.
 
+        It has no `last_entries`, because any client may make this call.
+
         Raises:
             MalformedMessage: the response is not a JSON object.
         """

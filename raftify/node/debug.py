@@ -13,6 +13,7 @@ from typing import Final, TypeAlias, cast
 from raftify.core.raw_node import RawNode
 from raftify.core.types import Entry, EntryType
 from raftify.errors import Compacted, ConfigError, RaftifyError, Unavailable
+from raftify.node.applier import state_machine_payload
 from raftify.node.context import NodeContext
 from raftify.node.metrics import Metrics
 from raftify.node.raft_loop import RaftLoop
@@ -35,14 +36,17 @@ _READ_ATTEMPTS: Final = 3
 def describe_node(
     context: NodeContext, loop: RaftLoop, state_machine: object, metrics: Metrics
 ) -> dict[str, object]:
-    """Return the internal state of a node as values that JSON supports."""
+    """Return the internal state of a node as values that JSON supports.
+
+    Any client may read the result, so it contains no store ids and no data of the program. Its size
+    depends only on the number of members.
+    """
     state, raw, storage = context.state, context.raw, context.storage
     raft = raw.raft
     snapshot = storage.latest_snapshot().metadata
     return {
         "node_id": state.node_id,
         "cluster_id": state.identity.cluster_id,
-        "store_id": state.identity.store_id,
         "address": state.address,
         "running_state": str(state.running),
         "role": raft.role.name.lower(),
@@ -56,7 +60,6 @@ def describe_node(
         "applied": state.applied,
         "conf_applied_index": state.conf_applied_index,
         "persisted": raft.raft_log.persisted,
-        "last_entries": _last_entries(storage),
         "snapshot_index": snapshot.index,
         "snapshot_term": snapshot.term,
         "election_elapsed": raft.election_elapsed,
@@ -69,18 +72,9 @@ def describe_node(
             "conf_changes": len(loop.conf_changes.waiters),
         },
         "queue": len(context.queue),
-        "state_machine": _repr_or_type_name(state_machine),
+        "state_machine": type(state_machine).__name__,
         "metrics": describe_metrics(metrics),
     }
-
-
-def _repr_or_type_name(state_machine: object) -> str:
-    """Return the `repr`, or the class name if the class does not define one.
-
-    The default `repr` contains the memory address, which differs between runs of a simulation.
-    """
-    kind = type(state_machine)
-    return kind.__name__ if kind.__repr__ is object.__repr__ else repr(state_machine)
 
 
 def describe_metrics(metrics: Metrics) -> dict[str, object]:
@@ -115,7 +109,7 @@ def describe_metrics(metrics: Metrics) -> dict[str, object]:
     }
 
 
-def describe_membership(membership: Membership) -> dict[str, object]:
+def describe_membership(membership: Membership, *, store_ids: bool = False) -> dict[str, object]:
     """Return the membership as values that JSON supports."""
     conf = membership.conf_state
     return {
@@ -129,7 +123,7 @@ def describe_membership(membership: Membership) -> dict[str, object]:
             str(peer.node_id): {
                 "address": peer.address,
                 "name": peer.name,
-                "store_id": peer.store_id,
+                **({"store_id": peer.store_id} if store_ids else {}),
             }
             for peer in membership.peers.values()
         },
@@ -153,7 +147,7 @@ def _progress(raw: RawNode) -> dict[str, object]:
     }
 
 
-def _last_entries(storage: StableStorage) -> list[dict[str, object]]:
+def last_entries(storage: StableStorage) -> list[dict[str, object]]:
     """Describe the last entries in the storage. The list is empty if they cannot be read."""
     try:
         entries = _read_last_entries(storage)
@@ -167,7 +161,8 @@ def _last_entries(storage: StableStorage) -> list[dict[str, object]]:
             "type": entry.entry_type.name.lower(),
             "size": len(entry.data),
         }
-        if len(entry.data) + len(entry.context) <= _MAX_SHOWN_BYTES:
+        # Membership changes and internal commands contain store ids.
+        if state_machine_payload(entry) is not None and len(entry.data) <= _MAX_SHOWN_BYTES:
             item |= {"data_hex": entry.data.hex(), "context_hex": entry.context.hex()}
         described.append(item)
     return described

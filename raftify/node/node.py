@@ -27,7 +27,7 @@ from raftify.node.api import NodeService
 from raftify.node.bootstrap import can_campaign_at_start, release_storage
 from raftify.node.cluster_finder import ClusterFinder
 from raftify.node.context import NodeContext, PeerAddresses
-from raftify.node.debug import describe_node
+from raftify.node.debug import describe_node, last_entries
 from raftify.node.discovery import ClusterSettings
 from raftify.node.health import HealthMonitor
 from raftify.node.log_writer import WriteBehindLog
@@ -106,7 +106,12 @@ class RaftNode(Generic[Machine_co]):
         )
         self.metrics = MetricsCollector(self.context)
         self.api = NodeService(
-            self.context, self.raft_loop, self._snapshots, self._runner, self._answer, self.report
+            self.context,
+            self.raft_loop,
+            self._snapshots,
+            self._runner,
+            self._answer,
+            self._describe,
         )
         self.leader = self.api.leader
         self._monitor = MembershipMonitor(self.context, self.leader)
@@ -157,9 +162,10 @@ class RaftNode(Generic[Machine_co]):
 
     def report(self) -> dict[str, object]:
         """Return the internal state as plain values. A stopped node returns its last state."""
-        return self._last_report or describe_node(
-            self.context, self.raft_loop, self.state_machine, self.metrics.read()
-        )
+        return self._last_report or self._describe() | {"last_entries": last_entries(self.storage)}
+
+    def _describe(self) -> dict[str, object]:
+        return describe_node(self.context, self.raft_loop, self.state_machine, self.metrics.read())
 
     def connect(
         self, address: str, config: Config, *, cluster_id: str = "", to_id: int = 0

@@ -10,12 +10,10 @@ import pytest
 from rich.console import Console
 
 from raftify.cli.describe import MAX_STATE_LENGTH, show_node
-from raftify.cli.format import Decoders
 from raftify.errors import ConfigError
 from raftify.node.debug import with_decoded
 from tests.cli.sample_program import TextCommand
 
-NO_DECODERS = Decoders()
 LEADER: dict[str, object] = {
     "node_id": 1,
     "cluster_id": "default",
@@ -67,9 +65,9 @@ LEADER: dict[str, object] = {
 }
 
 
-def shown(report: dict[str, object], decoders: Decoders = NO_DECODERS) -> str:
+def shown(report: dict[str, object]) -> str:
     stream = io.StringIO()
-    show_node(Console(file=stream, width=80, markup=False, highlight=False), report, decoders)
+    show_node(Console(file=stream, width=80, markup=False, highlight=False), report)
     return stream.getvalue()
 
 
@@ -78,7 +76,6 @@ Node 1
 
   address      127.0.0.1:60061
   cluster id   default
-  store id     6f1d6a52c1b04e0fa3f3a3e7d1b2c3d4
   state        running
   role         leader
   term         3
@@ -188,21 +185,6 @@ def entry(index: int, data: bytes, **other: object) -> dict[str, object]:
     """Return an entry in the format of a report."""
     item = {"index": index, "term": 3, "type": "normal", "size": len(data)}
     return {**item, "data_hex": data.hex(), "context_hex": "", **other}
-
-
-def test_last_entries_are_decoded() -> None:
-    entries = [
-        entry(118, TextCommand("rain").encode()),
-        entry(119, b"what?"),
-        {"index": 120, "term": 3, "type": "normal", "size": 1 << 20},
-        {"index": "of another version"},
-    ]
-    state = {**LEADER, "last_entries": entries}
-    assert "text:rain" in shown(state)
-    text = " ".join(shown(state, Decoders(TextCommand)).split())
-    assert "text: rain" in text
-    assert "cannot be decoded (ValueError: missing prefix" in text
-    assert "what?" in text
 
 
 def test_raw_report_contains_decoded_entries() -> None:

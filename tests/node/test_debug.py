@@ -6,7 +6,7 @@ from typing import cast
 
 from raftify.core.types import Entry
 from raftify.errors import Compacted, Unavailable
-from raftify.node.debug import _last_entries
+from raftify.node.debug import last_entries
 from raftify.storage.base import StableStorage
 
 
@@ -32,7 +32,7 @@ class ChangingStorage:
 
 def indexes_shown(times: int, error: type[Exception]) -> list[object]:
     storage = cast("StableStorage", ChangingStorage(times, error))
-    return [entry["index"] for entry in _last_entries(storage)]
+    return [entry["index"] for entry in last_entries(storage)]
 
 
 def test_reading_the_last_entries_is_repeated() -> None:
