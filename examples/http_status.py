@@ -16,6 +16,7 @@ from raftify.errors import (
     QuotaExceeded,
     RaftifyError,
     Rejected,
+    RejectEntry,
     SnapshotTemporarilyUnavailable,
     TransferRejected,
 )
@@ -23,6 +24,7 @@ from raftify.errors import (
 #: The first matching class determines the status.
 _STATUS: Final[tuple[tuple[type[RaftifyError], HTTPStatus], ...]] = (
     (ConfigError, HTTPStatus.BAD_REQUEST),
+    (RejectEntry, HTTPStatus.CONFLICT),
     (ProposalTooLarge, HTTPStatus.REQUEST_ENTITY_TOO_LARGE),
     (QuotaExceeded, HTTPStatus.INSUFFICIENT_STORAGE),
     (ConfChangeRejected, HTTPStatus.CONFLICT),

@@ -53,6 +53,7 @@ from raftify.state_machine import AbstractLogEntry, AbstractStateMachine, Machin
 from raftify.storage import LmdbStorage
 from raftify.storage.base import StableStorage
 from raftify.storage.directory import set_aside_log
+from raftify.text import line_logger
 from raftify.transport.grpc_transport import GrpcTransport
 from raftify.transport.handshake import validate_unary_message
 from raftify.transport.interface import NodeApi, Transport
@@ -126,6 +127,7 @@ class Raft(MembershipChanges, Generic[Machine_co]):
         config = Config() if config is None else config
         logger = logging.getLogger("raftify") if logger is None else logger
         address = _check_arguments(raft_addr, log_storage, fsm, config, logger, transport, random)
+        logger = line_logger(logger)
         if transport is None:
             transport = _grpc_transport(address, listen_address, peer_address, config, logger)
         elif listen_address is not None or peer_address is not None:
@@ -209,7 +211,7 @@ class Raft(MembershipChanges, Generic[Machine_co]):
             RaftifyError: the node failed; see `run`.
         """
         config = Config() if config is None else config
-        logger = logging.getLogger("raftify")
+        logger = line_logger(logging.getLogger("raftify"))
         own = _check_machine("address", address, "state_machine", state_machine, config)
         transport = _grpc_transport(own, listen_address, peer_address, config, logger)
         settings = join_leave.cluster_settings(address, cluster, initial_size, name, create=create)
@@ -491,6 +493,7 @@ class Raft(MembershipChanges, Generic[Machine_co]):
             NotLeader, LeaderTransferring, ProposalDropped: only with `term`. This node does not
                 lead in it, or transfers its leadership. Nothing was appended.
             NoLeader: no leader accepted the entry within `timeout`. Nothing was appended.
+            RejectEntry: `apply` rejected the entry.
             ProposalTooLarge, Overloaded, QuotaExceeded: nothing was appended.
             OutcomeUnknown (also as LeadershipLost or DeadlineExceeded): the entry may or may not
                 take effect.
@@ -843,8 +846,8 @@ class Raft(MembershipChanges, Generic[Machine_co]):
     def inspect(self, *, decoder: EntryDecoder | None = None) -> dict[str, object]:
         """Return the node's internal state as plain values, for debugging and tests.
 
-        `state_machine` is the state machine's `repr`. `last_entries` are the last log entries, with
-        their bytes in hexadecimal if they are short.
+        `state_machine` is the name of its class. `last_entries` are the last log entries, with
+        the bytes of short proposals in hexadecimal.
 
         Args:
             decoder: the class of the program's log entries, or a function from bytes to an object

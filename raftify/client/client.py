@@ -153,6 +153,7 @@ class RaftServiceClient(MembershipChanges):
 
         Raises:
             ConfigError: `data` is neither bytes nor an entry.
+            RejectEntry: `apply` rejected the entry.
             ProposalTooLarge: the entry exceeds the leader's `Config.max_proposal_bytes`.
         """
         wanted = data if type(data) is bytes else payload(data)
@@ -359,6 +360,8 @@ class RaftServiceClient(MembershipChanges):
     async def debug_node(self, *, timeout: float | None = None) -> dict[str, object]:
         """Return the internal state of the node at the client's first address; see `Raft.inspect`.
 
+        It has no `last_entries`, because any client may make this call.
+
         Raises:
             MalformedMessage: the response is not a JSON object.
         """
@@ -367,7 +370,7 @@ class RaftServiceClient(MembershipChanges):
         )
         try:
             state = json.loads(text)
-        except ValueError as error:
+        except (ValueError, RecursionError) as error:
             raise MalformedMessage(f"the node's state is not JSON: {error}") from error
         if not isinstance(state, dict):
             raise MalformedMessage(f"the node's state is not a JSON object: {text[:60]!r}")

@@ -416,6 +416,8 @@ class NodeService:
             raise JoinRejected(
                 f"identity has {len(identity)} characters; the maximum is {_MAX_IDENTITY_LENGTH}"
             )
+        if not identity.isprintable():
+            raise JoinRejected("identity must have only printable characters")
 
         def reserve(future: asyncio.Future[Membership], deadline: float) -> None:
             membership = self._raft_loop.conf_changes.membership

@@ -27,7 +27,7 @@ from raftify.node.api import NodeService
 from raftify.node.bootstrap import can_campaign_at_start, release_storage
 from raftify.node.cluster_finder import ClusterFinder
 from raftify.node.context import NodeContext, PeerAddresses
-from raftify.node.debug import describe_node
+from raftify.node.debug import describe_node, last_entries
 from raftify.node.discovery import ClusterSettings
 from raftify.node.health import HealthMonitor
 from raftify.node.log_writer import WriteBehindLog
@@ -39,7 +39,7 @@ from raftify.node.promotion import JoiningMembers
 from raftify.node.raft_loop import RaftLoop
 from raftify.node.snapshots import SnapshotManager
 from raftify.node.state import NodeState, PeerActivity, RunningState
-from raftify.node.state_machine_runner import StateMachineRunner
+from raftify.node.state_machine_runner import Rejection, StateMachineRunner
 from raftify.node.tasks import (
     BackgroundTasks,
     Executors,
@@ -51,6 +51,7 @@ from raftify.peers import DiscoveryAnswer
 from raftify.records import StateCommand
 from raftify.state_machine import Machine_co
 from raftify.storage.base import StableStorage, WriteBatch
+from raftify.text import line_logger
 from raftify.transport.interface import RemoteNode, Transport
 
 #: Id of the core until the node has one. It sends no messages before.
@@ -87,7 +88,7 @@ class RaftNode(Generic[Machine_co]):
         self.storage = storage
         self.state_machine = state_machine
         self.random = random
-        self.logger = logger
+        self.logger = line_logger(logger)
         cluster = cluster or ClusterSettings()
         self.state = NodeState(identity, address, storage.membership(), cluster.name)
         self.state.state_machine = state_machine
@@ -107,7 +108,12 @@ class RaftNode(Generic[Machine_co]):
         )
         self.metrics = MetricsCollector(self.context)
         self.api = NodeService(
-            self.context, self.raft_loop, self._snapshots, self._runner, self._answer, self.report
+            self.context,
+            self.raft_loop,
+            self._snapshots,
+            self._runner,
+            self._answer,
+            self._describe,
         )
         self.leader = self.api.leader
         self._monitor = MembershipMonitor(self.context, self.leader)
@@ -163,9 +169,10 @@ class RaftNode(Generic[Machine_co]):
 
     def report(self) -> dict[str, object]:
         """Return the internal state as plain values. A stopped node returns its last state."""
-        return self._last_report or describe_node(
-            self.context, self.raft_loop, self.state_machine, self.metrics.read()
-        )
+        return self._last_report or self._describe() | {"last_entries": last_entries(self.storage)}
+
+    def _describe(self) -> dict[str, object]:
+        return describe_node(self.context, self.raft_loop, self.state_machine, self.metrics.read())
 
     def connect(
         self, address: str, config: Config, *, cluster_id: str = "", to_id: int = 0
@@ -414,7 +421,11 @@ class RaftNode(Generic[Machine_co]):
         if len(waiters):
             for entry, result in zip(entries, results, strict=True):
                 future = waiters.pop(term=entry.term, index=entry.index)
-                if future is not None:
+                if future is None:
+                    continue
+                if type(result) is Rejection:
+                    future.set_exception(result.error())
+                else:
                     future.set_result(result)
         self._snapshots.on_applied(entries)
         self.state.notify()

@@ -20,6 +20,7 @@ from grpc.aio import (
 from raftify.config import Config
 from raftify.errors import ConfigError, PeerUnreachable, TransportError
 from raftify.fork import FORK_HINT
+from raftify.peers import Address
 from raftify.transport.rpc_errors import classify_connection_error, describe
 from raftify.transport.tls import channel_credentials, version_of
 from raftify.transport.trust import revocations_of, verify_server
@@ -149,8 +150,16 @@ def open_channel(address: str, config: Config, *, dns_name: str = "") -> grpc.ai
     """Return a new channel to `address`. It connects at the first call.
 
     With TLS, the certificate of the server must have `dns_name` if that is given.
+
+    Raises:
+        PeerUnreachable: `address` is invalid. It may come from another node.
     """
     check_process()
+    try:
+        # With an explicit scheme, gRPC cannot read the host as another one.
+        address = f"dns:///{Address.parse(address)}"
+    except ConfigError as error:
+        raise PeerUnreachable(f"cannot connect: {error}") from error
     tls, options = config.tls, channel_options(config)
     if tls is None:
         channel = grpc.aio.insecure_channel(address, options=options)

@@ -19,6 +19,7 @@ from raftify.config import Config
 from raftify.core.types import INVALID_ID, Message, MessageType
 from raftify.errors import AddressInUse, ConfigError, NodeStopped, PeerUnreachable
 from raftify.peers import Peer
+from raftify.text import line_logger
 from raftify.transport.admission import DecodeErrorInterceptor
 from raftify.transport.channel import PEER_PORT_CONNECTIONS, create_server, register
 from raftify.transport.interface import PeerService, RemoteNode, Transport
@@ -62,7 +63,7 @@ class GrpcTransport(Transport):
         source: random.Random | None = None,
     ) -> None:
         self._config = config
-        self._logger = logger
+        self._logger = line_logger(logger)
         self._source = source if source is not None else random.Random()
         self._listeners = [_Listener(listen_address, config, logger)]
         if peer_listen_address:

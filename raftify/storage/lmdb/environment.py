@@ -27,6 +27,9 @@ from raftify.storage.backend import (
     disk_space,
     from_os_error,
 )
+from raftify.storage.permissions import (
+    FILE_MODE,
+)
 from raftify.storage.record_format import LOG_DB, META_DB
 
 #: Name of the LMDB file in a log directory. LMDB adds a reader table with the suffix "-lock".
@@ -63,6 +66,7 @@ def _allocate_lock_file(path: Path) -> None:
     if path.exists():
         return
     try:
+        path.touch(FILE_MODE)
         path.write_bytes(bytes(_LOCK_FILE_BYTES))
     except OSError as error:
         with contextlib.suppress(OSError):
@@ -121,7 +125,7 @@ class LmdbEnvironment:
                 meminit=True,
                 max_dbs=4,
                 max_spare_txns=2,
-                mode=0o644,
+                mode=FILE_MODE,
             )
 
     def open_databases(self, *, create: bool) -> None:
