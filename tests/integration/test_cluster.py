@@ -304,7 +304,7 @@ async def test_an_exception_in_apply_stops_the_node(tmp_path: Path) -> None:
     async with LocalCluster(tmp_path) as cluster:
         node = await cluster.bootstrap()
         await node.raft.propose(b"fine")
-        with pytest.raises(NodeStopped, match="cannot be applied"):
+        with pytest.raises(NodeStopped, match="apply of Tally raised ValueError"):
             await node.raft.propose(b"poison")
         with pytest.raises(StateMachineError, match="ValueError"):
             await node.task

@@ -99,7 +99,7 @@ async def test_a_failed_node_interrupts_the_block(tmp_path: Path) -> None:
             reached_end = True
 
     async with asyncio.timeout(60):
-        with pytest.raises(StateMachineError, match="cannot be applied"):
+        with pytest.raises(StateMachineError, match="apply of Tally raised ValueError"):
             await run()
     assert not reached_end
     task = asyncio.current_task()

@@ -239,7 +239,7 @@ class TestErrors:
         with pytest.raises(kind) as caught:
             await remote.read_index(timeout=5)
         assert type(caught.value) is kind
-        assert str(caught.value) == "the reason: ümläut\nand a second line"
+        assert str(caught.value) == "the reason: ümläut and a second line"
 
     @pytest.mark.parametrize("name", CALLS)
     async def test_each_call_returns_errors(
