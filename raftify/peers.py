@@ -514,6 +514,6 @@ def check_peer(peer: object) -> None:
 def check_blocked_names(names: Iterable[object]) -> None:
     """Raise ConfigError unless all `names` can be the name of a machine."""
     for name in names:
-        is_text = isinstance(name, str) and name.isprintable()
-        if not (is_text and 0 < len(str(name)) <= _MAX_ADDRESS_LENGTH):
-            raise ConfigError(f"{name!r:.60} is not the name of a machine")
+        check_name("the name of a machine", name)
+        if not name:
+            raise ConfigError("the name of a machine must not be empty")

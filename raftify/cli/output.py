@@ -119,7 +119,7 @@ def membership_table(membership: Json, leader_id: object = None) -> Table:
     if isinstance(leader_id, int) and leader_id in roles:
         roles[leader_id] += ", leader"
     peers = dict(by_id(membership.get("peers")))
-    optional = ["name"] if any(peer.get("name") for peer in peers.values()) else []
+    optional = [key for key in ("peer_address", "name") if any(p.get(key) for p in peers.values())]
     optional += ["store_id"] if any("store_id" in peer for peer in peers.values()) else []
     rows = []
     for node_id in sorted(roles.keys() | peers.keys()):
@@ -127,7 +127,11 @@ def membership_table(membership: Json, leader_id: object = None) -> Table:
         fields = [peer.get(field) for field in ("address", *optional)]
         rows.append((node_id, roles.get(node_id), *fields))
     headings = ("id", "role", "address", *(key.replace("_", " ") for key in optional))
-    return rows_table(_membership_title(membership), headings, rows)
+    table = rows_table(_membership_title(membership), headings, rows)
+    if blocked := as_list(membership.get("blocked_names")):
+        table.caption = f"Blocked machines: {', '.join(map(str, blocked))}"
+        table.caption_justify = "left"
+    return table
 
 
 def _roles(membership: Json) -> dict[int, str]:

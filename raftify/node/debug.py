@@ -123,12 +123,14 @@ def describe_membership(membership: Membership, *, store_ids: bool = False) -> d
             str(peer.node_id): {
                 "address": peer.address,
                 "name": peer.name,
+                **({"peer_address": peer.peer_address} if peer.peer_address else {}),
                 **({"store_id": peer.store_id} if store_ids else {}),
             }
             for peer in membership.peers.values()
         },
         "max_id": membership.max_id,
         "feature_level": membership.feature_level,
+        "blocked_names": list(membership.blocked_names),
     }
 
 

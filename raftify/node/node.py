@@ -81,18 +81,13 @@ class RaftNode(Generic[Machine_co]):
         executors: Executors | None = None,
         cluster: ClusterSettings | None = None,
     ) -> None:
-        identity = storage.identity()
-        if identity is None:
-            raise ConfigError("the storage was not initialized")
         self.config = config
         self.storage = storage
         self.state_machine = state_machine
         self.random = random
         self.logger = line_logger(logger)
         cluster = cluster or ClusterSettings()
-        self.state = NodeState(identity, address, storage.membership(), cluster.name)
-        self.state.state_machine = state_machine
-        self.state.peer_address = cluster.peer_address
+        self.state = self._create_state(address, cluster)
         log = WriteBehindLog(storage, self._on_snapshot_missing)
         self.context = self._create_context(log, transport, executors)
         self._runner = StateMachineRunner(state_machine, self.context.executors)
@@ -132,6 +127,14 @@ class RaftNode(Generic[Machine_co]):
         self._quit_before_run = False
         self._stop, self._finished = asyncio.Event(), asyncio.Event()
         forbid_after_fork(self, NodeStopped(f"{self.state.label} is not available: {FORK_HINT}"))
+
+    def _create_state(self, address: str, cluster: ClusterSettings) -> NodeState:
+        identity = self.storage.identity()
+        if identity is None:
+            raise ConfigError("the storage was not initialized")
+        state = NodeState(identity, address, self.storage.membership(), cluster.name)
+        state.state_machine, state.peer_address = self.state_machine, cluster.peer_address
+        return state
 
     def _create_context(
         self, log: WriteBehindLog, transport: Transport, executors: Executors | None

@@ -22,7 +22,7 @@ from raftify.errors import ConfigError, PeerUnreachable, TransportError
 from raftify.fork import FORK_HINT
 from raftify.peers import Address
 from raftify.transport.rpc_errors import classify_connection_error, describe
-from raftify.transport.tls import channel_credentials, version_of
+from raftify.transport.tls import channel_credentials, files_of, version_of
 from raftify.transport.trust import revocations_of, verify_server
 from raftify.wire import raft_service_pb2 as pb
 from raftify.wire.raft_service_pb2_grpc import (
@@ -246,8 +246,8 @@ class Dialer:
     def __init__(self, address: str, config: Config, *, name: str = "") -> None:
         self._address = address
         self._name = name
-        #: The certificate of the server, if there is a revocation list.
-        self._server_certificate = b""
+        #: The certificates of the connection, if there is a revocation list.
+        self._server_certificate = self._own_certificate = b""
         self._config = config
         self._channel: grpc.aio.Channel | None = None
         self._stub: RaftStub | None = None
@@ -294,9 +294,16 @@ class Dialer:
         await self._close_channel()
 
     def is_revoked(self) -> bool:
-        """Return True if the server's certificate was revoked after the connection was made."""
-        tls, certificate = self._config.tls, self._server_certificate
-        return tls is not None and bool(certificate) and revocations_of(tls).contains(certificate)
+        """Return True if the connection must be replaced because of a revocation.
+
+        The server's certificate is revoked, or that of this program, which has a new one.
+        """
+        tls, own = self._config.tls, self._own_certificate
+        if tls is None or not self._server_certificate:
+            return False
+        is_listed = revocations_of(tls).contains
+        is_replaced = bool(own) and is_listed(own) and self._certificates != version_of(tls)
+        return is_replaced or is_listed(self._server_certificate)
 
     def _check_open(self) -> None:
         if self._closed:
@@ -315,6 +322,7 @@ class Dialer:
         if tls is not None and tls.crl:
             await self._close_channel()  # the server may have a new certificate
             self._server_certificate = await verify_server(self._address, tls, self._name)
+            self._own_certificate = files_of(tls).current().cert or b""
             dns_name = revocations_of(tls).unique_name(self._server_certificate) or dns_name
         if self._channel is None or self._stub is None:
             self._certificates = version_of(tls)

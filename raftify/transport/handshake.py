@@ -12,13 +12,14 @@ import grpc
 
 from raftify.core.types import INVALID_ID, LOCAL_MESSAGE_TYPES, Message, MessageType
 from raftify.errors import (
+    ConfigError,
     JoinRejected,
     MalformedMessage,
     NodeRemoved,
     PeerRejected,
     StepLocalMessage,
 )
-from raftify.peers import FEATURE_LEVEL_RELEASES, MAX_FEATURE_LEVEL, MIN_FEATURE_LEVEL
+from raftify.peers import FEATURE_LEVEL_RELEASES, MAX_FEATURE_LEVEL, MIN_FEATURE_LEVEL, Address
 from raftify.transport.interface import Handshake, check_cluster_uid
 
 Metadata = tuple[tuple[str, str | bytes], ...]
@@ -158,12 +159,16 @@ def read_handshake(metadata: ReceivedMetadata) -> Handshake:
     from_id = _number(fields, FROM_KEY)
     if from_id == INVALID_ID:
         raise PeerRejected("the caller's node id is 0, which is not a valid id")
+    try:
+        address = Address.parse(unquote(fields[ADDRESS_KEY])) if fields.get(ADDRESS_KEY) else ""
+    except ConfigError as error:
+        raise PeerRejected(f"the address of the caller is invalid: {error}") from error
     return Handshake(
         cluster_id=unquote(fields[CLUSTER_KEY]),
         from_id=from_id,
         from_store_id=unquote(fields.get(STORE_ID_KEY, ""))[:_MAX_PROOF_LENGTH],
         to_id=_number(fields, TO_KEY),
-        from_address=unquote(fields.get(ADDRESS_KEY, "")),
+        from_address=address,
         cluster_uid=unquote(fields.get(CLUSTER_UID_KEY, "")),
         feature_level=feature_level,
         max_feature_level=max_feature_level,

@@ -212,7 +212,7 @@ class ProposalStream:
     async def _write(self, call: _Call, reading: asyncio.Task[None]) -> None:
         while not (call.done() or reading.done()):
             if self._dialer.is_revoked():
-                reason = f"the certificate of {self._address} was revoked"
+                reason = f"a certificate of the connection to {self._address} was revoked"
                 self._fail_sent(OutcomeUnknown(f"{reason} before the response arrived"))
                 raise PeerUnreachable(reason)
             if self._unsent:

@@ -125,6 +125,8 @@ def _same(known: Message | None, message: Message) -> bool:
 
 #: Seconds without progress after which a transfer is aborted.
 _PROGRESS_TIMEOUT: Final = 15.0
+#: Minimum seconds between two warnings about one peer.
+_WARNING_INTERVAL: Final = 30.0
 
 _Call = grpc.aio.StreamUnaryCall[pb.SnapshotChunk, pb.SnapshotReceipt | None]
 
@@ -144,6 +146,7 @@ class SnapshotSender(SnapshotQueue):
         self._config = config
         self._service = service
         self._logger = logger
+        self._next_warning: dict[int, float] = {}
 
     def _report(self, peer_id: int, *, success: bool) -> None:
         self._service.report_snapshot(peer_id, success=success)
@@ -164,9 +167,14 @@ class SnapshotSender(SnapshotQueue):
             self._logger.exception("sending a snapshot to node %d failed", peer_id)
             return False
         else:
+            self._next_warning.pop(peer_id, None)
             self._logger.info("sent snapshot %d to node %d (%d bytes)", index, peer_id, size)
             return True
-        self._logger.warning("sending snapshot %d to node %d failed: %s", index, peer_id, reason)
+        # Raft repeats the transfer twice a second, for example while the receiver's disk is full.
+        now, level = asyncio.get_running_loop().time(), logging.DEBUG
+        if now >= self._next_warning.get(peer_id, now):
+            self._next_warning[peer_id], level = now + _WARNING_INTERVAL, logging.WARNING
+        self._logger.log(level, "sending snapshot %d to node %d failed: %s", index, peer_id, reason)
         return False
 
     async def _transfer(self, peer_id: int, message: Message, snapshot: Snapshot) -> int:

@@ -129,9 +129,10 @@ async def verify_server(address: str, tls: TlsConfig, machine_name: str) -> byte
     Raises:
         CertificateRejected, PeerUnreachable: see `classify_connection_error`.
     """
-    revocations, parsed = revocations_of(tls), Address.parse(address)
-    host = parsed.host.strip("[]")
+    revocations = revocations_of(tls)
     try:
+        parsed = Address.parse(address)
+        host = parsed.host.strip("[]")
         async with asyncio.timeout(_CONNECT_TIMEOUT):
             transport, _ = await asyncio.get_running_loop().create_connection(
                 asyncio.Protocol,
@@ -140,8 +141,8 @@ async def verify_server(address: str, tls: TlsConfig, machine_name: str) -> byte
                 ssl=_client_context(tls, files_of(tls).current().version),
                 server_hostname=tls.dns_name_of(machine_name) or host,
             )
-    except (OSError, UnicodeError) as error:
-        raise classify_connection_error(_in_words(error), address, tls, name=machine_name) from None
+    except (OSError, ValueError) as error:
+        raise classify_connection_error(_describe(error), address, tls, name=machine_name) from None
     ssl_object = transport.get_extra_info("ssl_object")
     transport.abort()
     certificate = ssl.DER_cert_to_PEM_cert(ssl_object.getpeercert(binary_form=True)).encode()
@@ -160,7 +161,7 @@ def _client_context(tls: TlsConfig, _version: int) -> ssl.SSLContext:
     return context
 
 
-def _in_words(error: Exception) -> str:
+def _describe(error: Exception) -> str:
     """Describe `error` as gRPC would."""
     if isinstance(error, ssl.SSLCertVerificationError):
         if "mismatch" in error.verify_message:

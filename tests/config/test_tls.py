@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import base64
 from pathlib import Path
 from typing import Any
 
@@ -9,6 +10,7 @@ import pytest
 
 from raftify import Config, TlsConfig
 from raftify.errors import ConfigError
+from raftify.transport.tls import files_of
 from tests.transport.certificates import DAY, HOST, Authority
 
 
@@ -33,7 +35,7 @@ def test_load_from_file_and_environment(authority: Authority, tmp_path: Path) ->
         ca_cert = "{authority.ca_cert}"
         cert = "{authority.cert("node")}"
         key = "{authority.key("node")}"
-        node_name = "node-{{node_id}}.raft"
+        node_name = "{{name}}.raft"
         admin_names = ["operator.raft", "second.raft"]
         """
     )
@@ -41,7 +43,7 @@ def test_load_from_file_and_environment(authority: Authority, tmp_path: Path) ->
         ca_cert=str(authority.ca_cert),
         cert=str(authority.cert("node")),
         key=str(authority.key("node")),
-        node_name="node-{node_id}.raft",
+        node_name="{name}.raft",
         admin_names=("operator.raft", "second.raft"),
     )
     assert Config.load(path, environment={}).tls == expected
@@ -138,16 +140,18 @@ def test_expired_certificate(authority: Authority) -> None:
         ({"require_client_cert": "yes"}, "require_client_cert must be true or false"),
         ({"server_name_override": "no name"}, "server_name_override must be a DNS name"),
         ({"server_name_override": 7}, "server_name_override must be a DNS name"),
-        ({"node_name": "node.raft"}, "node_name must be a DNS name with {node_id}"),
-        ({"node_name": "{node_id}.{node_id}"}, "node_name must be a DNS name with {node_id}"),
-        ({"node_name": "node {node_id}"}, "node_name must be a valid DNS name for every id"),
+        ({"node_name": "node.raft"}, "node_name must be a DNS name with {name}"),
+        ({"node_name": "{name}.{name}"}, "node_name must be a DNS name with {name}"),
+        ({"node_name": "node {name}"}, "node_name must be like"),
         (
-            {"node_name": f"{'n' * 60}{{node_id}}"},
-            "node_name must be a valid DNS name for every id",
+            {"node_name": f"{'n' * 63}{{name}}"},
+            "node_name must be like",
         ),
-        ({"node_name": 3}, "node_name must be a DNS name with {node_id}"),
+        ({"node_name": "node-{node_id}"}, "not its node id"),
+        ({"client_names": ("a.*",)}, "client_names must contain DNS names"),
+        ({"node_name": 3}, "node_name must be a DNS name with {name}"),
         (
-            {"node_name": "node-{node_id}", "require_client_cert": False},
+            {"node_name": "node-{name}", "require_client_cert": False},
             "node_name requires require_client_cert",
         ),
         ({"admin_names": ["operator"]}, "admin_names must be a tuple of DNS names"),
@@ -167,9 +171,25 @@ def test_tls_of_another_type() -> None:
 
 
 def test_certificate_must_contain_the_name_of_the_node(authority: Authority) -> None:
-    settings = authority.tls("node", node_name="node-{node_id}.raft")
-    assert settings.problems() == settings.problems_for_node(1) == []
-    assert settings.dns_name_of(1) == "node-1.raft"
-    (fault,) = settings.problems_for_node(11)
-    assert "must have the DNS name 'node-11.raft' for node 11" in fault
+    settings = authority.tls("node", node_name="{name}.raft")
+    assert settings.problems() == settings.problems_for_node() == []
+    assert settings.machine_name() == "node-1"
+    (fault,) = authority.tls("node", node_name="{name}.other").problems_for_node()
+    assert "exactly one DNS name of the form '{name}.other'" in fault
     assert fault.endswith("its DNS names are: node-1.raft")
+
+
+@pytest.mark.parametrize("setting", ["key", "cert", "ca_cert", "crl", "directory"])
+def test_private_keys_appear_in_no_text(authority: Authority, setting: str) -> None:
+    """Also if the content of the file is given instead of its path."""
+    key = authority.key("node").read_text()
+    body, encoded = "".join(key.splitlines()[1:-1]), base64.b64encode(key.encode()).decode()
+    texts = [repr(files_of(authority.tls("node")).current())]
+    for value in (key, key.encode(), Path(key), body, encoded):
+        tls = authority.tls("node", **{setting: value})
+        with pytest.raises(ConfigError, match="not its content") as given:
+            Config(tls=tls)
+        with pytest.raises(ConfigError) as loaded:
+            Config.load(environment={f"RAFTIFY_TLS__{setting.upper()}": key})
+        texts += [repr(tls), str(given.value), str(loaded.value)]
+    assert not [text for text in texts if body[12:24] in text or encoded[60:72] in text]

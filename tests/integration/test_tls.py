@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import json
 import sys
-from contextlib import AbstractAsyncContextManager
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
@@ -16,17 +15,15 @@ from raftify import Config, Raft, TlsConfig, create_client
 from raftify.cli.main import EXIT_FAILED, EXIT_OK, EXIT_USAGE
 from raftify.errors import (
     CertificateRejected,
-    DeadlineExceeded,
     NoLeader,
     PermissionDenied,
     RaftifyError,
 )
 from tests.integration.local_cluster import LocalCluster, LocalNode, make_config
-from tests.integration.machines import Tally
 from tests.ports import free_address
 from tests.transport.certificates import HOST, Authority
 
-NODE_NAME = "node-{node_id}.raft"
+NODE_NAME = "{name}.raft"
 
 
 class TlsCluster(LocalCluster):
@@ -136,9 +133,9 @@ async def test_admin_names_restrict_membership_changes(
         client_tls = authority.tls("client", "client")
         async with create_client(first_node.address, config=Config(tls=client_tls)) as client:
             assert await client.propose(b"one") == b"one:1"
-            with pytest.raises(PermissionDenied, match="ChangeConfig requires a certificate"):
+            with pytest.raises(PermissionDenied, match="ChangeConfig needs one of these roles"):
                 await client.change_membership({1, 2})
-            with pytest.raises(PermissionDenied, match="TransferLeader requires a certificate"):
+            with pytest.raises(PermissionDenied, match="TransferLeader needs one of these roles"):
                 await client.transfer_leader(2)
         assert len(first_node.raft.get_peers()) == 3
         # A follower forwards the changes to the leader.
@@ -214,32 +211,3 @@ async def test_a_member_with_the_certificate_of_another_node_is_rejected(
             await third.raft.propose(b"by the third", timeout=2)
         await cluster.nodes[2].raft.read_index()
         assert not first_node.machine.counts["by the third"]
-
-
-async def test_a_new_machine_needs_the_certificate_of_its_id(
-    tmp_path: Path, authority: Authority
-) -> None:
-    """Without it, the machine is not added: the others could not connect to it."""
-    first, second = free_address(), free_address()
-
-    def open_node(address: str, certificate: int) -> AbstractAsyncContextManager[Raft[Tally]]:
-        name = f"node-{certificate}.raft"
-        tls = authority.tls(name, name, HOST, node_name=NODE_NAME)
-        return Raft.open(
-            Tally(),
-            address=address,
-            cluster=[first],
-            data_dir=tmp_path / address,
-            config=make_config(tls=tls),
-        )
-
-    async with open_node(first, 1) as member:
-        await member.ready(timeout=60)
-        async with open_node(second, 3) as joining:
-            with pytest.raises(
-                DeadlineExceeded, match=r"does not have the DNS name 'node-2\.raft'"
-            ):
-                await joining.ready(timeout=3)
-        assert member.get_cluster_size() == 1
-        async with open_node(second, 2) as joining:
-            await joining.ready(timeout=60)

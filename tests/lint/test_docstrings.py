@@ -18,7 +18,6 @@ _WITHOUT_RAISES = {
     "RaftServiceClient.close",
     "RaftServiceClient.create_snapshot",
     "RaftServiceClient.read_index",
-    "RaftServiceClient.send_message",
 }
 
 

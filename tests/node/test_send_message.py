@@ -8,15 +8,17 @@ from collections.abc import AsyncIterator
 
 import pytest
 
+from raftify.client import create_client
 from raftify.config import Config
 from raftify.core.types import Message, MessageType
-from raftify.errors import NodeRemoved, PeerRejected
+from raftify.errors import PeerRejected, PermissionDenied, StoreIdMismatch
+from raftify.peers import Peer
 from raftify.raft import Raft
 from raftify.state_machine import AbstractStateMachine
 from raftify.storage import MemStorage
 from raftify.transport import connect
 from raftify.transport.interface import RemoteNode
-from tests.ports import free_port
+from tests.ports import free_address, free_port
 
 PATIENCE = 20.0
 
@@ -66,25 +68,25 @@ async def test_a_non_member_cannot_depose_a_leader(
 ) -> None:
     """Only members of the configuration take part in elections (paper section 6)."""
     raft, remote = leader
-    with pytest.raises(PeerRejected):
+    with pytest.raises(PermissionDenied):
         await remote.send_message(heartbeat(from_=from_, to=to), timeout=PATIENCE)
     # The node processes this proposal after any message that it accepted before.
     await raft.propose(b"y", timeout=PATIENCE)
     assert raft.is_leader()
 
 
-async def test_a_removed_node_is_rejected_with_node_removed(
-    leader: tuple[Raft, RemoteNode],
-) -> None:
+async def test_a_message_needs_the_store_id_of_a_member(leader: tuple[Raft, RemoteNode]) -> None:
     """A removed node must not disrupt the remaining members (thesis section 4.2.3)."""
-    raft, remote = leader
-    membership = raft._node.state.membership
-    raft._node.state.durable_membership = type(membership)(
-        index=membership.index,
-        conf_state=membership.conf_state,
-        peers=dict(membership.peers),
-        max_id=5,
-    )
-    with pytest.raises(NodeRemoved):
-        await remote.send_message(heartbeat(from_=5), timeout=PATIENCE)
-    assert raft.is_leader()
+    raft, _ = leader
+    await raft.change_config(add_learners=[Peer(i, free_address(), f"store {i}") for i in (2, 3)])
+    await raft.change_config(remove=[3])
+    async with create_client(raft.get_peers()[1].address, timeout=PATIENCE) as client:
+        with pytest.raises(StoreIdMismatch):
+            await client.send_message(heartbeat(from_=2), store_id="store 3")
+        with pytest.raises(PeerRejected, match="was removed"):
+            await client.send_message(heartbeat(from_=3), store_id="store 3")
+        await raft.propose(b"y", timeout=PATIENCE)
+        assert raft.metrics().term < 1000
+        await client.send_message(heartbeat(from_=2), store_id="store 2")
+    state = raft._node.state
+    await state.wait_until(lambda: state.term >= 1000, timeout=PATIENCE, what="the new term")

@@ -6,6 +6,7 @@ Decision 0022 has the rules. tests/integration/test_rolling_upgrade.py runs them
 from __future__ import annotations
 
 from dataclasses import replace
+from typing import Any
 
 import pytest
 
@@ -18,7 +19,7 @@ from raftify.errors import (
     UnsupportedStorageVersion,
     is_retryable,
 )
-from raftify.peers import MAX_FEATURE_LEVEL
+from raftify.peers import MAX_FEATURE_LEVEL, Membership
 from raftify.testing.simulation import SimulatedCluster
 from raftify.transport.handshake import (
     MAX_PROTOCOL_KEY,
@@ -34,6 +35,29 @@ from tests.regressions.simulation import follower, membership, simulated
 from tests.regressions.test_cluster_uid import service_of
 
 OWN = Handshake("c", 1, "store", 2)
+
+
+@pytest.fixture(autouse=True)
+def _created_by_release_0_1_0(monkeypatch: pytest.MonkeyPatch) -> None:
+    create = Membership.of
+
+    def at_level_0(*args: Any, **kwargs: Any) -> Membership:
+        return replace(create(*args, **kwargs), feature_level=0)
+
+    monkeypatch.setattr(Membership, "of", at_level_0)
+
+
+@simulated()
+async def test_the_step_ends_the_handshake_with_store_ids(cluster: SimulatedCluster) -> None:
+    leader, other = await cluster.leader(), await follower(cluster)
+    old = replace(service_of(other).handshake(leader.id), sender_proof="", receiver_proof="")
+    service_of(leader).check_handshake(old)
+    with pytest.raises(UnsupportedFeatureLevel, match="raise-feature-level"):
+        await leader.raft.block_machines(["a"])
+    await other.raft.raise_feature_level()
+    assert not service_of(other).handshake(leader.id).from_store_id
+    with pytest.raises(PeerRejected):
+        service_of(leader).check_handshake(old)
 
 
 @simulated()
@@ -54,7 +78,7 @@ async def test_the_level_is_raised_when_all_members_are_connected(
     assert again.index == changed.index
     for node in cluster.running():
         await node.raft.wait(10).applied_index_at_least(changed.index)
-        assert membership(node) == changed
+        assert membership(node).redacted() == changed.redacted()
 
 
 @simulated()
@@ -78,7 +102,7 @@ async def test_nodes_of_an_older_release_are_rejected_after_the_step(
 ) -> None:
     leader, other = await cluster.leader(), await follower(cluster)
     service = service_of(leader)
-    current = replace(service_of(other).handshake(), to_id=leader.id)
+    current = service_of(other).handshake(leader.id)
     old = replace(current, max_feature_level=0)
     service.check_handshake(old)
     with pytest.raises(UnsupportedFeatureLevel, match=f"node {other.id} at .* only level 0"):

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import asyncio
 from contextlib import suppress
+from dataclasses import replace
 
 import pytest
 
@@ -69,7 +70,14 @@ async def _initialize_and_return(
     assert before in (Membership(), initial)
     assert await nodes[1].raft.propose(b"a") == b"a:1"
     await cluster.converge()
-    assert [membership(node) for node in nodes] == [initial] * 3
+    # Each node adds its store id to the membership.
+    peers = {
+        node.id: replace(initial.peers[node.id], store_id=node.runtime.state.identity.store_id)
+        for node in nodes
+    }
+    await cluster.until(lambda: all(membership(node).peers == peers for node in nodes))
+    expected = replace(initial, peers=peers, index=0)
+    assert [replace(membership(node), index=0) for node in nodes] == [expected] * 3
     assert [tally(node).order for node in nodes] == [["a"]] * 3
 
 

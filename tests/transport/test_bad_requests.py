@@ -13,6 +13,9 @@ from typing import Any, Final
 import grpc
 
 from raftify import MemStorage, Raft
+from raftify.peers import Peer
+from raftify.transport.handshake import peer_metadata, sender_proof
+from raftify.transport.interface import Handshake
 from raftify.transport.rpc_errors import final_status, typed_error_in
 from raftify.wire import eraftpb_pb2 as epb
 from raftify.wire import raft_service_pb2 as pb
@@ -52,6 +55,10 @@ def initialize_request(*members: pb.InitialMember) -> bytes:
     return pb.InitializeRequest(members=members, timeout_ms=500).SerializeToString()
 
 
+def blocking(*names: str) -> bytes:
+    return pb.BlockMachinesRequest(machines=pb.MachineNames(names=names)).SerializeToString()
+
+
 def message(**fields: int) -> bytes:
     given = {"from": 2, "to": 1, "term": 1, **fields}
     return pb.SendMessageRequest(message=epb.Message(**given)).SerializeToString()  # type: ignore[arg-type]
@@ -64,8 +71,8 @@ REQUESTS: Final[Mapping[str, Mapping[str, tuple[bytes, str]]]] = {
     "InstallSnapshot": {"empty": (b"", "MalformedMessage")},
     "ProposeStream": {"empty": (b"", "OK")},
     "SendMessage": {
-        "empty": (b"", "PeerRejected"),
-        "without a sender": (message(**{"from": 0}), "PeerRejected"),
+        "empty": (b"", "PermissionDenied"),
+        "without a sender": (message(**{"from": 0}), "PermissionDenied"),
         "a local message type": (message(msg_type=epb.MsgHup), "StepLocalMessage"),
         "a snapshot without its file": (message(msg_type=epb.MsgSnapshot), "MalformedMessage"),
     },
@@ -137,6 +144,11 @@ REQUESTS: Final[Mapping[str, Mapping[str, tuple[bytes, str]]]] = {
     },
     "LeaveJoint": {"empty": (b"", "OK")},
     "RaiseFeatureLevel": {"empty": (b"", "OK")},
+    "BlockMachines": {
+        "empty": (b"", "OK"),
+        "escapes": (blocking("\x1b[2J"), "ConfigError"),
+        "too many": (blocking(*map(str, range(2000))), "ConfChangeRejected"),
+    },
     "WaitUntilCaughtUp": {
         "empty": (b"", "ConfChangeRejected"),
         "a non-member": (
@@ -170,7 +182,7 @@ REQUESTS: Final[Mapping[str, Mapping[str, tuple[bytes, str]]]] = {
             "TransferRejected",
         ),
     },
-    "SnapshotTurn": {"empty": (b"", "PeerRejected")},
+    "SnapshotTurn": {"empty": (b"", "PermissionDenied")},
     "StateDigest": {
         "empty": (b"", "OK"),
         "no comparison": (pb.StateDigestRequest(index=1).SerializeToString(), "OK"),
@@ -190,24 +202,24 @@ async def one_node() -> AsyncIterator[tuple[Raft, Target]]:
     )
     async with Raft.bootstrap(1, address, MemStorage.create(), Tally(), config) as raft:
         await raft.wait_for_leader(timeout=30)
+        await raft.change_config(add_learners=[Peer(2, free_address(), "store")])
         yield raft, await Target.look_up(address)
 
 
 async def answer(on: Target, name: str, request: bytes) -> str:
-    """Send a request. Return "OK", the class of the typed error, or the gRPC status."""
+    """Send a request as node 2. Return "OK", the class of the typed error, or the gRPC status."""
     method, path = METHODS[name], SERVICE + name
     call: Stream | Call
+    proof = sender_proof("store", 2, 1)
+    metadata = peer_metadata(Handshake(on.cluster_id, 2, "", 1, sender_proof=proof))
     async with grpc.aio.insecure_channel(on.address, options=OPTIONS) as channel:
         if method.client_streaming:
             kind: Any = channel.stream_stream if method.server_streaming else channel.stream_unary
             make: Callable[..., Stream | Call] = kind(path)
-            metadata = (
-                on.client_metadata() if method.server_streaming else on.non_member_handshake()
-            )
             call = make(iter([request]), metadata=metadata, timeout=20)
         else:
             one: grpc.aio.UnaryUnaryMultiCallable[bytes, bytes] = channel.unary_unary(path)
-            call = one(request, metadata=on.client_metadata(), timeout=20)
+            call = one(request, metadata=metadata, timeout=20)
         error = await final_status(call)
     if error is None:
         return "OK"
@@ -237,4 +249,4 @@ async def test_invalid_requests_are_rejected() -> None:
                 wrong.append(f"{name}, oversized: {came}")
         assert "\n".join(wrong) == ""
         assert await raft.propose(b"still") == b"still:1"
-        assert sorted(raft.get_peers()) == [1]
+        assert sorted(raft.get_peers()) == [1, 2]

@@ -6,6 +6,7 @@ import asyncio
 import inspect
 import logging
 from collections.abc import AsyncIterator, Awaitable, Callable
+from dataclasses import replace
 
 import grpc
 import pytest
@@ -39,7 +40,15 @@ from raftify.wire import codec
 from raftify.wire import eraftpb_pb2 as epb
 from raftify.wire import raft_service_pb2 as pb
 from tests.ports import free_port
-from tests.transport.fakes import CLUSTER, DISCOVERED, MEMBERSHIP, Machines, Running, message
+from tests.transport.fakes import (
+    CLUSTER,
+    DISCOVERED,
+    MEMBERSHIP,
+    Machines,
+    Running,
+    handshake_of,
+    message,
+)
 
 CHANGE = ConfChangeV2(
     ConfChangeTransition.EXPLICIT,
@@ -66,6 +75,7 @@ CALLS: dict[str, tuple[Call, bool]] = {
     "read_state": (lambda n, t: n.read_state(timeout=t), False),
     "leave_joint": (lambda n, t: n.leave_joint(timeout=t), True),
     "raise_feature_level": (lambda n, t: n.raise_feature_level(timeout=t), True),
+    "block_machines": (lambda n, t: n.block_machines(["a"], timeout=t), True),
     "read_index": (lambda n, t: n.read_index(timeout=t), False),
     "request_id": (lambda n, t: n.request_id("127.0.0.1:9", "me", timeout=t), True),
     "get_peers": (lambda n, t: n.get_peers(timeout=t), False),
@@ -96,17 +106,18 @@ async def one(machines: Machines) -> Running:
 @pytest.fixture
 async def remote(one: Running) -> AsyncIterator[RemoteNode]:
     node = connect(one.address, Config(), cluster_id=CLUSTER, to_id=1)
+    node.bind(CLUSTER, "", forward=False, caller=replace(handshake_of(2), to_id=1))
     yield node
     await node.close()
 
 
 class TestArguments:
     async def test_change_config(self, one: Running, remote: RemoteNode) -> None:
-        assert await remote.change_config(CHANGE, timeout=5) == MEMBERSHIP
+        assert await remote.change_config(CHANGE, timeout=5) == MEMBERSHIP.redacted()
         assert one.node.calls == [("change_config", CHANGE)]
 
     async def test_a_forced_change(self, one: Running, remote: RemoteNode) -> None:
-        assert await remote.change_config(CHANGE, timeout=5, force=True) == MEMBERSHIP
+        assert await remote.change_config(CHANGE, timeout=5, force=True) == MEMBERSHIP.redacted()
         assert one.node.calls == [("change_config", CHANGE, True)]
 
     async def test_query(self, one: Running, remote: RemoteNode) -> None:
@@ -124,7 +135,7 @@ class TestArguments:
         assert await remote.wait_until_caught_up(4, timeout=5) == 1004
 
     async def test_initialize(self, one: Running, remote: RemoteNode) -> None:
-        assert await remote.initialize(INITIAL_PEERS, timeout=5) == MEMBERSHIP
+        assert await remote.initialize(INITIAL_PEERS, timeout=5) == MEMBERSHIP.redacted()
         assert one.node.calls == [("initialize", list(INITIAL_PEERS.values()))]
 
     async def test_read_state(self, one: Running, remote: RemoteNode) -> None:
@@ -137,12 +148,16 @@ class TestArguments:
             await remote.read_state(timeout=20)
 
     async def test_leave_joint(self, one: Running, remote: RemoteNode) -> None:
-        assert await remote.leave_joint(timeout=5) == MEMBERSHIP
+        assert await remote.leave_joint(timeout=5) == MEMBERSHIP.redacted()
         assert one.node.calls == [("leave_joint",)]
 
     async def test_raise_feature_level(self, one: Running, remote: RemoteNode) -> None:
-        assert await remote.raise_feature_level(timeout=5) == MEMBERSHIP
+        assert await remote.raise_feature_level(timeout=5) == MEMBERSHIP.redacted()
         assert one.node.calls == [("raise_feature_level",)]
+
+    async def test_block_machines(self, one: Running, remote: RemoteNode) -> None:
+        assert await remote.block_machines(["a"], unblock=True, timeout=5) == MEMBERSHIP.redacted()
+        assert one.node.calls == [("block_machines", ("a",), True)]
 
     async def test_read_index(self, remote: RemoteNode) -> None:
         assert await remote.read_index(timeout=5) == 77
@@ -162,7 +177,7 @@ class TestArguments:
     async def test_get_peers(self, remote: RemoteNode) -> None:
         view = await remote.get_peers(timeout=5)
         assert (view.node_id, view.cluster_id, view.leader_id) == (1, CLUSTER, 1)
-        assert (view.leader_address, view.membership) == ("127.0.0.1:1", MEMBERSHIP)
+        assert (view.leader_address, view.membership) == ("127.0.0.1:1", MEMBERSHIP.redacted())
 
     async def test_discover(self, one: Running, remote: RemoteNode) -> None:
         answer = await remote.discover("127.0.0.1:5", "uid", timeout=5)

@@ -5,57 +5,34 @@ from __future__ import annotations
 import asyncio
 import logging
 import os
-from collections.abc import AsyncIterator, Awaitable, Callable
-from dataclasses import replace
+from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
-import grpc
 import pytest
 
 from raftify.config import Config, TlsConfig
-from raftify.core.types import ConfChangeV2, Message, MessageType
 from raftify.errors import (
     CertificateRejected,
     ConfigError,
     PeerRejected,
     PeerUnreachable,
-    PermissionDenied,
     TransportError,
 )
-from raftify.peers import Peer, Peers
 from raftify.transport import connect
-from raftify.transport.handshake import FROM_KEY, STORE_ID_KEY, peer_metadata
-from raftify.transport.interface import RemoteNode
-from raftify.transport.rpc_errors import final_status, typed_error_in
-from raftify.transport.tls import channel_credentials, files_of
-from raftify.wire import eraftpb_pb2 as epb
-from raftify.wire import raft_service_pb2 as pb
+from raftify.transport.interface import Handshake
+from raftify.transport.tls import files_of
 from tests.transport.certificates import DAY, HOST, Authority
 from tests.transport.fakes import (
-    CLUSTER,
     LOGGER,
     FakeNode,
     Machines,
     Running,
-    files_in,
-    handshake_of,
     message,
     snapshot_message,
 )
 
-NODE_NAME = "node-{node_id}.raft"
-#: Calls that only admins can use if the setting `admin_names` is not empty.
-ADMIN_CALLS: dict[str, Callable[[RemoteNode], Awaitable[object]]] = {
-    "Initialize": lambda n: n.initialize(Peers({1: "127.0.0.1:1"}), timeout=20),
-    "ChangeConfig": lambda n: n.change_config(ConfChangeV2(), timeout=20),
-    "LeaveJoint": lambda n: n.leave_joint(timeout=20),
-    "RaiseFeatureLevel": lambda n: n.raise_feature_level(timeout=20),
-    "SetPeers": lambda n: n.set_peers([Peer(1, "127.0.0.1:1")], timeout=20),
-    "TransferLeader": lambda n: n.transfer_leader(1, timeout=20),
-    "CreateSnapshot": lambda n: n.create_snapshot(timeout=20),
-    "ReadState": lambda n: n.read_state(timeout=20),
-}
+NODE_NAME = "{name}.raft"
 
 
 @pytest.fixture(scope="module")
@@ -87,12 +64,6 @@ def named(authority: Authority, node_id: int, **settings: Any) -> TlsConfig:
     """Return the settings of a node whose certificate contains its name."""
     name = f"node-{node_id}.raft"
     return authority.tls(name, name, HOST, **{"node_name": NODE_NAME, **settings})
-
-
-async def silence() -> AsyncIterator[bytes]:
-    """A stream without requests that does not end."""
-    await asyncio.Event().wait()
-    yield b""
 
 
 async def ask(address: str, tls: TlsConfig | None, *, to_id: int = 0) -> int:
@@ -313,120 +284,28 @@ class TestNames:
         with pytest.raises(
             CertificateRejected, match=r"is not issued for the DNS name 'node-2\.raft'"
         ):
-            await one.transport.connect(impostor.address, to_id=2).read_index(timeout=20)
+            await one.transport.connect(impostor.address, name="node-2").read_index(timeout=20)
         assert impostor.node.calls == []
 
-    async def test_a_node_cannot_use_the_id_of_another_node(
-        self, machines: Machines, authority: Authority, caplog: pytest.LogCaptureFixture
+    @pytest.mark.parametrize(
+        ("settings", "warning"),
+        [
+            ({"node_name": "", "require_client_cert": False}, "require_client_cert is off"),
+            ({"node_name": ""}, "without node_name"),
+            ({}, "without admin_names"),
+            ({"admin_names": ("operator",)}, None),
+        ],
+    )
+    async def test_a_node_warns_if_roles_are_not_separated(
+        self,
+        machines: Machines,
+        authority: Authority,
+        caplog: pytest.LogCaptureFixture,
+        settings: dict[str, Any],
+        warning: str | None,
     ) -> None:
-        one = await machines.start(1, config=Config(tls=named(authority, 1)))
-        # Node 3 uses the id of node 2. Its own settings allow this.
-        forger = await machines.start(2, config=Config(tls=named(authority, 3, node_name="")))
-        forger.knows(one)
-        forger.transport.send([message(1, 2)])
-        await forger.node.until(lambda: forger.node.rejections)
-        ((node_id, error),) = forger.node.rejections
-        assert (node_id, type(error)) == (1, CertificateRejected)
-        assert "claims to be node 2" in str(error)
-        assert "node-2.raft" in str(error)
-        assert one.node.received == []
-
-    async def test_a_snapshot_with_the_id_of_another_node_is_rejected(
-        self, machines: Machines, authority: Authority, tmp_path: Path
-    ) -> None:
-        one = await machines.start(1, config=Config(tls=named(authority, 1)))
-        one.node.directory = tmp_path
-        forger = await machines.start(2, config=Config(tls=named(authority, 3, node_name="")))
-        forger.knows(one)
-        forger.node.snapshot_bytes = b"forged"
-        forger.transport.send([snapshot_message(1, 2, b"forged")])
-        await forger.node.until(lambda: forger.node.snapshots)
-        assert forger.node.snapshots == [(1, False)]
-        assert files_in(tmp_path) == []
-
-    @pytest.mark.parametrize("call", ["send_message", "named"])
-    async def test_unary_calls_cannot_use_the_id_of_another_node(
-        self, machines: Machines, authority: Authority, call: str
-    ) -> None:
-        one = await machines.start(1, config=Config(tls=named(authority, 1)))
-        client = Config(tls=authority.tls("client", "client"))
-        if call == "send_message":
-            remote = connect(one.address, client, cluster_id=CLUSTER)
-            vote = Message(msg_type=MessageType.REQUEST_VOTE, to=1, from_=2, term=9)
-            calling: Callable[[], Any] = lambda: remote.send_message(vote, timeout=20)  # noqa: E731
-        else:
-            forger = await machines.start(2, config=client)
-            remote = forger.transport.connect(one.address, to_id=1)
-            calling = lambda: remote.read_index(timeout=20)  # noqa: E731
-        with pytest.raises(CertificateRejected, match="its DNS names are: client"):
-            await calling()
-        await remote.close()
-        assert one.node.calls == []
-
-    @pytest.mark.parametrize("name", ["Messages", "InstallSnapshot", "SendMessage"])
-    @pytest.mark.parametrize("says", [1, 2, 7])
-    async def test_clients_cannot_use_the_calls_of_peers(
-        self, machines: Machines, authority: Authority, name: str, says: int
-    ) -> None:
-        """This is independent of the node id that it sends."""
-        one = await machines.start(1, config=Config(tls=named(authority, 1)))
-        client = authority.tls("client", "client")
-        fields: dict[str, Any] = {"from": says, "to": 1, "term": 9}
-        spoken = pb.SendMessageRequest(message=epb.Message(**fields)).SerializeToString()
-        alone = name == "SendMessage"
-        metadata = peer_metadata(replace(handshake_of(says), to_id=1))
-        async with grpc.aio.secure_channel(one.address, channel_credentials(client)) as channel:
-            path = f"/raftify.RaftService/{name}"
-            # Do not send anything in the stream, because it is rejected before.
-            method: Any = channel.unary_unary(path) if alone else channel.stream_unary(path)
-            call = method(spoken if alone else silence(), metadata=metadata, timeout=20)
-            error = await final_status(call)
-        assert error is not None
-        refusal = typed_error_in(error)
-        assert type(refusal) is CertificateRejected
-        assert f"claims to be node {says}" in str(refusal)
-        assert f"'node-{says}.raft'; its DNS names are: client" in str(refusal)
-        assert not one.node.received
-        assert not one.node.calls
-
-    @pytest.mark.parametrize("name", ADMIN_CALLS)
-    async def test_only_admins_and_nodes_can_change_the_cluster(
-        self, machines: Machines, authority: Authority, name: str
-    ) -> None:
-        settings = named(authority, 1, admin_names=("Operator.Orders",))
-        one = await machines.start(1, config=Config(tls=settings))
-        call = ADMIN_CALLS[name]
-        client = connect(one.address, Config(tls=authority.tls("starred", "client", "*.orders")))
-        with pytest.raises(PermissionDenied) as rejected:
-            await call(client)
-        assert f"{name} requires a certificate" in str(rejected.value)
-        assert "admin_names (Operator.Orders)" in str(rejected.value)
-        assert "the caller's DNS names are: client, *.orders" in str(rejected.value)
-        assert one.node.calls == []
-        assert await client.read_index(timeout=20) == 77
-        await client.propose(b"x", timeout=20)
-        await client.close()
-        operator = authority.tls("operator", "operator", "operator.orders")
-        admin = connect(one.address, Config(tls=operator))
-        await call(admin)
-        await admin.close()
-        two = await machines.start(2, config=Config(tls=named(authority, 2)))
-        await call(two.transport.connect(one.address, to_id=1))
-        assert len(one.node.calls) == 3
-
-    async def test_an_invalid_id_does_not_grant_the_permissions_of_a_node(
-        self, machines: Machines, authority: Authority
-    ) -> None:
-        settings = named(authority, 1, admin_names=("operator",))
-        one = await machines.start(1, config=Config(tls=settings))
-        client = authority.tls("client", "client")
-        metadata = ((FROM_KEY, "0"), (STORE_ID_KEY, "x"))
-        async with grpc.aio.secure_channel(one.address, channel_credentials(client)) as channel:
-            method: Any = channel.unary_unary("/raftify.RaftService/LeaveJoint")
-            error = await final_status(method(b"", metadata=metadata, timeout=20))
-        assert error is not None
-        assert type(typed_error_in(error)) is PeerRejected
-        assert one.node.calls == []
+        await machines.start(1, config=Config(tls=named(authority, 1, **settings)))
+        assert (warning in caplog.text) if warning else not caplog.text
 
     async def test_clients_need_no_node_name(
         self, machines: Machines, authority: Authority
@@ -434,11 +313,13 @@ class TestNames:
         one = await machines.start(1, config=Config(tls=named(authority, 1)))
         assert await ask(one.address, authority.tls("client", "client")) == 77
 
-    async def test_a_node_with_the_certificate_of_another_does_not_start(
+    async def test_a_node_with_the_certificate_of_a_client_does_not_start(
         self, machines: Machines, authority: Authority
     ) -> None:
-        with pytest.raises(ConfigError, match=r"must have the DNS name 'node-2\.raft'"):
-            await machines.start(2, config=Config(tls=named(authority, 3)))
+        with pytest.raises(ConfigError, match="must have exactly one DNS name of the form"):
+            await machines.start(
+                2, config=Config(tls=authority.tls("client", "client", node_name=NODE_NAME))
+            )
 
     async def test_a_node_without_a_certificate_does_not_start(
         self, machines: Machines, authority: Authority
@@ -457,6 +338,14 @@ class RetryingNode(FakeNode):
         super().report_unreachable(node_id)
         # The transport clears the send queue before or after this call.
         asyncio.get_running_loop().call_soon(self.again)
+
+
+class StrictNode(FakeNode):
+    """Accepts node N only with the certificate of the machine node-N."""
+
+    def check_handshake(self, handshake: Handshake) -> None:
+        if handshake.from_name != f"node-{handshake.from_id}":
+            raise PeerRejected("the certificate belongs to another machine")
 
 
 class TestReplacedFiles:
@@ -486,8 +375,7 @@ class TestReplacedFiles:
         self, machines: Machines, tmp_path: Path
     ) -> None:
         authority = Authority(tmp_path)
-        named(authority, 2)
-        one = await machines.start(1, config=Config(tls=named(authority, 1)))
+        one = await machines.start(1, config=Config(tls=named(authority, 1)), node=StrictNode(1))
         node = RetryingNode(2)
         two = await machines.start(
             2, config=Config(tls=named(authority, 3, node_name="")), node=node

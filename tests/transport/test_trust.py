@@ -7,12 +7,13 @@ from pathlib import Path
 import pytest
 
 from raftify.config import TlsConfig
-from raftify.errors import CertificateRejected, PeerUnreachable, TransportError
+from raftify.errors import CertificateRejected, PeerUnreachable, PermissionDenied, TransportError
+from raftify.transport.roles import Caller, CallerRole
 from raftify.transport.rpc_errors import (
-    check_names_node,
     classify_connection_error,
     is_tls_failure,
 )
+from raftify.transport.trust import identify
 from tests.transport.certificates import DAY, Authority
 
 _FAILED = "failed to connect to all addresses; last error: "
@@ -120,10 +121,10 @@ def test_without_tls() -> None:
     assert "TLS" not in str(down)
 
 
-def test_the_expected_name_contains_the_node_id() -> None:
-    tls = TlsConfig(node_name="node-{node_id}.raft", server_name_override="any.raft")
+def test_the_expected_name_contains_the_machine_name() -> None:
+    tls = TlsConfig(node_name="{name}.raft", server_name_override="any.raft")
     details = f"{_FAILED}Hostname Verification Check failed."
-    named = classify_connection_error(details, "there", tls, node_id=3)
+    named = classify_connection_error(details, "there", tls, name="node-3")
     assert "is not issued for the DNS name 'node-3.raft'" in str(named)
     unnamed = classify_connection_error(details, "there", tls)
     assert "is not issued for the DNS name 'any.raft'" in str(unnamed)
@@ -143,31 +144,31 @@ def test_the_own_certificate_is_checked(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize(
-    ("names", "taken"),
+    ("names", "caller"),
     [
-        ([b"node-3.raft"], True),
-        ([b"localhost", b"NODE-3.raft"], True),
-        ([b"node-33.raft"], False),
-        ([b"*.raft"], False),
-        ([b"x.node-3.raft", b"node-3.raft.x"], False),
-        ([b"\xff\xfe"], False),
-        ([], False),
+        ([b"localhost", b"A.member.raft"], Caller(CallerRole.NON_MEMBER, "a")),
+        ([b"a.member.raft", b"a.admin.raft"], Caller(CallerRole.NON_MEMBER, "a")),
+        ([b"a.admin.raft"], Caller(CallerRole.ADMINISTRATOR)),
+        ([b"a.admin.raft.client.raft"], Caller(CallerRole.CLIENT)),
+        ([b"reader.client.raft"], Caller(CallerRole.READ_ONLY)),
+        ([b"a.member.raft", b"b.member.raft"], None),
+        ([b"*.member.raft", b"*.admin.raft"], None),
+        ([b"member.raft", b"admin.raft", b"xadmin.raft", b"a.member.raft.x"], None),
+        ([b"\xff\xfe"], None),
+        ([], None),
     ],
 )
-def test_names_of_callers(names: list[bytes], taken: bool) -> None:
-    tls = TlsConfig(node_name="node-{node_id}.raft")
-    auth = {"peer_dns": names, "x509_common_name": [b"node-3.raft"], "peer_uri": [b"node-3.raft"]}
-    if taken:
-        check_names_node(auth, tls, 3)
+def test_roles_of_names(names: list[bytes], caller: Caller | None) -> None:
+    tls = TlsConfig(
+        node_name="{name}.member.raft",
+        admin_names=("*.Admin.raft",),
+        client_names=("*.client.raft",),
+        read_only_names=("reader.client.raft",),
+    )
+    auth = {"peer_dns": names, "x509_common_name": [b"a.admin.raft"], "peer_uri": [b"a.admin.raft"]}
+    if caller is None:
+        with pytest.raises(PermissionDenied):
+            identify(auth, tls)
     else:
-        with pytest.raises(CertificateRejected, match=r"'node-3\.raft'"):
-            check_names_node(auth, tls, 3)
-    # Names are checked only if `node_name` is set, and only for callers with a node id.
-    check_names_node(auth, None, 3)
-    check_names_node(auth, TlsConfig(), 3)
-    check_names_node(auth, tls, 0)
-
-
-def test_a_caller_without_a_certificate_is_not_a_node() -> None:
-    with pytest.raises(CertificateRejected, match="its DNS names are: none"):
-        check_names_node({}, TlsConfig(node_name="node-{node_id}.raft"), 3)
+        assert identify(auth, tls) == caller
+    assert identify(auth, TlsConfig()) == Caller(CallerRole.ADMINISTRATOR)
