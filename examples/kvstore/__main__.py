@@ -38,6 +38,7 @@ def main() -> int:
 
 async def run(arguments: argparse.Namespace) -> None:
     config = Config(
+        tls=Config.load().tls,
         tick_interval=arguments.tick,
         cluster_id=arguments.cluster_id,
         snapshot_entries=arguments.snapshot_entries,

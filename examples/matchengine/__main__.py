@@ -35,6 +35,7 @@ def main() -> int:
 
 async def run(arguments: argparse.Namespace) -> None:
     config = Config(
+        tls=Config.load().tls,
         tick_interval=arguments.tick,
         cluster_id="matchengine",
         snapshot_entries=arguments.snapshot_entries,

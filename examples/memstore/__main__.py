@@ -28,7 +28,7 @@ def main() -> int:
 
 
 async def run(arguments: argparse.Namespace) -> None:
-    config = Config(tick_interval=arguments.tick)
+    config = Config(tls=Config.load().tls, tick_interval=arguments.tick)
     log_dir = arguments.log_dir or LOG_PREFIX + arguments.raft_addr.replace(":", "-")
     with listen("--web-server", arguments.web_server) as listener:
         async with Raft.open(
