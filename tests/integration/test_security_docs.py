@@ -4,21 +4,24 @@ from __future__ import annotations
 
 import ast
 import asyncio
-import inspect
 import re
 import shutil
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
 from pathlib import Path
-from typing import cast
+from typing import Any
 
 import pytest
 
-from raftify import Raft, TlsConfig
+from raftify import Config, Raft, RaftServiceClient, TlsConfig, create_client
+from raftify.cli.main import EXIT_OK, EXIT_USAGE, main
+from raftify.errors import CertificateRejected, PermissionDenied, RaftifyError
+from raftify.transport import server, trust
+from tests.integration.local_cluster import make_config
 from tests.integration.machines import Tally
 from tests.ports import free_address
-from tests.transport.certificates import HOST, Authority
 
 PAGE = Path(__file__).resolve().parents[2] / "docs" / "guide" / "security.md"
-NODE_NAME = "node-{node_id}.orders.raft"
 
 
 def snippet(language: str) -> str:
@@ -28,42 +31,117 @@ def snippet(language: str) -> str:
     return str(found)
 
 
-@pytest.mark.skipif(shutil.which("openssl") is None, reason="needs openssl")
-async def test_the_commands_create_certificates(tmp_path: Path) -> None:
-    commands = snippet("sh")
-    assert len(commands.splitlines()) == 5
-    process = await asyncio.create_subprocess_exec(
-        *("sh", "-e", "-c", commands),
-        cwd=tmp_path,
-        stdout=asyncio.subprocess.PIPE,
-        stderr=asyncio.subprocess.STDOUT,
-    )
-    out, _ = await process.communicate()
-    assert process.returncode == 0, out.decode()
-    assert out.decode().endswith("node-1.pem: OK\n")
-    tls = TlsConfig(
-        ca_cert=tmp_path / "ca.pem",
-        cert=tmp_path / "node-1.pem",
-        key=tmp_path / "node-1.key",
-        node_name=NODE_NAME,
-    )
-    assert tls.problems() == []
-    assert tls.problems_for_node(1) == []
-    assert tls.problems_for_node(2) != []
-
-
-async def test_the_client_connects_to_the_node(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+@pytest.fixture(autouse=True)
+def certificates(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(tmp_path)
-    authority = Authority(tmp_path)
-    authority.issue("node-1", "node-1.orders.raft", HOST)
-    authority.issue("client", "client")
-    namespace: dict[str, object] = {"Store": Tally, "address": free_address()}
+    monkeypatch.setattr(trust, "_RELOAD_INTERVAL", 0)
+    monkeypatch.setattr(server, "_RECHECK_INTERVAL", 0.05)
+    for command in snippet("sh").splitlines():
+        assert main(command.split()[1:]) == EXIT_OK
+
+
+async def cli(command: str) -> int:
+    return await asyncio.to_thread(main, command.split())
+
+
+def config_of(name: str) -> Config:
+    return make_config(tls=TlsConfig(directory=f"certs/{name}"))
+
+
+@asynccontextmanager
+async def node(name: str, address: str, first: str) -> AsyncIterator[Raft[Tally]]:
+    async with Raft.open(
+        Tally(), address=address, cluster=[first], data_dir=name, config=config_of(name)
+    ) as raft:
+        await raft.ready(timeout=30)
+        yield raft
+
+
+async def test_the_client_connects_to_the_node() -> None:
+    address = free_address()
+    namespace: dict[str, Any] = {**globals(), "Store": Tally, "ME": address, "CLUSTER": [address]}
     flags = ast.PyCF_ALLOW_TOP_LEVEL_AWAIT
-    code = compile(snippet("python"), PAGE.name, "exec", flags=flags, dont_inherit=True)
-    running = eval(code, namespace)
-    assert inspect.isawaitable(running)
-    await running
-    raft = cast("Raft[Tally]", namespace["raft"])
-    assert raft.state_machine().counts["over TLS"] == 1
+    await eval(compile(snippet("python"), PAGE.name, "exec", flags=flags), namespace)
+    assert namespace["raft"].state_machine().counts["over TLS"] == 1
+
+
+def test_the_files_are_private_and_the_authority_is_not_replaced() -> None:
+    assert main(["certs", "init"]) == EXIT_USAGE
+    for path in Path("certs").rglob("*"):
+        assert path.stat().st_mode & 0o777 == (0o700 if path.is_dir() else 0o600)
+
+
+def test_the_directory_in_toml_and_environment(monkeypatch: pytest.MonkeyPatch) -> None:
+    Path("node.toml").write_text('[tls]\ndirectory = "certs/alpha"')
+    assert Config.load("node.toml").tls == config_of("alpha").tls
+    monkeypatch.setenv("RAFTIFY_TLS__DIRECTORY", "certs/beta")
+    assert Config.load("node.toml").tls == config_of("beta").tls
+
+
+async def test_issued_certificates_have_their_roles() -> None:
+    address = free_address()
+    await cli("certs issue viewer --role read-only")
+    async with node("alpha", address, address):
+        assert await cli(f"snapshot {address} --certs certs/alice") == EXIT_OK
+        assert await cli(f"snapshot {address} --certs certs/shop") != EXIT_OK
+        for name in ("viewer", "beta"):
+            async with create_client(address, config=config_of(name)) as client:
+                await client.get_peers()
+                with pytest.raises(PermissionDenied):
+                    await client.propose(b"denied")
+
+
+async def test_a_certificate_stays_valid_with_a_new_disk_and_address() -> None:
+    first = free_address()
+    async with node("alpha", first, first) as alpha, node("beta", free_address(), first):
+        async with node("gamma", free_address(), first) as gamma:
+            await gamma.propose(b"entry")
+            old_id = gamma.get_id()
+        shutil.rmtree("gamma")
+        async with node("gamma", free_address(), first) as gamma:
+            assert await gamma.propose(b"entry") == b"entry:2"
+            await alpha.wait(20).until(lambda _: old_id not in alpha.get_peers())
+
+
+async def propose_forever(client: RaftServiceClient) -> None:
+    while True:
+        await client.propose(b"entry", timeout=2)
+
+
+@pytest.mark.parametrize("revoked", ["shop", "alpha"])
+async def test_revocation_of_either_end_stops_an_open_stream(revoked: str) -> None:
+    address = free_address()
+    async with (
+        node("alpha", address, address),
+        create_client(address, config=config_of("shop")) as client,
+    ):
+        await client.propose_many([b"before"])
+        await cli(f"certs revoke {revoked}")
+        with pytest.raises(RaftifyError, match="revoked"):
+            await propose_forever(client)
+        with pytest.raises(CertificateRejected, match="revoked"):
+            await client.debug_node()
+
+
+async def test_a_revoked_leader_is_replaced() -> None:
+    first = free_address()
+    async with (
+        node("alpha", first, first) as alpha,
+        node("beta", free_address(), first) as beta,
+        node("gamma", free_address(), first),
+    ):
+        await beta.wait(20).members(voters=[1, 2, 3])
+        await cli("certs revoke alpha")
+        await beta.wait(20).until(lambda _: beta.get_leader_id() not in (0, alpha.get_id()))
+        await beta.propose(b"secret")
+        assert alpha.state_machine().order == []
+
+
+def test_an_invalid_list_keeps_the_previous_one(caplog: pytest.LogCaptureFixture) -> None:
+    main(["certs", "revoke", "shop"])
+    main(["certs", "init", "--dir", "other"])
+    revocations = trust.revocations_of(TlsConfig(directory="certs/alpha"))
+    for content in (b"", Path("other/authority/crl.pem").read_bytes()):
+        Path("certs/alpha/crl.pem").write_bytes(content)
+        assert revocations.contains(Path("certs/shop/cert.pem").read_bytes())
+    assert caplog.text.count("keeping the previous revocation list") == 2
