@@ -142,14 +142,12 @@ class Authenticator:
         is_old = self._has_old_members()
         shown = (is_old and handshake.from_store_id) or handshake.sender_proof
         known = member.store_id or self._first_contact.get(node_id, "")
+        valid = (sender_proof(known, node_id, own_id), known)
         if not known and shown:
             # After a return to release 0.1.0, that release would read a proof as a store id.
             if not is_old or handshake.from_store_id:
                 self._record_first_contact(node_id, shown)
-        elif not (
-            is_same_secret(shown, sender_proof(known, node_id, own_id))
-            or is_same_secret(shown, known)
-        ):
+        elif not any(is_same_secret(shown, proof) for proof in valid):
             raise StoreIdMismatch(
                 f"node {node_id} has another store than before: its disk was wiped or replaced, so "
                 f"its votes are lost. Remove node {node_id} from the cluster and let the machine "

@@ -9,7 +9,7 @@
 5. Add a public method to `RaftServiceClient` or `Raft`, or a command to raftify-cli, if users need
    it.
 6. Add an example call to tests/transport/test_bad_requests.py and tests/transport/test_calls.py.
-   Add its roles to the table in docs/guide/security.md, which a test compares with a node.
+   Add its roles to the table in docs/guide/security.md.
 
 The streaming RPCs (Messages, InstallSnapshot, ProposeStream) are in separate modules. The first two
 are for nodes of the cluster. ProposeStream has the roles of Propose.

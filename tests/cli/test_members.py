@@ -25,7 +25,7 @@ async def test_create_and_change_a_cluster(tmp_path: Path, cli: CliProcess) -> N
 
         code, out, err = await cli.run("member", "list", two)
         assert (code, err) == (EXIT_OK, "")
-        assert "Members, last change at index 1" in out
+        assert "Members, last change at index " in out
         assert out.count("leader") == 1
         listed = await cli.run_json("member", "list", f"127.0.0.1:1,{two}")
         assert listed["leader_id"] in (1, 2)

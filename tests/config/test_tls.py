@@ -147,7 +147,7 @@ def test_expired_certificate(authority: Authority) -> None:
             {"node_name": f"{'n' * 63}{{name}}"},
             "node_name must be like",
         ),
-        ({"node_name": "node-{node_id}"}, "not its node id"),
+        ({"node_name": "node-{node_id}"}, "node_name must be a DNS name with {name}"),
         ({"client_names": ("a.*",)}, "client_names must contain DNS names"),
         ({"node_name": 3}, "node_name must be a DNS name with {name}"),
         (

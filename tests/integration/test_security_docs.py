@@ -17,6 +17,7 @@ from raftify import Config, Raft, RaftServiceClient, TlsConfig, create_client
 from raftify.cli.main import EXIT_OK, EXIT_USAGE, main
 from raftify.errors import CertificateRejected, PermissionDenied, RaftifyError
 from raftify.transport import server, trust
+from raftify.transport.rpcs import RPCS
 from tests.integration.local_cluster import make_config
 from tests.integration.machines import Tally
 from tests.ports import free_address
@@ -145,3 +146,39 @@ def test_an_invalid_list_keeps_the_previous_one(caplog: pytest.LogCaptureFixture
         Path("certs/alpha/crl.pem").write_bytes(content)
         assert revocations.contains(Path("certs/shop/cert.pem").read_bytes())
     assert caplog.text.count("keeping the previous revocation list") == 2
+
+
+async def test_a_client_uses_the_certificate_that_replaces_a_revoked_one() -> None:
+    address = free_address()
+    async with (
+        node("alpha", address, address),
+        create_client(address, config=config_of("shop")) as client,
+    ):
+        await client.propose(b"entry")
+        await cli("certs revoke shop")
+        await cli("certs issue shop --role client")
+        assert await client.propose(b"entry") == b"entry:2"
+
+
+async def test_remove_and_block_on_the_command_line(capsys: pytest.CaptureFixture[str]) -> None:
+    first = free_address()
+    async with node("alpha", first, first):
+        async with node("beta", free_address(), first):
+            assert await cli(f"member demote {first} 2 --certs certs/alice") == EXIT_OK
+        assert await cli(f"member remove {first} 2 --block --certs certs/alice") == EXIT_OK
+        assert await cli(f"member list {first} --certs certs/beta") != EXIT_OK
+        output = capsys.readouterr()
+        assert "Blocked machines: beta" in output.out
+        assert "'beta' is blocked" in output.err
+        assert await cli(f"member unblock {first} beta --certs certs/alice") == EXIT_OK
+        await Raft.request_id(free_address(), first, config=config_of("beta"))
+
+
+def test_the_table_of_calls_has_the_roles_of_the_server() -> None:
+    table = PAGE.read_text().partition("| Calls | Roles |")[2].partition("\n\n")[0]
+    listed = {
+        name: set(roles.split(", "))
+        for calls, roles in re.findall(r"^\| (`.*`) \| (.*) \|$", table, re.MULTILINE)
+        for name in re.findall(r"`(\w+)`", calls)
+    }
+    assert listed == {name: set(rpc.roles) for name, rpc in RPCS.items()}

@@ -125,26 +125,32 @@ async def test_all_members_have_the_same_cluster_uid(cluster: SimulatedCluster) 
 
 
 @simulated(0)
-async def test_the_cluster_uid_is_the_store_id_of_the_first_node(cluster: SimulatedCluster) -> None:
+async def test_the_cluster_uid_does_not_reveal_the_store_id(cluster: SimulatedCluster) -> None:
     node = cluster.nodes[1] = cluster.new_machine(1)
     node.start()
     await cluster.leader()
     identity = node.runtime.storage.identity()
     assert identity is not None
-    assert cluster_uid(node) == identity.store_id
+    assert cluster_uid(node) not in ("", identity.store_id)
 
 
 @simulated()
 async def test_unknown_cluster_uids_are_not_compared(cluster: SimulatedCluster) -> None:
     """A joining node does not know the UID yet, and logs of earlier versions do not contain one."""
     service = service_of(cluster.nodes[1])
-    identity = cluster.nodes[2].runtime.storage.identity()
-    assert identity is not None
-    fields = (identity.cluster_id, 2, identity.store_id, 1)
-    service.check_handshake(Handshake(*fields, cluster_uid=cluster_uid(cluster.nodes[2])))
-    service.check_handshake(Handshake(*fields))
+    handshake = service_of(cluster.nodes[2]).handshake(1)
+    service.check_handshake(handshake)
+    service.check_handshake(replace(handshake, cluster_uid=""))
     with pytest.raises(PeerRejected, match=SAME_NAME):
-        service.check_handshake(Handshake(*fields, cluster_uid="theirs"))
+        service.check_handshake(replace(handshake, cluster_uid="theirs"))
+
+
+def reject_node_1(cluster: SimulatedCluster, by: int, error: NodeRemoved | StoreIdMismatch) -> None:
+    """Report `error` to node 1, with the proof of node `by` if that is a member."""
+    service = service_of(cluster.nodes[1])
+    if by in cluster.nodes:
+        service_of(cluster.nodes[by])._authenticator.sign(error, service.handshake(by))
+    service.report_rejected(by, error)
 
 
 @simulated(5)
@@ -154,11 +160,11 @@ async def test_a_node_stops_only_if_more_than_half_of_the_others_reject_it(
     node = cluster.nodes[1]
     service = service_of(node)
     for peer_id in (2, 2, 3, 9):
-        service.report_rejected(peer_id, NodeRemoved("node 1 was removed"))
+        reject_node_1(cluster, peer_id, NodeRemoved("node 1 was removed"))
     service.report_rejected(4, PeerRejected("not this cluster"))
     await asyncio.sleep(5)
     assert node.running
-    service.report_rejected(4, StoreIdMismatch("another store"))
+    reject_node_1(cluster, 4, StoreIdMismatch("another store"))
     with pytest.raises(StoreIdMismatch):
         await node.outcome()
 
@@ -174,15 +180,14 @@ async def test_each_rejection_triggers_a_new_probe_of_the_other_members(
     probes: list[int] = []
     service._monitor.contact_members_soon = lambda: probes.append(1)  # type: ignore[method-assign]
     for _ in range(3):
-        service.report_rejected(2, NodeRemoved("node 1 was removed"))
+        reject_node_1(cluster, 2, NodeRemoved("node 1 was removed"))
     assert len(probes) == 3
 
 
 @simulated(2)
 async def test_in_a_cluster_of_two_one_rejection_is_sufficient(cluster: SimulatedCluster) -> None:
     node = cluster.nodes[1]
-    service = service_of(node)
-    service.report_rejected(2, StoreIdMismatch("another store"))
+    reject_node_1(cluster, 2, StoreIdMismatch("another store"))
     with pytest.raises(StoreIdMismatch):
         await node.outcome()
 

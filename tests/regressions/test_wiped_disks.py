@@ -13,8 +13,15 @@ from dataclasses import replace
 import pytest
 
 from raftify.errors import CommittedLogConflict
+from raftify.node.membership_monitor import MembershipMonitor
 from raftify.testing.simulation import SimulatedCluster, SimulatedNode
 from tests.regressions.simulation import simulated
+
+
+@pytest.fixture(autouse=True)
+def _no_store_ids_in_the_log(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Extend the time after `initialize` in which the nodes depend on their first contacts."""
+    monkeypatch.setattr(MembershipMonitor, "_current", lambda _, own: own)
 
 
 def knows_store_id(node: SimulatedNode, other: SimulatedNode) -> bool:

@@ -29,6 +29,7 @@ from raftify.errors import (
     OutcomeUnknown,
     PeerRejected,
     PeerUnreachable,
+    PermissionDenied,
     RaftifyError,
     StepLocalMessage,
     TransportError,
@@ -427,23 +428,17 @@ class TestSingleMessages:
     async def test_a_message_without_a_sender_is_rejected(
         self, one: Running, remote: RemoteNode
     ) -> None:
-        with pytest.raises(PeerRejected):
+        with pytest.raises(PermissionDenied):
             await remote.send_message(message(1, 0), timeout=5)
         assert one.node.calls == []
 
-    async def test_a_caller_without_a_cluster_id_is_rejected(self, one: Running) -> None:
+    async def test_a_caller_without_a_proof_is_rejected(self, one: Running) -> None:
         raw = codec.message_to_wire(message(1, 2)).SerializeToString()
         request = pb.SendMessageRequest(message=codec.parse(epb.Message, raw)).SerializeToString()
-        with pytest.raises(grpc.aio.AioRpcError, match="names no cluster") as caught:
+        with pytest.raises(grpc.aio.AioRpcError, match="roles: member") as caught:
             await _raw_call(one, "SendMessage", request)
-        assert caught.value.code() is grpc.StatusCode.FAILED_PRECONDITION
+        assert caught.value.code() is grpc.StatusCode.PERMISSION_DENIED
         assert one.node.calls == []
-
-    async def test_a_connection_without_a_cluster_id_requests_it_first(self, one: Running) -> None:
-        remote = connect(one.address, Config())
-        await remote.send_message(message(1, 2), timeout=5)
-        assert one.node.calls == [("get_peers",), ("send_message", message(1, 2))]
-        await remote.close()
 
     async def test_a_node_of_another_cluster_rejects_it(self, one: Running) -> None:
         remote = connect(one.address, Config(), cluster_id="another")

@@ -16,7 +16,6 @@ from raftify.transport.handshake import (
     CLUSTER_KEY,
     FROM_KEY,
     PROTOCOL_KEY,
-    STORE_ID_KEY,
     TO_KEY,
     is_accepted,
     peer_metadata,
@@ -123,7 +122,7 @@ class TestMessageStream:
         assert error.code() is grpc.StatusCode.RESOURCE_EXHAUSTED
         await check_node_works(small, machines)
 
-    @pytest.mark.parametrize("missing", [PROTOCOL_KEY, CLUSTER_KEY, FROM_KEY, STORE_ID_KEY, TO_KEY])
+    @pytest.mark.parametrize("missing", [PROTOCOL_KEY, CLUSTER_KEY, FROM_KEY, TO_KEY])
     async def test_an_incomplete_handshake(self, one: Running, missing: str) -> None:
         error = await self.answer(one, [], tuple(p for p in PEER if p[0] != missing))
         assert error.code() is grpc.StatusCode.FAILED_PRECONDITION
@@ -157,7 +156,7 @@ async def test_invalid_requests(one: Running, name: str, caplog: pytest.LogCaptu
             f"/raftify.RaftService/{name}"
         )
         with pytest.raises(grpc.aio.AioRpcError) as caught:
-            await method(b"\xff\xff\xff")
+            await method(b"\xff\xff\xff", metadata=PEER)
     assert caught.value.code() is grpc.StatusCode.INVALID_ARGUMENT
     assert isinstance(typed_error_in(caught.value), MalformedMessage)
     assert one.node.calls == []

@@ -147,7 +147,7 @@ class TestCallsOfClients:
         one.node.known[2] = "store-2"
         async with AsyncExitStack() as stack:
             await self.open_calls(stack, one, 3)
-            remote = two.transport.connect(one.address)
+            remote = two.transport.connect(one.address, to_id=1)
             assert await remote.read_index(timeout=5) == 77
             assert await remote.propose(b"x", timeout=5) == b"re:x"
             await remote.close()
