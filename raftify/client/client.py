@@ -32,6 +32,7 @@ from raftify.peers import (
     Membership,
     Peer,
     Peers,
+    check_name,
     check_node_id,
     check_peer,
 )
@@ -410,8 +411,7 @@ class RaftServiceClient(MembershipChanges):
             PeerRejected, PermissionDenied: the client has not proved that it is this member.
         """
         wanted, endpoints = checked_message(message), self._endpoints
-        if not (isinstance(store_id, str) and store_id.isprintable()):
-            raise ConfigError("store_id must be the store id of the sending member, as a string")
+        check_name("store_id", store_id)
         proof = sender_proof(store_id, wanted.from_, wanted.to)
         caller = Handshake("", wanted.from_, "", wanted.to, sender_proof=proof)
 

@@ -46,6 +46,7 @@ _MEMBERSHIP: Final[Table] = {
     "change_config": _CHANGE,
     "leave_joint": _TIMED,
     "raise_feature_level": _TIMED,
+    "block_machines": {"names": "names", "unblock": "flag", "timeout": "timeout"},
 }
 
 RAFT: Final[Table] = {
@@ -57,6 +58,7 @@ RAFT: Final[Table] = {
         "config": "config",
         "logger": "logger",
         "listen_address": "address",
+        "peer_address": "address",
         "transport": "transport",
         "random": "source",
     },
@@ -133,7 +135,7 @@ CLIENT: Final[Table] = {
     "metrics": _TIMED,
     "read_state": _TIMED,
     "create_snapshot": _TIMED,
-    "send_message": {"message": "message", "timeout": "timeout"},
+    "send_message": {"message": "message", "store_id": "identity", "timeout": "timeout"},
 }
 #: Functions that need no running node.
 FUNCTIONS: Final[Table] = {

@@ -49,6 +49,7 @@ REASONS: Final = {
     "Raft": "created by its method `bootstrap`",
     "RaftServiceClient": "created by `create_client`",
     "Connect": "a type",
+    "RejectEntry": "an exception",
     "Address": "created by its method `parse`; otherwise a string, validated where it is used",
     "ClusterJoinTicket": "a value, validated where it is used",
     "ConfChangeSingle": "a value, validated where it is used",

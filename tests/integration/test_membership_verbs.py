@@ -91,7 +91,8 @@ async def test_replacing_all_voters(tmp_path: Path) -> None:
         assert not membership.conf_state.voters_outgoing
         await raft.wait(20).leader()
         assert await raft.propose(b"after") == b"after:1"
-        assert await raft.change_membership([6, 5, 4]) == raft.metrics().membership
+        repeated = await raft.change_membership([6, 5, 4])
+        assert repeated.conf_state == raft.metrics().membership.conf_state
         membership = await raft.change_membership({4}, retain=True)
         assert membership.conf_state.voters == (4,)
         assert set(membership.conf_state.learners) == {5, 6}

@@ -157,7 +157,7 @@ def test_the_bootstrap_can_be_repeated_after_a_crash(tmp_path: Path) -> None:
     prepare(storage, file)
     identity = storage.identity()
     assert identity is not None
-    assert storage.membership().cluster_uid == identity.store_id
+    assert storage.membership().peers[identity.node_id].store_id == identity.store_id
     with storage.open_snapshot(storage.latest_snapshot()) as kept:
         assert kept.read() == b"state"
 

@@ -23,9 +23,9 @@ def version_of(path: Path) -> int:
 
 def test_the_format_version_follows_the_feature_level(tmp_path: Path) -> None:
     storage = LmdbStorage.create(tmp_path)
-    storage.initialize(IDENTITY, MEMBERS)
+    storage.initialize(IDENTITY, replace(MEMBERS, feature_level=0))
     storage.write(WriteBatch(entries=make_entries(2, 20), hard_state=HardState(1, 1, 15)))
-    storage.write(WriteBatch(membership=replace(MEMBERS, index=3)))
+    storage.write(WriteBatch(membership=replace(MEMBERS, index=3, feature_level=0)))
     storage.close()
     assert version_of(tmp_path) == 2  # release 0.1.0 can open it
 
