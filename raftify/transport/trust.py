@@ -17,7 +17,7 @@ from pathlib import Path
 from typing import Final
 
 from raftify.config import TlsConfig
-from raftify.errors import CertificateRejected, ConfigError, PermissionDenied
+from raftify.errors import CertificateRejected, ConfigError, PeerUnreachable, PermissionDenied
 from raftify.peers import Address
 from raftify.transport.roles import Caller, CallerRole
 from raftify.transport.rpc_errors import classify_connection_error
@@ -129,8 +129,11 @@ async def verify_server(address: str, tls: TlsConfig, machine_name: str) -> byte
     Raises:
         CertificateRejected, PeerUnreachable: see `classify_connection_error`.
     """
-    revocations, parsed = revocations_of(tls), Address.parse(address)
-    host = parsed.host.strip("[]")
+    try:
+        parsed = Address.parse(address)
+    except ConfigError as error:  # the address may come from another node
+        raise PeerUnreachable(f"cannot connect: {error}") from error
+    revocations, host = revocations_of(tls), parsed.host.strip("[]")
     try:
         async with asyncio.timeout(_CONNECT_TIMEOUT):
             transport, _ = await asyncio.get_running_loop().create_connection(
