@@ -54,6 +54,8 @@ class RawConnection:
         self._reader = reader
         self._writer = writer
         self._next_stream = 1
+        #: The server would close the connection after a frame without the preface.
+        self._is_silent = True
         #: The streams that the server has closed.
         self.ended: set[int] = set()
         self._reading = asyncio.create_task(self._read_frames())
@@ -68,6 +70,7 @@ class RawConnection:
         return connection
 
     def send(self, data: bytes) -> None:
+        self._is_silent = False
         if not self._writer.is_closing():
             self._writer.write(data)
 
@@ -107,5 +110,5 @@ class RawConnection:
                 kind, flags = frame_header[3], frame_header[4]
                 if kind == RST_STREAM or (kind == HEADERS and flags & END_STREAM):
                     self.ended.add(int.from_bytes(frame_header[5:]))
-                if kind in (SETTINGS, PING) and not flags & ACK:
+                if kind in (SETTINGS, PING) and not flags & ACK and not self._is_silent:
                     self.send(frame(kind, ACK, 0, payload if kind == PING else b""))
