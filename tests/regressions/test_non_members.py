@@ -10,7 +10,13 @@ import grpc
 import pytest
 
 from raftify.core.types import Message, MessageType
-from raftify.errors import ConfigError, JoinRejected, PeerRejected, StoreIdMismatch
+from raftify.errors import (
+    ConfigError,
+    JoinRejected,
+    PeerRejected,
+    PermissionDenied,
+    StoreIdMismatch,
+)
 from raftify.node.context import PeerAddresses
 from raftify.node.state import NodeState
 from raftify.peers import MAX_RESERVED_IDS, Address, Membership, Peer
@@ -57,14 +63,12 @@ async def open_stream(
     return None if error is None else typed_error_in(error)
 
 
-async def test_a_non_member_must_send_the_cluster_uid(tmp_path: Path) -> None:
+async def test_the_cluster_uid_is_no_proof_of_membership(tmp_path: Path) -> None:
     async with LocalCluster(tmp_path) as cluster:
         node = await cluster.bootstrap()
-        error = await open_stream(node, 77, "store", "")
-        assert isinstance(error, PeerRejected)
-        assert "did not send its cluster_uid" in str(error)
+        assert isinstance(await open_stream(node, 77, "store", ""), PermissionDenied)
         assert isinstance(await open_stream(node, 77, "store", "another"), PeerRejected)
-        assert await open_stream(node, 77, "store", None) is None
+        assert isinstance(await open_stream(node, 77, "store", None), PermissionDenied)
 
 
 async def test_a_member_may_omit_the_cluster_uid(tmp_path: Path) -> None:
@@ -121,7 +125,7 @@ async def test_send_message_rejects_a_wiped_member(tmp_path: Path) -> None:
         store_id = other.raft._node.state.identity.store_id
         assert isinstance(await send_message(leader, other.id, "wiped"), StoreIdMismatch)
         assert await send_message(leader, other.id, store_id) is None
-        assert await send_message(leader, other.id, None) is None
+        assert isinstance(await send_message(leader, other.id, None), PermissionDenied)
 
 
 class TestLimitsForDataOfNonMembers:

@@ -19,9 +19,11 @@ from typing import Any
 
 from raftify.client import create_client
 from raftify.errors import RaftifyError
+from raftify.peers import Peer
 from tests.integration.processes import NodeProcess, ProcessCluster
+from tests.ports import free_address
 from tests.soak.memory_limits import ELECTION_TIMEOUT, SETTINGS, max_increase_mib, max_remaining_mib
-from tests.soak.target import Attack, Target
+from tests.soak.target import LEARNER_IDS, LEARNER_STORE_ID, Attack, Target, adding
 
 #: If an attack takes longer than this, the client must have written at least one entry. In seconds.
 _MIN_WRITE_INTERVAL = 0.5
@@ -99,7 +101,7 @@ class AttackRunner:
         before = [await _node_state(node) for node in self.cluster.nodes]
         cost.before_mib = _memory(attacked)
         _reset_peak(attacked)
-        cost.writes_before, _ = await self._measure_writes(0.5)
+        cost.writes_before, _ = await self._measure_writes(self._hold / 8)
         start, first_write = time.monotonic(), len(self.latencies)
         await attack(target, random)
         cost.seconds = time.monotonic() - start
@@ -254,6 +256,9 @@ async def attacked_cluster(
         first_node = await cluster.add(*machine)
         for _ in range(2):
             await cluster.add("--peer", first_node.address, *machine)
+        async with create_client(first_node.address) as client:
+            for node_id in LEARNER_IDS:
+                await client.change_config(adding(Peer(node_id, free_address(), LEARNER_STORE_ID)))
         runner = AttackRunner(cluster, worst_write=worst_write, hold=hold)
         writing = asyncio.create_task(runner.write())
         try:

@@ -94,6 +94,7 @@ def good_requests(target: Target) -> Iterator[Request]:
     """Yield requests that the node would accept if they were addressed to it."""
     yield "Propose", pb.ProposeRequest(data=FOR_ANOTHER_CLUSTER, timeout_ms=_TIMEOUT_MS)
     yield "ChangeConfig", change((REMOVE, target.other_members()[0]))
+    yield "BlockMachines", pb.BlockMachinesRequest(machines=pb.MachineNames(names=["a"]))
     yield "LeaveJoint", pb.Empty()
     yield "RaiseFeatureLevel", pb.Empty()
     moved = pb.Peer(node_id=target.other_members()[0], address="10.0.0.1:1")

@@ -12,13 +12,13 @@ from google.protobuf.message_factory import GetMessageClass
 
 from raftify.core.types import Entry, Message, MessageType, Snapshot, SnapshotMetadata
 from raftify.records import SnapshotDescriptor
-from raftify.transport.handshake import Metadata
+from raftify.transport.handshake import SENDER_PROOF_KEY, Metadata, is_accepted
 from raftify.wire import codec
 from raftify.wire import raft_service_pb2 as pb
 from raftify.wire.framing import first_chunk, pack_batch
 from tests.soak.checksum import with_checksum
 from tests.soak.fuzz_data import corrupted, field, fuzzed_message, nested
-from tests.soak.target import Target
+from tests.soak.target import LEARNER_IDS, LEARNER_STORE_ID, Target, send_all
 
 METHODS = pb.DESCRIPTOR.services_by_name["RaftService"].methods
 #: Calls that any client may make, such as proposals and leader transfers. Random data for them must
@@ -27,6 +27,7 @@ _CLIENT_CALLS = {
     "Propose",
     "ProposeStream",
     "ChangeConfig",
+    "BlockMachines",
     "LeaveJoint",
     "RaiseFeatureLevel",
     "SetPeers",
@@ -40,7 +41,16 @@ def random_request(random: Random, name: str, kind: type[ProtobufMessage]) -> by
     if name in _CLIENT_CALLS:
         # An incomplete field at the end makes the request invalid.
         return corrupted(random, fuzzed_message(random, kind)) + b"\x0a\x7f\x00"
-    return fuzzed_message(random, kind)
+    data = fuzzed_message(random, kind)
+    if name == "SendMessage":
+        # The node checks the sender before it decodes the message, and the receiver afterwards.
+        ids = Message(MessageType(0), to=FAR, from_=LEARNER_IDS[0])
+        return data + send_message_request(ids)
+    return with_checksum(data) if name == "Messages" and random.random() < 0.7 else data
+
+
+def send_message_request(message: Message) -> bytes:
+    return field(1, codec.message_to_wire(message).SerializeToString())
 
 
 async def random_requests(target: Target, random: Random) -> None:
@@ -49,24 +59,25 @@ async def random_requests(target: Target, random: Random) -> None:
         for method in METHODS:
             for _ in range(15):
                 data = random_request(random, method.name, GetMessageClass(method.input_type))
+                is_member = random.random() < 0.7
+                metadata = target.learner_handshake() if is_member else target.client_metadata()
                 if method.client_streaming:
-                    metadata = target.non_member_handshake() if random.random() < 0.7 else ()
                     await target.stream_all(channel, method.name, metadata, [data])
                 else:
-                    await target.unary(channel, method.name, data, target.client_metadata())
+                    await target.unary(channel, method.name, data, metadata)
 
 
 async def wrong_number_of_requests(target: Target, random: Random) -> None:
     """Make calls without a request, and unary calls with several requests."""
     async with target.channel() as channel:
         for method in METHODS:
-            call = target.stream(channel, method.name, target.non_member_handshake())
+            call = target.stream(channel, method.name, target.learner_handshake())
             await call.done_writing()
             # A gRPC server does not respond to a unary call without a request.
             await asyncio.wait((asyncio.ensure_future(call.code()),), timeout=0.1)
             call.cancel()
         for name in ("Propose", "GetPeers", "SendMessage"):
-            call = target.stream(channel, name)
+            call = target.stream(channel, name, target.learner_handshake())
             with suppress(grpc.aio.AioRpcError):
                 for _ in range(3):
                     await call.write(b"\xff")
@@ -82,18 +93,19 @@ async def nesting_and_invalid_lengths(target: Target, random: Random) -> None:
                 if method.client_streaming:
                     seal = with_checksum if method.name == "Messages" else bytes
                     await target.stream_all(
-                        channel, method.name, target.non_member_handshake(), [seal(data)]
+                        channel, method.name, target.learner_handshake(), [seal(data)]
                     )
                 else:
                     # Without a valid target id, the leader would choose the new leader itself.
                     incomplete_field = b"\x0a\x7f" if method.name == "TransferLeader" else b""
-                    await target.unary(channel, method.name, data + incomplete_field)
+                    await target.unary(
+                        channel, method.name, data + incomplete_field, target.learner_handshake()
+                    )
 
 
 def handshakes(target: Target, random: Random) -> list[Metadata]:
     """Return handshakes with wrong, inconsistent or missing fields."""
-    member = random.choice(target.other_members())
-    known = target.membership.peers[member].store_id
+    member, known = random.choice(LEARNER_IDS), LEARNER_STORE_ID
     good = target.handshake(member, known)
     keys = [key for key, _ in good]
     result: list[Metadata] = [
@@ -106,29 +118,31 @@ def handshakes(target: Target, random: Random) -> list[Metadata]:
         tuple((k, "another-cluster" if k == "raftify-cluster" else v) for k, v in good),
         tuple((k, str(target.node_id + 1) if k == "raftify-to" else v) for k, v in good),
         tuple((k, "9" * 5000 if k == "raftify-from" else v) for k, v in good),
-        tuple((k, "%00%ff%zz" if k == "raftify-store_id" else v) for k, v in good),
-        (*target.handshake(member, "another-store"), ("raftify-store_id", "twice")),
+        tuple((k, "%00%ff%zz" if k == SENDER_PROOF_KEY else v) for k, v in good),
+        (*target.handshake(member, "another-store"), (SENDER_PROOF_KEY, "twice")),
         tuple((k + "-bin", b"\xff\x00") for k in keys),
         tuple((k, "x" * 9_000) for k in keys),
         tuple((f"x-{i}", "y" * 100) for i in range(1_000)),
         (),
     ]
-    return [*result, *(tuple(p for p in good if p[0] != key) for key in keys[:5])]
+    required = (
+        "raftify-protocol",
+        "raftify-cluster",
+        "raftify-from",
+        "raftify-to",
+        SENDER_PROOF_KEY,
+    )
+    return [*result, *(tuple(p for p in good if p[0] != key) for key in required)]
 
 
 async def invalid_handshakes(target: Target, random: Random) -> None:
-    """Open peer streams for another cluster, another node, or a member with another store id.
-
-    The node must reject all of them. The message that follows would otherwise change its term.
-    """
+    """Open peer streams for another cluster, another node, or a member with another store id."""
     for handshake in handshakes(target, random):
         async with target.channel() as channel:
-            for name, chunks in (
-                ("Messages", [pack_batch([forged(target, MessageType.HEARTBEAT, FAR)])]),
-                ("InstallSnapshot", [forged_snapshot(target, FAR).SerializeToString()]),
-            ):
-                code = await target.stream_all(channel, name, handshake, chunks)
-                assert code is not grpc.StatusCode.OK, (name, handshake)
+            for name in ("Messages", "InstallSnapshot"):
+                call = target.stream(channel, name, handshake)
+                assert await send_all(call, []), (name, handshake)
+                assert not is_accepted(await call.initial_metadata()), (name, handshake)
 
 
 def forged(target: Target, msg_type: MessageType, term: int, from_id: int = 0) -> Message:
@@ -162,7 +176,7 @@ def forged_snapshot(
 
 async def spoofed_sender_ids(target: Target, random: Random) -> None:
     """Send messages in the name of a member or the node itself, or to another node."""
-    own_id = 900_001
+    own_id = LEARNER_IDS[0]
     pairs = [
         (target.other_members()[0], target.node_id),
         (target.node_id, target.node_id),
@@ -176,14 +190,14 @@ async def spoofed_sender_ids(target: Target, random: Random) -> None:
                 message = forged(target, msg_type, FAR, from_id)
                 message.from_, message.to = from_id, to_id
                 code = await target.stream_all(
-                    channel, "Messages", target.non_member_handshake(), [pack_batch([message])]
+                    channel, "Messages", target.learner_handshake(), [pack_batch([message])]
                 )
                 assert code is not grpc.StatusCode.OK, (from_id, to_id, msg_type)
 
 
 async def messages_of_old_terms(target: Target, random: Random) -> None:
     """Send all kinds of messages with a term that ended long ago, as in a replay attack."""
-    own_id, batch = 900_001, []
+    own_id, batch = LEARNER_IDS[0], []
     for msg_type in MessageType:
         message = forged(target, msg_type, 1, own_id)
         message.index = message.commit = random.choice((0, 1, FAR))
@@ -192,11 +206,11 @@ async def messages_of_old_terms(target: Target, random: Random) -> None:
     async with target.channel() as channel:
         for message in batch:
             await target.stream_all(
-                channel, "Messages", target.non_member_handshake(), [pack_batch([message]) * 1]
+                channel, "Messages", target.learner_handshake(), [pack_batch([message]) * 1]
             )
         for message in batch:
-            request = field(1, codec.message_to_wire(message).SerializeToString())
-            await target.unary(channel, "SendMessage", request, target.client_metadata())
+            request = send_message_request(message)
+            await target.unary(channel, "SendMessage", request, target.learner_handshake())
 
 
 async def messages_of_non_members(target: Target, random: Random) -> None:
@@ -204,7 +218,7 @@ async def messages_of_non_members(target: Target, random: Random) -> None:
     for number in range(20):
         own_id = 900_000 + number
         metadata = target.handshake(
-            own_id, f"store-{own_id}", cluster_uid=random.choice(("", "elsewhere"))
+            own_id, f"store-{own_id}", cluster_uid=random.choice((None, "", "elsewhere"))
         )
         batch = [
             forged(target, kind, FAR, own_id)
@@ -213,8 +227,8 @@ async def messages_of_non_members(target: Target, random: Random) -> None:
         async with target.channel() as channel:
             code = await target.stream_all(channel, "Messages", metadata, [pack_batch(batch)])
             assert code is not grpc.StatusCode.OK
-            request = field(1, codec.message_to_wire(batch[0]).SerializeToString())
-            code = await target.unary(channel, "SendMessage", request, target.client_metadata())
+            request = send_message_request(batch[0])
+            code = await target.unary(channel, "SendMessage", request, metadata)
             assert code is not grpc.StatusCode.OK
 
 
@@ -222,7 +236,7 @@ async def message_of_a_wiped_member(target: Target, random: Random) -> None:
     """Send a vote of a member that has lost its log, by the unary call `SendMessage`."""
     member = target.other_members()[0]
     vote = Message(MessageType.REQUEST_VOTE_RESPONSE, to=target.node_id, from_=member, term=FAR)
-    request = field(1, codec.message_to_wire(vote).SerializeToString())
+    request = send_message_request(vote)
     async with target.channel() as channel:
         for handshake in (target.handshake(member, "wiped"), target.handshake(member, "")):
             assert (
@@ -233,7 +247,7 @@ async def message_of_a_wiped_member(target: Target, random: Random) -> None:
 
 async def corrupted_batches(target: Target, random: Random) -> None:
     """Send valid batches with one changed bit."""
-    own_id = 900_001
+    own_id = LEARNER_IDS[0]
     good = pack_batch(
         [Message(MessageType.HEARTBEAT, to=target.node_id, from_=own_id, term=FAR)] * 5
     )
@@ -241,7 +255,7 @@ async def corrupted_batches(target: Target, random: Random) -> None:
         for _ in range(50):
             bad = bytearray(good)
             bad[random.randrange(len(bad))] ^= 1 << random.randrange(8)
-            handshake = target.non_member_handshake()
+            handshake = target.learner_handshake()
             code = await target.stream_all(channel, "Messages", handshake, [bytes(bad)])
             assert code is grpc.StatusCode.INVALID_ARGUMENT, code
 

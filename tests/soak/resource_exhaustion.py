@@ -11,6 +11,7 @@ from random import Random
 import grpc
 
 from raftify.config import Config
+from raftify.transport.handshake import Metadata
 from raftify.transport.rpc_errors import StreamEnded, write
 from raftify.wire import raft_service_pb2 as pb
 from tests.soak.checksum import with_checksum
@@ -28,7 +29,7 @@ from tests.soak.raw_http2 import (
     header,
     request_headers,
 )
-from tests.soak.target import Call, Target
+from tests.soak.target import LEARNER_IDS, Call, Target
 
 MIB = 1 << 20
 #: Message sizes just below and just above the limit, and far above it.
@@ -58,6 +59,12 @@ async def connections(
         await asyncio.gather(*(connection.close() for connection in opened))
 
 
+def _any_handshake(target: Target, random: Random) -> Metadata:
+    return random.choice(
+        [target.non_member_handshake(), *map(target.learner_handshake, LEARNER_IDS)]
+    )
+
+
 def _assert_closed(target: Target, still_open: list[bool]) -> None:
     """Assert that the node closed everything, if the attack held it for long enough.
 
@@ -81,11 +88,11 @@ async def idle_connections(target: Target, random: Random) -> None:
 
 async def headers_without_data(target: Target, random: Random) -> None:
     """Start many calls on each connection, with and without a handshake, but send no requests."""
-    handshake = tuple((k, str(v)) for k, v in target.non_member_handshake())
     names = (*_STREAMING_CALLS, "Propose", "SendMessage", "GetPeers")
     calls: list[tuple[RawConnection, int]] = []
     async with connections(target, 20, preface=True) as opened:
         for connection in opened:
+            handshake = tuple((k, str(v)) for k, v in _any_handshake(target, random))
             for name in names:
                 for metadata in ((), handshake):
                     for _ in range(10):
@@ -99,12 +106,12 @@ async def headers_without_data(target: Target, random: Random) -> None:
 
 async def slow_requests(target: Target, random: Random) -> None:
     """Announce large messages and send one byte per second."""
-    metadata = tuple((k, str(v)) for k, v in target.non_member_handshake())
     calls: list[tuple[str, RawConnection, int]] = []
     async with connections(target, 50, preface=True) as opened:
         for connection in opened:
             for name in (*_STREAMING_CALLS, "Propose"):
-                stream = connection.call(name, metadata)
+                handshake = () if "Propose" in name else _any_handshake(target, random)
+                stream = connection.call(name, tuple((k, str(v)) for k, v in handshake))
                 calls.append((name, connection, stream))
                 connection.send(frame(DATA, 0, stream, b"\0" + _BELOW_LIMIT.to_bytes(4)))
         for _ in range(int(target.hold)):
@@ -169,7 +176,7 @@ async def cancelled_streams(target: Target, random: Random) -> None:
             calls: list[Call] = []
             for name in _STREAMING_CALLS:
                 calls += (
-                    target.stream(channel, name, target.non_member_handshake()) for _ in "12345"
+                    target.stream(channel, name, _any_handshake(target, random)) for _ in "12345"
                 )
             if random.random() < 0.5:
                 with suppress(grpc.aio.AioRpcError, asyncio.CancelledError):
@@ -187,9 +194,10 @@ async def incomplete_snapshots(target: Target, random: Random) -> None:
         sending = []
         for number in range(40):
             channel = await stack.enter_async_context(target.channel())
-            me = 900_001 + number % 20
-            metadata = target.handshake(me, f"store-{me}")
-            size = random.choice((10, 1 << 30, 1 << 50, (1 << 64) - 1))
+            # A node receives one snapshot of each member, so each learner keeps its size.
+            me = LEARNER_IDS[number % 4]
+            size = (10, 1 << 30, 1 << 50, (1 << 64) - 1)[number % 4]
+            metadata = target.learner_handshake(me)
             call = target.stream(channel, "InstallSnapshot", metadata)
             first = forged_snapshot(target, 1, size, me).SerializeToString()
             sending.append(asyncio.create_task(_send_chunks(call, first)))
@@ -216,7 +224,7 @@ async def _send_chunks(call: Call, first: bytes) -> None:
 
 async def large_requests(target: Target, random: Random) -> None:
     """Send requests just below and above the size limit: one large field, or many empty ones."""
-    metadata = target.non_member_handshake()
+    metadata = target.learner_handshake()
     for size in (_BELOW_LIMIT, _ABOVE_LIMIT, _FAR_ABOVE_LIMIT):
         empties = b"\x0a\x00" * (size // 2)
         one_field = field(1, bytes(size))
@@ -228,7 +236,7 @@ async def large_requests(target: Target, random: Random) -> None:
                 await target.stream_all(channel, "InstallSnapshot", metadata, [data])
             for name in ("ChangeConfig", "SetPeers", "SendMessage", "RequestId", "GetPeers"):
                 for data in (empties, one_field):
-                    await target.unary(channel, name, data, target.client_metadata())
+                    await target.unary(channel, name, data, metadata)
             await target.stream_all(
                 channel, "ProposeStream", (), [field(1, b"\x12" + varint(size))]
             )
@@ -238,12 +246,12 @@ async def large_requests(target: Target, random: Random) -> None:
 
 async def parallel_large_requests(target: Target, random: Random) -> None:
     """Let 12 callers repeatedly send requests of the maximum size."""
-    request, metadata = field(1, bytes(_BELOW_LIMIT)), target.non_member_handshake()
+    request, metadata = field(1, bytes(_BELOW_LIMIT)), target.learner_handshake()
 
     async def send() -> None:
         async with target.channel() as channel:
-            for _ in range(6):
-                await target.unary(channel, "SendMessage", request, target.client_metadata())
+            for _ in range(round(3 * target.hold)):
+                await target.unary(channel, "SendMessage", request, metadata)
                 await target.stream_all(channel, "Messages", metadata, [with_checksum(request)])
                 await target.stream_all(channel, "ProposeStream", (), [request])
 
@@ -251,22 +259,12 @@ async def parallel_large_requests(target: Target, random: Random) -> None:
 
 
 async def incomplete_batches(target: Target, random: Random) -> None:
-    """Send batches in pieces without the last piece, as a non-member and as each member."""
+    """Send batches in pieces without the last piece."""
     piece = pb.MessageBatch(piece=bytes(MIB)).SerializeToString()
-    handshakes = [target.non_member_handshake()]
-    handshakes += [
-        target.handshake(i, target.membership.peers[i].store_id) for i in target.other_members()
-    ]
     async with target.channel() as channel:
-        for handshake in handshakes:
-            code = await target.stream_all(
-                channel, "Messages", handshake, [piece] * _TOO_MANY_PIECES
-            )
-            assert code in (
-                grpc.StatusCode.INVALID_ARGUMENT,
-                # The node rejects the handshake if it knows another store id of the member.
-                grpc.StatusCode.FAILED_PRECONDITION,
-            ), code
+        handshake = target.learner_handshake()
+        code = await target.stream_all(channel, "Messages", handshake, [piece] * _TOO_MANY_PIECES)
+        assert code is grpc.StatusCode.INVALID_ARGUMENT, code
 
 
 async def many_empty_fields(target: Target, random: Random) -> None:
@@ -274,16 +272,14 @@ async def many_empty_fields(target: Target, random: Random) -> None:
     empty_fields = b"\x0a\x00" * (MIB // 2)
     async with target.channel() as channel:
         for _ in range(10):
-            metadata = target.non_member_handshake()
+            metadata = target.learner_handshake()
             await target.stream_all(channel, "Messages", metadata, [with_checksum(empty_fields)])
             await target.stream_all(
                 channel, "Messages", metadata, [with_checksum(field(1, b"\x3a\x00" * MIB))]
             )
             await target.stream_all(channel, "ProposeStream", (), [empty_fields])
             await target.unary(channel, "SetPeers", empty_fields)
-            await target.unary(
-                channel, "SendMessage", field(1, b"\x3a\x00" * MIB), target.client_metadata()
-            )
+            await target.unary(channel, "SendMessage", field(1, b"\x3a\x00" * MIB), metadata)
 
 
 async def unread_results(target: Target, random: Random) -> None:
@@ -313,11 +309,11 @@ async def many_non_members(target: Target, random: Random) -> None:
     """Connect as 300 different non-members, each with its own address."""
     async with target.channel() as channel:
         for number in range(300):
-            metadata = tuple(
-                (k, f"127.0.0.1:{1 + number}" if k == "raftify-address" else v)
-                for k, v in target.handshake(910_000 + number, "store")
+            metadata = target.handshake(
+                910_000 + number, "store", address=f"127.0.0.1:{1 + number}"
             )
-            await target.stream_all(channel, "Messages", metadata, [])
+            code = await target.stream_all(channel, "Messages", metadata, [])
+            assert code is grpc.StatusCode.PERMISSION_DENIED, code
 
 
 async def many_join_requests(target: Target, random: Random) -> None:

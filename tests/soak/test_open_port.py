@@ -27,7 +27,7 @@ from tests.soak.target import Attack
 async def test_cluster_withstands_all_attacks(attacks: tuple[Attack, ...], tmp_path: Path) -> None:
     random = Random(4)
     # Twice the limit of `make soak`, because the machine also runs other tests.
-    async with attacked_cluster(tmp_path, worst_write=2 * ELECTION_TIMEOUT) as runner:
+    async with attacked_cluster(tmp_path, worst_write=2 * ELECTION_TIMEOUT, hold=1) as runner:
         for attack in attacks:
             cost = await runner.run(attack, random)
             assert not cost.faults, cost
