@@ -88,7 +88,7 @@ bench-sim: $(RUN) ## measure the simulator: simulated seconds per second; an idl
 bench-engine: $(RUN) ## measure the matching engine: commands per second, alone and with three processes; ARGS="--rounds 9"
 	@$(BIN)/python -m examples.matchengine.bench $(ARGS)
 
-soak: $(BENCH) ## all long tests, four hours: fault runs, simulator speed, corrupted storage, attacks on the port, absent members, chaos, an hour of constant load; ARGS="--minutes 3" shortens the load
+soak: $(DEV) $(BENCH) ## all long tests, four hours: fault runs, simulator speed, corrupted storage, attacks on the port, absent members, chaos, an hour of constant load; ARGS="--minutes 3" shortens the load
 	@$(BIN)/python -m tests.simulation --seeds 1000 --first 1000 --quiet
 	@$(BIN)/python -m tests.simulation.lifecycle_run --seeds 1000 --first 1000 --quiet
 	@$(BIN)/python -m tests.simulation.core_run --seeds 10000 --first 1000 --quiet
@@ -96,6 +96,7 @@ soak: $(BENCH) ## all long tests, four hours: fault runs, simulator speed, corru
 	@$(BIN)/python -m tests.soak.storage 20
 	@$(BIN)/python -m tests.testkit.crash_sweep --seeds 30
 	@$(BIN)/python -m tests.soak.port --minutes 10
+	@ATTACK_ROUNDS=200 $(BIN)/python -m pytest -q -rP --show-capture=stdout tests/soak/test_authorization.py -k constant_memory
 	@$(BIN)/python -m tests.soak.absent_members
 	@$(BIN)/python -m tests.chaos
 	@$(BIN)/python -m tests.soak.load $(ARGS)

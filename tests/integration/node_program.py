@@ -1,11 +1,12 @@
 """A node in its own process, controlled by commands on its standard input.
 
-The node creates a cluster, joins the cluster of --peer, or resumes from its log. Commands, one per
-line:
+The node creates a cluster, joins the cluster of --peer, or resumes from its log. With --cluster, it
+uses `Raft.open` and logs to a file beside its directory. Commands, one per line:
 
 - `dump` prints the state of the node and of its state machine as JSON.
 - `read` does the same after a linearizable read.
 - `snapshot` creates a snapshot.
+- `store_id` prints the secret id of the store.
 - `trim` returns unused memory of the allocators to the system.
 - Any other line, or the end of the input, stops the node.
 
@@ -20,10 +21,12 @@ import ctypes
 import gc
 import importlib
 import json
+import logging
 import sys
+from dataclasses import replace
 
 import raftify
-from raftify.config import Config
+from raftify.config import Config, TlsConfig
 from raftify.core.config import RaftConfig
 from raftify.errors import RaftifyError
 from raftify.event_loop import new_event_loop
@@ -42,6 +45,9 @@ def parse() -> argparse.Namespace:
     parser.add_argument("--initial-peers", default="")
     parser.add_argument("--settings", default="{}")
     parser.add_argument("--machine", default="tests.integration.machines:Tally")
+    parser.add_argument("--cluster", nargs="*")
+    parser.add_argument("--peer-address")
+    parser.add_argument("--certificate")
     return parser.parse_args()
 
 
@@ -49,16 +55,20 @@ def respond(kind: str, value: object = None) -> None:
     print(json.dumps([kind, value]), flush=True)  # noqa: T201 - the test reads it
 
 
-async def start(
-    arguments: argparse.Namespace, machine: Tally
-) -> tuple[Raft[Tally], asyncio.Task[None]]:
+def config_of(arguments: argparse.Namespace) -> Config:
     peers = json.loads(arguments.initial_peers) if arguments.initial_peers else None
     settings = {"tick_interval": 0.05, "lmdb_map_size": 1 << 30, **json.loads(arguments.settings)}
-    config = Config(
+    return Config(
         raft_config=RaftConfig(election_tick=10, heartbeat_tick=2),
         initial_peers=Peers({int(i): a for i, a in peers.items()}) if peers else None,
         **settings,
     )
+
+
+async def start(
+    arguments: argparse.Namespace, machine: Tally
+) -> tuple[Raft[Tally], asyncio.Task[None]]:
+    config = config_of(arguments)
     storage = LmdbStorage.create(arguments.log_dir, config)
     identity, ticket = storage.identity(), None
     node_id = identity.node_id if identity else arguments.node_id
@@ -84,7 +94,40 @@ async def main() -> None:
     module, _, name = arguments.machine.partition(":")
     machine: Tally = getattr(importlib.import_module(module), name)()
     lines = await open_stdin()
+    if arguments.cluster:
+        await open_and_serve(arguments, machine, lines)
+        return
     raft, task = await start(arguments, machine)
+    await serve(raft, task, lines)
+    await raft.quit()
+    try:
+        await task
+    except RaftifyError as error:
+        respond("failed", type(error).__name__)
+        raise
+
+
+async def open_and_serve(
+    arguments: argparse.Namespace, machine: Tally, lines: asyncio.StreamReader
+) -> None:
+    logging.basicConfig(filename=f"{arguments.log_dir}.log", level=logging.INFO)
+    tls = TlsConfig(directory=arguments.certificate) if arguments.certificate else None
+    async with Raft.open(
+        machine,
+        address=arguments.address,
+        peer_address=arguments.peer_address,
+        cluster=arguments.cluster,
+        data_dir=arguments.log_dir,
+        config=replace(config_of(arguments), tls=tls),
+    ) as raft:
+        await raft.ready(timeout=30)
+        task = asyncio.current_task()  # cancelled if the node fails
+        assert task is not None
+        await serve(raft, task, lines)
+
+
+async def serve(raft: Raft[Tally], task: asyncio.Task[None], lines: asyncio.StreamReader) -> None:
+    """Execute commands until the input or `task` ends."""
     respond("ready", raft.get_id())
     while not task.done():
         reading = asyncio.create_task(lines.readline())
@@ -98,18 +141,14 @@ async def main() -> None:
             case b"read":
                 await raft.read_index(timeout=30)
                 respond("read", describe(raft))
+            case b"store_id":
+                respond("store_id", raft._node.state.identity.store_id)
             case b"trim":
                 respond("trim", trim())
             case b"snapshot":
                 respond("snapshot", await raft.make_snapshot())
             case _:
                 break
-    await raft.quit()
-    try:
-        await task
-    except RaftifyError as error:
-        respond("failed", type(error).__name__)
-        raise
 
 
 def trim() -> bool:

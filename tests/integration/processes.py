@@ -12,6 +12,7 @@ from pathlib import Path
 from typing import Any, Self
 
 from raftify.client import create_client
+from raftify.config import Config
 from raftify.errors import RaftifyError
 from tests.ports import free_address
 
@@ -107,6 +108,7 @@ class ProcessCluster:
         self.directory = directory
         self.settings = json.dumps(settings)
         self.nodes: list[NodeProcess] = []
+        self.client_config = Config()
 
     async def __aenter__(self) -> Self:
         return self
@@ -133,14 +135,18 @@ class ProcessCluster:
     async def leader(self, timeout: float = 30) -> NodeProcess:
         """Return the leader when a quorum has confirmed it."""
         alive = [n for n in self.nodes if n.process.returncode is None]
-        async with create_client([n.address for n in alive], timeout=timeout) as client:
+        async with create_client(
+            [n.address for n in alive], timeout=timeout, config=self.client_config
+        ) as client:
             await client.read_index()
             view = await client.get_peers()
             return next(n for n in self.nodes if n.node_id == view.leader_id)
 
     async def dumps(self) -> list[dict[str, Any]]:
         """Return the states of all nodes when they have applied all committed entries."""
-        async with create_client([n.address for n in self.nodes], timeout=30) as client:
+        async with create_client(
+            [n.address for n in self.nodes], timeout=30, config=self.client_config
+        ) as client:
             index = await client.read_index()
         return [await self._dump_at(node, index) for node in self.nodes]
 
@@ -156,17 +162,18 @@ class ProcessCluster:
 class Writer:
     """Proposes numbered entries sequentially, and records which were acknowledged."""
 
-    def __init__(self, addresses: list[str], name: str) -> None:
+    def __init__(self, addresses: list[str], name: str, config: Config | None = None) -> None:
         self.acknowledged: list[str] = []
         self.unknown: list[str] = []
         self.progress = asyncio.Event()
         self._addresses = addresses
         self._name = name
+        self._config = config
         self._stop = False
 
     async def run(self) -> None:
         number = 0
-        async with create_client(self._addresses, timeout=20) as client:
+        async with create_client(self._addresses, timeout=20, config=self._config) as client:
             while not self._stop:
                 number += 1
                 entry = f"{self._name}-{number}"
