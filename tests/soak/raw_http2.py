@@ -55,7 +55,7 @@ class RawConnection:
         self._writer = writer
         self._next_stream = 1
         #: The server would close the connection after a frame without the preface.
-        self._is_silent = True
+        self._has_sent = False
         #: The streams that the server has closed.
         self.ended: set[int] = set()
         self._reading = asyncio.create_task(self._read_frames())
@@ -70,7 +70,7 @@ class RawConnection:
         return connection
 
     def send(self, data: bytes) -> None:
-        self._is_silent = False
+        self._has_sent = True
         if not self._writer.is_closing():
             self._writer.write(data)
 
@@ -110,5 +110,5 @@ class RawConnection:
                 kind, flags = frame_header[3], frame_header[4]
                 if kind == RST_STREAM or (kind == HEADERS and flags & END_STREAM):
                     self.ended.add(int.from_bytes(frame_header[5:]))
-                if kind in (SETTINGS, PING) and not flags & ACK and not self._is_silent:
+                if kind in (SETTINGS, PING) and not flags & ACK and self._has_sent:
                     self.send(frame(kind, ACK, 0, payload if kind == PING else b""))

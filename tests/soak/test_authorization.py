@@ -51,7 +51,6 @@ from tests.soak.authorized_cluster import (
 from tests.soak.invalid_requests import REMOVE, change, good_requests
 from tests.soak.malformed_requests import METHODS
 from tests.soak.process_metrics import descriptors_of, memory_of
-from tests.soak.resource_exhaustion import connections
 from tests.soak.target import NON_MEMBER_ID, Target
 
 pytestmark = [pytest.mark.slow, pytest.mark.asyncio(loop_scope="module")]
@@ -310,17 +309,16 @@ async def test_false_member_metadata_does_not_avoid_the_call_limit(cluster: Clus
 
 async def test_full_client_ports_do_not_keep_a_restarted_member_out(cluster: Cluster) -> None:
     *others, restarted = await cluster.targets()
-    node = cluster.process_of(restarted)
+    node, client = cluster.process_of(restarted), cluster.outsider("busy", "client")
     await node.kill()
     async with AsyncExitStack() as stack:
         for target in others:
-            result: Result = OK
-            while result is OK:  # earlier connections may still be closing
-                await stack.enter_async_context(connections(target, MAX_CONNECTIONS, preface=False))
-                async with cluster.callers["member"].connect(target) as connection:
-                    result = await connection.call("GetPeers")
+            for _ in range(MAX_CONNECTIONS + 1):
+                connection = await stack.enter_async_context(client.connect(target))
+                if (result := await connection.call("GetPeers")) is not OK:
+                    break
             assert result is NO_CONNECTION
-            async with cluster.outsider("admin", "admin").connect(peer_port(target)) as connection:
+            async with client.connect(peer_port(target)) as connection:
                 assert await connection.call("ProposeStream") is PermissionDenied
         committed = (await cluster.process_of(others[0]).ask("dump"))["committed"]
         await node.start()
