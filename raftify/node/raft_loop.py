@@ -32,6 +32,8 @@ from raftify.storage.base import WriteBatch
 
 #: Seconds that one iteration spends on messages at most, and then on Readies.
 _ITERATION_BUDGET: Final = 0.02
+#: Minimum seconds between two warnings about invalid messages.
+_WARNING_INTERVAL: Final = 30.0
 #: An election timeout, in ticks, that is never reached.
 _NEVER: Final = 1 << 62
 #: Message types that followers of raft-rs forward to their leader. Nodes of this package use RPCs
@@ -98,6 +100,7 @@ class RaftLoop:
         )
         self._skips_broadcast = raw.raft.skip_bcast_commit
         self._broadcast_until = 0.0
+        self._next_warning = 0.0
         #: The first log of the cluster that this new node belongs to. It is stored together with
         #: the first vote. Before that, nodes that lose their disks can create another cluster.
         self.first_log: Snapshot | None = None
@@ -159,7 +162,11 @@ class RaftLoop:
                 self._raw.step(message)
                 if message.msg_type is MessageType.SNAPSHOT and not self._state.cluster_uid:
                     self._bind_to_cluster()
-            except (Rejected, MalformedMessage) as error:
+            except MalformedMessage as error:
+                if now >= self._next_warning:
+                    self._next_warning = now + _WARNING_INTERVAL
+                    self._logger.warning("ignored an invalid message: %s", error)
+            except Rejected as error:
                 # For example, a late response of a removed member. Raft does not depend on it.
                 self._logger.debug("ignored %s: %s", message.msg_type.name, error)
         self._queue.notify_capacity()

@@ -1,4 +1,4 @@
-"""The files and functions that docs/architecture.md names exist."""
+"""The files and functions that docs/architecture.md and SECURITY.md name exist."""
 
 from __future__ import annotations
 
@@ -21,3 +21,10 @@ def test_the_architecture_page_names_existing_files_and_functions() -> None:
     assert len(names) > 20
     assert not [p for p in paths if not (package / p.removeprefix("raftify/")).exists()]
     assert not [name for name in names if not re.search(rf"\b{name}\b", source)]
+
+
+def test_the_threat_model_names_existing_tests() -> None:
+    names = re.findall(r"`(test_\w+)`", (ROOT / "SECURITY.md").read_text())
+    source = "\n".join(p.read_text() for p in (ROOT / "tests").rglob("test_*.py"))
+    assert len(names) > 20
+    assert not [name for name in names if f"def {name}(" not in source]

@@ -360,7 +360,7 @@ async def test_addresses_reach_no_unix_socket_and_forge_no_log_line(cluster: Clu
                     )
                     is OK
                 )
-                assert await connection.stream("Messages") is OK
+                assert await connection.stream("Messages") is PeerRejected
         # The node does connect to a valid address in a handshake.
         for address in (valid := free_address(), member.peer.address):
             async with member.at(address).connect(leader) as connection:
@@ -419,11 +419,10 @@ async def test_responses_contain_no_store_id_and_only_read_state_has_data(cluste
     assert succeeded >= {"GetPeers", "DebugNode", "LeaveJoint", *requests} - {"TransferLeader"}
 
 
-@with_tls
 async def test_files_are_readable_only_by_their_owner(cluster: Cluster) -> None:
     node = cluster.nodes[0]
     await node.ask("snapshot")
-    for top in (node.log_dir, cluster.directory / "certs"):
+    for top in (node.log_dir, *cluster.directory.glob("certs")):
         modes = {path: stat.filemode(path.stat().st_mode) for path in (top, *top.rglob("*"))}
         assert {*modes.values()} == {"drwx------", "-rw-------"}, modes
 
