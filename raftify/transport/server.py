@@ -112,11 +112,18 @@ class RaftServicer(RaftServiceServicer):
     def _own_id(self) -> int:
         return self._service.handshake().from_id
 
-    def _accepted(self) -> Metadata:
-        return (
+    async def _send_accepted(self, context: Context) -> None:
+        metadata: Metadata = (
             (ACCEPTED_KEY, str(self._own_id())),
             (LIMIT_KEY, str(self._config.max_grpc_message_bytes)),
         )
+        sending = asyncio.ensure_future(context.send_initial_metadata(metadata))
+        try:
+            await asyncio.shield(sending)
+        except asyncio.CancelledError:
+            # After an interrupted send, `abort` never returns and the stream stays open.
+            await asyncio.gather(sending, return_exceptions=True)
+            raise
 
     # -- callers ----------------------------------------------------------------------------
 
@@ -179,7 +186,7 @@ class RaftServicer(RaftServiceServicer):
         async def receive() -> pb.MessagesClosed:
             with self._accept_peer(context, MESSAGES) as handshake:
                 self._on_contact(handshake.from_id)
-                await context.send_initial_metadata(self._accepted())
+                await self._send_accepted(context)
                 pieces = Reassembler(max_reassembled_bytes(self._config))
                 # The iterator would keep the last request in memory until the call is collected.
                 while isinstance(packed := await context.read(), bytes):
@@ -200,7 +207,7 @@ class RaftServicer(RaftServiceServicer):
     ) -> pb.SnapshotReceipt:
         async def receive() -> pb.SnapshotReceipt:
             with self._accept_peer(context, INSTALL_SNAPSHOT) as handshake:
-                await context.send_initial_metadata(self._accepted())
+                await self._send_accepted(context)
                 return await self._snapshots.receive(requests, handshake, to_id=self._own_id())
 
         return await self._run_call("InstallSnapshot", context, self._peer_calls, receive)
@@ -251,7 +258,7 @@ class RaftServicer(RaftServiceServicer):
         async def serve() -> None:
             caller = self._authorize(PROPOSE, context)
             with self._limiter.call(caller), self._until_revoked(context):
-                await context.send_initial_metadata(self._accepted())
+                await self._send_accepted(context)
                 limit = negotiated_message_bytes(
                     context.invocation_metadata(), self._config.max_grpc_message_bytes
                 )

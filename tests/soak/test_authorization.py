@@ -51,6 +51,7 @@ from tests.soak.authorized_cluster import (
 from tests.soak.invalid_requests import REMOVE, change, good_requests
 from tests.soak.malformed_requests import METHODS
 from tests.soak.process_metrics import descriptors_of, memory_of
+from tests.soak.resource_exhaustion import connections
 from tests.soak.target import NON_MEMBER_ID, Target
 
 pytestmark = [pytest.mark.slow, pytest.mark.asyncio(loop_scope="module")]
@@ -323,6 +324,16 @@ async def test_full_client_ports_do_not_keep_a_restarted_member_out(cluster: Clu
         committed = (await cluster.process_of(others[0]).ask("dump"))["committed"]
         await node.start()
         assert (await node.ask("read"))["applied"] >= committed
+
+
+@without_tls
+async def test_a_member_cannot_keep_more_streams_than_the_limit(cluster: Cluster) -> None:
+    target, peer = (await cluster.targets())[1], cluster.callers["member"].peer
+    handshake = tuple((k, str(v)) for k, v in target.handshake(peer.node_id, peer.store_id))
+    async with connections(target, 5, preface=True) as opened:
+        streams = [(c, c.call("Messages", handshake)) for c in opened for _ in range(10)]
+        streams += [(c, c.call("InstallSnapshot", handshake)) for c in opened for _ in range(100)]
+        await until(lambda: sum(not c.has_ended(stream) for c, stream in streams) <= 4 + 1)
 
 
 async def test_a_huge_id_cannot_use_up_the_ids(cluster: Cluster) -> None:
