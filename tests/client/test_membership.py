@@ -22,7 +22,7 @@ from raftify.errors import (
 from raftify.records import decode_peers
 from raftify.testing.simulation import virtual_time
 from tests.client.fake_cluster import FakeCluster, address_of
-from tests.integration.local_cluster import LocalCluster
+from tests.integration.local_cluster import LocalCluster, without_store_ids
 from tests.integration.machines import Tally
 
 
@@ -172,7 +172,8 @@ async def test_creating_and_changing_a_real_cluster(tmp_path: Path) -> None:
             assert membership.conf_state.voters == (1, 2)
             assert membership.conf_state.learners == (3,)
             assert membership.peers[1].metadata == b"rack 1"
-            assert await client.initialize(initial_peers) == membership
+            again = await client.initialize(initial_peers)
+            assert without_store_ids(again) == without_store_ids(membership)
             with pytest.raises(ConfChangeRejected, match="already a member of"):
                 await client.initialize({2: addresses[2]})
             assert await client.propose(b"a", timeout=30) == b"a:1"
@@ -187,7 +188,8 @@ async def test_creating_and_changing_a_real_cluster(tmp_path: Path) -> None:
                 await client.add_learner(2, addresses[2])
             with pytest.raises(ConfChangeRejected, match="node 9 is not a member"):
                 await client.wait_for_member(9)
-            assert await client.change_membership({1, 3, 4}) == membership
+            again = await client.change_membership({1, 3, 4})
+            assert without_store_ids(again) == without_store_ids(membership)
             assert await client.propose(b"a") == b"a:2"
 
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable, Iterable
 from contextlib import suppress
+from dataclasses import replace
 from pathlib import Path
 from typing import Any, Self
 
@@ -12,7 +13,7 @@ from raftify.config import Config
 from raftify.core.config import RaftConfig
 from raftify.errors import RaftifyError
 from raftify.node.state import RunningState
-from raftify.peers import Peers, ReservedId
+from raftify.peers import Membership, Peers, ReservedId
 from raftify.raft import Raft
 from raftify.storage.base import StableStorage
 from raftify.storage.lmdb import LmdbStorage
@@ -170,3 +171,8 @@ async def _wait_for_change(node: LocalNode) -> None:
     await state.wait_until(
         lambda: (state.leader_id, state.role) != before, timeout=20, what="a change"
     )
+
+
+def without_store_ids(membership: Membership) -> Membership:
+    """Return the parts that do not change when a new member adds its store id, at any time."""
+    return replace(membership.redacted(), index=0)

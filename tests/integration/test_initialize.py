@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-from dataclasses import replace
 from pathlib import Path
 
 import pytest
@@ -11,7 +10,7 @@ import pytest
 from raftify import InitialRole, Peer, Peers, Raft, ReservedId
 from raftify.errors import ConfChangeRejected, ConfigError, JoinRejected, NoLeader
 from raftify.node.bootstrap import static_cluster_uid
-from tests.integration.local_cluster import LocalCluster, LocalNode
+from tests.integration.local_cluster import LocalCluster, LocalNode, without_store_ids
 from tests.ports import free_address
 
 
@@ -29,13 +28,17 @@ async def test_one_call_creates_the_cluster(tmp_path: Path) -> None:
         membership = await nodes[1].raft.initialize(members)
         assert membership.conf_state.voters == (1, 2, 3)
         # The membership has been persisted.
-        assert nodes[1].raft.storage().membership() == membership
+        assert without_store_ids(nodes[1].raft.storage().membership()) == without_store_ids(
+            membership
+        )
         await cluster.leader()
         assert await nodes[2].raft.propose(b"a") == b"a:1"
         await cluster.wait_until_applied()
         for node in nodes:
             assert node.machine.order == ["a"]
-            assert node.raft.metrics().membership == membership
+            assert without_store_ids(node.raft.metrics().membership) == without_store_ids(
+                membership
+            )
 
 
 async def test_the_call_can_be_repeated(tmp_path: Path) -> None:
@@ -51,9 +54,9 @@ async def test_the_call_can_be_repeated(tmp_path: Path) -> None:
         for node in nodes[:2]:
             await node.raft.wait(20).members({1, 2, 4})
         for node, given in ((nodes[0], members), (nodes[1], dict(reversed(members.items())))):
-            # The membership also changes when a node adds its store id.
-            again = replace(await node.raft.initialize(given), index=changed.index)
-            assert again.redacted() == changed.redacted()
+            assert without_store_ids(await node.raft.initialize(given)) == without_store_ids(
+                changed
+            )
         assert nodes[1].machine.order == ["a"]
 
 

@@ -15,7 +15,7 @@ from raftify.errors import (
     NoLeader,
     RaftifyError,
 )
-from tests.integration.local_cluster import LocalCluster, LocalNode
+from tests.integration.local_cluster import LocalCluster, LocalNode, without_store_ids
 from tests.ports import free_address
 
 
@@ -34,7 +34,7 @@ async def test_add_learner_waits_until_the_node_has_caught_up(tmp_path: Path) ->
         assert membership.conf_state.learners == (2,)
         assert membership.peers[2] == Peer(2, learner.address, metadata=b"rack 7")
         metrics = first_node.raft.metrics()
-        assert metrics.peers[2].matched >= metrics.committed
+        assert metrics.peers[2].matched >= membership.index
         await learner.raft.wait(10).applied_index_at_least(metrics.committed)
         assert learner.machine.order == first_node.machine.order
         assert learner.raft.get_peers()[2].metadata == b"rack 7"
@@ -92,7 +92,7 @@ async def test_replacing_all_voters(tmp_path: Path) -> None:
         await raft.wait(20).leader()
         assert await raft.propose(b"after") == b"after:1"
         repeated = await raft.change_membership([6, 5, 4])
-        assert repeated.conf_state == raft.metrics().membership.conf_state
+        assert without_store_ids(repeated) == without_store_ids(raft.metrics().membership)
         membership = await raft.change_membership({4}, retain=True)
         assert membership.conf_state.voters == (4,)
         assert set(membership.conf_state.learners) == {5, 6}

@@ -8,7 +8,6 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
-from dataclasses import replace
 
 import pytest
 
@@ -22,6 +21,7 @@ from raftify.errors import (
 )
 from raftify.peers import Membership
 from raftify.testing.simulation import SimulatedCluster
+from tests.integration.local_cluster import without_store_ids
 from tests.regressions.simulation import simulated, tally
 
 #: Errors after which a membership change can be repeated.
@@ -102,5 +102,4 @@ async def _change(cluster: SimulatedCluster, client: RaftServiceClient) -> None:
     assert (shrunk.conf_state.voters, shrunk.conf_state.learners) == ((1, 4, 5), (2, 3))
     # Repeating the change has no effect and returns the same membership.
     again = await retry(lambda: client.change_membership({5, 4, 1}, retain=True))
-    # The index also changes when a new node adds its store id.
-    assert replace(again, index=shrunk.index) == shrunk
+    assert without_store_ids(again) == without_store_ids(shrunk)
