@@ -197,7 +197,7 @@ class ClusterFinder:
             is_member = answer.membership.cluster_uid == membership.cluster_uid
             node_id = answer.node.node_id if is_member else ids.get(_store(answer.node), 0)
             if node_id in membership.peers:
-                self._context.addresses.record_address(node_id, answer.node.address_for_members)
+                self._context.addresses.suggest_address(node_id, answer.node.address_for_members)
 
     def _is_relevant(self, address: str, answer: DiscoveryAnswer) -> bool:
         """Return True if the answer is from the configured cluster, or one with this machine."""
@@ -241,7 +241,7 @@ class ClusterFinder:
             if leader.membership.index >= state.membership.index or known is None:
                 known = leader.membership.peers.get(leader.leader_id)
             address = known.address_for_members if known else leader.leader_address
-            self._context.addresses.record_address(leader.leader_id, address)
+            self._context.addresses.suggest_address(leader.leader_id, address)
             self._monitor.contact_members(leader.leader_id)
         elif is_new or not newest.was_removed(state.node_id):
             if is_new and not self._settings.addresses:

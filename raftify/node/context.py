@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import logging
 from collections.abc import Mapping
 from dataclasses import dataclass, replace
@@ -18,6 +19,8 @@ from raftify.transport.interface import Transport
 
 #: Number of callers outside the membership whose addresses are kept. The oldest is dropped first.
 _MAX_NON_MEMBERS: Final = 16
+#: Seconds for which the address in a handshake has priority. Answers to Discover are not older.
+_HANDSHAKE_PRIORITY: Final = 10.0
 
 
 class PeerAddresses:
@@ -36,6 +39,8 @@ class PeerAddresses:
         self._non_members: dict[int, Peer] = {}
         #: By id: the reported address, and the member's address at that time.
         self._reported: dict[int, tuple[str, str]] = {}
+        #: By id: when the last handshake of a member was checked.
+        self._handshake_at: dict[int, float] = {}
         # All nodes of a static cluster may be restarted at other addresses at the same time.
         for node_id, peer in (configured or {}).items():
             if state.membership.address_of(node_id) not in ("", peer.address):
@@ -55,6 +60,7 @@ class PeerAddresses:
             for node_id, (address, before) in self._reported.items()
             if node_id in members and members[node_id].address_for_members == before
         }
+        self._handshake_at = {i: at for i, at in self._handshake_at.items() if i in members}
         peers = {**self._non_members}
         for node_id, member in members.items():
             address, _ = self._reported.get(node_id, (member.address_for_members, ""))
@@ -66,14 +72,24 @@ class PeerAddresses:
         )
 
     def record_address(self, node_id: int, address: str) -> None:
-        """Use `address` for node `node_id`, which reported it and is not a removed node."""
+        """Use `address` for node `node_id`, which has sent it in a valid handshake."""
+        self._handshake_at[node_id] = asyncio.get_running_loop().time()
         if self._record(node_id, address):
+            self.publish()
+
+    def suggest_address(self, node_id: int, address: str) -> None:
+        """Use an address from an answer or a ticket, unless the node has just sent its own.
+
+        The answer may be older. It would then redirect the responses to a node that has moved.
+        """
+        oldest = asyncio.get_running_loop().time() - _HANDSHAKE_PRIORITY
+        if self._handshake_at.get(node_id, oldest) <= oldest and self._record(node_id, address):
             self.publish()
 
     def add_peers(self, peers: Mapping[int, Peer]) -> None:
         """Add the members in a join ticket: a joining node must be able to respond to them."""
         for peer in peers.values():
-            self.record_address(peer.node_id, peer.address_for_members)
+            self.suggest_address(peer.node_id, peer.address_for_members)
 
     def _record(self, node_id: int, address: str) -> bool:
         """Return True if the address was not known."""

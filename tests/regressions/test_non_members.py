@@ -22,6 +22,7 @@ from raftify.node.state import NodeState
 from raftify.peers import MAX_RESERVED_IDS, Address, Membership, Peer
 from raftify.raft import Raft
 from raftify.storage.base import StoreIdentity
+from raftify.testing.simulation import virtual_time
 from raftify.transport.interface import PeerService, RemoteNode, Transport
 from raftify.transport.rpc_errors import final_status, typed_error_in
 from raftify.wire import codec
@@ -172,3 +173,19 @@ async def test_invalid_tickets_are_rejected(tmp_path: Path) -> None:
         for invalid in (None, 5, "ticket", [None]):
             with pytest.raises(ConfigError, match="tickets"):
                 await node.raft.join_cluster(invalid)  # type: ignore[arg-type]  # invalid on purpose
+
+
+@virtual_time
+async def test_an_old_answer_does_not_replace_the_address_in_a_handshake() -> None:
+    """In random runs, the votes for a node that had moved went to its old address forever."""
+    members = Membership.of({1: Peer(1, "a:1"), 2: Peer(2, "old:1")}, index=1)
+    transport = RecordingTransport()
+    addresses = PeerAddresses(
+        NodeState(StoreIdentity("c", 1, "s"), "a:1", members), transport, None
+    )
+    addresses.record_address(2, "new:1")
+    addresses.suggest_address(2, "old:1")
+    assert transport.peers[2].address == "new:1"
+    await asyncio.sleep(11)
+    addresses.suggest_address(2, "newer:1")
+    assert transport.peers[2].address == "newer:1"
