@@ -21,7 +21,7 @@ from raftify.errors import (
 from raftify.node.discovery import ClusterSettings
 from raftify.node.node import RaftNode
 from raftify.node.state import NodeState, RunningState
-from raftify.peers import Address, ClusterJoinTicket, Peer, check_name
+from raftify.peers import Address, ClusterJoinTicket, Peer, check_machine_name
 from raftify.records import encode_peers
 
 
@@ -39,9 +39,8 @@ def cluster_settings(
         ConfigError: an argument is invalid.
     """
     check_bool("create", create)
-    if name is not None and (not isinstance(name, str) or not name or not name.isprintable()):
-        raise ConfigError(f"name must be a text without line breaks, not {name!r:.60}")
-    check_name("name", name or "")
+    if name is not None:
+        check_machine_name(name)
     if initial_size is not None:
         check_int("initial_size", initial_size, minimum=1)
     try:

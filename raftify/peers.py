@@ -406,7 +406,7 @@ class DiscoveryAnswer:
         leader_address: address of the leader, or an empty string.
         membership: empty if the node has received none.
 
-    Store ids are replaced by their fingerprints, unless new nodes need them to create a cluster.
+    Store ids are replaced by their fingerprints, unless a new member needs its first membership.
     """
 
     process_id: str
@@ -511,9 +511,8 @@ def check_peer(peer: object) -> None:
         )
 
 
-def check_blocked_names(names: Iterable[object]) -> None:
-    """Raise ConfigError unless all `names` can be the name of a machine."""
-    for name in names:
-        check_name("the name of a machine", name)
-        if not name:
-            raise ConfigError("the name of a machine must not be empty")
+def check_machine_name(name: object) -> None:
+    """Raise ConfigError unless `name` can be the name of a machine."""
+    check_name("the name of a machine", name)
+    if not name:
+        raise ConfigError("the name of a machine must not be empty")

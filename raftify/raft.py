@@ -435,6 +435,7 @@ class Raft(MembershipChanges, Generic[Machine_co]):
         node has received the membership that contains it. Repeating the call is safe.
 
         Raises:
+            PermissionDenied: TLS separates roles, so a new node can add only itself.
             ConfigError: `tickets` is not a list of tickets.
             JoinRejected: a ticket is for another cluster or node, or its id was removed.
             NoLeader: no leader accepted the change within `timeout` seconds.

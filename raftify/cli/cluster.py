@@ -231,7 +231,7 @@ async def _ask_member(arguments: argparse.Namespace, address: str) -> ClusterVie
 
 def _print_membership(membership: Membership, *, raw: bool, leader_id: int | None = None) -> None:
     """Print the membership, and the leader if `leader_id` is given; 0: there is no leader."""
-    described = describe_membership(membership, store_ids=True)
+    described = describe_membership(membership)
     if raw:
         print_json(described if leader_id is None else {**described, "leader_id": leader_id})
         return
@@ -288,6 +288,12 @@ async def _remove(client: RaftServiceClient, arguments: argparse.Namespace) -> M
             )
         print_warning(f"node {missing} is not a member")
     if arguments.block:
+        has_tls = client_config(arguments).tls is not None
+        for unnamed in (i for i in ids if has_tls and not membership.peers[i].name):
+            raise ConfChangeRejected(
+                f"node {unnamed} has not reported the name in its certificate: use `member block "
+                "NAME`, and then `member remove` without --block"
+            )
         names = {membership.peers[i].machine_name for i in ids}
         membership = await client.block_machines(sorted(names))
         # A machine has two ids while it replaces a lost disk.

@@ -292,7 +292,7 @@ def show_metadata(metadata: Json) -> None:
         console.print(rows_table("Reserved node ids", ("id", "reserved for"), rows))
     store_ids = [(int(i), store_id) for i, store_id in as_dict(metadata["known_store_ids"]).items()]
     if store_ids:
-        console.print(rows_table("Store ids of known nodes", ("id", "store id"), store_ids))
+        console.print(rows_table("First contacts", ("id", "proof or store id"), store_ids))
     files = [
         (format_bytes(size), name)
         for name, size in as_dict(metadata["files"]).items()

@@ -21,7 +21,7 @@ from raftify.peers import (
     Membership,
     Peer,
     Peers,
-    check_blocked_names,
+    check_machine_name,
     check_node_id,
     check_peer,
 )
@@ -475,7 +475,8 @@ class MembershipChanges(ABC):
             ConfigError, NoLeader, OutcomeUnknown: see `MembershipChanges`.
         """
         wanted = cast("list[str]", as_list("a list of machine names", names))
-        check_blocked_names(wanted)
+        for name in wanted:
+            check_machine_name(name)
         check_bool("unblock", unblock)
         return await self._ask_leader(
             lambda leader, left: leader.block_machines(wanted, unblock=unblock, timeout=left),

@@ -52,7 +52,7 @@ from raftify.peers import (
     Peer,
     Peers,
     ReservedId,
-    check_blocked_names,
+    check_machine_name,
     check_peer,
 )
 from raftify.records import (
@@ -66,6 +66,8 @@ from raftify.records import (
 
 #: Maximum length of the name of an id reservation, which every member stores.
 _MAX_IDENTITY_LENGTH: Final = 512
+#: Unused id reservations that need no storage quota, so that nodes can join a full cluster.
+_FREE_IDS: Final = 16
 
 
 class NodeService:
@@ -348,7 +350,8 @@ class NodeService:
     async def block_machines(
         self, names: Sequence[str], *, timeout: float, unblock: bool = False
     ) -> Membership:
-        check_blocked_names(names)
+        for name in names:
+            check_machine_name(name)
 
         def propose(future: asyncio.Future[Membership], deadline: float) -> None:
             membership = self._raft_loop.conf_changes.membership
@@ -431,6 +434,10 @@ class NodeService:
                         f"node {peer.node_id}, a member of this cluster, has the address "
                         f"{address}. If that machine lost its disk, remove the node first"
                     )
+            if len({*membership.reserved_ids.values()} - membership.member_ids()) >= _FREE_IDS:
+                size = len(identity.encode())
+                self._raft_loop.quota.check(size, 1)
+                self._raft_loop.quota.admit(size, 1)
             self._propose_command(ReserveId(identity), future, deadline)
 
         membership = await self._executor.submit(reserve, timeout)

@@ -38,6 +38,22 @@ class Authenticator:
         self._first_contact = context.storage.known_store_ids()
         #: A cluster at feature level 0 has called this node before it had a membership.
         self._has_old_caller = False
+        self._warn_of_own_identity()
+
+    def _warn_of_own_identity(self) -> None:
+        state, logger = self._state, self._context.logger
+        own = self._member(state.node_id)
+        if self._needs_certificate and own is not None and own.name not in ("", state.name):
+            logger.error(
+                "the members know this machine as %r, so they reject its certificate for %r: use "
+                "one with the old name, or see 'Turning TLS on' in docs/guide/security.md",
+                own.name, state.name,
+            )  # fmt: skip
+        if state.cluster_uid == state.identity.store_id and not self._needs_certificate:
+            logger.warning(
+                "release 0.1.0 made the store id of this node public as the cluster UID: use TLS, "
+                "or remove this node and let it join again"
+            )
 
     # -- this node --------------------------------------------------------------------------
 
@@ -104,7 +120,7 @@ class Authenticator:
         name = certified.machine_name
         if handshake is None:
             self._check_not_blocked(name)
-            if name and self._has_machine(name):
+            if name and self._state.has_machine(name):
                 return replace(certified, role=CallerRole.ADMINISTRATOR)
             return certified
         self.check_certificate(handshake)
@@ -120,15 +136,11 @@ class Authenticator:
 
     def _check_not_blocked(self, name: str) -> None:
         """Raise PermissionDenied if the machine `name` is blocked and no longer a member."""
-        if name in self._state.membership.blocked_names and not self._has_machine(name):
+        if self._state.is_blocked(name):
             raise PermissionDenied(
                 f"the machine {name!r} is blocked in this cluster; an administrator can undo this "
                 "with `raftify-cli member unblock`"
             )
-
-    def _has_machine(self, name: str) -> bool:
-        memberships = (self._state.membership, self._state.durable_membership)
-        return any(peer.name == name for known in memberships for peer in known.peers.values())
 
     def _check_member(self, member: Peer, handshake: Handshake) -> None:
         node_id, own_id = member.node_id, self._state.node_id
@@ -141,9 +153,8 @@ class Authenticator:
             )
         is_old = self._has_old_members()
         shown = (is_old and handshake.from_store_id) or handshake.sender_proof
-        known = member.store_id or self._first_contact.get(node_id, "")
-        valid = (sender_proof(known, node_id, own_id), known)
-        if not known and shown:
+        valid = self._valid_proofs(member)
+        if not valid and shown:
             # After a return to release 0.1.0, that release would read a proof as a store id.
             if not is_old or handshake.from_store_id:
                 self._record_first_contact(node_id, shown)
@@ -153,6 +164,11 @@ class Authenticator:
                 f"its votes are lost. Remove node {node_id} from the cluster and let the machine "
                 "join with a new id"
             )
+
+    def _valid_proofs(self, member: Peer) -> tuple[str, ...]:
+        """Return the values that identify `member`; none before its first contact."""
+        known = member.store_id or self._first_contact.get(member.node_id, "")
+        return (sender_proof(known, member.node_id, self._state.node_id), known) if known else ()
 
     def _record_first_contact(self, node_id: int, proof: str) -> None:
         context = self._context
@@ -187,7 +203,8 @@ class Authenticator:
 
     def sign(self, error: NodeRemoved | StoreIdMismatch, handshake: Handshake) -> None:
         """Add this node's proof to its rejection of `handshake`."""
-        error.proof = rejection_proof(self._state.identity.store_id, error, handshake)
+        key = self.handshake(handshake.from_id).sender_proof
+        error.proof = rejection_proof(key, error, handshake)
 
     def is_from_member(self, node_id: int, error: NodeRemoved | StoreIdMismatch) -> bool:
         """Return True if member `node_id` sent `error`, and not another program at its address."""
@@ -196,8 +213,8 @@ class Authenticator:
         member = self._member(node_id)
         if member is None:
             return False
-        if self._has_old_members() or not member.store_id:
+        if self._has_old_members():
             return True
-        return is_same_secret(
-            error.proof, rejection_proof(member.store_id, error, self.handshake(node_id))
-        )
+        own = self.handshake(node_id)
+        proofs = (rejection_proof(key, error, own) for key in self._valid_proofs(member))
+        return any(is_same_secret(error.proof, proof) for proof in proofs)

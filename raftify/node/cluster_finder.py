@@ -122,7 +122,7 @@ class ClusterFinder:
         self._conflict_since: float | None = None
         self._has_warned = False
         #: The UIDs of other clusters that were reported because they contain this machine.
-        self._smaller_clusters: set[str] = set()
+        self._reported_clusters: set[str] = set()
         self._has_found_cluster = False
         self._task: asyncio.Task[None] | None = None
 
@@ -349,7 +349,7 @@ class ClusterFinder:
         answers = discovery.answers(max_age=_LISTEN)
         # Behind some routers, a node cannot reach its own address.
         nodes = {self._state.address: discovery.own_peer()}
-        nodes.update((address, answer.node) for address, answer in answers.items())
+        nodes.update((a, discovery.with_store_id(answer.node)) for a, answer in answers.items())
         peers = {nodes[a].store_id: nodes[a] for a in discovery.addresses if a in nodes}
         # The nodes must also reach each other at the addresses that will be in the membership.
         needed = dict.fromkeys([*discovery.addresses, *(p.address for p in peers.values())])
@@ -379,6 +379,9 @@ class ClusterFinder:
             unknown = [p for p in peers.values() if p.node_id not in settings.initial_peers]
             if unknown or len(peers) < len(settings.initial_peers):
                 return None, "nodes with the ids and addresses in Config.initial_peers"
+        hidden = [peer.address for peer in peers.values() if peer.store_id == _store(peer)]
+        if hidden:
+            return None, f"a call of {', '.join(hidden)}; perhaps their lists of nodes differ"
         cluster_id = self._state.identity.cluster_id
         return first_membership(cluster_id, peers.values(), settings.initial_peers), ""
 
@@ -590,8 +593,8 @@ class ClusterFinder:
             supporters = sum(not is_inactive(node_id) for node_id in state.membership.peers)
         credible = sorted(claiming & self._credible_clusters(answers))
         rival = next((uid for uid in credible if len(nodes[uid]) >= supporters), "")
-        reported, self._smaller_clusters = self._smaller_clusters, claiming - {rival}
-        for uid in sorted(self._smaller_clusters - reported):
+        reported, self._reported_clusters = self._reported_clusters, claiming - {rival}
+        for uid in sorted(self._reported_clusters - reported):
             addresses = [a for a, x in answers.items() if x.membership.cluster_uid == uid]
             self._logger.error(
                 "another cluster with the same name (%s) also contains this machine, but fewer "

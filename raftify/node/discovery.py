@@ -37,6 +37,9 @@ _EXPIRY: Final = 10.0
 _MAX_CALLERS: Final = 16
 #: Maximum number of addresses that this node asks because answers named them.
 _MAX_NAMED: Final = 16
+#: Limits for the store ids that a new node keeps from the questions of other new nodes.
+_MAX_STORE_IDS: Final = 256
+_MAX_STORE_ID_LENGTH: Final = 64
 
 
 @dataclass(frozen=True, slots=True)
@@ -104,6 +107,8 @@ class Discovery:
         #: Rejections of addresses, for example because they belong to a cluster of another name.
         self.rejections: dict[str, str] = {}
         self._callers: dict[str, float] = {}
+        #: The store ids of new nodes, by fingerprint.
+        self._store_ids: dict[str, str] = {}
         self._asking: dict[str, asyncio.Task[None]] = {}
         #: The configured addresses. DNS names are replaced by their addresses if `initial_size` is
         #: set.
@@ -116,6 +121,10 @@ class Discovery:
         state = self._state
         if caller_address:
             self.record_caller(caller_address, cluster_uid)
+        if 0 < len(store_id) <= _MAX_STORE_ID_LENGTH and self.is_new():
+            self._store_ids[fingerprint(store_id)] = store_id
+            if len(self._store_ids) > _MAX_STORE_IDS:
+                del self._store_ids[next(iter(self._store_ids))]
         node, membership = self.own_peer(), state.membership
         # All nodes that create a cluster store the same first membership.
         needs_first_log = membership.index == BOOTSTRAP_INDEX and any(
@@ -124,8 +133,7 @@ class Discovery:
         has_old_members = membership.peers and not membership.has_secret_store_ids
         if not (needs_first_log or has_old_members):
             membership = membership.redacted(fingerprints=True)
-            if not (self.is_new() and self._settings.addresses):
-                node = replace(node, store_id=fingerprint(node.store_id))
+            node = replace(node, store_id=fingerprint(node.store_id))
         return DiscoveryAnswer(
             process_id=self.process_id,
             node=node,
@@ -146,6 +154,16 @@ class Discovery:
             name=state.name,
             peer_address=state.peer_address,
         )
+
+    def with_store_id(self, node: Peer) -> Peer:
+        """Replace the fingerprint in an answer by the store id, if that node has sent it.
+
+        Any program can ask, so answers contain no store ids. A new node sends its own one in its
+        questions, and only to the addresses in its settings.
+        """
+        own = self._state.identity.store_id
+        known = {**self._store_ids, fingerprint(own): own}
+        return replace(node, store_id=known.get(node.store_id, node.store_id))
 
     def is_new(self) -> bool:
         """Return True if this node has no log and no vote, and did not receive a join ticket."""
@@ -298,7 +316,7 @@ class Discovery:
             return await remote.discover(
                 state.address,
                 "" if is_new else state.cluster_uid,
-                store_id=state.identity.store_id if is_new and self._settings.addresses else "",
+                store_id=state.identity.store_id if is_new and address in self.addresses else "",
                 timeout=_TIMEOUT,
             )
         finally:
@@ -309,10 +327,7 @@ class Discovery:
 
         gRPC does not show the certificate of a server, so the first answer could have any name.
         """
-        membership = self._state.membership
-        is_member = any(peer.name == name for peer in membership.peers.values())
-        is_blocked = name in membership.blocked_names and not is_member
-        if MACHINE_NAME.fullmatch(name) and not is_blocked:
+        if MACHINE_NAME.fullmatch(name) and not self._state.is_blocked(name):
             answer = await self._call(address, name)
             if answer.node.name == name:
                 return answer

@@ -46,7 +46,7 @@ class LeaderClient:
         self._retry_interval = config.tick_interval
         #: Seconds, enough for two elections.
         self._forward_patience = 4 * config.raft_config.election_tick * config.tick_interval
-        self._remotes: dict[tuple[int, str], RemoteNode] = {}
+        self._remotes: dict[tuple[int, str, bool], RemoteNode] = {}
 
     async def call(
         self,
@@ -65,7 +65,7 @@ class LeaderClient:
             repeatable: the request may be sent again if its outcome is unknown.
             wait_for_apply: if another node leads, wait until this node has applied the proposal or
                 the membership change, too.
-            patience: seconds to wait for a leader; by default until the end of `timeout`.
+            patience: for forwarded calls, the seconds to wait for a leader.
 
         Raises:
             NoLeader: no leader accepted the request within `timeout` seconds. It had no effect.
@@ -267,7 +267,8 @@ class LeaderClient:
             raise NoLeader(f"{reason}{detail}") from last_error
         if state.is_leader:
             return self._local
-        key = self._current_leader()
+        # Forwarded calls have their own connection, because clients can use up its streams.
+        key = (*self._current_leader(), patience is not None)
         remote = self._remotes.get(key)
         if remote is None:
             remote = self._remotes[key] = self._transport.connect(key[1], to_id=key[0])
@@ -275,7 +276,7 @@ class LeaderClient:
             self._background.add(closing, "close the connection to a former leader")
         return remote
 
-    async def _close_when_silent(self, key: tuple[int, str], leader: RemoteNode) -> None:
+    async def _close_when_silent(self, key: tuple[int, str, bool], leader: RemoteNode) -> None:
         """Close the connection when another node leads and `leader` does not respond.
 
         It is frozen or cut off. Its pending requests fail, so that their callers can continue. gRPC
@@ -284,7 +285,7 @@ class LeaderClient:
         state = self._state
 
         def is_current() -> bool:
-            return key == self._current_leader()
+            return key[:2] == self._current_leader()
 
         with suppress(NodeStopped):
             while True:

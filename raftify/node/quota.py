@@ -58,6 +58,8 @@ class StorageQuota:
         self._is_full = False
         #: The size of the last entry that did not fit, and when that was.
         self._wanted, self._refused_at = 0, float("-inf")
+        #: True if the leader had sent that entry. This node then takes no later ones either.
+        self._is_behind = False
         self._has_refused_snapshot = False
         #: The space that the other nodes have reported in the term `_reports_term`.
         self._reports: dict[int, int] = {}
@@ -143,7 +145,8 @@ class StorageQuota:
         elif asyncio.get_running_loop().time() - self._refused_at > _WANTED_SECONDS:
             self._wanted = 0
 
-    def _refuse(self, size: int) -> None:
+    def _refuse(self, size: int, *, is_proposal: bool = False) -> None:
+        self._is_behind = not is_proposal
         self._wanted, self._refused_at = max(size, 1), asyncio.get_running_loop().time()
 
     def on_ready(self, number: int, messages: Sequence[Message]) -> None:
@@ -153,7 +156,8 @@ class StorageQuota:
         self._in_flight.append((number, self._admitted))
         for message in messages:
             if message.msg_type in REPORTS and not message.reject:
-                message.reject_hint = 1 + (0 if self._is_short else max(self._available, 0))
+                takes_nothing = self._is_full or (self._is_behind and self._is_short)
+                message.reject_hint = 1 + (0 if takes_nothing else max(self._available, 0))
                 message.reject = (
                     message.msg_type is MessageType.HEARTBEAT_RESPONSE
                     and self._wanted > self._available_to_follower
@@ -190,8 +194,9 @@ class StorageQuota:
         core, log = self._core, self._core.raft_log
         size += count * _ENTRY_OVERHEAD
         if self._is_full or size > self._available:
-            if count == 1:
-                self._refuse(size)
+            # A compaction cannot help an entry that is larger than the space of the whole log.
+            if count == 1 and size <= self._measured + self._space.log_bytes:
+                self._refuse(size, is_proposal=True)
             raise _exceeded({core.id})
         # The reports of a quorum include all committed entries.
         size += core.uncommitted_size() + (log.last_index() - log.committed) * _ENTRY_OVERHEAD

@@ -28,7 +28,7 @@ from raftify.node.context import NodeContext
 from raftify.node.quota import StorageQuota
 from raftify.node.state_machine_runner import StateMachineRunner
 from raftify.node.tasks import SerialExecutor
-from raftify.peers import Membership
+from raftify.peers import Membership, fingerprint
 from raftify.records import SnapshotDescriptor, SnapshotSink
 from raftify.storage.base import StableStorage
 from raftify.storage.log_archive import LogArchive
@@ -405,7 +405,7 @@ def open_archive(config: Config, storage: StableStorage) -> LogArchive:
     """Open the archive of the log in `storage`.
 
     If `Config.compacted_log_dir` has the archive of another store, for example because this machine
-    lost its disk and joined with a new id, the archive is in a subdirectory called after the store.
+    lost its disk and joined with a new id, the archive is in a subdirectory.
 
     Raises:
         StorageError: the archive cannot be read or created.
@@ -417,7 +417,9 @@ def open_archive(config: Config, storage: StableStorage) -> LogArchive:
     try:
         return LogArchive(storage.archive_folder(path), identity, max_bytes)
     except StorageIdentityMismatch:
-        folder = storage.archive_folder(path / identity.store_id)
+        # Paths appear in logs, and the store id is secret. Release 0.1.0 used it as the name.
+        old, hashed = path / identity.store_id, path / fingerprint(identity.store_id)[1:]
+        folder = storage.archive_folder(old if old.is_dir() else hashed)
         return LogArchive(folder, identity, max_bytes)
 
 

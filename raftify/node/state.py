@@ -141,6 +141,15 @@ class NodeState:
     def leader_address(self) -> str:
         return self.membership.address_of(self.leader_id)
 
+    def has_machine(self, name: str) -> bool:
+        """Return True if the machine `name` is a member, or its removal is not on disk yet."""
+        memberships = (self.membership, self.durable_membership)
+        return any(peer.name == name for known in memberships for peer in known.peers.values())
+
+    def is_blocked(self, name: str) -> bool:
+        """Return True if the machine `name` is blocked. A member keeps its rights until removal."""
+        return name in self.membership.blocked_names and not self.has_machine(name)
+
     def check_loop(self) -> None:
         """Raise ConfigError if the caller could wait forever.
 

@@ -11,7 +11,7 @@ from __future__ import annotations
 
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from pathlib import Path
 from typing import BinaryIO
 
@@ -31,7 +31,7 @@ class StoreIdentity:
 
     cluster_id: str
     node_id: int
-    store_id: str
+    store_id: str = field(repr=False)
 
 
 @dataclass(slots=True)

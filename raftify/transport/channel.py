@@ -50,7 +50,7 @@ _STREAMS_PER_CONNECTION: Final = 256
 _METADATA_BYTES: Final = 16 * 1024
 #: File descriptors for the log, snapshots, outgoing connections and the port for members.
 _OWN_FILES: Final = 200
-#: A member needs at most four connections.
+#: A member needs at most five connections.
 PEER_PORT_CONNECTIONS: Final = 100
 _MIN_CONNECTIONS: Final = 64
 _NO_LIMIT: Final = (1 << 31) - 1

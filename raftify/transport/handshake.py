@@ -61,14 +61,15 @@ def receiver_proof(store_id: str, from_id: int, to_id: int) -> str:
     return _proof(store_id, f"receiver {from_id} {to_id}")
 
 
-def rejection_proof(store_id: str, error: PeerRejected, handshake: Handshake) -> str:
-    """Return the proof that the node with `store_id` has answered `handshake` with `error`.
+def rejection_proof(key: str, error: PeerRejected, handshake: Handshake) -> str:
+    """Return the proof that a node has answered `handshake` with `error`.
 
-    It covers the caller's proof. So an attacker cannot pass on the answer to its own handshake.
+    `key` is the `sender_proof` of that node for the caller. The result covers the caller's proof,
+    so an attacker cannot pass on the answer to its own handshake.
     """
     is_acked = isinstance(error, NodeRemoved) and error.acked_by_quorum
     caller = f"{handshake.from_id} {handshake.sender_proof}"
-    return _proof(store_id, f"rejection {type(error).__name__} {is_acked} {caller}")
+    return _proof(key, f"rejection {type(error).__name__} {is_acked} {caller}")
 
 
 def is_same_secret(shown: str, secret: str) -> bool:

@@ -14,6 +14,7 @@ import pytest
 
 from raftify import Config, RaftServiceClient, TlsConfig, create_client
 from raftify.errors import OutcomeUnknown, PermissionDenied
+from raftify.transport import channel as channels
 from raftify.transport import connect
 from raftify.transport.interface import RemoteNode
 from raftify.wire import eraftpb_pb2 as epb
@@ -23,6 +24,7 @@ from tests.integration.local_cluster import LocalCluster, LocalNode
 from tests.integration.processes import ProcessCluster
 from tests.integration.test_tls import TlsCluster
 from tests.ports import free_address
+from tests.regressions.simulation import until
 from tests.transport.certificates import Authority
 
 pytestmark = pytest.mark.slow
@@ -153,3 +155,19 @@ async def test_an_existing_client_replaces_a_frozen_leader(tmp_path: Path) -> No
                     assert await client.propose(b"after") == b"after:1"
             finally:
                 os.kill(leader.process.pid, signal.SIGCONT)
+
+
+async def test_forwarded_calls_do_not_block_the_calls_of_the_member(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(channels, "_STREAMS_PER_CONNECTION", 4)
+    async with LocalCluster(tmp_path) as cluster:
+        leader = await cluster.grow_to(2)
+        follower = cluster.nodes[2]
+        await leader.raft.add_learner(3, free_address(), blocking=False)
+        remote = connect(follower.address, Config())
+        calls = [asyncio.create_task(remote.wait_until_caught_up(3, timeout=50)) for _ in range(4)]
+        await until(lambda: len(leader.raft._node.state._waiters) >= 4, 20)
+        await follower.raft.read_index(timeout=10)
+        await remote.close()
+        await asyncio.gather(*calls, return_exceptions=True)

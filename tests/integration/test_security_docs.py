@@ -170,6 +170,9 @@ async def test_remove_and_block_on_the_command_line(capsys: pytest.CaptureFixtur
         output = capsys.readouterr()
         assert "Blocked machines: beta" in output.out
         assert "'beta' is blocked" in output.err
+        await cli(f"member add-learner {first} 3={free_address()} --no-wait --certs certs/alice")
+        assert await cli(f"member remove {first} 3 --block --certs certs/alice") != EXIT_OK
+        assert "has not reported the name" in capsys.readouterr().err
         assert await cli(f"member unblock {first} beta --certs certs/alice") == EXIT_OK
         await Raft.request_id(free_address(), first, config=config_of("beta"))
 

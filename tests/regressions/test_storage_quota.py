@@ -191,3 +191,29 @@ async def test_a_small_file_system_that_is_enlarged(tmp_path: Path) -> None:
                 while "storage quota" in str((await client.get_peers()).problems):
                     await client.read_index()
                 await client.propose(ENTRY * 10)
+
+
+@simulated(0)
+async def test_an_entry_that_can_never_fit_affects_no_other(cluster: SimulatedCluster) -> None:
+    first, second = await start(cluster, SMALL, SMALL)
+    with pytest.raises(QuotaExceeded):
+        await first.raft.propose(b"x" * SMALL)
+    await first.raft.transfer_leader(second.id)
+    await asyncio.sleep(3)
+    assert not is_reported(first)
+    assert await second.raft.propose(b"a") == b"a:1"
+
+
+@simulated(0, snapshot_entries=0, snapshot_bytes=0)
+async def test_requests_for_ids_cannot_fill_the_storage(cluster: SimulatedCluster) -> None:
+    (node,) = await start(cluster, SMALL)
+    await burst(node)
+
+    async def request_ids() -> None:
+        async with cluster.client() as client:
+            for number in range(500):
+                await client.request_id("new:1", f"{number:500}")
+
+    with pytest.raises(QuotaExceeded):
+        await request_ids()
+    await node.raft.read_index()

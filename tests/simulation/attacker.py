@@ -76,8 +76,8 @@ async def attack_by_outsider(context: RunContext, random: Random) -> None:
     view = await remote.get_peers(timeout=3)
     answer = await remote.discover("", "", timeout=3)
     start_count = node.start_count
-    if answer.is_new or not node.running:
-        raise NotPossible("the node has no cluster")
+    if not node.running:
+        raise NotPossible("the node has stopped")
     peers = [answer.node, *view.membership.peers.values(), *answer.membership.peers.values()]
     guess = random.choice([view.membership.cluster_uid, *(peer.store_id for peer in peers)])
     from_id = random.choice([UNUSED_ID, *view.membership.peers])

@@ -20,7 +20,7 @@ from raftify.errors import (
     StoreIdMismatch,
 )
 from raftify.node.discovery import Discovery
-from raftify.peers import DiscoveryAnswer, Peer
+from raftify.peers import DiscoveryAnswer, Peer, fingerprint
 from raftify.testing.simulation import SimulatedCluster, SimulatedNode, simulate
 from raftify.testing.simulation.rpc import SimulatedRemote
 from raftify.transport.interface import PeerService
@@ -111,12 +111,13 @@ async def test_forged_rejections_stop_no_node(
     """Another program listens at the addresses of the members, or passes on a real rejection."""
     await cluster.converge()
     node, *others = cluster.running()
+    await node.raft.add_learner(4, "not-started:1", blocking=False)
     for other in others:
         real = await open_stream(cluster, other, forged_handshake(other, node.id))
         assert isinstance(real, StoreIdMismatch)
         assert real.proof
         await reject(cluster, node, other.id, real)
-    for node_id in (UNUSED_ID, *(other.id for other in others)):
+    for node_id in (UNUSED_ID, 4, *(other.id for other in others)):
         await reject(cluster, node, node_id, NodeRemoved("delete all data", acked_by_quorum=True))
     await asyncio.sleep(5)
     assert await node.raft.propose(b"x") == b"x:1"
@@ -171,6 +172,30 @@ async def test_an_invented_cluster_does_not_stop_the_leader(
     assert 3 < len(asked) <= 17
     assert leader.leads
     assert leader.runtime.state.term == term
+
+
+def test_a_new_node_does_not_tell_callers_its_store_id(monkeypatch: pytest.MonkeyPatch) -> None:
+    received: list[str] = []
+    answer = Discovery.answer
+
+    def record(self: Discovery, address: str, uid: str, secret: str) -> DiscoveryAnswer:
+        if address.startswith("n1:") and self.own_peer().address.startswith("n3:"):
+            received.append(secret)
+        return answer(self, address, uid, secret)
+
+    async def schedule(cluster: Cluster) -> None:
+        a, _, unlisted = add_machines(cluster, known="AB")
+        a.start()
+        unlisted.start()
+        await asyncio.sleep(1)
+        remote = SimulatedRemote(cluster.network, HOST, a.address)
+        found = await remote.discover(unlisted.address, "other", timeout=5)
+        assert found.node.store_id == fingerprint(store_id(a))
+        await cluster.until(lambda: bool(received))
+        assert set(received) == {""}
+
+    monkeypatch.setattr(Discovery, "answer", record)
+    simulate(schedule, machine=Journal, observers=[])
 
 
 # -- schedules that must stay possible --------------------------------------------------------
