@@ -10,7 +10,7 @@ import asyncio
 import json
 import logging
 import uuid
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Iterable
 from dataclasses import replace
 from hashlib import sha256
 from pathlib import Path
@@ -33,6 +33,7 @@ from raftify.node.discovery import ClusterSettings
 from raftify.node.snapshots import open_archive
 from raftify.node.state import NodeState, RunningState
 from raftify.peers import (
+    MAX_FEATURE_LEVEL,
     Address,
     InitialRole,
     Membership,
@@ -320,6 +321,35 @@ def _check_initial_member(node_id: int, address: str, peers: Peers, name: str) -
             f"the address of this node is {address}, but {name} contains {own.address} for node "
             f"{node_id}: the other nodes could not connect to it"
         )
+
+
+def first_membership(
+    cluster_id: str, nodes: Iterable[Peer], initial_peers: Peers | None = None
+) -> Membership:
+    """Return the first membership of a cluster of new nodes. Its UID is unique.
+
+    Without `initial_peers`, the ids are 1, 2 and so on, in the order of the machine names. The UID
+    is a hash that includes the random store ids.
+    """
+    if initial_peers is not None:
+        found = {peer.node_id: peer for peer in nodes}
+        peers = {
+            i: replace(p, store_id=found[i].store_id, name=found[i].name or p.name)
+            for i, p in initial_peers.items()
+        }
+    else:
+        ordered = sorted(nodes, key=lambda peer: (peer.machine_name, peer.store_id))
+        peers = {i: replace(peer, node_id=i) for i, peer in enumerate(ordered, start=1)}
+    fields = [
+        cluster_id,
+        MAX_FEATURE_LEVEL,
+        *(
+            (i, p.address, p.peer_address, p.name, p.store_id, p.initial_role, p.metadata.hex())
+            for i, p in peers.items()
+        ),
+    ]
+    cluster_uid = sha256(json.dumps(fields).encode()).hexdigest()[:32]
+    return Membership.of(peers, index=BOOTSTRAP_INDEX, cluster_uid=cluster_uid)
 
 
 def static_cluster_uid(cluster_id: str, peers: Peers) -> str:

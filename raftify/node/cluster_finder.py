@@ -3,11 +3,9 @@
 from __future__ import annotations
 
 import asyncio
-import json
 import logging
 from collections.abc import Callable, Coroutine, Iterable, Mapping
 from dataclasses import replace
-from hashlib import sha256
 from random import Random
 from typing import Final
 
@@ -26,6 +24,7 @@ from raftify.errors import (
     StorageError,
     StoreIdMismatch,
 )
+from raftify.node.bootstrap import first_membership
 from raftify.node.context import NodeContext
 from raftify.node.discovery import ClusterSettings, Discovery
 from raftify.node.loop_queue import RaftLoopExecutor
@@ -33,12 +32,10 @@ from raftify.node.membership_monitor import MembershipMonitor
 from raftify.node.raft_loop import RaftLoop
 from raftify.node.state import RunningState
 from raftify.peers import (
-    MAX_FEATURE_LEVEL,
     DiscoveryAnswer,
     InitialRole,
     Membership,
     Peer,
-    Peers,
     fingerprint,
 )
 from raftify.records import encode_peers
@@ -660,35 +657,6 @@ class ClusterFinder:
                     )
                 )
                 return
-
-
-def first_membership(
-    cluster_id: str, nodes: Iterable[Peer], initial_peers: Peers | None = None
-) -> Membership:
-    """Return the first membership of a cluster of new nodes. Its UID is unique.
-
-    Without `initial_peers`, the ids are 1, 2 and so on, in the order of the machine names. The UID
-    is a hash that includes the random store ids.
-    """
-    if initial_peers is not None:
-        found = {peer.node_id: peer for peer in nodes}
-        peers = {
-            i: replace(p, store_id=found[i].store_id, name=found[i].name or p.name)
-            for i, p in initial_peers.items()
-        }
-    else:
-        ordered = sorted(nodes, key=lambda peer: (peer.machine_name, peer.store_id))
-        peers = {i: replace(peer, node_id=i) for i, peer in enumerate(ordered, start=1)}
-    fields = [
-        cluster_id,
-        MAX_FEATURE_LEVEL,
-        *(
-            (i, p.address, p.peer_address, p.name, p.store_id, p.initial_role, p.metadata.hex())
-            for i, p in peers.items()
-        ),
-    ]
-    cluster_uid = sha256(json.dumps(fields).encode()).hexdigest()[:32]
-    return Membership.of(peers, index=BOOTSTRAP_INDEX, cluster_uid=cluster_uid)
 
 
 def _store(peer: Peer) -> str:
