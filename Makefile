@@ -7,7 +7,7 @@ BIN := $(VENV)/bin
 ARGS ?=
 SEEDS ?= 100
 SEED ?=
-WORKERS ?= 3
+WORKERS ?= 4
 
 # Each file marks an installed set of dependencies. It is updated when the dependencies change.
 RUN := $(VENV)/.installed-run

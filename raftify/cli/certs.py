@@ -69,5 +69,5 @@ def _revoke(arguments: argparse.Namespace, _decoders: Decoders) -> None:
     authority = _authority()(arguments.dir)
     for name in arguments.names:
         path = authority.revoke(name)
-        text = f"revoked {name}; copy {path} to all nodes and clients"
+        text = f"revoked {name} in {arguments.dir}/*/crl.pem; copy {path} to all nodes and clients"
         print_result({"name": name, "crl": str(path)}, text, raw=arguments.raw)

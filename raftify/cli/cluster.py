@@ -112,7 +112,9 @@ def _add_removal_commands(members: Commands) -> None:
         ("unblock", "allow blocked machines to join again"),
     ):
         command = _add_change(members, name, purpose, _block)
-        command.add_argument("names", nargs="+", metavar="NAME", help="name of a machine")
+        command.add_argument(
+            "names", nargs="+", metavar="NAME", help="name of a machine, not its id"
+        )
         command.set_defaults(unblock=name == "unblock")
 
 
@@ -302,6 +304,10 @@ async def _remove(client: RaftServiceClient, arguments: argparse.Namespace) -> M
 
 
 async def _block(client: RaftServiceClient, arguments: argparse.Namespace) -> Membership:
+    if arguments.unblock:
+        blocked = (await client.get_peers()).membership.blocked_names
+        for name in (name for name in arguments.names if name not in blocked):
+            print_warning(f"the machine {name!r} is not blocked")
     membership = await client.block_machines(arguments.names, unblock=arguments.unblock)
     for peer in membership.peers.values():
         if peer.machine_name in membership.blocked_names:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import argparse
+import os
 import textwrap
 from collections.abc import Callable
 from pathlib import Path
@@ -103,7 +104,11 @@ def add_address(parser: argparse.ArgumentParser, *, timeout: float, single: bool
         "TLS", "for clusters that use it; docs/guide/security.md describes the certificates"
     )
     tls.add_argument(
-        "--certs", type=Path, metavar="DIR", help="directory that `certs issue` has created"
+        "--certs",
+        type=Path,
+        metavar="DIR",
+        default=os.environ.get("RAFTIFY_TLS__DIRECTORY") or None,
+        help="directory that `certs issue` has created (default: $RAFTIFY_TLS__DIRECTORY)",
     )
     tls.add_argument(
         "--ca-cert", type=Path, metavar="FILE", help="CA certificate that verifies the nodes"

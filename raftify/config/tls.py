@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import re
 import ssl
 from collections.abc import Iterable
@@ -140,6 +141,11 @@ class TlsConfig:
 
     def problems(self) -> list[str]:
         """Return descriptions of all problems of the settings and the files."""
+        directory = self.directory
+        is_path = isinstance(directory, str | Path) and directory not in ("", _HIDDEN)
+        if is_path and not os.path.exists(str(self.ca_cert)):  # noqa: PTH110 - Path.exists can raise
+            hint = "directory must be certs/NAME, as created by `raftify-cli certs issue NAME`"
+            return [f"cannot read {self.ca_cert}: {hint}"]
         problems = self._setting_problems() + self._file_problems()
         return problems or _certificate_problems(self.ca_cert, self.cert, self.key)
 

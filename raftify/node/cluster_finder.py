@@ -354,7 +354,7 @@ class ClusterFinder:
         if silent or not peers:
             rejections = [discovery.rejections[a] for a in silent if a in discovery.rejections]
             names = ", ".join(silent or self._settings.addresses)
-            return None, "; ".join([f"an answer of {names}", *rejections])
+            return None, "; ".join([f"an answer of {names}", *dict.fromkeys(rejections)])
         old = [nodes[a].address for a in needed if a in answers and not answers[a].is_new]
         if old:
             return None, f"a leader: {', '.join(old)} has data of a cluster"
@@ -371,7 +371,11 @@ class ClusterFinder:
         if settings.initial_size is not None and len(peers) != settings.initial_size:
             return None, f"{settings.initial_size} new nodes; {len(peers)} were found"
         if len({peer.machine_name for peer in peers.values()}) < len(peers):
-            return None, "unique machine names: two nodes have the same `name`"
+            names = ", ".join(f"{p.machine_name!r} at {p.address}" for p in peers.values())
+            return (
+                None,
+                f"unique machine names: two nodes have the same `name` or certificate: {names}",
+            )
         if settings.initial_peers is not None:
             unknown = [p for p in peers.values() if p.node_id not in settings.initial_peers]
             if unknown or len(peers) < len(settings.initial_peers):

@@ -223,7 +223,8 @@ def check_machine_names(
             ):
                 raise JoinRejected(
                     f"two machines use the name {peer.machine_name!r}: node {other.node_id} at "
-                    f"{other.address} is active. Give each machine its own `name` and address"
+                    f"{other.address} is active. Give each machine its own `name` and address, and "
+                    "with TLS its own certificate"
                 )
 
 

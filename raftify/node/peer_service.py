@@ -9,7 +9,14 @@ from typing import BinaryIO, Final
 
 from raftify.core.raw_node import SnapshotStatus
 from raftify.core.types import INVALID_ID, ConfChangeV2, Message, Snapshot
-from raftify.errors import NodeRemoved, NodeStopped, PeerRejected, RaftifyError, StoreIdMismatch
+from raftify.errors import (
+    CertificateRejected,
+    NodeRemoved,
+    NodeStopped,
+    PeerRejected,
+    RaftifyError,
+    StoreIdMismatch,
+)
 from raftify.node.api import NodeService
 from raftify.node.authentication import Authenticator
 from raftify.node.conf_change import check_adds_only_itself
@@ -185,7 +192,8 @@ class PeerServiceImpl:
             self._logged[node_id] = (str(error), now)
             is_leaving = isinstance(error, NodeRemoved) and self._state.pending_leave_calls > 0
             must_stop = isinstance(error, NodeRemoved | StoreIdMismatch) and not is_leaving
-            level = logging.WARNING if must_stop else logging.INFO
+            needs_operator = must_stop or isinstance(error, CertificateRejected)
+            level = logging.WARNING if needs_operator else logging.INFO
         elif now - since >= _REPEAT_INTERVAL:
             self._logged[node_id] = (text, now)
             level = logging.WARNING

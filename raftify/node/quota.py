@@ -283,5 +283,5 @@ def _exceeded(node_ids: set[int]) -> QuotaExceeded:
     nodes = ", ".join(f"node {i}" for i in sorted(node_ids))
     return QuotaExceeded(
         f"the proposal exceeds the storage quota of {nodes}; nothing was appended. Retry later: a "
-        f"snapshot may free space. If this lasts, {_REMEDY}"
+        f"snapshot may free space. If this lasts, use smaller entries, {_REMEDY}"
     )

@@ -37,9 +37,10 @@ def authorize(
         handshake = replace(handshake, from_name=certified.machine_name)
     caller = service.identify(certified, handshake)
     if caller.role not in rpc.roles:
+        roles = [role for role in rpc.roles if role is not CallerRole.NON_MEMBER]
         raise PermissionDenied(
             f"the caller has the role {caller.role}, but {rpc.name} needs one of these roles: "
-            f"{', '.join(rpc.roles)}. See docs/guide/security.md"
+            f"{', '.join(roles)}. See docs/guide/security.md"
         )
     return caller
 

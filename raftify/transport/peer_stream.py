@@ -299,7 +299,8 @@ class PeerStream:
 
     def _on_connected(self) -> None:
         # After a stream error, each attempt connects and soon fails again.
-        level = logging.INFO if self._stream_error is None else logging.DEBUG
+        is_renewed = self._was_connected and self._lost_since is None
+        level = logging.INFO if self._stream_error is None and not is_renewed else logging.DEBUG
         self._logger.log(level, "connected to %s", self._name)
         self._was_connected = True
         self._lost_since = None
@@ -320,7 +321,7 @@ class PeerStream:
             since = self._lost_since
             if since is not None and self._loop.time() - since > _KEEP_QUEUE_SECONDS:
                 self._on_rejected(typed)
-            return self._on_connection_lost(str(typed))
+            return self._on_connection_lost(str(typed), logging.DEBUG)
         if error is None or error.code() in _UNREACHABLE_CODES:
             return self._on_connection_lost(
                 describe(error) if error is not None else "it closed the stream"
@@ -341,14 +342,14 @@ class PeerStream:
         self._queue.clear()
         self._report_unreachable()
 
-    def _on_connection_lost(self, reason: str) -> tuple[float, float]:
+    def _on_connection_lost(self, reason: str, level: int = logging.INFO) -> tuple[float, float]:
         """Return the range of the delay before the next attempt. It grows with each failure."""
         now = self._loop.time()
         if self._lost_since is None:
             self._lost_since = now
             self._stream_error = None
             event = "lost connection to" if self._was_connected else "cannot connect yet to"
-            self._logger.info("%s %s: %s", event, self._name, reason)
+            self._logger.log(level, "%s %s: %s", event, self._name, reason)
         elif now - self._lost_since > _KEEP_QUEUE_SECONDS:
             self._queue.clear()
         self._report_unreachable()

@@ -264,7 +264,10 @@ def classify_connection_error(
     """
     if tls is None:
         if _CLOSED.search(details):
-            hint = "it closed the connection immediately; if it requires TLS, set Config.tls"
+            hint = (
+                "it closed the connection immediately; if it requires TLS, set Config.tls, or "
+                "--certs on the command line"
+            )
             return PeerUnreachable(f"cannot connect to {where}: {hint} ({details})")
         return _unreachable(where, details)
     if verify := _VERIFY.search(details):
