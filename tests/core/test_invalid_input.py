@@ -197,17 +197,18 @@ def test_a_response_without_a_term_is_accepted() -> None:
 
 
 @pytest.mark.parametrize("kind", [MessageType.APPEND, MessageType.HEARTBEAT_RESPONSE])
-def test_a_very_high_term_is_accepted(kind: MessageType) -> None:
-    """Paper section 5.1 has no limit.
-
-    With check_quorum, vote requests with such a term are ignored.
-    """
+def test_one_message_raises_the_term_by_a_limited_step(kind: MessageType) -> None:
+    """With check_quorum, vote requests are ignored even below the limit."""
     raw = new_leader()
-    raw.step(Message(kind, from_=2, term=FAR, index=2, log_term=2))
-    assert (raw.raft.term, role(raw)) == (FAR, Role.FOLLOWER)
+    highest = raw.raft.term + 2**32
+    with pytest.raises(MalformedMessage, match="above the term"):
+        raw.step(Message(kind, from_=2, term=highest + 1, index=2, log_term=2))
+    assert role(raw) is Role.LEADER
+    raw.step(Message(kind, from_=2, term=highest, index=2, log_term=2))
+    assert (raw.raft.term, role(raw)) == (highest, Role.FOLLOWER)
     guarded = new_raw_node(initial_storage(VOTERS), check_quorum=True)
     guarded.step(Message(MessageType.HEARTBEAT, from_=2, term=2))
-    guarded.step(Message(MessageType.REQUEST_VOTE, from_=3, term=FAR, index=9, log_term=9))
+    guarded.step(Message(MessageType.REQUEST_VOTE, from_=3, term=highest, index=9, log_term=9))
     assert guarded.raft.term == 2
 
 

@@ -60,7 +60,7 @@ async def node(name: str, address: str, first: str) -> AsyncIterator[Raft[Tally]
 
 async def test_the_client_connects_to_the_node() -> None:
     address = free_address()
-    namespace: dict[str, Any] = {**globals(), "Store": Tally, "ME": address, "CLUSTER": [address]}
+    namespace: dict[str, Any] = {"Store": Tally, "ME": address, "CLUSTER": [address]}
     flags = ast.PyCF_ALLOW_TOP_LEVEL_AWAIT
     await eval(compile(snippet("python"), PAGE.name, "exec", flags=flags), namespace)
     assert namespace["raft"].state_machine().counts["over TLS"] == 1

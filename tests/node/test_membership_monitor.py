@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import Sequence
+from dataclasses import replace
 from types import SimpleNamespace
 from typing import Any
 
@@ -34,7 +35,7 @@ def make_monitor(transport: RecordingTransport, store_id: str = "own") -> Member
         name="",
         term=1,
         leader_id=2,
-        membership=Membership.of(peers, index=1),
+        membership=replace(Membership.of(peers, index=1), feature_level=0),
     )
     raft = SimpleNamespace(promotable=True)
     context: Any = SimpleNamespace(
@@ -64,7 +65,7 @@ def test_rejections_cause_at_most_one_probe_per_tick() -> None:
 
 
 def test_the_store_id_is_announced_to_every_member_repeatedly() -> None:
-    """The log does not contain the store ids of static members (decision 19)."""
+    """At feature level 0, nodes do not add their store ids to the log (decision 19)."""
     transport = RecordingTransport()
     monitor = make_monitor(transport, store_id="")
     monitor.on_tick()

@@ -10,6 +10,7 @@ from raftify.errors import NodeRemoved
 from raftify.testing.simulation import SimulatedCluster
 from tests.integration.machines import Tally
 from tests.regressions.simulation import simulated
+from tests.regressions.test_cluster_uid import reject
 
 LOGGER = logging.getLogger("tests.peer_service")
 REMOVED = NodeRemoved("node 1 was removed")
@@ -23,7 +24,7 @@ async def test_the_removal_of_a_leaving_node_is_not_a_warning(
     caplog.set_level(logging.INFO, LOGGER.name)
     node = cluster.nodes[1]
     node.runtime.state.pending_leave_calls = 1
-    node.runtime.context.transport.service.report_rejected(2, REMOVED)  # type: ignore[attr-defined]
+    reject(cluster, 2, REMOVED)
     await node.outcome()
     logged = [
         (r.levelno, r.getMessage()) for r in caplog.records if "rejected by" in r.getMessage()
@@ -37,7 +38,7 @@ async def test_the_removal_of_another_node_is_a_warning(
 ) -> None:
     caplog.set_level(logging.INFO, LOGGER.name)
     node = cluster.nodes[1]
-    node.runtime.context.transport.service.report_rejected(2, REMOVED)  # type: ignore[attr-defined]
+    reject(cluster, 2, REMOVED)
     with pytest.raises(NodeRemoved):
         await node.outcome()
     assert [r.levelname for r in caplog.records if "rejected by" in r.getMessage()] == ["WARNING"]

@@ -22,7 +22,7 @@ INDEPENDENT = {
 }
 #: Names that a page uses without a definition.
 DEFINITIONS = {
-    "security.md": "Store, address = HashStore, '127.0.0.1:7171'\n",
+    "security.md": "Store, ME, CLUSTER = HashStore, 'a:1', ['a:1']\n",
 }
 #: Pages with incomplete code, for developers of raftify.
 NOT_CHECKED = {"storage.md"}

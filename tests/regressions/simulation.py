@@ -53,7 +53,7 @@ def simulated(
                 config=Config(**settings),
                 observers=[AllInvariants()] if invariants else [],
                 logger=logger,
-                timeout=100_000,
+                timeout=5_000,
             )
 
         signature = inspect.signature(test)

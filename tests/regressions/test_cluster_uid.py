@@ -145,9 +145,11 @@ async def test_unknown_cluster_uids_are_not_compared(cluster: SimulatedCluster) 
         service.check_handshake(replace(handshake, cluster_uid="theirs"))
 
 
-def reject_node_1(cluster: SimulatedCluster, by: int, error: NodeRemoved | StoreIdMismatch) -> None:
-    """Report `error` to node 1, with the proof of node `by` if that is a member."""
-    service = service_of(cluster.nodes[1])
+def reject(
+    cluster: SimulatedCluster, by: int, error: NodeRemoved | StoreIdMismatch, *, to: int = 1
+) -> None:
+    """Report `error` to node `to`, with the proof of node `by` if that is a member."""
+    service = service_of(cluster.nodes[to])
     if by in cluster.nodes:
         service_of(cluster.nodes[by])._authenticator.sign(error, service.handshake(by))
     service.report_rejected(by, error)
@@ -160,11 +162,11 @@ async def test_a_node_stops_only_if_more_than_half_of_the_others_reject_it(
     node = cluster.nodes[1]
     service = service_of(node)
     for peer_id in (2, 2, 3, 9):
-        reject_node_1(cluster, peer_id, NodeRemoved("node 1 was removed"))
+        reject(cluster, peer_id, NodeRemoved("node 1 was removed"))
     service.report_rejected(4, PeerRejected("not this cluster"))
     await asyncio.sleep(5)
     assert node.running
-    reject_node_1(cluster, 4, StoreIdMismatch("another store"))
+    reject(cluster, 4, StoreIdMismatch("another store"))
     with pytest.raises(StoreIdMismatch):
         await node.outcome()
 
@@ -180,14 +182,14 @@ async def test_each_rejection_triggers_a_new_probe_of_the_other_members(
     probes: list[int] = []
     service._monitor.contact_members_soon = lambda: probes.append(1)  # type: ignore[method-assign]
     for _ in range(3):
-        reject_node_1(cluster, 2, NodeRemoved("node 1 was removed"))
+        reject(cluster, 2, NodeRemoved("node 1 was removed"))
     assert len(probes) == 3
 
 
 @simulated(2)
 async def test_in_a_cluster_of_two_one_rejection_is_sufficient(cluster: SimulatedCluster) -> None:
     node = cluster.nodes[1]
-    reject_node_1(cluster, 2, StoreIdMismatch("another store"))
+    reject(cluster, 2, StoreIdMismatch("another store"))
     with pytest.raises(StoreIdMismatch):
         await node.outcome()
 

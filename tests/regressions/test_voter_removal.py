@@ -24,6 +24,7 @@ from raftify.node.removal import check_not_removed
 from raftify.peers import Membership
 from raftify.testing.simulation import LinkConditions, SimulatedCluster, SimulatedNode
 from tests.regressions.simulation import follower, membership, one, simulated
+from tests.regressions.test_cluster_uid import reject
 
 REMOVE, LEARN = ConfChangeType.REMOVE_NODE, ConfChangeType.ADD_LEARNER_NODE
 
@@ -236,10 +237,10 @@ async def test_the_confirmation_of_a_leader_acked_by_a_quorum_is_sufficient(
 ) -> None:
     leader, (*_, node) = await leader_and_followers(cluster)
     text = f"node {node.id} was removed"
-    service_of(node).report_rejected(leader.id, NodeRemoved(text))
+    reject(cluster, leader.id, NodeRemoved(text), to=node.id)
     await asyncio.sleep(3)
     assert node.running
-    service_of(node).report_rejected(leader.id, NodeRemoved(text, acked_by_quorum=True))
+    reject(cluster, leader.id, NodeRemoved(text, acked_by_quorum=True), to=node.id)
     with pytest.raises(NodeRemoved):
         await node.outcome()
 

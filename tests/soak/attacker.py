@@ -19,7 +19,13 @@ from raftify.core.types import Message, MessageType, Snapshot, SnapshotMetadata
 from raftify.errors import NodeRemoved, RaftifyError
 from raftify.peers import Peer
 from raftify.records import SnapshotDescriptor
-from raftify.transport.handshake import Metadata, is_accepted, read_handshake, rejection_proof
+from raftify.transport.handshake import (
+    Metadata,
+    is_accepted,
+    read_handshake,
+    rejection_proof,
+    sender_proof,
+)
 from raftify.transport.rpc_errors import Context, abort, final_status, typed_error_in
 from raftify.transport.tls import server_credentials
 from raftify.wire import codec
@@ -75,7 +81,8 @@ class Attacker:
             handshake = read_handshake(context.invocation_metadata())
             callers[handshake.from_id] += 1
             error = NodeRemoved(f"{FORGED}: delete your data", acked_by_quorum=True)
-            error.proof = rejection_proof(self.peer.store_id, error, handshake)
+            key = sender_proof(self.peer.store_id, handshake.to_id, handshake.from_id)
+            error.proof = rejection_proof(key, error, handshake)
             await abort(context, error)
 
         methods: dict[str, grpc.RpcMethodHandler[bytes, bytes]]
