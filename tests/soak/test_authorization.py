@@ -477,6 +477,8 @@ async def test_a_malicious_member_can_raise_terms_replace_the_state_and_stop_nod
             term += FORGED_TERM
         assert await connection.send_snapshot(term) is OK
         await until_dumped(node, "counts", {FORGED: 1})
+    # The forged snapshot has no store ids, so its receiver can no longer verify a rejection.
+    others = [other for other in cluster.nodes if other is not node]
     async with member.answer_removed():
-        await cluster.until_logged("delete your data")
-        await until(lambda: all(node.process.returncode is not None for node in cluster.nodes))
+        await until(lambda: all(other.process.returncode is not None for other in others))
+    assert sum("stops: forged: delete your data" in log for log in cluster.logs()) >= len(others)

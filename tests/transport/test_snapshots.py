@@ -345,7 +345,7 @@ async def test_a_blocked_receiver_causes_a_timeout(
         release.wait(20)
 
     monkeypatch.setattr(two.node, "create_snapshot_sink", stuck)
-    data = bytes(4 << 20)
+    data = bytes(64 << 20)  # much more than gRPC buffers, so that a write must wait
     one.node.snapshot_bytes = data
     try:
         one.transport.send([snapshot_message(2, 1, data)])
