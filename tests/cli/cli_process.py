@@ -64,7 +64,7 @@ class CliProcess:
     async def run_json(self, *arguments: object) -> Any:
         """Run a command that must succeed, without a warning. Returns its JSON output."""
         code, out, err = await self.run(*arguments, "--json")
-        assert (code, err) == (EXIT_OK, "")
+        assert (code, err) == (EXIT_OK, ""), err
         return json.loads(out)
 
     async def run_rejected(self, *arguments: object) -> str:
