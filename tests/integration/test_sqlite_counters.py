@@ -21,8 +21,12 @@ from tests.ports import free_address
 
 
 class TestSqliteCounters(StateMachineSuite):
+    @pytest.fixture(autouse=True)
+    def _use_directory(self, tmp_path: Path) -> None:
+        self._directory = tmp_path
+
     def make(self) -> SqliteCounters:
-        return SqliteCounters(Path(mkdtemp(prefix="raftify-counters-"), "counters.sqlite"))
+        return SqliteCounters(Path(mkdtemp(dir=self._directory), "counters.sqlite"))
 
     def entries(self) -> Sequence[bytes]:
         return [b"a", b"b", b"a", b"\xff", b""]

@@ -6,6 +6,7 @@ import asyncio
 import multiprocessing
 import os
 import signal
+import socket
 import time
 from collections.abc import Sequence
 from multiprocessing.connection import Connection
@@ -14,7 +15,9 @@ import pytest
 
 from raftify.config import Config
 from raftify.core.types import Message
+from raftify.errors import PeerUnreachable
 from raftify.peers import Peer
+from raftify.transport.channel import Dialer
 from raftify.transport.grpc_transport import GrpcTransport
 from tests.ports import free_port
 from tests.transport.fakes import LOGGER, PATIENCE, FakeNode, Machines, message
@@ -88,3 +91,13 @@ async def _repeat(transport: GrpcTransport) -> None:
     while True:
         transport.send([message(2, 1, int(loop.time() * 1000))])
         await asyncio.sleep(0.05)
+
+
+async def test_close_leaves_no_operation_for_the_next_event_loop() -> None:
+    before = asyncio.all_tasks()
+    with socket.create_server(("127.0.0.1", 0)) as silent:
+        dialer = Dialer(f"127.0.0.1:{silent.getsockname()[1]}", Config())
+        with pytest.raises(PeerUnreachable, match="frozen"):
+            await dialer.stub(timeout=0.05)
+        await dialer.close()
+        assert asyncio.all_tasks() == before
