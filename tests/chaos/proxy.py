@@ -138,6 +138,7 @@ class ProxyNetwork(Network):
         finally:
             for end in ends:
                 end.close()
+            for end in ends:  # `close` of the network may cancel this wait
                 with contextlib.suppress(OSError):
                     await end.wait_closed()
 
