@@ -34,6 +34,7 @@ from raftify.errors import (
     NodeStopped,
     NoLeader,
     RaftifyError,
+    is_retryable,
 )
 from raftify.leader_tasks import LeaderCallback, LeaderTask
 from raftify.node.bootstrap import (
@@ -501,13 +502,22 @@ class Raft(MembershipChanges, Generic[Machine_co]):
             LocalApplyPending: the entry took effect, but not yet on this node. It has the result.
             NodeStopped: this node stopped.
         """
-        wanted, node = payload(data), self._node
+        wanted, node = data if type(data) is bytes else payload(data), self._node
         if wait_for_apply is not True:
             check_bool("wait_for_apply", wait_for_apply)
         timeout = seconds(timeout, node.config.proposal_timeout)
+        loop = node.state.check_loop()
         if term is not None:
-            node.state.check_loop()
             return await node.api.propose(wanted, timeout=timeout, term=_check_term(term))
+        if node.state.is_leader:
+            # Optimized: the first attempt of a leader needs no closure and no further coroutine.
+            deadline = loop.time() + timeout
+            try:
+                return await node.api.submit(wanted, loop.create_future(), deadline)
+            except RaftifyError as error:
+                if not is_retryable(error):
+                    raise
+            timeout = deadline - loop.time()
         return await node.leader.call(
             lambda leader, remaining: leader.propose(wanted, timeout=remaining),
             timeout=timeout,

@@ -21,7 +21,6 @@ from raftify.errors import (
     SnapshotTemporarilyUnavailable,
     UnsupportedFeatureLevel,
 )
-from raftify.node.applier import EMPTY_PROPOSAL
 from raftify.node.bootstrap import initialize
 from raftify.node.conf_change import (
     check_active_quorum,
@@ -35,7 +34,7 @@ from raftify.node.conf_change import (
 from raftify.node.context import NodeContext
 from raftify.node.leader_client import LeaderClient
 from raftify.node.leader_transfer import LeaderTransfer
-from raftify.node.loop_queue import Proposal, RaftLoopExecutor
+from raftify.node.loop_queue import RaftLoopExecutor
 from raftify.node.raft_loop import RaftLoop
 from raftify.node.removal import VoterRemoval
 from raftify.node.snapshot_turns import SnapshotTurns
@@ -125,23 +124,25 @@ class NodeService:
     def propose(self, data: bytes, *, timeout: float, term: int = 0) -> asyncio.Future[bytes]:
         """See `NodeApi.propose`. If `term` is not 0, only the leader of that term appends it."""
         loop = asyncio.get_running_loop()
-        future: asyncio.Future[bytes] = loop.create_future()
-        try:
-            self._check_payload(data)
-            context = b"" if data else EMPTY_PROPOSAL
-            self._queue.put_proposal(Proposal(data, context, future, loop.time() + timeout, term))
-        except RaftifyError as error:
-            future.set_exception(error)
+        return self.submit(data, loop.create_future(), loop.time() + timeout, term)
+
+    def submit(
+        self, data: bytes, future: asyncio.Future[bytes], deadline: float, term: int = 0
+    ) -> asyncio.Future[bytes]:
+        """Do the same as `propose` with the given `future`. `deadline` is a time of the loop."""
+        if isinstance(data, bytes) and len(data) <= self._config.max_proposal_bytes:
+            self._queue.put_proposal((data, future, deadline, term))
+        else:
+            future.set_exception(self._invalid_payload(data))
         return future
 
-    def _check_payload(self, data: bytes) -> None:
+    def _invalid_payload(self, data: object) -> RaftifyError:
         if not isinstance(data, bytes):
-            raise ConfigError(f"a proposal must be bytes, not {type(data).__name__}")
-        limit = self._config.max_proposal_bytes
-        if len(data) > limit:
-            raise ProposalTooLarge(
-                f"the proposal has {len(data)} bytes; Config.max_proposal_bytes allows {limit}"
-            )
+            return ConfigError(f"a proposal must be bytes, not {type(data).__name__}")
+        return ProposalTooLarge(
+            f"the proposal has {len(data)} bytes; Config.max_proposal_bytes allows "
+            f"{self._config.max_proposal_bytes}"
+        )
 
     async def read_index(self, *, timeout: float) -> int:
         self._state.check_loop()

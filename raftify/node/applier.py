@@ -166,7 +166,12 @@ class Applier:
             self._put_back(entries[command[0] + 1 - low :])
             entries = entries[: command[0] + 1 - low]
         self._busy_until = entries[-1].index
-        payloads = [state_machine_payload(entry) for entry in entries]
+        payloads = [
+            state_machine_payload(entry)
+            if entry.entry_type or entry.context
+            else entry.data or None
+            for entry in entries
+        ]
         stored = self._runner.stored_index + 1 - low
         if stored > 0:
             payloads[:stored] = [None] * min(stored, len(payloads))

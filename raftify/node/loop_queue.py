@@ -8,7 +8,7 @@ from __future__ import annotations
 import asyncio
 from collections import deque
 from collections.abc import Callable, Sequence
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, TypeAlias, TypeVar
 
 from raftify.core.raw_node import RawNode
 from raftify.core.types import Message, Role
@@ -24,19 +24,10 @@ from raftify.node.state import NodeState
 
 T = TypeVar("T")
 
-
-class Proposal(NamedTuple):
-    """A proposed entry, and the future that receives its result or error.
-
-    `deadline` is a time of the event loop. If `term` is not 0, only the leader of that term may
-    append the entry.
-    """
-
-    data: bytes
-    context: bytes
-    future: asyncio.Future[bytes]
-    deadline: float
-    term: int = 0
+#: The data of a proposed entry, the future for its result, the deadline as a time of the event
+#: loop, and a term. If that is not 0, only its leader may append the entry. Optimized: creating an
+#: instance of a class takes ten times as long.
+Proposal: TypeAlias = tuple[bytes, asyncio.Future[bytes], float, int]
 
 
 class RaftLoopQueue:
@@ -55,7 +46,7 @@ class RaftLoopQueue:
         self._drop_count = 0
         self.messages: deque[Message] = deque()
         self.calls: deque[Callable[[], None]] = deque()
-        self.proposals: deque[Proposal] = deque()
+        self.proposals: list[Proposal] = []
         self.tick_due = False
 
     def __len__(self) -> int:
@@ -121,17 +112,18 @@ class RaftLoopQueue:
         self._wake.set()
 
     def put_proposal(self, proposal: Proposal) -> None:
-        """Add a proposal.
-
-        Raises:
-            Overloaded: the queue is full.
-            NodeStopped: the node is not running.
-        """
-        self.check_open()
-        if len(self.proposals) >= self._limit:
-            raise Overloaded(f"{self._limit} proposals are pending already; retry more slowly")
-        self.proposals.append(proposal)
-        self._wake.set()
+        """Add a proposal, or let its future fail with NodeStopped or Overloaded."""
+        _, future, _, _ = proposal
+        if self._closed is not None:
+            future.set_exception(NodeStopped(str(self._closed)))
+        elif len(self.proposals) >= self._limit:
+            future.set_exception(
+                Overloaded(f"{self._limit} proposals are pending already; retry more slowly")
+            )
+        else:
+            if not self.proposals:
+                self._wake.set()
+            self.proposals.append(proposal)
 
     def put_tick(self) -> None:
         """Request a tick. Ticks that were not processed in time count as one."""

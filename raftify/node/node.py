@@ -39,7 +39,7 @@ from raftify.node.promotion import JoiningMembers
 from raftify.node.raft_loop import RaftLoop
 from raftify.node.snapshots import SnapshotManager
 from raftify.node.state import NodeState, PeerActivity, RunningState
-from raftify.node.state_machine_runner import Rejection, StateMachineRunner
+from raftify.node.state_machine_runner import StateMachineRunner
 from raftify.node.tasks import (
     BackgroundTasks,
     Executors,
@@ -418,18 +418,8 @@ class RaftNode(Generic[Machine_co]):
     # -- events of the parts ----------------------------------------------------------------
 
     def _on_applied(self, entries: Sequence[Entry], results: Sequence[bytes]) -> None:
-        """Resolve the proposals of `entries`, which the state machine has applied."""
         self.state.applied = entries[-1].index
-        waiters = self.raft_loop.requests.proposals
-        if len(waiters):
-            for entry, result in zip(entries, results, strict=True):
-                future = waiters.pop(term=entry.term, index=entry.index)
-                if future is None:
-                    continue
-                if type(result) is Rejection:
-                    future.set_exception(result.error())
-                else:
-                    future.set_result(result)
+        self.raft_loop.requests.on_applied(entries, results)
         self._snapshots.on_applied(entries)
         self.state.notify()
 

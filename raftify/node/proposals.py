@@ -7,11 +7,12 @@ index distinguish the entry from another one that replaced it.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from contextlib import suppress
-from typing import Final, Generic, NamedTuple, TypeVar
+from itertools import repeat
+from typing import Final, Generic, TypeVar
 
-from raftify.core.types import Entry, Role
+from raftify.core.types import Entry, EntryType, Role
 from raftify.errors import (
     DeadlineExceeded,
     NodeStopped,
@@ -22,9 +23,11 @@ from raftify.errors import (
     RaftifyError,
     Rejected,
 )
+from raftify.node.applier import EMPTY_PROPOSAL
 from raftify.node.context import NodeContext
 from raftify.node.loop_queue import Proposal
 from raftify.node.quota import StorageQuota
+from raftify.node.state_machine_runner import Rejection
 
 T = TypeVar("T")
 
@@ -72,8 +75,23 @@ class RequestQueue:
 
     def process(self) -> None:
         """Pass the queued requests to the core."""
-        self._process_proposals()
-        self._process_reads()
+        if self._queue.proposals:
+            self._process_proposals()
+        if self._new_reads:
+            self._process_reads()
+
+    def on_applied(self, entries: Sequence[Entry], results: Sequence[bytes]) -> None:
+        """Resolve the proposals of `entries`, which the state machine has applied."""
+        if not self.proposals:
+            return
+        for entry, result in zip(entries, results, strict=True):
+            future = self.proposals.pop(entry.term, entry.index)
+            if future is None:
+                continue
+            if type(result) is Rejection:
+                future.set_exception(result.error())
+            else:
+                future.set_result(result)
 
     def expire(self, now: float) -> None:
         """Fail the requests whose deadline has passed."""
@@ -82,83 +100,87 @@ class RequestQueue:
 
     def reject_pending(self, make_error: Callable[[], RaftifyError]) -> None:
         """Fail all pending requests. Called when the node stops."""
-        for proposal in self._queue.proposals:
-            _fail(proposal.future, make_error())
-        self._queue.proposals.clear()
-        for future, _ in self._new_reads:
+        for _, future, _, _ in self._queue.proposals:
             _fail(future, make_error())
+        self._queue.proposals.clear()
+        for read, _ in self._new_reads:
+            _fail(read, make_error())
         self._new_reads.clear()
         self.proposals.fail_all(make_error)
         self.reads.fail_all(make_error)
 
     def _process_proposals(self) -> None:
         queued = self._queue.proposals
-        if not queued:
-            return
         if self._raw.raft.role is not Role.LEADER:
-            while queued:
-                _fail(queued.popleft().future, self._not_leader())
+            for _, future, _, _ in queued:
+                _fail(future, self._not_leader())
+            queued.clear()
             return
-        batch = [queued.popleft() for _ in range(min(len(queued), _MAX_PROPOSALS_PER_ITERATION))]
+        batch = queued[:_MAX_PROPOSALS_PER_ITERATION]
+        del queued[:_MAX_PROPOSALS_PER_ITERATION]
         if queued:
             self._queue.wake()
-        pending = [p for p in batch if not p.future.done()]
-        self._propose([p for p in pending if not p.term or self._check_term(p)])
+        pending = []
+        for proposal in batch:
+            _, future, _, term = proposal
+            if not future.done() and (not term or self._check_term(future, term)):
+                pending.append(proposal)
+        self._propose(pending)
 
-    def _check_term(self, proposal: Proposal) -> bool:
+    def _check_term(self, future: asyncio.Future[bytes], wanted: int) -> bool:
         term = self._raw.raft.term
-        if proposal.term == term:
+        if wanted == term:
             return True
-        _fail(
-            proposal.future,
+        future.set_exception(
             NotLeader(
-                f"the proposal is for the leader of term {proposal.term}, but the term is now "
-                f"{term}; nothing was appended"
-            ),
+                f"the proposal is for the leader of term {wanted}, but the term is now {term}; "
+                "nothing was appended"
+            )
         )
         return False
 
     def _propose(self, proposals: list[Proposal]) -> None:
         if not proposals:
             return
-        size = sum([len(p.data) for p in proposals])
+        payloads, futures, deadlines, _ = zip(*proposals, strict=True)
+        size = sum(map(len, payloads))
         if size > self._max_uncommitted_bytes and len(proposals) > 1:
             # If nothing else is uncommitted, the core accepts a batch of any size.
             self._propose_halves(proposals)
             return
         try:
             self._quota.check(size, len(proposals))
-            term, index = self._propose_entries(proposals)
+            term, index = self._propose_entries(payloads, futures)
         except (Overloaded, QuotaExceeded) as error:
             if len(proposals) == 1:
-                _fail(proposals[0].future, error)
+                _fail(futures[0], error)
                 return
             # The core accepts all entries of a batch or none. Half of them may fit.
             self._propose_halves(proposals)
             return
         except Rejected as error:
-            for proposal in proposals:
-                _fail(proposal.future, _clone_error(error))
+            for future in futures:
+                _fail(future, _clone_error(error))
             return
         self._quota.admit(size, len(proposals))
         self._on_sent()
-        add = self.proposals.add
-        for proposal in proposals:
-            add(term=term, index=index, future=proposal.future, deadline=proposal.deadline)
-            index += 1
+        self.proposals.add_all(term, index, futures, deadlines)
 
-    def _propose_entries(self, proposals: list[Proposal]) -> tuple[int, int]:
+    def _propose_entries(
+        self, payloads: Sequence[bytes], futures: Sequence[asyncio.Future[bytes]]
+    ) -> tuple[int, int]:
+        normal = EntryType.NORMAL
         try:
             return self._raw.propose_batch(
-                [Entry(data=p.data, context=p.context) for p in proposals]
+                [Entry(normal, 0, 0, data, b"" if data else EMPTY_PROPOSAL) for data in payloads]
             )
         except Rejected:
             raise
         except Exception as error:
             # The node stops with this error. The futures are in no queue anymore, so
             # `reject_pending` would not find them.
-            for proposal in proposals:
-                _fail(proposal.future, NodeStopped(f"the node stopped because of: {error}"))
+            for future in futures:
+                _fail(future, NodeStopped(f"the node stopped because of: {error}"))
             raise
 
     def _propose_halves(self, proposals: list[Proposal]) -> None:
@@ -167,20 +189,12 @@ class RequestQueue:
         self._propose(proposals[half:])
 
     def _process_reads(self) -> None:
-        if not self._new_reads:
-            return
         reads, self._new_reads = self._new_reads, []
         if self._raw.raft.role is not Role.LEADER:
             for future, _ in reads:
                 _fail(future, self._not_leader())
             return
         self._raw.read_index(self.reads.start_round(reads))
-
-
-class _Waiter(NamedTuple, Generic[T]):
-    term: int
-    future: asyncio.Future[T]
-    deadline: float
 
 
 class EntryWaiters(Generic[T]):
@@ -191,30 +205,44 @@ class EntryWaiters(Generic[T]):
 
     def __init__(self, kind: str) -> None:
         self._kind = kind
-        self._waiters: dict[int, _Waiter[T]] = {}
+        #: By index: the term of the entry, the future, and its deadline.
+        self._waiters: dict[int, tuple[int, asyncio.Future[T], float]] = {}
         self._next_deadline = float("inf")
 
     def __len__(self) -> int:
         return len(self._waiters)
 
     def add(self, *, term: int, index: int, future: asyncio.Future[T], deadline: float) -> None:
-        self._waiters[index] = _Waiter(term, future, deadline)
-        self._next_deadline = min(self._next_deadline, deadline)
+        self.add_all(term, index, [future], [deadline])
 
-    def pop(self, *, term: int, index: int) -> asyncio.Future[T] | None:
+    def add_all(
+        self,
+        term: int,
+        index: int,
+        futures: Sequence[asyncio.Future[T]],
+        deadlines: Sequence[float],
+    ) -> None:
+        """Add the futures of the consecutive entries from `index` on."""
+        self._waiters.update(enumerate(zip(repeat(term), futures, deadlines), index))
+        self._next_deadline = min(self._next_deadline, *deadlines)
+
+    def pop(self, term: int, index: int) -> asyncio.Future[T] | None:
         """Remove and return the future that waits for this entry, or None.
 
         A future that waits for another entry at the same index fails: that entry was replaced and
         will never be applied.
         """
         waiter = self._waiters.pop(index, None)
-        if waiter is None or waiter.future.done():
+        if waiter is None:
             return None
-        if waiter.term == term:
-            return waiter.future
-        waiter.future.set_exception(
+        wanted_term, future, _ = waiter
+        if future.done():
+            return None
+        if wanted_term == term:
+            return future
+        future.set_exception(
             ProposalDropped(
-                f"the {self._kind} at index {index} of term {waiter.term} was replaced by an "
+                f"the {self._kind} at index {index} of term {wanted_term} was replaced by an "
                 f"entry of term {term}; it will never take effect"
             )
         )
@@ -223,22 +251,22 @@ class EntryWaiters(Generic[T]):
     def fail_all(self, make_error: Callable[[], RaftifyError]) -> None:
         waiters, self._waiters = self._waiters, {}
         self._next_deadline = float("inf")
-        for waiter in waiters.values():
-            if not waiter.future.done():
-                waiter.future.set_exception(make_error())
+        for _, future, _ in waiters.values():
+            if not future.done():
+                future.set_exception(make_error())
 
     def expire(self, now: float) -> None:
         """Fail the futures whose deadline has passed."""
         if now < self._next_deadline:
             return
         self._next_deadline = float("inf")
-        for index, waiter in list(self._waiters.items()):
-            if waiter.deadline > now and not waiter.future.done():
-                self._next_deadline = min(self._next_deadline, waiter.deadline)
+        for index, (_, future, deadline) in list(self._waiters.items()):
+            if deadline > now and not future.done():
+                self._next_deadline = min(self._next_deadline, deadline)
                 continue
             del self._waiters[index]
-            if not waiter.future.done():
-                waiter.future.set_exception(
+            if not future.done():
+                future.set_exception(
                     DeadlineExceeded(
                         f"the {self._kind} at index {index} was appended but not applied before "
                         "its deadline; it may still take effect"

@@ -7,7 +7,7 @@ from collections.abc import Callable
 from contextvars import ContextVar
 from dataclasses import dataclass
 from enum import StrEnum
-from typing import ClassVar, ParamSpec, Self, TypeVar
+from typing import Final, ParamSpec, Self, TypeVar
 
 from raftify.core.types import INVALID_ID, Role
 from raftify.errors import ConfigError, DeadlineExceeded, NodeStopped
@@ -36,8 +36,6 @@ class StateMachineCall:
     machine starts itself are not recognized.
     """
 
-    _current: ClassVar[ContextVar[StateMachineCall | None]] = ContextVar("call", default=None)
-
     def __init__(self, state_machine: object, name: str = "", start: float = 0.0) -> None:
         self.state_machine = state_machine
         self.name = name
@@ -46,25 +44,24 @@ class StateMachineCall:
         self.is_active = False
 
     def __enter__(self) -> Self:
-        self._token = self._current.set(self)
+        self._token = _CURRENT_CALL.set(self)
         self.is_active = True
         return self
 
     def __exit__(self, *error: object) -> None:
         self.is_active = False
-        self._current.reset(self._token)
+        _CURRENT_CALL.reset(self._token)
 
     def run(self, function: Callable[P, T], *args: P.args, **kwargs: P.kwargs) -> T:
         """Call `function` in this call, on the current thread."""
         with self:
             return function(*args, **kwargs)
 
-    @classmethod
-    def of(cls, state_machine: object) -> StateMachineCall | None:
-        """Return the call of `state_machine` that the current code runs in."""
-        call = cls._current.get()
-        is_inside = call is not None and call.is_active and call.state_machine is state_machine
-        return call if is_inside else None
+
+_CURRENT_CALL: Final[ContextVar[StateMachineCall | None]] = ContextVar("call", default=None)
+# Optimized: reading a global is faster than reading an enum member.
+_LEADER: Final = Role.LEADER
+_RUNNING: Final = RunningState.RUNNING
 
 
 class NodeState:
@@ -135,7 +132,7 @@ class NodeState:
 
     @property
     def is_leader(self) -> bool:
-        return self.role is Role.LEADER and self.running is RunningState.RUNNING
+        return self.role is _LEADER and self.running is _RUNNING
 
     @property
     def leader_address(self) -> str:
@@ -150,14 +147,14 @@ class NodeState:
         """Return True if the machine `name` is blocked. A member keeps its rights until removal."""
         return name in self.membership.blocked_names and not self.has_machine(name)
 
-    def check_loop(self) -> None:
-        """Raise ConfigError if the caller could wait forever.
+    def check_loop(self) -> asyncio.AbstractEventLoop:
+        """Return the running event loop. Raise ConfigError if the caller could wait forever.
 
         A future that is resolved from another event loop does not wake its waiter. A call from
         inside the state machine waits for itself.
         """
-        call = StateMachineCall.of(self.state_machine)
-        if call is not None:
+        call = _CURRENT_CALL.get()
+        if call is not None and call.is_active and call.state_machine is self.state_machine:
             raise ConfigError(
                 f"`{call.name}` of the state machine called its own node, which waits until "
                 f"`{call.name}` returns: make the call outside of the state machine"
@@ -171,6 +168,7 @@ class NodeState:
                 f"{self.label} runs on another event loop: call it from there, for example "
                 "with asyncio.run_coroutine_threadsafe, or connect to it with create_client"
             )
+        return loop
 
     def has_ended(self) -> bool:
         return self.running in (RunningState.STOPPED, RunningState.FAILED)

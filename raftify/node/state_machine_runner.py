@@ -174,18 +174,18 @@ class StateMachineRunner:
         start = loop.time()
         yield_at, end = start + _LOOP_SHARE_SECONDS, start + _BATCH_SECONDS
         results: list[bytes] = []
-        for payload in payloads:
+        for index, payload in enumerate(payloads, first_index):
             if payload is None:
                 results.append(b"")
                 continue
-            machine.entry_index = first_index + len(results)
+            machine.entry_index = index
             try:
                 result = await apply(payload)  # type: ignore[misc]  # `_apply_is_async` is set
             except RejectEntry as error:
                 result = Rejection.of(error)
             except Exception as error:
-                raise self._failure("apply", first_index + len(results), error) from error
-            results.append(self._checked(result, first_index + len(results)))
+                raise self._failure("apply", index, error) from error
+            results.append(result if type(result) is bytes else self._checked(result, index))
             now = loop.time()
             if now > end:
                 break
@@ -203,18 +203,18 @@ class StateMachineRunner:
         machine, apply = self.state_machine, self.state_machine.apply
         end = clock() + _BATCH_SECONDS
         results: list[bytes] = []
-        for payload in payloads:
+        for index, payload in enumerate(payloads, first_index):
             if payload is None:
                 results.append(b"")
                 continue
-            machine.entry_index = first_index + len(results)
+            machine.entry_index = index
             try:
                 result = apply(payload)
             except RejectEntry as error:
                 result = Rejection.of(error)
             except Exception as error:
-                raise self._failure("apply", first_index + len(results), error) from error
-            results.append(self._checked(result, first_index + len(results)))
+                raise self._failure("apply", index, error) from error
+            results.append(result if type(result) is bytes else self._checked(result, index))
             if clock() > end:
                 break
         return results
