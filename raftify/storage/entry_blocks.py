@@ -14,7 +14,7 @@ from raftify.storage import record_format as schema
 from raftify.storage import records
 from raftify.storage.backend import RECOVERY_HINT, Environment, Transaction
 from raftify.storage.log_state import LogChange, LogState
-from raftify.wire.codec import encode_entry
+from raftify.wire.codec import encode_entries
 
 #: Bytes after which a caller that reads many entries should begin a new transaction.
 READ_BYTES: Final = 1 << 20
@@ -123,7 +123,7 @@ def change_log(
         last_crc32 = _delete_from(env, txn, change.discard_from)
     sizes: list[int] = []
     if change.entries:
-        encoded = [entry.encoded or encode_entry(entry) for entry in change.entries]
+        encoded = encode_entries(change.entries)
         sizes = list(map(len, encoded))
         for key, value in schema.pack_blocks(change.entries[0].index, encoded, sizes, last_crc32):
             txn.put(key, value, append=True, db=env.log_db)

@@ -6,12 +6,13 @@ for all peers. A decoded entry keeps the original bytes for the same reason.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from typing import Final, TypeVar
 
 from google.protobuf.message import DecodeError
 
 from raftify.core.types import (
+    NO_LIMIT,
     ConfChangeSingle,
     ConfChangeTransition,
     ConfChangeType,
@@ -42,6 +43,15 @@ _MESSAGE_TYPES = tuple(MessageType)
 
 _EntryWire = epb.Entry
 _parse_entry = epb.Entry.FromString
+
+_BYTES: Final = [bytes([value]) for value in range(256)]
+#: The bit in a byte of a varint that says that more bytes follow.
+_MORE: Final = 128
+_TERM_TAG: Final = _BYTES[epb.Entry.TERM_FIELD_NUMBER << 3]
+_INDEX_TAG: Final = _BYTES[epb.Entry.INDEX_FIELD_NUMBER << 3]
+_DATA_TAG: Final = _BYTES[epb.Entry.DATA_FIELD_NUMBER << 3 | 2]
+#: For fewer entries, protobuf is faster than `_headers`.
+_MIN_HEADERS: Final = 8
 
 
 _T = TypeVar("_T")
@@ -101,6 +111,86 @@ def decode_entry(encoded: bytes) -> Entry:
         )
     except (DecodeError, KeyError) as error:
         raise MalformedMessage(f"cannot decode {len(encoded)} bytes as entry: {error}") from error
+
+
+def encode_entries(entries: Sequence[Entry]) -> list[bytes]:
+    """Return `encode_entry` of each entry. Consecutive proposals need no protobuf objects."""
+    cached = [entry.encoded for entry in entries if entry.encoded]
+    if len(cached) == len(entries):
+        return cached
+    term, index = entries[0].term, entries[0].index
+    if not _has_headers(term, index, len(entries)):
+        return [encode_entry(entry) for entry in entries]
+    result: list[bytes] = []
+    for header in _headers(term, index, len(entries)):
+        entry = entries[len(result)]
+        data = entry.data
+        is_proposal = bool(data) and not entry.entry_type and not entry.context
+        if is_proposal and entry.encoded is None and entry.term == term and entry.index == index:
+            size = len(data)
+            entry.encoded = header + (_BYTES[size] if size < _MORE else _varint(size)) + data
+        result.append(entry.encoded or encode_entry(entry))
+        index += 1
+    return result
+
+
+def decode_entries(encoded: list[bytes]) -> list[Entry]:
+    """Return `decode_entry` of each item. Consecutive proposals need no protobuf objects.
+
+    Raises:
+        MalformedMessage: an item is invalid.
+    """
+    if len(encoded) < _MIN_HEADERS:
+        return [decode_entry(item) for item in encoded]
+    first = decode_entry(encoded[0])
+    term, index, normal = first.term, first.index, EntryType.NORMAL
+    if not _has_headers(term, index, len(encoded)):
+        return [decode_entry(item) for item in encoded]
+    entries: list[Entry] = []
+    for header in _headers(term, index, len(encoded)):
+        item = encoded[len(entries)]
+        # The length of the data follows the header. Lengths of three bytes do not match.
+        start = len(header) + 1
+        size = len(item) - start
+        if size > _MORE:
+            start += 1
+            length = _varint(size - 1)
+        else:
+            length = _BYTES[size] if 0 < size < _MORE else b""
+        if length and item[:start] == header + length:
+            entries.append(Entry(normal, term, index, item[start:], b"", item))
+        else:
+            entries.append(decode_entry(item))
+        index += 1
+    return entries
+
+
+def _has_headers(term: int, index: int, count: int) -> bool:
+    """Return True if `_headers` is valid for these arguments, and faster than protobuf."""
+    return count >= _MIN_HEADERS and 0 < term <= NO_LIMIT and _MORE <= index <= NO_LIMIT - count
+
+
+def _headers(term: int, index: int, count: int) -> list[bytes]:
+    """Return the bytes before the length of the data, for `count` proposals from `index` on.
+
+    The headers of 128 consecutive entries differ only in the first byte of the index.
+    """
+    before = _TERM_TAG + _varint(term) + _INDEX_TAG
+    headers: list[bytes] = []
+    while len(headers) < count:
+        high, low = divmod(index + len(headers), _MORE)
+        after = _varint(high) + _DATA_TAG
+        first_bytes = _BYTES[_MORE + low : _MORE + low + count - len(headers)]
+        headers += [before + byte + after for byte in first_bytes]
+    return headers
+
+
+def _varint(value: int) -> bytes:
+    encoded = b""
+    while value >= _MORE:
+        encoded += _BYTES[value % _MORE + _MORE]
+        value //= _MORE
+    return encoded + _BYTES[value]
 
 
 def conf_state_to_wire(conf_state: ConfState) -> epb.ConfState:
@@ -171,7 +261,7 @@ def add_message(batch: pb.MessageBatch, message: Message) -> pb.RawMessage:
         term=message.term,
         log_term=message.log_term,
         index=message.index,
-        entries=[e.encoded or encode_entry(e) for e in message.entries],
+        entries=encode_entries(message.entries),
         commit=message.commit,
         reject=message.reject,
         reject_hint=message.reject_hint,
@@ -201,7 +291,7 @@ def message_from_wire(wire: pb.RawMessage) -> Message:
         term=wire.term,
         log_term=wire.log_term,
         index=wire.index,
-        entries=[decode_entry(e) for e in wire.entries],
+        entries=decode_entries(wire.entries[:]),
         commit=wire.commit,
         commit_term=wire.commit_term,
         snapshot=snapshot_from_wire(wire.snapshot) if wire.HasField("snapshot") else None,

@@ -72,8 +72,8 @@ def message_size(message: Message) -> int:
     so a bound that is too high would make the sender drop such a message on every attempt.
     """
     size = _FIXED_BYTES + len(message.context)
-    for entry in message.entries:
-        length = len(entry.encoded or codec.encode_entry(entry))
+    for encoded in codec.encode_entries(message.entries):
+        length = len(encoded)
         if length < _SHORT:
             size += length + _SHORT_OVERHEAD
         else:
