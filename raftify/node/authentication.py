@@ -38,6 +38,11 @@ class Authenticator:
         self._first_contact = context.storage.known_store_ids()
         #: A cluster at feature level 0 has called this node before it had a membership.
         self._has_old_caller = False
+        #: Each batch of messages needs this node's handshake and a check of the sender's. These
+        #: are the results for members, by id. They are valid while `_inputs` is unchanged.
+        self._own: dict[int, Handshake] = {}
+        self._verified: dict[int, Handshake] = {}
+        self._inputs: tuple[object, ...] = ()
         self._warn_of_own_identity()
 
     def _warn_of_own_identity(self) -> None:
@@ -59,6 +64,25 @@ class Authenticator:
 
     def handshake(self, to_id: int) -> Handshake:
         """See `PeerService.handshake`."""
+        self._drop_old_results()
+        handshake = self._own.get(to_id)
+        if handshake is None:
+            handshake = self._create_handshake(to_id)
+            if to_id == INVALID_ID or self._member(to_id) is not None:
+                self._own[to_id] = handshake
+        return handshake
+
+    def _drop_old_results(self) -> None:
+        state = self._state
+        inputs = (
+            state.identity, state.membership, state.durable_membership, state.address,
+            state.peer_address, state.joining_cluster_uid, self._has_old_caller,
+        )  # fmt: skip
+        if inputs != self._inputs:
+            self._own, self._verified = {}, {}
+        self._inputs = inputs
+
+    def _create_handshake(self, to_id: int) -> Handshake:
         state, identity = self._state, self._state.identity
         own_id, store_id, peer = identity.node_id, identity.store_id, self._member(to_id)
         has_receiver = to_id != INVALID_ID
@@ -86,6 +110,18 @@ class Authenticator:
         return state.membership.peers.get(node_id) or state.durable_membership.peers.get(node_id)
 
     # -- callers ----------------------------------------------------------------------------
+
+    def is_verified(self, handshake: Handshake) -> bool:
+        """Return True if this object has passed all checks with the current membership."""
+        self._drop_old_results()
+        return self._verified.get(handshake.from_id) is handshake
+
+    def record_verified(self, handshake: Handshake) -> None:
+        """Record that `handshake` has just passed all checks."""
+        member = self._member(handshake.from_id)
+        # The checks of other senders also depend on the leader and on earlier contacts.
+        if member is not None and member.store_id:
+            self._verified[member.node_id] = handshake
 
     def check_certificate(self, handshake: Handshake) -> None:
         """Raise PermissionDenied if a caller without a member certificate claims to be a node."""

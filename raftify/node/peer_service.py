@@ -91,6 +91,15 @@ class PeerServiceImpl:
             NodeRemoved: the caller was removed from the cluster.
             StoreIdMismatch: the caller's id is known with another store, so its disk was wiped.
         """
+        if not self._authenticator.is_verified(handshake):
+            self._verify(handshake)
+            self._authenticator.record_verified(handshake)
+        if handshake.from_id in self._state.membership.peers:
+            self._context.activity.feature_levels[handshake.from_id] = handshake.max_feature_level
+        if handshake.from_address:
+            self._context.addresses.record_address(handshake.from_id, handshake.from_address)
+
+    def _verify(self, handshake: Handshake) -> None:
         identity, membership = self._state.identity, self._state.membership
         self._authenticator.check_certificate(handshake)
         if handshake.cluster_id != identity.cluster_id:
@@ -120,10 +129,6 @@ class PeerServiceImpl:
         except (NodeRemoved, StoreIdMismatch) as error:
             self._authenticator.sign(error, handshake)
             raise
-        if handshake.from_id in membership.peers:
-            self._context.activity.feature_levels[handshake.from_id] = handshake.max_feature_level
-        if handshake.from_address:
-            self._context.addresses.record_address(handshake.from_id, handshake.from_address)
 
     # -- messages and reports ---------------------------------------------------------------
 

@@ -77,7 +77,7 @@ def is_same_secret(shown: str, secret: str) -> bool:
     return bool(shown) and hmac.compare_digest(shown.encode(), secret.encode())
 
 
-@lru_cache(maxsize=256)  # the handshake is checked for each batch of messages
+@lru_cache(maxsize=256)  # each forwarded call has a proof
 def _proof(store_id: str, statement: str) -> str:
     return hmac.digest(store_id.encode(), statement.encode(), "sha256").hex() if store_id else ""
 

@@ -261,24 +261,25 @@ class PeerStream:
         queue = self._queue
         message_bytes = max_payload_bytes(self._max_bytes)
         batch_bytes = min(_BATCH_BYTES, message_bytes)
-        while not call.done() and not self._needs_new_handshake():
-            batch = queue.take(batch_bytes)
-            if batch:
+        while True:
+            if not queue and not self._closing and not call.done():
+                # The end of the call and `close` also set the event.
+                queue.filled.clear()
+                await queue.filled.wait()
+            if call.done() or self._needs_new_handshake() or (self._closing and not queue):
+                return
+            if batch := queue.take(batch_bytes):
                 for part in split(pack_batch(batch), message_bytes):
                     await write(call, part)
-            elif self._closing:
-                return
-            else:
-                # The end of the call and `close` also set the event. The conditions above handle
-                # it.
-                await queue.filled.wait()
 
     def _needs_new_handshake(self) -> bool:
         # A joining node learns the cluster uid and the store ids during the stream.
         # After the feature level was raised, a peer of an older release must reject this node.
-        return (
-            self._service.handshake(self._peer_id) != self._handshake or self._dialer.is_revoked()
-        )
+        current = self._service.handshake(self._peer_id)
+        if current is not self._handshake and current != self._handshake:
+            return True
+        self._handshake = current  # the next comparison of the objects is faster
+        return self._dialer.is_revoked()
 
     # -- events -----------------------------------------------------------------------------
 

@@ -193,7 +193,10 @@ class RaftServicer(RaftServiceServicer):
                     batch = pieces.add(packed, allowed=self._is_member(handshake))
                     if batch is None:
                         continue
-                    messages = await self._unpack(batch, handshake)
+                    if len(batch) <= _MAX_INLINE_BYTES_NON_MEMBER:
+                        messages = unpack_batch(batch, max_entries=self._max_entries)
+                    else:
+                        messages = await self._unpack_large(batch, handshake)
                     check_messages(messages, handshake, to_id=self._own_id())
                     # The peer may have been removed since the last batch.
                     self._service.check_handshake(handshake)
@@ -212,10 +215,8 @@ class RaftServicer(RaftServiceServicer):
 
         return await self._run_call("InstallSnapshot", context, self._peer_calls, receive)
 
-    async def _unpack(self, packed: bytes, handshake: Handshake) -> list[Message]:
+    async def _unpack_large(self, packed: bytes, handshake: Handshake) -> list[Message]:
         unpack = partial(unpack_batch, packed, max_entries=self._max_entries)
-        if len(packed) <= _MAX_INLINE_BYTES_NON_MEMBER:
-            return unpack()
         if not self._is_member(handshake):
             async with self._non_member_lock:
                 return await asyncio.to_thread(unpack)
