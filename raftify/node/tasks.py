@@ -5,13 +5,20 @@ from __future__ import annotations
 import asyncio
 import logging
 import time
+import weakref
 from collections.abc import Callable, Coroutine, Sequence
-from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
 from dataclasses import dataclass
-from typing import Any, ParamSpec, Protocol, Self, TypeVar
+from functools import partial
+from queue import SimpleQueue
+from threading import Thread
+from typing import Any, ParamSpec, Protocol, Self, TypeAlias, TypeVar
+
+from raftify.errors import NodeStopped
 
 P = ParamSpec("P")
 T = TypeVar("T")
+_Call: TypeAlias = tuple[asyncio.Future[Any], Callable[[], object]]
 
 
 class BackgroundTasks:
@@ -133,26 +140,53 @@ class ThreadWorker:
     """Implements SerialExecutor with one thread.
 
     It is always the same thread: LMDB requires that a write transaction begins and commits on one.
+    `run_in_executor` would create a second future and several locks for each write.
     """
 
     def __init__(self, name: str) -> None:
-        self._executor = ThreadPoolExecutor(max_workers=1, thread_name_prefix=name)
+        self._calls: SimpleQueue[_Call | None] = SimpleQueue()
+        self._thread = Thread(target=_run_calls, args=(self._calls,), name=name, daemon=True)
+        self._is_closed = False
+        # Also runs if the worker is freed without `close`, and when the interpreter exits.
+        self._stop = weakref.finalize(self, self._calls.put, None)
 
     def run(self, call: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> asyncio.Future[T]:
-        loop = asyncio.get_running_loop()
-        return loop.run_in_executor(self._executor, lambda: call(*args, **kwargs))
+        if self._is_closed:
+            raise NodeStopped("this worker is closed")
+        if self._thread.ident is None:
+            self._thread.start()
+        future: asyncio.Future[T] = asyncio.get_running_loop().create_future()
+        self._calls.put((future, partial(call, *args, **kwargs)))
+        return future
 
     def clock(self) -> float:
         return time.monotonic()
 
     async def close(self) -> None:
-        try:
-            # This call runs after all others. `shutdown` then returns without blocking.
-            await self.run(lambda: None)
-        except asyncio.CancelledError:
-            self._executor.shutdown(wait=False, cancel_futures=True)
-            raise
-        self._executor.shutdown(wait=True)
+        # This call runs after all others. `join` then returns without blocking.
+        last = self.run(lambda: None)
+        self._is_closed = True
+        self._stop()
+        await last
+        self._thread.join()
+
+
+def _run_calls(calls: SimpleQueue[_Call | None]) -> None:
+    while (item := calls.get()) is not None:
+        _run_call(*item)
+        del item  # it can refer to a large batch, and to the worker
+
+
+def _run_call(future: asyncio.Future[Any], call: Callable[[], object]) -> None:
+    if future.cancelled():
+        return
+    resolve: Callable[[Any], None]
+    try:
+        resolve, value = future.set_result, call()
+    except BaseException as error:  # noqa: BLE001 - passed to the caller
+        resolve, value = future.set_exception, error
+    with suppress(RuntimeError):  # the event loop is closed
+        future.get_loop().call_soon_threadsafe(lambda: future.done() or resolve(value))
 
 
 @dataclass(frozen=True, slots=True)
