@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 from collections import deque
 from collections.abc import Callable, Sequence
-from dataclasses import replace
 from typing import NamedTuple
 
 from raftify.core.entry_size import limit_size
@@ -85,8 +84,8 @@ class LogWriter:
         # Called directly by `submit`: waking a task for it would increase the latency.
         jobs = self._take_jobs()
         batch = merge([job.batch for job in jobs])
-        if batch.hard_state is None and self._deferred_hard_state is not None:
-            batch = replace(batch, hard_state=self._deferred_hard_state)
+        if batch.hard_state is None:
+            batch.hard_state = self._deferred_hard_state
         self._deferred_hard_state = None
         self._write_start = asyncio.get_running_loop().time()
         number = jobs[-1].number
@@ -115,6 +114,9 @@ class LogWriter:
             self._fail(error)
             return
         self._write = None
+        while self._jobs and _can_defer(self._jobs[0].batch):
+            number, batch = self._jobs.pop(0)
+            self._deferred_hard_state = batch.hard_state or self._deferred_hard_state
         if self._jobs:
             self._start_write()
         self._on_persisted(number)

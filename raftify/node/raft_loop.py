@@ -130,8 +130,10 @@ class RaftLoop:
             self._run_once()
 
     def _run_once(self) -> None:
-        self._step_messages()
-        self._run_calls()
+        if self._queue.messages:
+            self._step_messages()
+        if self._queue.calls:
+            self._run_calls()
         self.requests.process()
         self._process_tick()
         self._process_readies()

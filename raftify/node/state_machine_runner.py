@@ -5,8 +5,7 @@ from __future__ import annotations
 import asyncio
 import inspect
 import traceback
-from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
-from contextlib import asynccontextmanager
+from collections.abc import Awaitable, Callable, Sequence
 from functools import partial
 from hashlib import blake2b
 from pathlib import Path
@@ -87,18 +86,24 @@ class StateMachineRunner:
         If it takes long, only the first entries are applied, and the list is shorter. None stands
         for an entry that the state machine does not receive; its result is empty.
         """
-        async with self._changing("apply"):
+        async with self._lock:
+            self._begin_change("apply")
             if self._apply_is_async:
                 with self._call:
-                    return await self._apply_on_loop(first_index, payloads)
-            return await self._run(self._apply_on_thread, first_index, payloads)
+                    results = await self._apply_on_loop(first_index, payloads)
+            else:
+                results = await self._run(self._apply_on_thread, first_index, payloads)
+            self._is_inconsistent = False
+            return results
 
     async def restore(self, index: int, file: BinaryIO) -> None:
         """Replace the state by the one in `file`."""
-        async with self._changing("restore"):
+        async with self._lock:
+            self._begin_change("restore")
             self.state_machine.entry_index = index
             self.stored_index = 0
             await self._guard("restore", index, self._restore(file))
+            self._is_inconsistent = False
 
     async def load(self, last_index: int) -> None:
         """Set `stored_index`. `last_index` is the end of this node's log.
@@ -125,18 +130,14 @@ class StateMachineRunner:
             )
         self.stored_index = index
 
-    @asynccontextmanager
-    async def _changing(self, name: str) -> AsyncIterator[None]:
-        """Lock the state machine, and mark it as inconsistent until the change is complete.
+    def _begin_change(self, name: str) -> None:
+        """Mark the state machine as inconsistent until the caller has completed its change.
 
         After an exception or a cancellation, its state matches no log index. A snapshot of it would
         cause entries to be applied twice, so `_check_consistent` rejects all further calls.
         """
-        async with self._lock:
-            self._set_call(name)
-            self._is_inconsistent = True
-            yield
-            self._is_inconsistent = False
+        self._set_call(name)
+        self._is_inconsistent = True
 
     def current_call(self, now: float) -> tuple[str, float]:
         """Return the name and the duration in seconds of the running call; ("", 0) if none runs."""

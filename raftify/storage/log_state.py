@@ -178,11 +178,14 @@ def plan_write(state: LogState, batch: WriteBatch, term_of: Callable[[int], int]
         )
         if low <= state.last_index:
             discard_from = low
-        state = replace(state, last_index=entries[-1].index)
+    last_index, hard_state = entries[-1].index if entries else state.last_index, state.hard_state
     if batch.hard_state is not None:
-        state = replace(state, hard_state=_next_hard_state(state, batch.hard_state))
-    if batch.membership is not None:
-        state = replace(state, membership=batch.membership)
+        hard_state = _next_hard_state(hard_state, batch.hard_state, last_index)
+    membership = state.membership if batch.membership is None else batch.membership
+    state = LogState(
+        state.compacted_index, state.compacted_term, last_index, hard_state, membership,
+        state.snapshot,
+    )  # fmt: skip
     return LogChange(state, entries, discard_all, discard_from)
 
 
@@ -368,13 +371,12 @@ def _check_terms(entries: Sequence[Entry], term_before: int) -> None:
         )
 
 
-def _next_hard_state(state: LogState, new: HardState) -> HardState:
+def _next_hard_state(old: HardState, new: HardState, last_index: int) -> HardState:
     """Check `new` and return the hard state to store.
 
     The stored commit index can be lower than the actual one, because it is not always synced. It
     must not decrease, or the log could start after the commit index when the node restarts.
     """
-    old = state.hard_state
     if new.term < old.term:
         raise InvariantViolation(f"the term would decrease from {old.term} to {new.term}")
     if new.term == old.term and old.vote not in (INVALID_ID, new.vote):
@@ -382,9 +384,9 @@ def _next_hard_state(state: LogState, new: HardState) -> HardState:
             f"the vote in term {old.term} would change from {old.vote} to {new.vote}"
         )
     commit = max(new.commit, old.commit)
-    if commit > state.last_index:
+    if commit > last_index:
         raise InvariantViolation(
-            f"the commit index {commit} would be after the end of the log, {state.last_index}"
+            f"the commit index {commit} would be after the end of the log, {last_index}"
         )
     return HardState(new.term, new.vote, commit)
 

@@ -157,12 +157,18 @@ class RecordStorage(StableStorage):
         return self._state().raft_state()
 
     def first_index(self) -> int:
-        return self._state().compacted_index + 1
+        return (self._view or self._current()).state.compacted_index + 1
 
     def last_index(self) -> int:
-        return self._state().last_index
+        return (self._view or self._current()).state.last_index
 
     def term(self, index: int) -> int:
+        view = self._current()
+        if (
+            view.state.compacted_index < index <= view.state.last_index
+            and index >= view.cache.first
+        ):
+            return view.cache.entry(index).term
         return self._retry_on_stale_view(lambda view: self._term_in(view, index))
 
     def entries(self, low: int, high: int, max_size_bytes: int | None = None) -> list[Entry]:
@@ -512,7 +518,7 @@ class RecordStorage(StableStorage):
                 )
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(slots=True)
 class _View:
     """The committed state that readers see. Each write replaces it as a whole."""
 

@@ -158,8 +158,11 @@ class LmdbEnvironment:
 
     @contextlib.contextmanager
     def writing(self) -> Iterator[Transaction]:
-        with self._translate_errors("write to"), self._env.begin(write=True) as txn:
-            yield txn
+        try:
+            with self._env.begin(write=True) as txn:
+                yield txn
+        except lmdb.Error as error:
+            raise self._translate(error, "write to") from error
 
     def last_txn_id(self) -> int:
         return self._env.info()["last_txnid"]
