@@ -62,9 +62,7 @@ class LeaderTask:
         node, timeout = self._node, self._node.config.proposal_timeout
         try:
             index = await node.api.read_index(timeout=timeout)
-            await node.state.wait_until(
-                lambda: node.state.applied >= index, timeout=timeout, what="applying the log"
-            )
+            await node.state.wait_for_applied(index, timeout=timeout)
         except NodeStopped:
             raise
         except RaftifyError:

@@ -562,7 +562,8 @@ class Raft(MembershipChanges, Generic[Machine_co]):
         """Return the response of this node's state machine to a query, without a log entry.
 
         The read is linearizable on every node: it sees all writes that were acknowledged before the
-        call (thesis section 6.4).
+        call (thesis section 6.4). Concurrent reads share one request to the leader. Cancelling
+        the call does not interrupt the state machine's `query`.
 
         Args:
             stale: answer immediately from the local state, which may be old.
@@ -573,14 +574,13 @@ class Raft(MembershipChanges, Generic[Machine_co]):
                 continues.
             NoLeader, DeadlineExceeded: no response within `timeout` seconds.
         """
-        node, loop = self._node, asyncio.get_running_loop()
-        question = payload(data, "a query")
+        node, question = self._node, payload(data, "a query")
         timeout = seconds(timeout, node.config.proposal_timeout)
-        deadline = loop.time() + timeout
-        node.state.check_loop()
-        if not check_bool("stale", stale):
-            await self.read_index(timeout=timeout)
-        return await node.api.query(question, timeout=max(deadline - loop.time(), 0), stale=True)
+        if check_bool("stale", stale):
+            node.state.check_loop()
+            return await node.api.query(question, timeout=timeout, stale=True)
+        response: bytes = await node.reads.read(question, timeout)
+        return response
 
     async def read_index(self, *, timeout: float | None = None) -> int:
         """Wait until the local state machine has all writes that were acknowledged before the call.
@@ -591,20 +591,8 @@ class Raft(MembershipChanges, Generic[Machine_co]):
         Raises:
             NoLeader, DeadlineExceeded: not within `timeout` seconds.
         """
-        node, loop = self._node, asyncio.get_running_loop()
-        timeout = seconds(timeout, node.config.proposal_timeout)
-        deadline = loop.time() + timeout
-        index = await node.leader.call(
-            lambda leader, remaining: leader.read_index(timeout=remaining),
-            timeout=timeout,
-            what="the read",
-            repeatable=True,
-        )
-        await node.state.wait_until(
-            lambda: node.state.applied >= index,
-            timeout=max(deadline - loop.time(), 0),
-            what=f"applying up to index {index}",
-        )
+        node = self._node
+        index: int = await node.reads.read(None, seconds(timeout, node.config.proposal_timeout))
         return index
 
     async def wait_until_caught_up(self, *, timeout: float | None = None) -> int:

@@ -158,9 +158,7 @@ class NodeService:
             async with asyncio.timeout(timeout):
                 if not stale:
                     index = await self.read_index(timeout=timeout)
-                    await self._state.wait_until(
-                        lambda: self._state.applied >= index, timeout=timeout, what="the query"
-                    )
+                    await self._state.wait_for_applied(index, timeout=timeout)
                 return await self._runner.query(data)
         except TimeoutError:
             raise DeadlineExceeded(f"no response to the query within {timeout:g} s") from None

@@ -112,19 +112,17 @@ class LeaderClient:
             def is_applied() -> bool:
                 # A removed node does not receive the membership without it.
                 return state.membership.index >= index or not result.is_member(state.node_id)
-        else:
+
+            await self._wait_for_effect(is_applied, result, deadline, what)
+            return
+        now = asyncio.get_running_loop().time
+        try:
             index = leader.applied_index
             if index == 0:  # release 0.1.0 does not send it
-                remaining = max(deadline - asyncio.get_running_loop().time(), 0.001)
-                try:
-                    index = await leader.read_index(timeout=remaining)
-                except RaftifyError as error:
-                    raise self._apply_pending(what, result, error) from error
-
-            def is_applied() -> bool:
-                return state.applied >= index
-
-        await self._wait_for_effect(is_applied, result, deadline, what)
+                index = await leader.read_index(timeout=max(deadline - now(), 0.001))
+            await state.wait_for_applied(index, timeout=max(deadline - now(), 0))
+        except RaftifyError as error:
+            raise self._apply_pending(what, result, error) from error
 
     async def _wait_for_effect(
         self, has_effect: Callable[[], bool], result: object, deadline: float, what: str
@@ -257,7 +255,7 @@ class LeaderClient:
             )
         state.check_loop()
         if state.is_leader and loop.time() < deadline:
-            return self._local  # the fast path for proposals on the leader
+            return self._local
         with suppress(DeadlineExceeded):
             await state.wait_until(
                 self._has_leader, timeout=max(deadline - loop.time(), 0), what="an election"

@@ -6,6 +6,7 @@ import asyncio
 import logging
 from collections.abc import Callable, Coroutine, Iterable, Sequence
 from contextlib import suppress
+from contextvars import copy_context
 from dataclasses import replace
 from random import Random
 from typing import Any, Final, Generic
@@ -37,6 +38,7 @@ from raftify.node.metrics import MetricsCollector
 from raftify.node.peer_service import PeerServiceImpl
 from raftify.node.promotion import JoiningMembers
 from raftify.node.raft_loop import RaftLoop
+from raftify.node.reads import ReadBatcher
 from raftify.node.snapshots import SnapshotManager
 from raftify.node.state import NodeState, PeerActivity, RunningState
 from raftify.node.state_machine_runner import StateMachineRunner
@@ -111,6 +113,7 @@ class RaftNode(Generic[Machine_co]):
             self._describe,
         )
         self.leader = self.api.leader
+        self.reads = ReadBatcher(self.context, self.leader, self._runner)
         self._monitor = MembershipMonitor(self.context, self.leader)
         self._finder = ClusterFinder(
             self.context, cluster, self.raft_loop, self._monitor, random, self._on_rejected
@@ -197,6 +200,7 @@ class RaftNode(Generic[Machine_co]):
         if self.state.running is not RunningState.NEW:
             raise NodeStopped("a node can only run once, and `Raft.open` runs it: create a new one")
         self.state.loop = asyncio.get_running_loop()
+        self.reads.context_variables = copy_context()
         self.state.running = RunningState.STARTING
         try:
             await self._start()

@@ -279,35 +279,39 @@ class ReadWaiters:
 
     def __init__(self) -> None:
         self._last_token = 0
+        self._count = 0
         self._rounds: dict[bytes, list[tuple[asyncio.Future[int], float]]] = {}
 
     def __len__(self) -> int:
-        return sum(len(reads) for reads in self._rounds.values())
+        return self._count
 
     def start_round(self, reads: list[tuple[asyncio.Future[int], float]]) -> bytes:
         """Add pairs of future and deadline; return the token of their round."""
         self._last_token += 1
         token = self._last_token.to_bytes(8, "big")
         self._rounds[token] = reads
+        self._count += len(reads)
         return token
 
+    def _pop(self, token: bytes) -> list[tuple[asyncio.Future[int], float]]:
+        reads = self._rounds.pop(token, [])
+        self._count -= len(reads)
+        return reads
+
     def resolve(self, token: bytes, index: int) -> None:
-        for future, _ in self._rounds.pop(token, ()):
+        for future, _ in self._pop(token):
             if not future.done():
                 future.set_result(index)
 
     def drop(self, token: bytes, make_error: Callable[[], RaftifyError]) -> None:
         """Fail the reads of a round that the core dropped."""
-        for future, _ in self._rounds.pop(token, ()):
+        for future, _ in self._pop(token):
             if not future.done():
                 future.set_exception(make_error())
 
     def fail_all(self, make_error: Callable[[], RaftifyError]) -> None:
-        rounds, self._rounds = self._rounds, {}
-        for reads in rounds.values():
-            for future, _ in reads:
-                if not future.done():
-                    future.set_exception(make_error())
+        for token in list(self._rounds):
+            self.drop(token, make_error)
 
     def expire(self, now: float) -> None:
         """Fail the reads whose deadline has passed."""
@@ -322,6 +326,7 @@ class ReadWaiters:
                     future.set_exception(
                         DeadlineExceeded("no quorum confirmed the leader before the deadline")
                     )
+            self._count -= len(reads) - len(pending)
             if pending:
                 self._rounds[token] = pending
             else:

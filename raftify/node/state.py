@@ -7,6 +7,7 @@ from collections.abc import Callable
 from contextvars import ContextVar
 from dataclasses import dataclass
 from enum import StrEnum
+from heapq import heappop, heappush
 from typing import Final, ParamSpec, Self, TypeVar
 
 from raftify.core.types import INVALID_ID, Role
@@ -115,6 +116,10 @@ class NodeState:
         #: Called at each `notify`, for observers. It must not change the state.
         self.on_change: Callable[[], None] | None = None
         self._waiters: list[tuple[Callable[[], bool], asyncio.Future[None]]] = []
+        #: The calls of `wait_for_applied` by index, and a heap of these indexes. With a condition
+        #: for each call, `notify` would take longer with each waiting read or forwarded proposal.
+        self._apply_waiters: dict[int, dict[asyncio.Future[None], None]] = {}
+        self._awaited_indexes: list[int] = []
 
     @property
     def node_id(self) -> int:
@@ -193,6 +198,11 @@ class NodeState:
         """Check the conditions of all waiting calls. Call it after each change of the state."""
         if self.on_change is not None:
             self.on_change()
+        indexes = self._awaited_indexes
+        while indexes and (indexes[0] <= self.applied or self.has_ended()):
+            for future in self._apply_waiters.pop(heappop(indexes), ()):
+                if not future.done():
+                    future.set_result(None)
         if not self._waiters:
             return
         pending = []
@@ -230,6 +240,32 @@ class NodeState:
                 await self._wait(condition)
         except TimeoutError:
             raise DeadlineExceeded(f"{what} did not happen within {timeout:g} s") from None
+
+    async def wait_for_applied(self, index: int, *, timeout: float) -> None:
+        """Wait until the state machine has applied entry `index`. Raises as `wait_until` does."""
+        if self._check(lambda: self.applied >= index):
+            return
+        if index not in self._apply_waiters:
+            heappush(self._awaited_indexes, index)
+        future: asyncio.Future[None] = asyncio.get_running_loop().create_future()
+        waiters = self._apply_waiters.setdefault(index, {})
+        waiters[future] = None
+        try:
+            async with asyncio.timeout(timeout):
+                await future
+        except TimeoutError:
+            raise DeadlineExceeded(
+                f"applying up to index {index} did not happen within {timeout:g} s"
+            ) from None
+        finally:
+            del waiters[future]
+            if not waiters:
+                self._apply_waiters.pop(index, None)
+            if len(self._awaited_indexes) > 2 * len(self._apply_waiters):
+                # While the state machine is blocked, the indexes of expired calls would remain.
+                self._awaited_indexes = sorted(self._apply_waiters)
+        if self.applied < index:
+            raise self.stopped_error()
 
     async def wait_forever_until(self, condition: Callable[[], bool]) -> None:
         """Wait until `condition()` is true, without a deadline. For calls that follow the node.

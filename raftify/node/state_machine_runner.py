@@ -34,7 +34,7 @@ _WRITE_BYTES: Final = 1 << 20
 #: `apply` returns the results so far after this many seconds. The callers that wait for the first
 #: entries, and the shutdown of the node, then do not have to wait for the rest of the batch.
 _BATCH_SECONDS: Final = 0.02
-#: Seconds after which a batch of coroutines yields to the event loop.
+#: Seconds after which a batch of coroutines yields to the event loop, and one of queries ends.
 _LOOP_SHARE_SECONDS: Final = 0.002
 
 
@@ -320,6 +320,38 @@ class StateMachineRunner:
         """Return the state machine's response to a query, or raise QueryFailed."""
         return await self._read("query", self.state_machine.query, data)
 
+    async def query_some(self, queries: Sequence[bytes]) -> list[bytes | QueryFailed]:
+        """Return the response or the error of each query; only of the first if they take long."""
+        if inspect.iscoroutinefunction(self.state_machine.query):
+            return await self._read_on_loop("query", self._query_on_loop, queries)
+        return await self._read_on_thread("query", self._query_on_thread, queries)
+
+    async def _query_on_loop(self, queries: Sequence[bytes]) -> list[bytes | QueryFailed]:
+        clock = asyncio.get_running_loop().time
+        end, results = clock() + _LOOP_SHARE_SECONDS, []
+        for data in queries:
+            try:
+                result = await self.state_machine.query(data)  # type: ignore[misc]  # a coroutine
+            except Exception as error:  # noqa: BLE001 - passed to the caller
+                result = error
+            results.append(result if type(result) is bytes else self._response("query", result))
+            if clock() > end:
+                break
+        return results
+
+    def _query_on_thread(self, queries: Sequence[bytes]) -> list[bytes | QueryFailed]:
+        clock = self._worker.clock
+        end, results = clock() + _LOOP_SHARE_SECONDS, []
+        for data in queries:
+            try:
+                result: object = self.state_machine.query(data)
+            except Exception as error:  # noqa: BLE001 - passed to the caller
+                result = error
+            results.append(result if type(result) is bytes else self._response("query", result))
+            if clock() > end:
+                break
+        return results
+
     @property
     def has_digest(self) -> bool:
         """Return True if the state machine implements `digest`."""
@@ -337,27 +369,41 @@ class StateMachineRunner:
 
     async def _read(self, operation: str, method: Callable[..., object], *args: object) -> bytes:
         """Call a method that does not change the state. Its exceptions do not stop the node."""
-        name = f"{operation} of {type(self.state_machine).__name__}"
         try:
             if inspect.iscoroutinefunction(method):
-                async with self._lock:
-                    self._check_consistent()
-                    self._set_call(operation)
-                    with self._call:
-                        result: object = await method(*args)
+                result: object = await self._read_on_loop(operation, method, *args)
             else:
                 result = await self._read_on_thread(operation, method, *args)
         except NodeStopped:
             raise
-        except Exception as error:
-            raise QueryFailed(f"{name} raised {type(error).__name__}: {error}") from error
-        if not isinstance(result, bytes | bytearray | memoryview):
-            raise QueryFailed(f"{name} returned {type(result).__name__}, not bytes")
-        return bytes(result)
+        except Exception as error:  # noqa: BLE001 - the cause of the QueryFailed
+            result = error
+        response = self._response(operation, result)
+        if isinstance(response, QueryFailed):
+            raise response
+        return response
 
-    async def _read_on_thread(
-        self, operation: str, method: Callable[..., object], *args: object
-    ) -> object:
+    def _response(self, operation: str, result: object) -> bytes | QueryFailed:
+        """Convert what a method has returned or raised."""
+        if isinstance(result, bytes | bytearray | memoryview):
+            return bytes(result)
+        name = f"{operation} of {type(self.state_machine).__name__}"
+        if not isinstance(result, Exception):
+            return QueryFailed(f"{name} returned {type(result).__name__}, not bytes")
+        failure = QueryFailed(f"{name} raised {type(result).__name__}: {result}")
+        failure.__cause__ = result
+        return failure
+
+    async def _read_on_loop(
+        self, operation: str, method: Callable[..., Awaitable[T]], *args: object
+    ) -> T:
+        async with self._lock:
+            self._check_consistent()
+            self._set_call(operation)
+            with self._call:
+                return await method(*args)
+
+    async def _read_on_thread(self, operation: str, method: Callable[..., T], *args: object) -> T:
         """Call `method` on the thread, and hold the lock until it has returned.
 
         The call continues on the thread if its caller is cancelled. Without the lock, a coroutine
@@ -374,7 +420,7 @@ class StateMachineRunner:
         future.add_done_callback(self._on_read)
         return await asyncio.shield(future)
 
-    def _on_read(self, future: asyncio.Future[object]) -> None:
+    def _on_read(self, future: asyncio.Future[T]) -> None:
         self._lock.release()
         if not future.cancelled():
             future.exception()  # if the caller was cancelled, asyncio would log the exception
