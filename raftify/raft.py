@@ -513,7 +513,7 @@ class Raft(MembershipChanges, Generic[Machine_co]):
             # Optimized: the first attempt of a leader needs no closure and no further coroutine.
             deadline = loop.time() + timeout
             try:
-                return await node.api.submit(wanted, loop.create_future(), deadline)
+                return await node.context.queue.put_proposal(wanted, loop, deadline)
             except RaftifyError as error:
                 if not is_retryable(error):
                     raise

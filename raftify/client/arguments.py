@@ -91,7 +91,7 @@ def message(value: object) -> Message:
 
 def payloads(data: object) -> list[bytes]:
     """Return the bytes of several proposals; see `payload`."""
-    return [payload(item) for item in as_list("data", data)]
+    return [item if type(item) is bytes else payload(item) for item in as_list("data", data)]
 
 
 def as_list(name: str, values: object) -> list[object]:

@@ -16,7 +16,6 @@ from raftify.errors import (
     DeadlineExceeded,
     JoinRejected,
     PeerRejected,
-    ProposalTooLarge,
     RaftifyError,
     SnapshotTemporarilyUnavailable,
     UnsupportedFeatureLevel,
@@ -124,25 +123,7 @@ class NodeService:
     def propose(self, data: bytes, *, timeout: float, term: int = 0) -> asyncio.Future[bytes]:
         """See `NodeApi.propose`. If `term` is not 0, only the leader of that term appends it."""
         loop = asyncio.get_running_loop()
-        return self.submit(data, loop.create_future(), loop.time() + timeout, term)
-
-    def submit(
-        self, data: bytes, future: asyncio.Future[bytes], deadline: float, term: int = 0
-    ) -> asyncio.Future[bytes]:
-        """Do the same as `propose` with the given `future`. `deadline` is a time of the loop."""
-        if isinstance(data, bytes) and len(data) <= self._config.max_proposal_bytes:
-            self._queue.put_proposal((data, future, deadline, term))
-        else:
-            future.set_exception(self._invalid_payload(data))
-        return future
-
-    def _invalid_payload(self, data: object) -> RaftifyError:
-        if not isinstance(data, bytes):
-            return ConfigError(f"a proposal must be bytes, not {type(data).__name__}")
-        return ProposalTooLarge(
-            f"the proposal has {len(data)} bytes; Config.max_proposal_bytes allows "
-            f"{self._config.max_proposal_bytes}"
-        )
+        return self._queue.put_proposal(data, loop, loop.time() + timeout, term)
 
     async def read_index(self, *, timeout: float) -> int:
         self._state.check_loop()

@@ -6,7 +6,7 @@ The callers are the program that runs this node, and clients that are connected 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable, Iterable, Sequence
+from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
 from typing import Final, TypeVar
 
@@ -40,6 +40,7 @@ class LeaderClient:
     def __init__(self, context: NodeContext, local: NodeApi) -> None:
         self._local = local
         self._state = context.state
+        self._queue = context.queue
         self._transport = context.transport
         self._background = context.background
         config = context.config
@@ -210,11 +211,13 @@ class LeaderClient:
             except (NoLeader, NodeStopped) as error:
                 results.update((i, type(error)(*error.args)) for i in pending)
                 break
-            remaining = deadline - loop.time()
-            futures = {i: leader.propose(payloads[i], timeout=remaining) for i in pending}
-            await _wait_for_all(futures.values())
-            pending, accepted = [], list[int]()
-            for i, future in futures.items():
+            futures = self._propose_all(leader, [payloads[i] for i in pending], deadline)
+            await _wait_for_all(futures)
+            if leader is self._local and not results:
+                with suppress(RaftifyError):  # usually, all entries were applied
+                    return [future.result() for future in futures]
+            positions, pending, accepted = pending, [], list[int]()
+            for i, future in zip(positions, futures, strict=True):
                 failure = future.exception()
                 if isinstance(failure, Exception) and is_retryable(failure):
                     last_error = failure
@@ -236,6 +239,15 @@ class LeaderClient:
             if pending:
                 await self._wait_before_retry(deadline)
         return [results[i] for i in range(len(payloads))]
+
+    def _propose_all(
+        self, leader: NodeApi, payloads: Sequence[bytes], deadline: float
+    ) -> list[asyncio.Future[bytes]]:
+        loop = asyncio.get_running_loop()
+        if leader is self._local:
+            return [self._queue.put_proposal(data, loop, deadline) for data in payloads]
+        remaining = deadline - loop.time()
+        return [leader.propose(data, timeout=remaining) for data in payloads]
 
     # -- the leader -------------------------------------------------------------------------
 
@@ -325,11 +337,13 @@ class LeaderClient:
         await asyncio.gather(*(remote.close() for remote in remotes.values()))
 
 
-async def _wait_for_all(futures: Iterable[asyncio.Future[bytes]]) -> None:
+async def _wait_for_all(futures: Sequence[asyncio.Future[bytes]]) -> None:
     """Wait until all futures are done. Each has its own deadline. If cancelled, cancel them."""
-    futures = list(futures)
     try:
-        await asyncio.wait(futures)
+        # They are resolved in their order, so usually only the last one needs a callback.
+        for future in reversed(futures):
+            if not future.done():
+                await asyncio.wait([future])
     except asyncio.CancelledError:
         for future in futures:
             future.cancel()

@@ -11,13 +11,14 @@ from collections.abc import Callable, Sequence
 from typing import Any, TypeAlias, TypeVar
 
 from raftify.core.raw_node import RawNode
-from raftify.core.types import Message, Role
+from raftify.core.types import NO_LIMIT, Message, Role
 from raftify.errors import (
     DeadlineExceeded,
     InvariantViolation,
     NodeStopped,
     NotLeader,
     Overloaded,
+    ProposalTooLarge,
     RaftifyError,
 )
 from raftify.node.state import NodeState
@@ -26,7 +27,7 @@ T = TypeVar("T")
 
 #: The data of a proposed entry, the future for its result, the deadline as a time of the event
 #: loop, and a term. If that is not 0, only its leader may append the entry. Optimized: creating an
-#: instance of a class takes ten times as long.
+#: instance of a class takes several times as long.
 Proposal: TypeAlias = tuple[bytes, asyncio.Future[bytes], float, int]
 
 
@@ -37,7 +38,8 @@ class RaftLoopQueue:
     exist at a time.
     """
 
-    def __init__(self, limit: int) -> None:
+    def __init__(self, limit: int, max_proposal_bytes: int = NO_LIMIT) -> None:
+        self._max_bytes = max_proposal_bytes
         self._limit = limit
         self._wake = asyncio.Event()
         self._has_capacity = asyncio.Event()
@@ -111,19 +113,30 @@ class RaftLoopQueue:
         self.calls.append(call)
         self._wake.set()
 
-    def put_proposal(self, proposal: Proposal) -> None:
-        """Add a proposal, or let its future fail with NodeStopped or Overloaded."""
-        _, future, _, _ = proposal
-        if self._closed is not None:
+    def put_proposal(
+        self, data: bytes, loop: asyncio.AbstractEventLoop, deadline: float, term: int = 0
+    ) -> asyncio.Future[bytes]:
+        """Add a `Proposal`. Return its future, which also receives all errors."""
+        future: asyncio.Future[bytes] = loop.create_future()
+        proposals = self.proposals
+        if len(data) > self._max_bytes:
+            future.set_exception(
+                ProposalTooLarge(
+                    f"the proposal has {len(data)} bytes; Config.max_proposal_bytes allows "
+                    f"{self._max_bytes}"
+                )
+            )
+        elif self._closed is not None:
             future.set_exception(NodeStopped(str(self._closed)))
-        elif len(self.proposals) >= self._limit:
+        elif len(proposals) >= self._limit:
             future.set_exception(
                 Overloaded(f"{self._limit} proposals are pending already; retry more slowly")
             )
         else:
-            if not self.proposals:
+            if not proposals:
                 self._wake.set()
-            self.proposals.append(proposal)
+            proposals.append((data, future, deadline, term))
+        return future
 
     def put_tick(self) -> None:
         """Request a tick. Ticks that were not processed in time count as one."""

@@ -149,7 +149,7 @@ class RaftNode(Generic[Machine_co]):
             state=state,
             storage=self.storage,
             raw=self._create_raw_node(log),
-            queue=RaftLoopQueue(config.max_pending_requests),
+            queue=RaftLoopQueue(config.max_pending_requests, config.max_proposal_bytes),
             transport=transport,
             addresses=PeerAddresses(state, transport, config.initial_peers),
             activity=PeerActivity(state, election_timeout),
