@@ -180,13 +180,12 @@ def _run_calls(calls: SimpleQueue[_Call | None]) -> None:
 def _run_call(future: asyncio.Future[Any], call: Callable[[], object]) -> None:
     if future.cancelled():
         return
-    resolve: Callable[[Any], None]
     try:
-        resolve, value = future.set_result, call()
+        resolve = partial(future.set_result, call())
     except BaseException as error:  # noqa: BLE001 - passed to the caller
-        resolve, value = future.set_exception, error
+        resolve = partial(future.set_exception, error)
     with suppress(RuntimeError):  # the event loop is closed
-        future.get_loop().call_soon_threadsafe(lambda: future.done() or resolve(value))
+        future.get_loop().call_soon_threadsafe(lambda: None if future.done() else resolve())
 
 
 @dataclass(frozen=True, slots=True)

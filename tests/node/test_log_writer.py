@@ -99,7 +99,7 @@ async def test_a_new_commit_index_is_written_when_the_writer_finishes() -> None:
 
 async def test_batches_are_reported_in_order() -> None:
     """A deferred batch must wait for the current write: its messages depend on both."""
-    writer, _, worker, reported = make()
+    writer, disk, worker, reported = make()
     task = asyncio.create_task(writer.run())
     writer.submit(1, WriteBatch(entries=entries(1, 1)))
     await worker.started.acquire()
@@ -109,7 +109,8 @@ async def test_batches_are_reported_in_order() -> None:
         worker.gate.release()
     writer.finish()
     await task
-    assert reported == [1, 2]
+    assert reported == [2]
+    assert len(disk.written) == 1
 
 
 async def test_a_snapshot_starts_a_new_transaction() -> None:

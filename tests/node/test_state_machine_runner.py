@@ -11,7 +11,7 @@ from typing import BinaryIO
 import pytest
 
 from raftify.core.types import ConfState, SnapshotMetadata
-from raftify.errors import NodeStopped, QueryFailed, StateMachineError
+from raftify.errors import NodeStopped, StateMachineError
 from raftify.node.state_machine_runner import StateMachineRunner
 from raftify.node.tasks import Executors, ThreadWorker
 from raftify.state_machine import BinaryWriter, StreamingStateMachine
@@ -127,7 +127,7 @@ async def test_no_entry_is_applied_while_a_cancelled_query_is_running(
     assert machine.overlaps == 0
     assert await runner.query(b"later") == b"later"
     await worker.close()
-    with pytest.raises(QueryFailed, match="after shutdown"):
+    with pytest.raises(NodeStopped, match="closed"):
         await runner.query(b"too late")
     assert await runner.apply(2, [b"a"]) == [b"a:2"]
 
