@@ -21,7 +21,7 @@ from raftify.core.leader import transfer_message
 from raftify.core.raft_core import RaftCore
 from raftify.core.ready import LightReady, Ready
 from raftify.core.ready_queue import ReadyQueue
-from raftify.core.replication import bcast_append, maybe_commit
+from raftify.core.replication import bcast_append, maybe_commit, send_append_aggressively
 from raftify.core.status import Status, status_of
 from raftify.core.storage import Storage
 from raftify.core.types import (
@@ -439,6 +439,12 @@ class RawNode:
         progress = self.raft.tracker.get(node_id)
         if progress is not None:
             progress.ins.set_cap(capacity)
+
+    @_stop_on_failure
+    def send_appends(self, node_id: int) -> None:
+        """Send `node_id` its missing entries, up to its limit of appends, if this node leads."""
+        if self.raft.role is Role.LEADER and self.raft.tracker.get(node_id) is not None:
+            send_append_aggressively(self.raft, node_id)
 
     # -- group commit -----------------------------------------------------------------------
 

@@ -19,6 +19,7 @@ from raftify.errors import (
     Rejected,
 )
 from raftify.node.applier import Applier
+from raftify.node.catch_up import CatchUpPacer
 from raftify.node.conf_change import ConfChangeApplier
 from raftify.node.context import NodeContext
 from raftify.node.log_writer import LogWriter, WriteBehindLog
@@ -111,6 +112,7 @@ class RaftLoop:
         self.conf_changes = ConfChangeApplier(
             raw, context.state.membership, context.logger, self.applier.add_command
         )
+        self._pacer = CatchUpPacer(context)
         self.quota = StorageQuota(context)
         self.requests = RequestQueue(
             context,
@@ -135,6 +137,7 @@ class RaftLoop:
         if self._queue.calls:
             self._run_calls()
         self.requests.process()
+        self._pacer.process()
         self._process_tick()
         self._process_readies()
         self._publish_state()
@@ -303,6 +306,7 @@ class RaftLoop:
     def _handle_ready(self, ready: Ready) -> None:
         if ready.messages:
             self._transport.send(ready.messages)
+            self._pacer.on_sent(ready.messages)
         for read_state in ready.read_states:
             self.requests.reads.resolve(read_state.request_ctx, read_state.index)
         for context in ready.dropped_reads:
