@@ -46,6 +46,7 @@ import struct
 import zlib
 from bisect import bisect_right
 from collections.abc import Sequence
+from contextlib import suppress
 from dataclasses import dataclass
 from itertools import accumulate, pairwise
 from typing import Final, NamedTuple, TypeAlias
@@ -55,7 +56,7 @@ from raftify.errors import MalformedMessage, StorageCorrupted
 from raftify.storage.backend import RECOVERY_HINT
 from raftify.storage.base import StoreIdentity
 from raftify.storage.log_state import LogState
-from raftify.wire.codec import decode_entry
+from raftify.wire.codec import decode_entries, decode_entry
 
 #: The format version at feature level 0; see `format_version`.
 _FIRST_FORMAT_VERSION: Final = 2
@@ -142,6 +143,16 @@ class EntryBlock:
         if entry.index != index:
             raise _corrupted(source, index, f"it contains the index {entry.index}")
         return entry
+
+    def entries(self, low: int, high: int, source: object) -> list[Entry]:
+        """Return `entry` for each index of `[low, high)` that is in this block."""
+        indexes = range(max(low, self.first_index), min(high, self.end))
+        encoded = self.encoded[indexes.start - self.first_index : indexes.stop - self.first_index]
+        with suppress(MalformedMessage):
+            entries = decode_entries(list(encoded))
+            if [entry.index for entry in entries] == list(indexes):
+                return entries
+        return [self.entry(index, source) for index in indexes]  # raises the error with the index
 
 
 def unpack_key(key: bytes, source: object) -> int:

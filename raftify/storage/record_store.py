@@ -49,7 +49,7 @@ from raftify.storage.permissions import (
     restrict,
 )
 from raftify.text import line_logger
-from raftify.wire.codec import encode_entry
+from raftify.wire.codec import encode_entries
 
 _T = TypeVar("_T")
 
@@ -467,26 +467,30 @@ class RecordStorage(StableStorage):
         size = 0
         while (at := low + len(taken)) < high and (not taken or size < limit):
             if at >= view.cache.first:
-                found: Iterable[Entry] = view.cache.entries(at, high, max_size_bytes)
+                parts: Iterable[list[Entry]] = [view.cache.entries(at, high, max_size_bytes)]
             else:
-                found = self._entries_on_disk(view, at, high, limit - size)
-            for entry in found:
-                size += len(entry.encoded or encode_entry(entry))
-                if size > limit and taken:
-                    return taken
-                taken.append(entry)
+                parts = self._entries_on_disk(view, at, high, limit - size)
+            for part in parts:
+                sums = list(accumulate(map(len, encode_entries(part)), initial=size))
+                taken += part[: max(bisect_right(sums, limit) - 1, 0 if taken else 1)]
+                if (size := sums[-1]) > limit:
+                    break
         return taken
 
-    def _entries_on_disk(self, view: _View, low: int, high: int, max_bytes: int) -> Iterator[Entry]:
-        """Yield entries from `low` on, decoded one by one. May end before `high`."""
+    def _entries_on_disk(
+        self, view: _View, low: int, high: int, max_bytes: int
+    ) -> Iterator[list[Entry]]:
+        """Yield the entries from `low` on, block by block. May end before `high`."""
         generation, block = self._last_block
         if generation == view.generation and block.first_index <= low < block.end:
             blocks = [block]
         else:
             blocks = self._read_blocks(view, low, high, min(max_bytes, entry_blocks.READ_BYTES))
         for block in blocks:
-            for index in range(max(low, block.first_index), min(high, block.end)):
-                yield block.entry(index, self._env.path)
+            # With a small limit, most entries of the block need not be decoded.
+            most = max_bytes // (min(map(len, block.encoded)) or 1) + 1
+            end = min(high, max(low, block.first_index) + most)
+            yield block.entries(low, end, self._env.path)
 
     def _read_blocks(
         self, view: _View, low: int, high: int, max_bytes: int
