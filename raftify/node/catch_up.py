@@ -50,11 +50,16 @@ class CatchUpPacer:
     def on_sent(self, messages: Sequence[Message]) -> None:
         """Pause the receivers of `messages` that lack further committed entries."""
         for message in messages:
-            if message.entries and message.entries[-1].index < message.commit:
+            if not message.entries or message.entries[-1].index >= message.commit:
+                continue
+            progress = self._raw.raft.tracker.get(message.to)
+            # A later append may have reached the commit index.
+            if progress is not None and progress.next_idx <= message.commit:
                 now = asyncio.get_running_loop().time()
                 pause = self._paused.setdefault(message.to, _Pause(now, message.commit))
-                pause.time += len(message.entries) / _MIN_RATE
-                pause.committed += len(message.entries) / _SPEED
+                if progress.state is ProgressState.REPLICATE:  # probes can be repeated
+                    pause.time += len(message.entries) / _MIN_RATE
+                    pause.committed += len(message.entries) / _SPEED
                 self._raw.adjust_max_inflight_msgs(message.to, 0)
                 self._wake()
 
@@ -72,18 +77,23 @@ class CatchUpPacer:
         is_idle = now >= self._committed_at + _IDLE_SECONDS
         for node_id, pause in list(self._paused.items()):
             progress = raw.raft.tracker.get(node_id)
-            if progress is not None and raw.raft.role is Role.LEADER:
-                in_flight = progress.ins.count()
-                limit = min(in_flight + self._step, _MAX_STEPS * self._step, self._max_inflight)
-                is_due = is_idle or now >= pause.time or committed >= pause.committed
-                # Probes and snapshots are sent during a pause, too.
-                if (
-                    not is_due
-                    or in_flight >= limit
-                    or progress.state is not ProgressState.REPLICATE
-                ):
-                    continue
-                raw.adjust_max_inflight_msgs(node_id, limit)
+            if progress is None or raw.raft.role is not Role.LEADER:
+                self._release(node_id)
+            elif progress.state is not ProgressState.REPLICATE:
+                continue  # probes and snapshots are sent during a pause, too
+            elif progress.next_idx > committed:
+                self._release(node_id)
+            elif is_idle or now >= pause.time or committed >= pause.committed:
+                # The next pause begins at the end of this one: a large commit can end several.
+                pause.time, pause.committed = min(pause.time, now), min(pause.committed, committed)
+                limit = min(progress.ins.count() + self._step, _MAX_STEPS * self._step)
+                raw.adjust_max_inflight_msgs(node_id, min(limit, self._max_inflight))
                 raw.send_appends(node_id)
-            raw.adjust_max_inflight_msgs(node_id, self._max_inflight)
-            del self._paused[node_id]
+                raw.adjust_max_inflight_msgs(node_id, 0)
+                if progress.next_idx > committed:
+                    self._release(node_id)
+
+    def _release(self, node_id: int) -> None:
+        del self._paused[node_id]
+        self._raw.adjust_max_inflight_msgs(node_id, self._max_inflight)
+        self._raw.send_appends(node_id)

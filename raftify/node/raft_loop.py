@@ -306,7 +306,7 @@ class RaftLoop:
     def _handle_ready(self, ready: Ready) -> None:
         if ready.messages:
             self._transport.send(ready.messages)
-            self._pacer.on_sent(ready.messages)
+        self._pacer.on_sent(ready.messages)
         for read_state in ready.read_states:
             self.requests.reads.resolve(read_state.request_ctx, read_state.index)
         for context in ready.dropped_reads:

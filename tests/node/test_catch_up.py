@@ -1,0 +1,68 @@
+"""CatchUpPacer: a follower receives old entries in steps, and always catches up."""
+
+from __future__ import annotations
+
+import asyncio
+from unittest.mock import patch
+
+import pytest
+
+from raftify import RaftConfig
+from raftify.node import catch_up
+from raftify.testing.simulation import SimulatedCluster, SimulatedNode
+from tests.regressions.simulation import follower, simulated, tally
+
+SETTINGS = RaftConfig(max_size_per_msg=1000)
+#: About ten of them fit into one append.
+ENTRY = b"x" * 90
+
+
+@pytest.fixture(autouse=True)
+def _small_steps(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(catch_up, "_STEP_BYTES", 1000)
+    monkeypatch.setattr(catch_up, "_MIN_RATE", 1)
+
+
+async def leader_and_late(cluster: SimulatedCluster) -> tuple[SimulatedNode, SimulatedNode]:
+    """Return the leader, and a follower that has just started and lacks 500 entries."""
+    leader, late = await cluster.leader(), await follower(cluster)
+    await late.stop()
+    await asyncio.sleep(3)
+    await leader.raft.propose_many([ENTRY] * 500)
+    await asyncio.sleep(3)
+    late.start()
+    return leader, late
+
+
+@simulated(raft_config=SETTINGS)
+async def test_old_entries_are_not_read_at_once(cluster: SimulatedCluster) -> None:
+    leader, _ = await leader_and_late(cluster)
+    transport = leader.runtime.context.transport
+    with patch.object(transport, "send", wraps=transport.send) as send:
+        await cluster.wait_applied(timeout=5)
+    # The first append is repeated for each heartbeat response until it is acknowledged.
+    counts = [
+        len({e.index for m in call.args[0] for e in m.entries}) for call in send.call_args_list
+    ]
+    assert sum(counts) >= 500
+    assert max(counts) <= 20
+
+
+@pytest.mark.parametrize("batch", [5, 100])
+@simulated(raft_config=SETTINGS)
+async def test_the_follower_gains_on_the_writes(cluster: SimulatedCluster, batch: int) -> None:
+    leader, late = await leader_and_late(cluster)
+    written = 0
+    while tally(late).counts.total() < 500 + written - 2 * batch:
+        await leader.raft.propose_many([ENTRY] * batch)
+        await asyncio.sleep(0.05)
+        written += batch
+        assert written < 5000
+    assert written > 300
+
+
+@simulated(raft_config=SETTINGS)
+async def test_no_limit_if_the_quorum_needs_the_follower(cluster: SimulatedCluster) -> None:
+    leader, late = await leader_and_late(cluster)
+    await next(n for n in cluster.running() if n not in (leader, late)).stop()
+    assert await leader.raft.propose(b"new", timeout=5) == b"new:1"
