@@ -65,14 +65,11 @@ class ReadBatcher:
 
         async def run() -> None:
             close()
-            try:
-                await self._process(reads, timeout)
-            finally:
-                # Before the callers continue: they may read again at once.
-                self._pending -= len(reads)
+            await self._process(reads, timeout)
 
         def on_done(task: asyncio.Task[None]) -> None:
             close()
+            self._pending -= len(reads)
             if error := self._state.stopped_error() if task.cancelled() else task.exception():
                 for future, _ in reads:
                     if not future.done():
@@ -97,19 +94,23 @@ class ReadBatcher:
         for future, query in reads:
             if query is None and not future.done():
                 future.set_result(index)
-        queries = [(future, query) for future, query in reads if query is not None]
-        if not queries:
+        self._pending -= len(reads)
+        reads[:] = [read for read in reads if read[1] is not None]
+        self._pending += len(reads)
+        if not reads:
             return
         try:
             async with asyncio.timeout_at(deadline):
-                await self._answer(queries)
+                await self._answer(reads)
         except TimeoutError:
             raise DeadlineExceeded(f"no response to the query within {timeout:g} s") from None
 
-    async def _answer(self, queries: list[tuple[asyncio.Future[bytes], bytes]]) -> None:
+    async def _answer(self, reads: list[_Read]) -> None:
+        """Resolve the queries in `reads`, and remove them from the list."""
         while True:
-            pending = [read for read in queries[:_MAX_QUERIES] if not read[0].done()]
-            results = await self._runner.query_some([query for _, query in pending])
+            taken = reads[:_MAX_QUERIES]
+            pending = [read for read in taken if not read[0].done()]
+            results = await self._runner.query_some([query or b"" for _, query in pending])
             for (future, _), result in zip(pending, results, strict=False):
                 if future.done():
                     continue
@@ -117,7 +118,8 @@ class ReadBatcher:
                     future.set_result(result)
                 else:
                     future.set_exception(result)
-            queries[:_MAX_QUERIES] = pending[len(results) :]
-            if not queries:
+            reads[:_MAX_QUERIES] = unanswered = pending[len(results) :]
+            self._pending -= len(taken) - len(unanswered)
+            if not reads:
                 return
             await asyncio.sleep(0)  # queries that never wait would delay heartbeats

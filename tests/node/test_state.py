@@ -10,6 +10,7 @@ from raftify.errors import ConfigError, DeadlineExceeded, NodeStopped
 from raftify.node.state import NodeState, RunningState
 from raftify.peers import Membership
 from raftify.storage.base import StoreIdentity
+from raftify.testing.simulation import virtual_time
 
 
 def make_state() -> NodeState:
@@ -61,3 +62,32 @@ async def test_waiting_fails_if_the_node_stopped_or_runs_on_another_event_loop()
             await state.wait_until(lambda: True, timeout=5, what="this")
     finally:
         state.loop.close()
+
+
+@virtual_time
+async def test_each_waiter_returns_at_its_own_index() -> None:
+    state = make_state()
+    late, early, expired, cancelled = (
+        asyncio.create_task(state.wait_for_applied(index, timeout=timeout))
+        for index, timeout in [(9, 60), (5, 60), (5, 1), (2, 60)]
+    )
+    with pytest.raises(DeadlineExceeded, match="index 5"):
+        await expired
+    cancelled.cancel()
+    state.applied = 8
+    state.notify()
+    await early
+    assert not late.done()
+    state.running = RunningState.STOPPED
+    state.notify()
+    with pytest.raises(NodeStopped):
+        await late
+
+
+@virtual_time
+async def test_expired_waiters_use_no_memory() -> None:
+    state = make_state()
+    for index in range(1, 50):
+        with pytest.raises(DeadlineExceeded):
+            await state.wait_for_applied(index, timeout=1)
+    assert (state._apply_waiters, state._awaited_indexes) == ({}, [])
