@@ -575,7 +575,8 @@ class ClusterFinder:
         cluster. Clients would write to both.
         """
         state, own_uid = self._state, self._state.cluster_uid
-        if not state.membership.member_ids():
+        has_work = answers or state.rival_uid or self._reported_clusters
+        if not has_work or not state.membership.member_ids():
             return
         self._check_successor(answers, own_uid)
         # This node can also answer itself, at another name for its address.
