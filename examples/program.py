@@ -31,6 +31,7 @@ def run_program(name: str, program: Coroutine[None, None, None], *, verbose: boo
         level=logging.INFO if verbose else logging.WARNING,
         format="%(asctime)s %(levelname)s %(name)s: %(message)s",
     )
+    raftify.tune_interpreter()
     try:
         with asyncio.Runner(loop_factory=raftify.new_event_loop) as runner:
             runner.run(_run_until_signal(program))

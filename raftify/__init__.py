@@ -34,7 +34,7 @@ from raftify.core.types import (
     Role,
 )
 from raftify.errors import RejectEntry
-from raftify.event_loop import new_event_loop
+from raftify.event_loop import new_event_loop, tune_interpreter
 from raftify.node.metrics import Metrics, PeerMetrics
 from raftify.node.state import RunningState
 from raftify.peers import (
@@ -90,4 +90,5 @@ __all__ = [
     "TlsConfig",
     "create_client",
     "new_event_loop",
+    "tune_interpreter",
 ]

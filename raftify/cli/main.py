@@ -17,6 +17,7 @@ from raftify.cli.format import Decoders, MachineDecoder
 from raftify.cli.options import EPILOG
 from raftify.cli.recover import add_recover
 from raftify.errors import ConfigError, OutcomeUnknown, RaftifyError, StorageError
+from raftify.event_loop import tune_interpreter
 from raftify.node.debug import EntryDecoder
 from raftify.text import printable
 
@@ -47,13 +48,15 @@ def main(
         sys.exit(main(decoder=MyEntry, machine=MyStateMachine, prog="my-cli"))
 
     Args:
-        argv: the arguments; by default those of the process.
+        argv: the arguments; by default those of the process, and then `tune_interpreter` is called.
         decoder: the log entry class of the program, or a function that takes the bytes of an entry
             and returns any object; `str` converts it to text. `--decoder` takes precedence.
         machine: the state machine class of the program, a function that returns an empty state
             machine, or a function that takes the bytes of a snapshot. `--machine` takes precedence.
         prog: name of the program in its help and error messages.
     """
+    if argv is None:
+        tune_interpreter()
     try:
         arguments = make_parser(prog).parse_args(argv)
     except SystemExit as end:  # argparse has already printed the help or an error
