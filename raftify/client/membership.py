@@ -138,7 +138,7 @@ def first_members(members: Mapping[int, str] | Mapping[int, Peer]) -> Peers:
 
 
 def check_change(change: object) -> ConfChangeV2:
-    """Return `change`; raise ConfigError if it is not a valid `ConfChangeV2`."""
+    """Return a copy of `change`; raise ConfigError if it is not a valid `ConfChangeV2`."""
     if not isinstance(change, ConfChangeV2):
         raise ConfigError(f"expected a ConfChangeV2, not {type(change).__name__}")
     given: object = change.transition
@@ -146,6 +146,7 @@ def check_change(change: object) -> ConfChangeV2:
         raise ConfigError(f"transition must be a ConfChangeTransition, not {given!r:.60}")
     if not isinstance(change.context, bytes):
         raise ConfigError(f"context must be bytes, not {type(change.context).__name__}")
+    singles: list[ConfChangeSingle] = []
     for single in as_list("changes", change.changes):
         if not isinstance(single, ConfChangeSingle):
             raise ConfigError(f"changes must contain ConfChangeSingle, not {type(single).__name__}")
@@ -153,7 +154,9 @@ def check_change(change: object) -> ConfChangeV2:
         if not isinstance(kind, ConfChangeType):
             raise ConfigError(f"change_type must be a ConfChangeType, not {kind!r:.60}")
         check_node_id(single.node_id)
-    return change
+        singles.append(single)
+    # The compiled core accepts only a tuple.
+    return ConfChangeV2(change.transition, tuple(singles), change.context)
 
 
 def check_ids(ids: Iterable[int]) -> None:
