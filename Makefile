@@ -8,11 +8,28 @@ ARGS ?=
 SEEDS ?= 100
 SEED ?=
 WORKERS ?= 4
+COMPILED ?=
 
 # Each file marks an installed set of dependencies. It is updated when the dependencies change.
 RUN := $(VENV)/.installed-run
 DEV := $(VENV)/.installed-dev
 BENCH := $(VENV)/.installed-bench
+
+# With COMPILED=1, a target first updates the compiled modules, and then uses them in all of its processes.
+COMPILED_DIR := build/compiled
+ifeq ($(COMPILED),1)
+ifneq ($(filter %mutants,$(MAKECMDGOALS)),)
+$(error mutation tests edit the sources: run them without COMPILED=1)
+endif
+export RAFTIFY_COMPILED_DIR := $(CURDIR)/$(COMPILED_DIR)
+unexport RAFTIFY_PURE_PYTHON
+RUN += compile
+DEV += compile
+BENCH += compile
+endif
+COMPILED_TESTS := $(addprefix tests/,client config core node regressions simulation storage testkit wire) \
+  $(patsubst %,tests/integration/test_%.py,any_bytes bad_calls cluster compiled kill large_entries rolling_upgrade) \
+  tests/soak/test_arguments.py tests/soak/test_decoders.py tests/transport/test_garbage.py
 
 # There are more workers than cores on a small machine, because the tests spend half of their time waiting
 # (for elections, disks and processes). One worker runs all tests of a file, so shared fixtures are created
@@ -22,11 +39,11 @@ PARALLEL := -n $(WORKERS) --dist loadfile --no-loadscope-reorder
 # time is spent on compiling this package. Therefore the bytecode is written to a separate folder.
 CACHED := PYTHONDONTWRITEBYTECODE= PYTHONPYCACHEPREFIX="$(CURDIR)/$(VENV)/bytecode"
 
-.PHONY: help setup demo test test-unit golden lint check fix mutants sim sim-core sim-start sim-mutants protos bench bench-snapshots bench-core bench-sim bench-engine soak chaos cli release-check clean
+.PHONY: help setup demo test test-unit test-compiled compile wheels golden lint check fix mutants sim sim-core sim-start sim-mutants protos bench bench-snapshots bench-core bench-sim bench-engine soak chaos cli release-check clean
 .DEFAULT_GOAL := help
 
 help: ## show this list
-	@awk -F ':.*## ' '/^[a-z-]+:.*## / {printf "make %-12s %s\n", $$1, $$2}' $(MAKEFILE_LIST)
+	@awk -F ':.*## ' '/^[a-z-]+:.*## / {printf "make %-15s %s\n", $$1, $$2}' $(MAKEFILE_LIST)
 
 setup: $(DEV) ## create .venv with all dependencies for development
 
@@ -38,6 +55,15 @@ test: $(DEV) ## run all tests; ARGS="-k membership" selects some, WORKERS=0 uses
 
 test-unit: lint ## lint, and the tests of the core, wire format, storage and configuration, in less than a minute
 	$(CACHED) $(BIN)/python -m pytest -n 2 --dist loadfile -m "not slow" tests/lint tests/core tests/wire tests/storage tests/config $(ARGS)
+
+test-compiled: compile ## run most tests with the compiled modules, and compare simulation digests; needs a C compiler
+	RAFTIFY_COMPILED_DIR="$(CURDIR)/$(COMPILED_DIR)" $(CACHED) $(BIN)/python -m pytest $(PARALLEL) $(COMPILED_TESTS) $(ARGS)
+
+compile: $(VENV)/.installed-dev ## compile the core with mypyc; other targets use the result with COMPILED=1
+	@$(BIN)/python scripts/compile_modules.py $(COMPILED_DIR)
+
+wheels: ## build the sdist, the pure wheel and the compiled wheel into dist
+	@PYTHON="$(PYTHON)" scripts/wheels.sh
 
 golden: $(DEV) ## update the expected output in tests/core/golden; review the difference
 	$(BIN)/python -m pytest tests/core/test_golden.py --rewrite-golden $(ARGS)
@@ -114,11 +140,11 @@ clean: ## remove all generated files, including .venv
 	rm -rf $(VENV) .venv-protos build dist bench-results sim-results .mypy_cache .pytest_cache .ruff_cache .hypothesis
 	find . -name __pycache__ -type d -prune -exec rm -rf {} +
 
-$(RUN): pyproject.toml scripts/setup.sh
+$(VENV)/.installed-run: pyproject.toml scripts/setup.sh
 	@PYTHON="$(PYTHON)" scripts/setup.sh $(VENV) run
 
-$(DEV): pyproject.toml scripts/setup.sh
+$(VENV)/.installed-dev: pyproject.toml scripts/setup.sh
 	@PYTHON="$(PYTHON)" scripts/setup.sh $(VENV) dev
 
-$(BENCH): pyproject.toml scripts/setup.sh
+$(VENV)/.installed-bench: pyproject.toml scripts/setup.sh
 	@PYTHON="$(PYTHON)" scripts/setup.sh $(VENV) bench

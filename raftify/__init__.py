@@ -5,7 +5,7 @@ See the README for a quick guide.
 
 Layers, lowest first. A module imports only from lower layers:
 
-    text
+    compiled, text
     errors, event_loop, fork
     core
     wire
@@ -18,6 +18,7 @@ Layers, lowest first. A module imports only from lower layers:
     cli, testing
 """
 
+from raftify import compiled as compiled  # Must be first: it selects the modules
 from raftify.client import RaftServiceClient, create_client
 from raftify.config import Config, TlsConfig
 from raftify.core.config import RaftConfig, ReadOnlyOption

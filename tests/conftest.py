@@ -4,7 +4,10 @@ from __future__ import annotations
 
 import os
 
+import pytest
 from hypothesis import HealthCheck, settings
+
+from raftify.compiled import COMPILED_DIR_VARIABLE, is_compiled
 
 # Config.load reads all variables RAFTIFY_* as settings, also in the programs that tests start.
 if "RAFTIFY_CONFORMANCE" in os.environ:
@@ -13,3 +16,13 @@ if "RAFTIFY_CONFORMANCE" in os.environ:
 # Tests do not measure time: the machine may be busy.
 settings.register_profile("raftify", deadline=None, suppress_health_check=[HealthCheck.too_slow])
 settings.load_profile("raftify")
+
+
+def pytest_configure() -> None:
+    if os.environ.get(COMPILED_DIR_VARIABLE) and not is_compiled():
+        raise pytest.UsageError(f"{COMPILED_DIR_VARIABLE} is set, but the pure modules are in use")
+
+
+def pytest_runtest_setup(item: pytest.Item) -> None:
+    if item.get_closest_marker("pure_python") and is_compiled():
+        pytest.skip("needs the pure Python modules")

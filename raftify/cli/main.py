@@ -16,6 +16,7 @@ from raftify.cli.describe import add_describe
 from raftify.cli.format import Decoders, MachineDecoder
 from raftify.cli.options import EPILOG
 from raftify.cli.recover import add_recover
+from raftify.compiled import is_compiled
 from raftify.errors import ConfigError, OutcomeUnknown, RaftifyError, StorageError
 from raftify.node.debug import EntryDecoder
 from raftify.text import printable
@@ -88,7 +89,8 @@ def make_parser(prog: str = PROGRAM) -> argparse.ArgumentParser:
         epilog=f"`{prog} COMMAND --help` shows the options of a command.\n\n{EPILOG}",
         formatter_class=argparse.RawDescriptionHelpFormatter,
     )
-    parser.add_argument("--version", action="version", version=f"{prog} {_version()}")
+    modules = "compiled" if is_compiled() else "pure Python"
+    parser.add_argument("--version", action="version", version=f"{prog} {_version()} ({modules})")
     commands = parser.add_subparsers(metavar="COMMAND", required=True)
     add_describe(commands)
     add_member(commands)

@@ -16,6 +16,7 @@ from pathlib import Path
 from types import UnionType
 from typing import Any, Final, Union, get_args, get_origin, get_type_hints
 
+from raftify.compiled import COMPILED_DIR_VARIABLE, PURE_PYTHON_VARIABLE
 from raftify.errors import ConfigError
 from raftify.peers import InitialRole, Peer, Peers
 
@@ -81,6 +82,8 @@ def read_environment(environment: Mapping[str, str], prefix: str) -> dict[str, A
     for variable in sorted(environment):
         name = variable.removeprefix(prefix)
         if not variable.startswith(prefix) or _KUBERNETES_SERVICE.fullmatch(name):
+            continue
+        if variable in {PURE_PYTHON_VARIABLE, COMPILED_DIR_VARIABLE}:
             continue
         *parents, setting = name.lower().split(_TABLE_SEPARATOR)
         table: Any = result

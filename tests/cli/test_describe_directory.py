@@ -13,6 +13,7 @@ import pytest
 from rich.cells import cell_len
 
 from raftify.cli.main import EXIT_FAILED, EXIT_OK, EXIT_USAGE, main
+from raftify.compiled import is_compiled
 from tests.cli.log_directories import create_long_log, create_sample_log, create_store
 from tests.cli.writer import writing
 
@@ -279,7 +280,8 @@ def test_version_is_that_of_the_distribution(
     project = tomllib.loads((ROOT / "pyproject.toml").read_text(encoding="utf-8"))["project"]
     # The name of the distribution differs from that of the package.
     monkeypatch.setattr("raftify.cli.main.version", {project["name"]: "1.2.3"}.__getitem__)
-    assert run(capsys, "--version") == (EXIT_OK, ["raftify-cli 1.2.3"], "")
+    modules = "compiled" if is_compiled() else "pure Python"
+    assert run(capsys, "--version") == (EXIT_OK, [f"raftify-cli 1.2.3 ({modules})"], "")
 
 
 def test_help(capsys: Capture) -> None:
