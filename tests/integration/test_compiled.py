@@ -145,6 +145,6 @@ def test_a_membership_change_accepts_a_list() -> None:
         follower = next(node for node in cluster.running() if node is not leader)
         changes: Any = [ConfChangeSingle(ConfChangeType.ADD_LEARNER_NODE, follower.id)]
         membership = await leader.raft.change_config(ConfChangeV2(changes=changes))
-        assert follower.id in membership.learners
+        assert follower.id in membership.conf_state.learners
 
     simulate(scenario, machine=Store, seed=1)
