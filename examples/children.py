@@ -75,16 +75,11 @@ class Child:
         self._reader = asyncio.create_task(self._read_results())
 
     @classmethod
-    async def spawn(
-        cls, module: str, *arguments: str, log: Path, under: Sequence[str] = ()
-    ) -> Self:
-        """Start `python -m module arguments...` in the top folder of the checkout.
-
-        `under` is a command that executes the command after it, such as `nsenter --net=...`.
-        """
+    async def execute(cls, *command: str, log: Path) -> Self:
+        """Start `command` in the top folder of the checkout."""
         with log.open("ab") as errors:
             process = await asyncio.create_subprocess_exec(
-                *under, sys.executable, "-m", module, *arguments,
+                *command,
                 stdin=asyncio.subprocess.PIPE, stdout=asyncio.subprocess.PIPE, stderr=errors,
                 cwd=TOP, start_new_session=True, limit=LINE_BYTES,
             )  # fmt: skip
@@ -185,7 +180,15 @@ class Children:
     async def spawn(
         self, module: str, *arguments: str, log: Path, under: Sequence[str] = ()
     ) -> Child:
-        child = await Child.spawn(module, *arguments, log=log, under=under)
+        """Start `python -m module arguments...`.
+
+        `under` is a command that executes the command after it, such as `nsenter --net=...`.
+        """
+        return await self.execute(*under, sys.executable, "-m", module, *arguments, log=log)
+
+    async def execute(self, *command: str, log: Path) -> Child:
+        """Start any program that uses the protocol of `serve_commands`."""
+        child = await Child.execute(*command, log=log)
         self._children.append(child)
         return child
 
