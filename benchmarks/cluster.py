@@ -1,174 +1,149 @@
-"""Measure writes per second and their latency in a cluster of three processes."""
+"""Measure writes, reads and CPU usage of raftify in a cluster of three processes."""
 
 from __future__ import annotations
 
-import argparse
-import asyncio
+import contextlib
+import itertools
 import pstats
 import sys
 import tempfile
-from pathlib import Path
+from collections.abc import Awaitable, Callable
+from functools import partial
 
-from rich.console import Console
-from rich.markdown import Markdown
+import lmdb
 
-import raftify
-from benchmarks.baseline import BaselineMeter
-from benchmarks.load import Round, run_round
-from benchmarks.results import Results, Scenario, save
-from examples.children import TOP, Child, ChildFailed, Children
-from examples.process_cluster import ProcessCluster, StepTimeout, leader_of
-from raftify import create_client
+from benchmarks.driver import CPU, P50, P99, RATE, Cluster
+from benchmarks.load import IN_FLIGHT, PAYLOAD, run_round
+from benchmarks.node import BATCH
+from benchmarks.results import Table
+from benchmarks.run import Run, create_parser
 
-SCENARIOS = (
-    Scenario("local", 1),
-    Scenario("local", 64),
-    Scenario("local", 1024),
-    Scenario("client", 1),
-    Scenario("client", 256),
-)
+#: Seconds. The first is the default of CPython.
+SWITCH_INTERVALS = (0.005, 0.001, 0.0001)
+WRITES, READS, BATCHES = "Writes", "Linearizable reads", "Batches"
+_LOCAL_WRITES = (WRITES, "local, 1,024 in flight")
+_MANY, _LMDB = f"propose_many, {BATCH:,} entries", f"LMDB alone, {BATCH:,} per transaction"
+#: The table and the row of two rates, and the target for their ratio.
+RATIOS = {
+    "reads on the leader / local writes": ((READS, "leader"), _LOCAL_WRITES, 1),
+    "reads on a follower / local writes": ((READS, "follower"), _LOCAL_WRITES, 1),
+    "lease reads / local writes": ((READS, "leader with lease"), _LOCAL_WRITES, 5),
+    "propose_many / LMDB alone": ((BATCHES, _MANY), (BATCHES, _LMDB), 0.5),
+}
 
 
-class Measurement:
-    """Measures all scenarios with a running cluster."""
+async def writes(source: str, run: Run, cluster: Cluster) -> None:
+    for count in IN_FLIGHT:
+        values = await cluster.measure(await cluster.source(source), "write", count, run.seconds)
+        run.results.table(WRITES).record(f"{source}, {count:,} in flight", values)
 
-    def __init__(self, console: Console, cluster: ProcessCluster, seconds: float) -> None:
-        self._console = console
-        self._cluster = cluster
-        self._seconds = seconds
-        self._leader_id = 0
-        self._acknowledged = 0
 
-    async def find_leader(self) -> Child:
-        self._leader_id = leader_of(await self._cluster.states())
-        return self._cluster.running[self._leader_id]
+async def read_on(row: str, index: int, run: Run, cluster: Cluster) -> None:
+    count = 16 if run.arguments.quick else 1024
+    values = await cluster.measure(cluster.nodes[index], "read", count, run.seconds)
+    run.results.table(READS, f"`Raft.query` with {count:,} in flight.").record(row, values)
 
-    async def measure(self, meter: BaselineMeter, *, rounds: int, warm_up: float) -> Results:
-        leader = await self.find_leader()
-        results: dict[Scenario, list[Round]] = {scenario: [] for scenario in SCENARIOS}
-        async with create_client(list(self._cluster.addresses.values())) as client:
 
-            async def run_scenario(scenario: Scenario, seconds: float) -> Round:
-                if scenario.source == "client":
-                    result = await run_round(
-                        client.propose, in_flight=scenario.in_flight, seconds=seconds
-                    )
-                else:
-                    result = Round(**await leader.call("load", scenario.in_flight, seconds))
-                self._acknowledged += result.acknowledged
-                return result
+async def reads(run: Run, cluster: Cluster) -> None:
+    await read_on("leader", cluster.leader_index, run, cluster)
+    await read_on("follower", cluster.follower_index, run, cluster)
 
-            for scenario in SCENARIOS:
-                await run_scenario(scenario, warm_up)
-            for number in range(1, rounds + 1):
-                await meter.sample(100)
-                for scenario in SCENARIOS:
-                    result = await run_scenario(scenario, self._seconds)
-                    results[scenario].append(result)
-                    self._console.print(
-                        f"round {number} of {rounds}: {scenario.name}: "
-                        f"{result.writes_per_second:,.0f} writes/s",
-                        highlight=False,
-                    )
-        await self.check()
-        return Results(meter.result(), results, self._seconds, warm_up)
 
-    async def check(self) -> None:
-        """Check that the measurement is valid.
+async def lease_reads(run: Run) -> None:
+    async with run.cluster(lease_reads=True) as cluster:
+        for _ in range(run.rounds):
+            await read_on("leader with lease", cluster.leader_index, run, cluster)
 
-        Raises:
-            StepTimeout: the number of writes on a node differs from the number of acknowledged
-            ones.
-            RuntimeError: the leader has changed.
-        """
-        if leader_of(await self._cluster.states()) != self._leader_id:
-            raise RuntimeError(
-                "the leader changed during the measurement, so the results are invalid"
-            )
-        await self._cluster.until(
-            f"each node having applied the {self._acknowledged:,} acknowledged writes once",
-            lambda states: all(s["writes"] == self._acknowledged for s in states.values()),
+
+async def batches(run: Run, cluster: Cluster) -> None:
+    table = run.results.table(
+        BATCHES,
+        "One call or synced transaction at a time. The rate and the CPU time refer to entries.",
+    )
+    table.record(_MANY, await cluster.measure(cluster.leader, "write_batches", 1, run.seconds))
+    await lmdb_alone(run, table)
+
+
+async def lmdb_alone(run: Run, table: Table) -> None:
+    keys = itertools.count()
+
+    async def commit(count: int) -> None:
+        records = [(key.to_bytes(8), PAYLOAD) for key in itertools.islice(keys, count)]
+        with environment.begin(write=True) as transaction:
+            transaction.cursor().putmulti(records, append=True)
+
+    with (
+        tempfile.TemporaryDirectory(prefix="work-", dir=run.directory) as path,
+        lmdb.open(path, map_size=1 << 36) as environment,
+    ):
+        for row, count in ((_LMDB, BATCH), ("LMDB alone, 1 per transaction", 1)):
+            result = await run_round(commit, count, 1, run.seconds / 4)
+            rate = count * result["per_second"]
+            table.record(row, {RATE: rate, P50: result["p50_ms"], P99: result["p99_ms"]})
+
+
+async def computing(run: Run, cluster: Cluster) -> None:
+    table = run.results.table("A single write while another thread of the leader computes")
+    for interval in SWITCH_INTERVALS:
+        values = await cluster.measure(
+            cluster.leader, "write_while_computing", 1, run.seconds, interval
         )
+        del values[CPU]  # the other thread uses most of it
+        table.record(f"switch interval {1000 * interval:g} ms", values)
 
 
-async def run(arguments: argparse.Namespace, console: Console, work: Path) -> None:
-    results_dir: Path = arguments.results
-    async with Children() as children:
-        cluster = ProcessCluster(children, work, "benchmarks.node")
-        try:
-            await cluster.form()
-            measurement = Measurement(console, cluster, 0.3 if arguments.quick else 2.0)
-            if arguments.profile is not None:
-                leader = await measurement.find_leader()
-                await profile(
-                    console,
-                    leader,
-                    in_flight=arguments.profile,
-                    seconds=1.0 if arguments.quick else 5.0,
-                    path=results_dir / "leader.prof",
-                )
-                return
-            async with BaselineMeter.open(children, work) as meter:
-                results = await measurement.measure(
-                    meter,
-                    rounds=1 if arguments.quick else arguments.rounds,
-                    warm_up=0.2 if arguments.quick else 1.0,
-                )
-            await cluster.quit()
-        except (ChildFailed, StepTimeout):
-            for name, lines in cluster.log_tails().items():
-                console.print(f"--- {name}", *lines, sep="\n", markup=False, highlight=False)
-            raise
-    console.print(Markdown(results.as_markdown()))
-    for path in save(results, results_dir):
-        console.print(f"wrote {path}", highlight=False)
+async def idle(run: Run, cluster: Cluster) -> None:
+    for number, percent in enumerate(await cluster.idle_cpu(2 * run.seconds)):
+        row = f"follower {number}" if number else "leader"
+        run.results.table("CPU of an idle node").record(row, {"% of a core": percent})
 
 
-async def profile(
-    console: Console, leader: Child, *, in_flight: int, seconds: float, path: Path
-) -> None:
-    """Profile the leader's event loop under load. Print the result, and save it to `path`."""
-    await leader.call("load", in_flight, 1.0)
-    result = await leader.call("profile", in_flight, seconds, str(path))
-    rate = result["writes_per_second"]
-    console.print(f"{rate:,.0f} writes/s under the profiler, {in_flight} local proposals in flight")
-    pstats.Stats(str(path)).sort_stats("tottime").print_stats(35)
-    console.print(f"wrote {path}; for details, run: python -m pstats {path}", highlight=False)
+PARTS: dict[str, Callable[[Run, Cluster], Awaitable[None]]] = {
+    "local": partial(writes, "local"),
+    "client": partial(writes, "client"),
+    "batches": batches,
+    "reads": reads,
+    "computing": computing,
+    "idle": idle,
+}
+
+
+async def measure(run: Run) -> None:
+    if parts := [part for name, part in PARTS.items() if name in run.arguments.only]:
+        with run.part("default configuration"):
+            async with run.cluster() as cluster:
+                for part in parts * run.rounds:
+                    await part(run, cluster)
+    if "lease" in run.arguments.only:
+        with run.part("lease reads"):
+            await lease_reads(run)
+    for name, (*cells, target) in RATIOS.items():
+        with contextlib.suppress(KeyError):  # not selected
+            rate, reference = (run.results.tables[title].median(row, RATE) for title, row in cells)
+            run.results.add_target(name, rate / reference, target)
+
+
+async def profile(run: Run) -> None:
+    """Profile the leader's event loop under load. Print and save the result."""
+    path, in_flight = str(run.directory / "leader.prof"), run.arguments.profile
+    with run.part(f"profile, {in_flight:,} local proposals in flight"):
+        async with run.cluster() as cluster:
+            values = await cluster.measure(
+                cluster.leader, "write_with_profile", in_flight, 4 * run.seconds, path
+            )
+        print(f"{values[RATE]:,.0f} writes/s under the profiler")
+        pstats.Stats(path).sort_stats("tottime").print_stats(35)
+        print(f"wrote {path}; for details, run: python -m pstats {path}")
 
 
 def main() -> int:
-    parser = argparse.ArgumentParser(prog="python -m benchmarks.cluster", description=__doc__)
-    parser.add_argument(
-        "--rounds", type=int, default=5, help="number of rounds of two seconds (default: 5)"
-    )
-    parser.add_argument("--quick", action="store_true", help="one short round, to test the program")
+    parser = create_parser("cluster", __doc__, [*PARTS, "lease"], seconds=1.4)
     parser.add_argument(
         "--profile", type=int, nargs="?", const=1024, metavar="IN_FLIGHT",
         help="only profile the leader, with this number of concurrent proposals (default: 1024)",
     )  # fmt: skip
-    parser.add_argument(
-        "--results", type=Path, default=TOP / "bench-results", metavar="DIR",
-        help="directory for the results (default: bench-results)",
-    )  # fmt: skip
-    arguments = parser.parse_args()
-    if arguments.rounds < 1:
-        parser.error("--rounds must be at least 1")
-    arguments.results.mkdir(parents=True, exist_ok=True)
-    console = Console()
-    try:
-        # Not in the default temporary directory, because that may be in memory.
-        with (
-            tempfile.TemporaryDirectory(prefix="work-", dir=arguments.results) as work,
-            asyncio.Runner(loop_factory=raftify.new_event_loop) as runner,
-        ):
-            runner.run(run(arguments, console, Path(work)))
-    except KeyboardInterrupt:
-        console.print("stopped by Ctrl-C; all node processes have exited")
-        return 130
-    except (ChildFailed, StepTimeout, RuntimeError) as error:
-        console.print(f"{type(error).__name__}: {error}", style="bold red", markup=False)
-        return 1
-    return 0
+    run = Run(parser)
+    return run.main(profile if run.arguments.profile else measure)
 
 
 if __name__ == "__main__":

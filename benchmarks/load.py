@@ -1,43 +1,25 @@
-"""Generate load with a fixed number of concurrent proposals, and measure rate and latency."""
+"""Generate load with a fixed number of concurrent requests, and measure rate and latency."""
 
 from __future__ import annotations
 
 import asyncio
-import statistics
 from collections.abc import Awaitable, Callable, Sequence
-from dataclasses import asdict, dataclass
 from time import perf_counter
+from typing import TypedDict, TypeVar
 
-Propose = Callable[[bytes], Awaitable[bytes]]
+T = TypeVar("T")
 
 PAYLOAD = bytes(range(100))
+IN_FLIGHT = (1, 64, 256, 1024)
 
 
-@dataclass(frozen=True, slots=True)
-class Round:
-    """The result of one round. The latency is the duration of a call of `propose`.
+class Round(TypedDict):
+    """The rate, the latency and the number of the requests of one round."""
 
-    `acknowledged` is the number of all successful writes, including those after the end of the
-    round.
-    """
-
-    writes_per_second: float
+    per_second: float
     p50_ms: float
     p99_ms: float
     acknowledged: int
-
-    def as_json(self) -> dict[str, int | float]:
-        return asdict(self)
-
-    @classmethod
-    def median(cls, rounds: Sequence[Round]) -> Round:
-        """Return the median of each value, and the sum of `acknowledged`."""
-        return cls(
-            statistics.median(r.writes_per_second for r in rounds),
-            statistics.median(r.p50_ms for r in rounds),
-            statistics.median(r.p99_ms for r in rounds),
-            sum(r.acknowledged for r in rounds),
-        )
 
 
 def percentile(ordered: Sequence[float], fraction: float) -> float:
@@ -46,47 +28,40 @@ def percentile(ordered: Sequence[float], fraction: float) -> float:
 
 
 async def run_round(
-    propose: Propose,
-    *,
+    request: Callable[[T], Awaitable[object]],
+    data: T,
     in_flight: int,
     seconds: float,
+    *,
     clock: Callable[[], float] = perf_counter,
 ) -> Round:
-    """Propose entries of 100 bytes for `seconds`, with `in_flight` concurrent calls.
+    """Call `request(data)` repeatedly in `in_flight` tasks, at least once in each.
 
-    The rate and the latencies include only the calls that returned in this time. A failed proposal
-    ends the round with its exception.
-
-    Raises:
-        RuntimeError: no call returned in time.
+    No call is repeated after `seconds`. The round ends when the last call has returned, so the
+    result also contains the slowest calls. A failed call ends the round with its exception.
     """
     latencies: list[float] = []
-    late = 0
-    end = clock() + seconds
+    start = clock()
+    end = start + seconds
 
-    async def propose_repeatedly() -> None:
-        nonlocal late
+    async def repeat() -> None:
         started = clock()
-        while started < end:
-            await propose(PAYLOAD)
+        while True:
+            await request(data)
             returned = clock()
-            if returned <= end:
-                latencies.append(returned - started)
-            else:
-                late += 1
+            latencies.append(returned - started)
+            if returned >= end:
+                return
             started = returned
 
     async with asyncio.TaskGroup() as group:
         for _ in range(in_flight):
-            group.create_task(propose_repeatedly())
-    if not latencies:
-        raise RuntimeError(
-            f"no write was acknowledged within {seconds:g} s: check that the cluster is running"
-        )
+            group.create_task(repeat())
+    elapsed = clock() - start
     latencies.sort()
     return Round(
-        len(latencies) / seconds,
-        1000 * percentile(latencies, 0.50),
-        1000 * percentile(latencies, 0.99),
-        len(latencies) + late,
+        per_second=len(latencies) / elapsed,
+        p50_ms=1000 * percentile(latencies, 0.50),
+        p99_ms=1000 * percentile(latencies, 0.99),
+        acknowledged=len(latencies),
     )

@@ -1,37 +1,63 @@
-"""A node for the benchmark, in its own process. The parent sends commands through a pipe."""
+"""A node or a client of raftify for the benchmarks. `benchmarks.process` has the protocol.
+
+The options are `storage`, `lease_reads`, `snapshot_bytes_per_entry` and `config`, which contains
+arguments of `Config`.
+"""
 
 from __future__ import annotations
 
 import cProfile
+import sys
+import threading
+from importlib.machinery import EXTENSION_SUFFIXES
 from typing import Self
 
-from benchmarks.load import run_round
-from examples.children import serve_commands
-from examples.process_cluster import STEP_TIMEOUT_SECONDS, run_node
-from raftify import AbstractStateMachine, Raft
+from benchmarks.load import PAYLOAD, Round, run_round
+from benchmarks.process import Setup, run_process, serve
+from raftify import (
+    AbstractStateMachine,
+    Config,
+    InitialRole,
+    LmdbStorage,
+    Peer,
+    Peers,
+    Raft,
+    RaftConfig,
+    ReadOnlyOption,
+    StableStorage,
+    create_client,
+)
+from raftify.core import raw_node
+from raftify.errors import OutcomeUnknown
+
+#: Number of entries in a call of `propose_many`.
+BATCH = 1000
+COMPILED = str(raw_node.__file__).endswith(tuple(EXTENSION_SUFFIXES))
 
 
 class Counter(AbstractStateMachine):
     """Counts the applied entries. It does nothing else, so the benchmark measures only Raft."""
 
-    def __init__(self) -> None:
+    def __init__(self, snapshot_bytes_per_entry: int = 0) -> None:
+        self._padding = snapshot_bytes_per_entry
         self.applied = 0
-
-    def __repr__(self) -> str:
-        return f"Counter({self.applied})"
+        self.restored = 0
 
     async def apply(self, data: bytes) -> bytes:
         self.applied += 1
         return b""
 
+    async def query(self, data: bytes) -> bytes:
+        return b""
+
     def snapshot(self) -> bytes:
-        return self.encode()
+        return self.encode().ljust(self._padding * self.applied)
 
     def restore(self, data: bytes) -> None:
-        self.applied = int(data)
+        self.applied = self.restored = int.from_bytes(data[:8])
 
     def encode(self) -> bytes:
-        return str(self.applied).encode()
+        return self.applied.to_bytes(8)
 
     @classmethod
     def decode(cls, data: bytes) -> Self:
@@ -40,28 +66,111 @@ class Counter(AbstractStateMachine):
         return counter
 
 
-async def run(raft_addr: str, cluster: list[str], log_dir: str) -> None:
-    async with Raft.open(Counter(), address=raft_addr, cluster=cluster, data_dir=log_dir) as raft:
-        await raft.ready(timeout=STEP_TIMEOUT_SECONDS)
+class Commands:
+    """The commands of a node. Each public method is one."""
 
-        async def state() -> dict[str, object]:
-            return {**raft.inspect(), "writes": raft.state_machine().applied}
+    def __init__(self, raft: Raft[Counter]) -> None:
+        self._raft = raft
 
-        async def load(in_flight: int, seconds: float) -> dict[str, int | float]:
-            result = await run_round(raft.propose, in_flight=in_flight, seconds=seconds)
-            return result.as_json()
+    async def state(self) -> dict[str, object]:
+        counter = self._raft.state_machine()
+        return {
+            "leader": self._raft.is_leader(),
+            "term": self._raft.metrics().term,
+            "writes": counter.applied,
+            "restored": counter.restored,
+            "compiled": COMPILED,
+        }
 
-        async def profile(in_flight: int, seconds: float, path: str) -> dict[str, int | float]:
-            profiler = cProfile.Profile()
-            profiler.enable()
-            try:
-                return await load(in_flight, seconds)
-            finally:
-                profiler.disable()
-                profiler.dump_stats(path)
+    async def read(self, in_flight: int, seconds: float) -> Round:
+        return await run_round(self._raft.query, b"", in_flight, seconds)
 
-        await serve_commands({"state": state, "load": load, "profile": profile})
+    async def write_batches(self, in_flight: int, seconds: float) -> Round:
+        """Measure `propose_many`. The rate counts entries, and the latency is that of a call."""
+        result = await run_round(self._propose_many, [PAYLOAD] * BATCH, in_flight, seconds)
+        result["per_second"] *= BATCH
+        result["acknowledged"] *= BATCH
+        return result
+
+    async def _propose_many(self, entries: list[bytes]) -> None:
+        # The result of a successful entry is empty.
+        if errors := list(filter(None, await self._raft.propose_many(entries))):
+            raise RuntimeError(f"{len(errors)} proposals failed: {errors[0]!r}")
+
+    async def write_while_computing(self, in_flight: int, seconds: float, interval: float) -> Round:
+        """Write while another thread runs Python code. `interval` is the switch interval."""
+        stop = threading.Event()
+
+        def compute() -> None:
+            while not stop.is_set():
+                pass
+
+        previous = sys.getswitchinterval()
+        sys.setswitchinterval(interval)
+        thread = threading.Thread(target=compute)
+        thread.start()
+        try:
+            return await run_round(self._raft.propose, PAYLOAD, in_flight, seconds)
+        finally:
+            stop.set()
+            thread.join()
+            sys.setswitchinterval(previous)
+
+    async def write_with_profile(self, in_flight: int, seconds: float, path: str) -> Round:
+        with cProfile.Profile() as profiler:
+            result = await run_round(self._raft.propose, PAYLOAD, in_flight, seconds)
+        profiler.dump_stats(path)
+        return result
+
+    async def snapshot(self) -> int:
+        return await self._raft.make_snapshot()
+
+    async def purge_log(self, index: int) -> int:
+        return await self._raft.purge_log(index)
+
+    async def wait_until_caught_up(self) -> int:
+        return await self._raft.wait_until_caught_up()
+
+
+def open_storage(setup: Setup, config: Config) -> StableStorage:
+    if setup.options.get("storage") == "rocksdb":
+        from raftify.storage.rocksdb import RocksDbStorage  # noqa: PLC0415  # optional
+
+        return RocksDbStorage.create(setup.directory, config)
+    return LmdbStorage.create(setup.directory, config)
+
+
+async def run_node(setup: Setup) -> None:
+    options = setup.options
+    # With an initial leader, a new cluster does not wait for an election timeout.
+    peers = Peers(
+        Peer(node_id, address, InitialRole.LEADER if node_id == 1 else InitialRole.VOTER)
+        for node_id, address in enumerate(setup.addresses, 1)
+    )
+    config = Config(initial_peers=peers, **options.get("config", {}))
+    if options.get("lease_reads"):
+        config.raft_config = RaftConfig(read_only_option=ReadOnlyOption.LEASE_BASED)
+    counter = Counter(options.get("snapshot_bytes_per_entry", 0))
+    async with Raft.bootstrap(
+        setup.index + 1, setup.addresses[setup.index], open_storage(setup, config), counter, config
+    ) as raft:
+        commands = Commands(raft)
+        names = [name for name in vars(Commands) if not name.startswith("_")]
+        await serve(raft.propose, *(getattr(commands, name) for name in names))
+
+
+async def run_client(setup: Setup) -> None:
+    async def try_write() -> bool:
+        """Write one entry. Return False if the outcome is unknown."""
+        try:
+            await client.propose(PAYLOAD)
+        except OutcomeUnknown:
+            return False
+        return True
+
+    async with create_client(setup.addresses) as client:
+        await serve(client.propose, try_write)
 
 
 if __name__ == "__main__":
-    run_node(run, description=__doc__)
+    run_process(lambda setup: run_node(setup) if setup.directory else run_client(setup))

@@ -1,106 +1,111 @@
-"""Write the results of the benchmark as JSON, as a table and as a plot."""
+"""Collect measured values, and write them as JSON, as Markdown tables and as a plot."""
 
 from __future__ import annotations
 
 import json
 import os
 import platform
-from collections.abc import Mapping, Sequence
-from dataclasses import asdict, dataclass
+import statistics
+from collections.abc import Mapping
+from dataclasses import asdict, dataclass, field
 from importlib.metadata import PackageNotFoundError, version
+from importlib.util import find_spec
 from pathlib import Path
+from typing import Any
 
-from benchmarks.baseline import Baseline
-from benchmarks.load import Round
-
-#: Earlier measurements of other systems, for comparison.
-OTHER_SYSTEMS = (
-    "For comparison, on another machine with two cores: etcd 3.4 reached 411 writes/s with one "
-    "client, with a latency of 2.1 ms. PySyncObj 0.3.17, which does not sync to disk, reached "
-    "7,700 writes/s with 1,024 proposals in flight."
-)
-_PROPOSALS_AXIS = "source and number of concurrent proposals"
+_PACKAGES = ("raftify-py", "grpcio", "lmdb", "rocksdict", "uvloop")
 
 
-@dataclass(frozen=True, slots=True)
-class Scenario:
-    """The source of the proposals ("local" or "client") and the number of concurrent proposals."""
+def format_number(value: float) -> str:
+    return f"{value:,.{0 if value >= 100 else 1 if value >= 10 else 2}f}"
 
-    source: str
-    in_flight: int
+
+@dataclass(slots=True)
+class Table:
+    """The values of all rounds by row and column. A row can also have a remark."""
+
+    note: str = ""
+    plotted: bool = True
+    rows: dict[str, dict[str, list[float]]] = field(default_factory=dict)
+    remarks: dict[str, str] = field(default_factory=dict)
 
     @property
-    def name(self) -> str:
-        return f"{self.source}, {self.in_flight:,} in flight"
+    def columns(self) -> list[str]:
+        return list(dict.fromkeys(column for row in self.rows.values() for column in row))
+
+    def add(self, row: str, values: Mapping[str, float]) -> None:
+        """Add the values of one round."""
+        for column, value in values.items():
+            self.rows.setdefault(row, {}).setdefault(column, []).append(value)
+
+    def record(self, row: str, values: Mapping[str, float]) -> None:
+        """Add the values of one round, and print them to show the progress."""
+        self.add(row, values)
+        text = ", ".join(f"{column} {format_number(value)}" for column, value in values.items())
+        print(f"{row}: {text}", flush=True)
+
+    def median(self, row: str, column: str) -> float:
+        """Return the median of the rounds. Raise KeyError if the cell was not measured."""
+        return statistics.median(self.rows[row][column])
+
+    def as_markdown(self) -> str:
+        columns = self.columns
+        lines = [["", *columns, ""], ["---", *["---:"] * len(columns), "---"]]
+        for name, row in self.rows.items():
+            cells = [format_number(self.median(name, c)) if c in row else "" for c in columns]
+            lines.append([name, *cells, self.remarks.get(name, "")])
+        text = "\n".join(f"| {' | '.join(line if self.remarks else line[:-1])} |" for line in lines)
+        return f"{text}\n\n{self.note}".strip()
 
 
-@dataclass(frozen=True, slots=True)
 class Results:
-    """The results of all rounds by scenario."""
+    """The tables of one run by title, with its settings and notes."""
 
-    baseline: Baseline
-    rounds: Mapping[Scenario, Sequence[Round]]
-    seconds_per_round: float
-    warm_up_seconds: float
-
-    def machine(self) -> dict[str, object]:
-        return {
+    def __init__(self, **settings: object) -> None:
+        self.settings = {
+            **settings,
             "cores": os.cpu_count(),
             "system": f"{platform.system()} {platform.machine()}",
             "python": platform.python_version(),
-            **{name: _version(name) for name in ("raftify-py", "grpcio", "lmdb", "uvloop")},
+            **{name: _version(name) for name in _PACKAGES},
         }
+        self.tables: dict[str, Table] = {}
+        self.notes: list[str] = []
+        self.failures: list[str] = []
 
-    def as_json(self) -> dict[str, object]:
-        return {
-            "machine": self.machine(),
-            "baseline": asdict(self.baseline),
-            "seconds_per_round": self.seconds_per_round,
-            "warm_up_seconds": self.warm_up_seconds,
-            "scenarios": [
-                {
-                    "source": scenario.source,
-                    "in_flight": scenario.in_flight,
-                    "median": Round.median(rounds).as_json(),
-                    "rounds": [result.as_json() for result in rounds],
-                }
-                for scenario, rounds in self.rounds.items()
-            ],
-        }
+    def table(self, title: str, note: str = "", *, plotted: bool = True) -> Table:
+        """Return the table with this title. The first call creates it."""
+        return self.tables.setdefault(title, Table(note, plotted))
+
+    def add_target(self, name: str, value: float, target: float, *, at_most: bool = False) -> None:
+        """Add a row to the table of targets, and move the table to the end."""
+        table = self.tables["Targets"] = self.tables.pop("Targets", Table(plotted=False))
+        table.add(name, {"measured": value, "target": target})
+        reached = value <= target if at_most else value >= target
+        table.remarks[name] = "reached" if reached else "missed"
+
+    def _settings_text(self) -> str:
+        return ", ".join(f"{name} {value}" for name, value in self.settings.items())
 
     def as_markdown(self) -> str:
-        lines = [
-            "| proposals | writes/s | p50 ms | p99 ms | writes/s, slowest to fastest round |",
-            "|---|---:|---:|---:|---:|",
-        ]
-        for scenario, rounds in self.rounds.items():
-            median = Round.median(rounds)
-            rates = sorted(r.writes_per_second for r in rounds)
-            lines.append(
-                f"| {scenario.name} | {median.writes_per_second:,.0f} | {median.p50_ms:.2f} "
-                f"| {median.p99_ms:.2f} | {rates[0]:,.0f} to {rates[-1]:,.0f} |"
-            )
-        return "\n".join([*lines, "", *self._notes(), ""])
+        parts = [f"### {title}\n\n{t.as_markdown()}" for title, t in self.tables.items() if t.rows]
+        parts += ["### Method", *self.notes, f"Medians of all rounds; {self._settings_text()}."]
+        parts += [f"**Invalid measurement:** {failure}" for failure in self.failures]
+        return "\n\n".join(parts) + "\n"
 
-    def _notes(self) -> list[str]:
-        count = max(len(rounds) for rounds in self.rounds.values())
-        machine = ", ".join(f"{name} {value}" for name, value in self.machine().items())
-        baseline = (
-            f"Baseline, measured between the rounds: a synced LMDB commit takes "
-            f"{self.baseline.lmdb_commit_ms:.2f} ms, and a round trip on a gRPC stream takes "
-            f"{self.baseline.stream_round_trip_ms:.2f} ms (medians)."
+    def save(self, stem: Path) -> list[Path]:
+        """Write `stem` with the suffixes .json and .md, and .png if matplotlib is installed."""
+        numbers, text, plot = (stem.with_suffix(suffix) for suffix in (".json", ".md", ".png"))
+        numbers.write_text(
+            json.dumps(vars(self), default=asdict, indent=2) + "\n", encoding="utf-8"
         )
-        method = (
-            "Three processes on the loopback interface, each with an LMDB log that syncs every "
-            "commit. Entries have 100 bytes. A write is counted when `propose` returns: a majority "
-            "has persisted the entry, and the state machine has applied it. Local: coroutines in "
-            "the process of the leader. Client: coroutines with one `RaftServiceClient` in another "
-            f"process. Medians of {count} rounds of {self.seconds_per_round:g} s. Each round "
-            f"measures all scenarios. The warm-up takes {self.warm_up_seconds:g} s per scenario. "
-            "At the end, every node had applied exactly the acknowledged writes. "
-            f"Machine: {machine}."
-        )
-        return [baseline, "", method, "", OTHER_SYSTEMS]
+        text.write_text(self.as_markdown(), encoding="utf-8")
+        tables = {title: t for title, t in self.tables.items() if t.plotted and t.rows}
+        if not tables or find_spec("matplotlib") is None:
+            plot.unlink(missing_ok=True)
+            return [numbers, text]
+        _plot(tables, f"Bars: medians. Dots: rounds.\n{self._settings_text()}", plot)
+        return [numbers, text, plot]
 
 
 def _version(package: str) -> str:
@@ -110,59 +115,35 @@ def _version(package: str) -> str:
         return "not installed"
 
 
-def save(results: Results, directory: Path) -> list[Path]:
-    """Write cluster.json and cluster.md, and cluster.png if matplotlib is installed."""
-    directory.mkdir(parents=True, exist_ok=True)
-    numbers, table, plot = (directory / f"cluster.{kind}" for kind in ("json", "md", "png"))
-    numbers.write_text(json.dumps(results.as_json(), indent=2) + "\n", encoding="utf-8")
-    table.write_text(results.as_markdown(), encoding="utf-8")
-    written = [numbers, table]
-    if _plot(results, plot):
-        written.append(plot)
-    return written
+def _plot(tables: Mapping[str, Table], caption: str, path: Path) -> None:
+    # Not at the top, because matplotlib is optional and takes a second to import.
+    from matplotlib.figure import Figure  # noqa: PLC0415
+
+    # Positions are in lines of text. A table needs three lines for its headings.
+    height = sum(len(table.rows) + 3 for table in tables.values()) + 3
+    figure = Figure(figsize=(14, 0.24 * height))
+    top = height
+    for title, table in tables.items():
+        figure.text(0.01, (top - 1.5) / height, title, weight="bold", size=12)
+        top -= len(table.rows) + 3
+        width = 0.71 / max(len(table.columns), 4)
+        for number, column in enumerate(table.columns):
+            area = (0.28 + number * width, top / height, 0.95 * width, len(table.rows) / height)
+            _plot_column(figure.add_axes(area), table, column)
+    figure.text(0.01, 0.5 / height, caption, size=8)
+    figure.savefig(path, dpi=100)
 
 
-def _plot(results: Results, path: Path) -> bool:
-    try:
-        # Not at the top, because matplotlib is optional and takes a second to import.
-        from matplotlib.backends.backend_agg import FigureCanvasAgg  # noqa: PLC0415  # optional
-        from matplotlib.figure import Figure  # noqa: PLC0415  # optional
-    except ImportError:
-        return False
-    names = [f"{s.source}\n{s.in_flight:,}" for s in results.rounds]
-    medians = [Round.median(rounds) for rounds in results.rounds.values()]
-    positions = range(len(names))
-    figure = Figure(figsize=(11, 4.5), layout="constrained")
-    FigureCanvasAgg(figure)
-    rates, times = figure.subplots(1, 2)
-    bars = rates.bar(positions, [m.writes_per_second for m in medians], color="#2a6f97")
-    rates.bar_label(bars, fmt="{:,.0f}")
-    rates.set(
-        yscale="log",
-        title="Throughput",
-        xticks=positions,
-        xlabel=_PROPOSALS_AXIS,
-        ylabel="writes per second",
-    )
-    rates.set_xticklabels(names)
-    rates.margins(y=0.1)
-    for shift, name, values in (
-        (-0.2, "p50", [m.p50_ms for m in medians]),
-        (0.2, "p99", [m.p99_ms for m in medians]),
-    ):
-        bars = times.bar([p + shift for p in positions], values, width=0.4, label=name)
-        times.bar_label(bars, fmt="{:.1f}", fontsize=8)
-    minimum = results.baseline.lmdb_commit_ms + results.baseline.stream_round_trip_ms
-    times.axhline(minimum, color="black", linestyle=":", label="one commit + one round trip")
-    times.set(
-        yscale="log",
-        title="Latency of propose",
-        xticks=positions,
-        xlabel=_PROPOSALS_AXIS,
-        ylabel="milliseconds",
-    )
-    times.set_xticklabels(names)
-    times.margins(y=0.1)
-    figure.legend(loc="outside lower right", ncols=3)
-    figure.savefig(path, dpi=120)
-    return True
+def _plot_column(axes: Any, table: Table, column: str) -> None:
+    largest = max(max(row.get(column, [0])) for row in table.rows.values()) or 1
+    for position, (name, row) in enumerate(table.rows.items()):
+        if column == table.columns[0]:
+            axes.text(-0.05 * largest, position, name, ha="right", va="center", size=9)
+        if values := row.get(column):
+            median = table.median(name, column)
+            axes.barh(position, median, color="#7fb2d6")
+            axes.plot(values, [position] * len(values), "k.", markersize=3)
+            axes.text(max(values), position, f"  {format_number(median)}", va="center", size=9)
+    axes.set(xlim=(0, 1.4 * largest), ylim=(len(table.rows) - 0.5, -0.5))
+    axes.set_title(column, loc="left", size=9, y=1)
+    axes.set_axis_off()

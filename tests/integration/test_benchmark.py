@@ -6,12 +6,19 @@ import asyncio
 import importlib.util
 import itertools
 import json
+import subprocess
+import sys
 from collections.abc import Callable
 from pathlib import Path
 
 import pytest
 
-from benchmarks.load import Round, percentile, run_round
+from benchmarks import peers
+from benchmarks.driver import RATE, Cluster, InvalidRun, Program
+from benchmarks.load import percentile, run_round
+from benchmarks.results import Results, Table
+from benchmarks.systems.catalog import SYSTEMS, Unavailable, from_checkout, prepare
+from examples.children import TOP
 from tests.integration.example_processes import names_in, needs_proc, processes_of, program
 
 
@@ -25,9 +32,60 @@ def test_percentile() -> None:
     assert percentile([1.0, 2.0], 0.51) == 2
 
 
-def test_the_median_is_calculated_for_each_value() -> None:
-    rounds = [Round(100, 5, 50, 1), Round(300, 1, 70, 2), Round(200, 3, 60, 4)]
-    assert Round.median(rounds) == Round(200, 3, 60, 7)
+def test_a_table_shows_the_median_of_each_cell() -> None:
+    table = Table()
+    for rate, latency in ((1000, 2), (9000, 1), (2000, 7)):
+        table.add("a", {"rate": rate, "ms": latency})
+    table.add("b", {"ms": 12.34})
+    assert table.as_markdown().splitlines()[2:] == ["| a | 2,000 | 2.00 |", "| b |  | 12.3 |"]
+
+
+def test_targets_are_ratios_of_the_measured_medians() -> None:
+    results = Results()
+    for name, rates in (("raftify", (10, 65, 90)), ("dragonboat", (100,)), ("bare", (100,))):
+        row, column = peers.cell(SYSTEMS[name], "local", 1024)
+        for rate in rates:
+            results.table(peers.TITLES[RATE]).add(row, {column: rate})
+    peers.add_ratios(results, list(SYSTEMS.values()))
+    results.add_target("seconds", 3, 2, at_most=True)
+    assert results.tables["Targets"].as_markdown().splitlines()[2:] == [
+        "| local, 1,024 in flight, relative to dragonboat | 0.65 | 0.70 | missed |",
+        "| local, 1,024 in flight, relative to bare pipeline, no Raft | 0.65 | 0.60 | reached |",
+        "| seconds | 3.00 | 2.00 | missed |",
+    ]
+
+
+@pytest.mark.parametrize(("name", "compiler"), [("etcd", "go"), ("raftify-rs", "cargo")])
+def test_only_a_missing_program_needs_a_compiler(
+    name: str, compiler: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("PATH", str(tmp_path))
+    with pytest.raises(Unavailable, match=f"needs the program {compiler},"):
+        prepare(SYSTEMS[name], tmp_path)
+    (tmp_path / name).touch()
+    assert prepare(SYSTEMS[name], tmp_path).program.command == [str(tmp_path / name)]
+
+
+def test_raftify_is_imported_from_the_other_checkout(tmp_path: Path) -> None:
+    (tmp_path / "raftify").mkdir()
+    (tmp_path / "raftify" / "__init__.py").write_text("raise SystemExit(42)")
+    command = from_checkout(tmp_path).program.command
+    assert subprocess.run(command, cwd=TOP, check=False).returncode == 42
+
+
+@pytest.mark.parametrize(
+    ("field", "message"), [("term", "was replaced"), ("writes", "only 0 writes were acknowledged")]
+)
+async def test_an_invalid_run_is_detected(field: str, message: str, tmp_path: Path) -> None:
+    node = f"""
+import json, sys
+for number, _ in enumerate(sys.stdin):
+    state = dict(leader=True, term=0, writes=0) | dict({field}=number)
+    print(json.dumps([number, state, None]), flush=True)
+"""
+    with pytest.raises(InvalidRun, match=message):
+        async with Cluster.open(Program([sys.executable, "-c", node]), tmp_path, size=1):
+            pass
 
 
 def clock_of(milliseconds: int) -> Callable[[], float]:
@@ -47,22 +105,21 @@ async def test_the_number_of_concurrent_proposals() -> None:
         in_flight -= 1
         return b""
 
-    result = await run_round(propose, in_flight=7, seconds=0.1, clock=clock_of(1))
+    result = await run_round(propose, b"", in_flight=7, seconds=0.1, clock=clock_of(1))
     assert maximum == 7
-    assert 0 < result.p50_ms <= result.p99_ms
+    assert 0 < result["p50_ms"] <= result["p99_ms"]
 
 
-async def test_late_writes_are_not_counted() -> None:
+async def test_a_round_ends_with_its_last_write() -> None:
     async def propose(_data: bytes) -> bytes:
         return b""
 
-    # The clock is read at 0 and 30 ms, and after each write. The writes at 60 and 90 ms count.
-    result = await run_round(propose, in_flight=1, seconds=0.1, clock=clock_of(30))
-    assert result.writes_per_second == 20
-    assert result.p50_ms == pytest.approx(30)
-    assert result.acknowledged == 3
-    with pytest.raises(RuntimeError, match="no write was acknowledged within"):
-        await run_round(propose, in_flight=1, seconds=0.01, clock=clock_of(8))
+    # The round starts at 0 ms and the task at 30. Writes return at 60, 90 and 120. The end is 150.
+    result = await run_round(propose, b"", in_flight=1, seconds=0.1, clock=clock_of(30))
+    assert result["per_second"] == 20
+    assert result["p50_ms"] == pytest.approx(30)
+    assert result["acknowledged"] == 3
+    assert (await run_round(propose, b"", in_flight=4, seconds=0))["acknowledged"] == 4
 
 
 async def test_a_failed_write_ends_the_round() -> None:
@@ -70,7 +127,7 @@ async def test_a_failed_write_ends_the_round() -> None:
         raise ConnectionError("lost")
 
     with pytest.RaisesGroup(ConnectionError, ConnectionError):
-        await run_round(propose, in_flight=2, seconds=0.02)
+        await run_round(propose, b"", in_flight=2, seconds=0.02)
 
 
 @pytest.mark.slow
@@ -81,14 +138,10 @@ async def test_a_quick_run_writes_the_results(tmp_path: Path) -> None:
         output, _ = await bench.communicate()
     assert bench.returncode == 0, output.decode()
     results = json.loads((tmp_path / "cluster.json").read_text())
-    measured = {(s["source"], s["in_flight"]) for s in results["scenarios"]}
-    assert measured == {
-        ("local", 1), ("local", 64), ("local", 1024), ("client", 1), ("client", 256)
-    }  # fmt: skip
-    assert all(s["median"]["writes_per_second"] > 0 for s in results["scenarios"])
-    assert results["machine"]["raftify-py"] != "not installed"
-    assert results["baseline"]["lmdb_commit_ms"] > 0
-    assert results["baseline"]["stream_round_trip_ms"] > 0
+    assert [len(table["rows"]) for table in results["tables"].values()] == [8, 3, 3, 3, 3, 4]
+    assert all(row[RATE][0] > 0 for row in results["tables"]["Writes"]["rows"].values())
+    assert results["settings"]["raftify-py"] != "not installed"
+    assert results["settings"]["compiled"] in (True, False)
     assert "| local, 1,024 in flight |" in (tmp_path / "cluster.md").read_text()
     has_matplotlib = importlib.util.find_spec("matplotlib") is not None
     plot = ["cluster.png"] if has_matplotlib else []

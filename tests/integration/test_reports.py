@@ -1,15 +1,11 @@
-"""The output of the demo and of the benchmark."""
+"""The output of the demo."""
 
 from __future__ import annotations
 
 from io import StringIO
-from pathlib import Path
 
 from rich.console import Console
 
-from benchmarks.baseline import Baseline
-from benchmarks.load import Round
-from benchmarks.results import Results, Scenario, save
 from examples.demo.checks import Check
 from examples.demo.report import BARS, show_checks, show_nodes, show_throughput
 from examples.demo.writers import History
@@ -58,20 +54,3 @@ def test_the_result_is_positive_only_if_all_checks_passed() -> None:
         show_checks(console, checks, 1.0)
         assert text in output.getvalue()
         assert ("✗" in output.getvalue()) is not passed
-
-
-def test_the_benchmark_table_contains_medians_and_ranges(tmp_path: Path) -> None:
-    scenario = Scenario("local", 1024)
-    rounds = [Round(1000, 1, 10, 9), Round(3000, 3, 30, 9), Round(2000, 2, 20, 9)]
-    results = Results(
-        Baseline(lmdb_commit_ms=0.5, stream_round_trip_ms=0.25),
-        {scenario: rounds},
-        seconds_per_round=2,
-        warm_up_seconds=1,
-    )
-    assert tmp_path / "cluster.md" in save(results, tmp_path)
-    table = (tmp_path / "cluster.md").read_text()
-    assert "| local, 1,024 in flight | 2,000 | 2.00 | 20.00 | 1,000 to 3,000 |" in table
-    assert "commit takes 0.50 ms" in table
-    assert "stream takes 0.25 ms" in table
-    assert "411 writes/s" in table

@@ -1,0 +1,181 @@
+"""Start a cluster of any system, measure it, and check that the measurement is valid."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import sys
+import tempfile
+from collections.abc import AsyncIterator, Callable, Mapping, Sequence
+from contextlib import asynccontextmanager
+from dataclasses import asdict, dataclass, field
+from pathlib import Path
+from time import perf_counter
+from typing import Any, Self
+
+from benchmarks.load import Round
+from benchmarks.process import Setup
+from examples.children import Child, ChildFailed, Children, free_ports
+from examples.process_cluster import STEP_TIMEOUT_SECONDS, NodeState
+
+RATE, P50, P99, CPU = "per second", "p50 ms", "p99 ms", "CPU µs each"
+#: Duration of a warm-up relative to its measurement.
+_WARM_UP = 0.2
+
+
+class InvalidRun(Exception):
+    """A check has failed, so the measured values must not be used."""
+
+
+@dataclass(frozen=True, slots=True)
+class Program:
+    """The command and the options of the processes of a system. The default is raftify."""
+
+    command: Sequence[str] = (sys.executable, "-m", "benchmarks.node")
+    options: Mapping[str, Any] = field(default_factory=dict)
+    ports_per_node: int = 1
+
+
+class Cluster:
+    """The processes of one system. `acknowledged` is the number of all successful writes."""
+
+    def __init__(self, program: Program, children: Children, directory: Path, size: int) -> None:
+        self._program = program
+        self._children = children
+        self._directory = directory
+        self._addresses = [f"127.0.0.1:{p}" for p in free_ports(size * program.ports_per_node)]
+        self._client: Child | None = None
+        self._term = 0
+        self.nodes: dict[int, Child] = {}
+        self.leader_index = 0
+        self.acknowledged = 0
+
+    @classmethod
+    @asynccontextmanager
+    async def open(cls, program: Program, parent: Path, size: int = 3) -> AsyncIterator[Self]:
+        """Run a new cluster with its data below `parent`. Call `check` at the end."""
+        with tempfile.TemporaryDirectory(prefix="work-", dir=parent) as directory:
+            async with Children() as children:
+                cluster = cls(program, children, Path(directory), size)
+                try:
+                    for index in range(size):
+                        await cluster.start(index)
+                    await cluster.find_leader()
+                    yield cluster
+                    await cluster.check()
+                except (ChildFailed, InvalidRun):
+                    cluster.print_logs()
+                    raise
+
+    @property
+    def leader(self) -> Child:
+        return self.nodes[self.leader_index]
+
+    @property
+    def follower_index(self) -> int:
+        return max(self.nodes.keys() - {self.leader_index})
+
+    async def client(self) -> Child:
+        """Return the client process. The first call starts it."""
+        if self._client is None:
+            self._client = await self._spawn("client", self.leader_index, "")
+        return self._client
+
+    async def source(self, name: str) -> Child:
+        """Return the process that sends the requests: "local" is the leader, else the client."""
+        return self.leader if name == "local" else await self.client()
+
+    async def start(self, index: int) -> Child:
+        data = self._directory / f"node-{index + 1}"
+        data.mkdir(mode=0o700, exist_ok=True)
+        self.nodes[index] = await self._spawn(data.name, index, str(data))
+        return self.nodes[index]
+
+    async def kill(self, index: int) -> None:
+        await self.nodes.pop(index).kill()
+
+    async def _spawn(self, name: str, index: int, directory: str) -> Child:
+        setup = Setup(index, self._addresses, directory, dict(self._program.options))
+        return await self._children.execute(
+            *self._program.command, json.dumps(asdict(setup)), log=self._directory / f"{name}.txt"
+        )
+
+    def print_logs(self) -> None:
+        for path in sorted(self._directory.glob("*.txt")):
+            lines = path.read_text(errors="replace").splitlines()[-20:]
+            print(f"--- {path.name}", *lines, sep="\n", file=sys.stderr)
+
+    async def _until(
+        self, what: str, condition: Callable[[list[NodeState]], bool]
+    ) -> list[NodeState]:
+        deadline = perf_counter() + STEP_TIMEOUT_SECONDS
+        while not condition(states := [await node.call("state") for node in self.nodes.values()]):
+            if perf_counter() > deadline:
+                raise InvalidRun(f"timed out while waiting for {what}: {states}")
+            await asyncio.sleep(0.02)
+        return states
+
+    async def find_leader(self) -> None:
+        """Wait until one node is the leader and all nodes have its term."""
+        states = await self._until(
+            "a leader",
+            lambda states: (
+                sum(s["leader"] for s in states) == len({s["term"] for s in states}) == 1
+            ),
+        )
+        self.leader_index = next(i for i, s in zip(self.nodes, states, strict=True) if s["leader"])
+        self._term = states[0]["term"]
+
+    async def check(self) -> None:
+        """Wait until each running node has applied exactly the acknowledged writes.
+
+        Raises:
+            InvalidRun: a node has another number, or the leader has changed since `find_leader`.
+        """
+        states = await self._until(
+            f"{self.acknowledged:,} applied writes on each node",
+            lambda states: all(s["writes"] >= self.acknowledged for s in states),
+        )
+        if any(s["term"] != self._term for s in states):
+            raise InvalidRun(f"the leader of term {self._term} was replaced: {states}")
+        if any(s["writes"] != self.acknowledged for s in states):
+            raise InvalidRun(f"only {self.acknowledged:,} writes were acknowledged: {states}")
+
+    async def load(self, source: Child, command: str, *arguments: object) -> Round:
+        """Run a command that returns a `Round`, and count its writes."""
+        result: Round = await source.call(command, *arguments)
+        if command.startswith("write"):
+            self.acknowledged += result["acknowledged"]
+        return result
+
+    async def measure(
+        self, source: Child, command: str, in_flight: int, seconds: float, *arguments: object
+    ) -> dict[str, float]:
+        """Run `command` after a warm-up. Return rate, latency and CPU time of all processes."""
+        processes = list({*self.nodes.values(), source})
+        await self.load(source, command, in_flight, _WARM_UP * seconds, *arguments)
+        await self.check()
+        before = sum(await _cpu_seconds(processes))
+        result = await self.load(source, command, in_flight, seconds, *arguments)
+        # The CPU time includes the remaining work of a slow follower.
+        await self.check()
+        used = sum(await _cpu_seconds(processes)) - before
+        return {
+            RATE: result["per_second"],
+            P50: result["p50_ms"],
+            P99: result["p99_ms"],
+            CPU: 1e6 * used / result["acknowledged"],
+        }
+
+    async def idle_cpu(self, seconds: float) -> list[float]:
+        """Return the CPU usage of each node in percent of a core. The leader is the first."""
+        nodes = sorted(self.nodes.values(), key=lambda node: node is not self.leader)
+        await asyncio.sleep(_WARM_UP * seconds)
+        before, start = await _cpu_seconds(nodes), perf_counter()
+        await asyncio.sleep(seconds)
+        after, elapsed = await _cpu_seconds(nodes), perf_counter() - start
+        return [100 * (b - a) / elapsed for a, b in zip(before, after, strict=True)]
+
+
+async def _cpu_seconds(processes: Sequence[Child]) -> list[float]:
+    return [await process.call("cpu") for process in processes]

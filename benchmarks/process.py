@@ -1,0 +1,65 @@
+"""The start and the commands of a measured process.
+
+The programs of all systems use the same protocol. The only command line argument is a `Setup` as
+JSON. Commands and results are lines of JSON; see `examples.children`. The common commands are:
+
+    cpu()                       CPU seconds of all threads since the start of the process
+    write(in_flight, seconds)   write entries of 100 bytes and return a `Round`
+    state()                     only nodes: `leader` (bool), `term` and `writes` (number applied)
+
+A process exits when a write fails or its standard input is closed.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import logging
+import random
+import sys
+import time
+from collections.abc import Awaitable, Callable, Coroutine
+from dataclasses import dataclass
+from typing import Any
+
+import raftify
+from benchmarks.load import PAYLOAD, Round, run_round
+from examples.children import Handler, serve_commands
+
+
+@dataclass(frozen=True, slots=True)
+class Setup:
+    """The role of a process.
+
+    Attributes:
+        index: position of the node in `addresses`. For a client, the position of the leader.
+        directory: the data directory of a node. It is empty for a client.
+        options: settings that depend on the system.
+    """
+
+    index: int
+    addresses: list[str]
+    directory: str
+    options: dict[str, Any]
+
+
+def run_process(main: Callable[[Setup], Coroutine[None, None, None]]) -> None:
+    """Run `main`. All measured Python processes start here."""
+    logging.basicConfig(level=logging.INFO, format="%(asctime)s %(levelname)s %(message)s")
+    with asyncio.Runner(loop_factory=raftify.new_event_loop) as runner:
+        runner.run(main(Setup(**json.loads(sys.argv[1]))))
+
+
+async def serve(propose: Callable[[bytes], Awaitable[object]], *commands: Handler) -> None:
+    """Execute `cpu`, `write` and `commands`. A command has the name of its function."""
+
+    async def cpu() -> float:
+        return time.process_time()
+
+    async def write(in_flight: int, seconds: float, size: int | None = None) -> Round:
+        # Random bytes, because a storage can compress large entries.
+        data = PAYLOAD if size is None else random.randbytes(size)
+        return await run_round(propose, data, in_flight, seconds)
+
+    handlers: list[Handler] = [cpu, write, *commands]
+    await serve_commands({handler.__name__: handler for handler in handlers})

@@ -1,0 +1,164 @@
+"""The compared systems: their settings, and the commands that build and start them."""
+
+from __future__ import annotations
+
+import shutil
+import subprocess
+import sys
+from collections.abc import Sequence
+from dataclasses import dataclass, replace
+from importlib.util import find_spec
+from pathlib import Path
+
+from benchmarks.driver import InvalidRun, Program
+from benchmarks.load import IN_FLIGHT
+from benchmarks.node import COMPILED
+
+_SOURCES = Path(__file__).parent
+
+
+@dataclass(frozen=True, slots=True)
+class System:
+    """A system with its settings.
+
+    Attributes:
+        note: the work for one write, and the settings that differ from the defaults.
+        sources: "local", "client" or both.
+        folder: the folder with the Go or Rust source code. `prepare` then sets the command.
+        package: an optional Python package that the program needs.
+    """
+
+    title: str
+    note: str
+    program: Program
+    sources: Sequence[str] = ("local",)
+    in_flight: Sequence[int] = IN_FLIGHT
+    folder: str = ""
+    package: str = ""
+
+
+_BOTH = ("local", "client")
+SYSTEMS = {
+    "raftify": System(
+        "raftify",
+        "gRPC streams and LMDB, which flushes twice for each batch. Default settings, including "
+        "snapshots and log compaction.",
+        Program(),
+        _BOTH,
+    ),
+    "rocksdb": System(
+        "raftify with RocksDB",
+        "RocksDB instead of LMDB. It flushes once for each batch.",
+        Program(options={"storage": "rocksdb"}),
+        _BOTH,
+        package="rocksdict",
+    ),
+    "pure": System(
+        "raftify, pure Python",
+        "LMDB, with RAFTIFY_PURE_PYTHON=1 in all processes.",
+        Program(["env", "RAFTIFY_PURE_PYTHON=1", *Program().command]),
+        _BOTH,
+    ),
+    "hashicorp": System(
+        "hashicorp/raft",
+        "Version 1.7.3 with TCP and raft-wal 0.4.0, which flushes once for each batch of at most "
+        "64 entries. No snapshots. Not default: BatchApplyCh, and a LogCache of 4,096 entries.",
+        Program(),
+        folder="hashicorp",
+    ),
+    "hashicorp-1024": System(
+        "hashicorp/raft, batches of 1,024",
+        "As hashicorp/raft, with MaxAppendEntries=1024, the largest valid value.",
+        Program(options={"max_append_entries": 1024}),
+        folder="hashicorp",
+    ),
+    "dragonboat": System(
+        "dragonboat",
+        "Version 4 of December 2022 with TCP and Pebble, which flushes once for each batch. One "
+        "shard; dragonboat is designed for many. SyncPropose without deduplication. No snapshots. "
+        "Set: RTTMillisecond=50, HeartbeatRTT=2, ElectionRTT=20, CheckQuorum.",
+        Program(),
+        folder="dragonboat",
+    ),
+    "etcd": System(
+        "etcd",
+        "Version 3.7 with default settings, and its Go client with one connection to the leader. "
+        "etcd does more work than the others: each write is a gRPC call, and updates one of 10,000 "
+        "keys in a multi-version store on disk. The other state machines only count entries.",
+        Program(ports_per_node=2),
+        ["client"],
+        folder="etcd",
+    ),
+    "raftify-rs": System(
+        "raftify for Rust",
+        "Version 0.1.82 with gRPC calls and LMDB. Set: election_tick=10, heartbeat_tick=3. It is "
+        "measured up to 64 in flight, because a round with 1,024 did not end within 45 s.",
+        Program(),
+        in_flight=(1, 64),
+        folder="raftify-rs",
+    ),
+    "pysyncobj": System(
+        "PySyncObj, not synced",
+        "TCP and a memory-mapped journal that is not synced. With its default timers, it sends a "
+        "batch every 0.1 s. Not default: the journal is on, and log compaction is off.",
+        Program([sys.executable, "-m", "benchmarks.systems.syncobj"]),
+        package="pysyncobj",
+    ),
+    "bare": System(
+        "bare pipeline, no Raft",
+        "Replication with the libraries of raftify: grpc.aio, protobuf and LMDB. It has no "
+        "elections, checksums, deadlines or recovery.",
+        Program([sys.executable, "-m", "benchmarks.systems.bare"]),
+    ),
+}
+
+
+def from_checkout(directory: Path) -> System:
+    """Return a system that uses the package `raftify` in `directory` with these benchmarks."""
+    start = (
+        f"import runpy, sys; sys.path.insert(0, {str(directory)!r}); import raftify; "
+        "sys.path.append(sys.path.pop(0)); runpy.run_module('benchmarks.node', run_name='__main__')"
+    )
+    program = Program([sys.executable, "-c", start])
+    return System(f"raftify in {directory.name}", "Another checkout, with LMDB.", program, _BOTH)
+
+
+class Unavailable(Exception):
+    """A system cannot run on this machine."""
+
+
+def prepare(system: System, directory: Path) -> System:
+    """Return the system with its command. Build its program in `directory` if it is missing.
+
+    Raises:
+        Unavailable: a compiler or a package is missing.
+        InvalidRun: the build has failed.
+    """
+    if system is SYSTEMS["pure"] and not COMPILED:
+        raise Unavailable("raftify is not compiled, so all rows use the pure modules")
+    if system.package and find_spec(system.package) is None:
+        raise Unavailable(f"the package {system.package} is not installed")
+    if not system.folder:
+        return system
+    executable = directory / system.folder
+    if not executable.exists():
+        try:
+            _build(_SOURCES / system.folder, executable)
+        except subprocess.CalledProcessError as error:
+            raise InvalidRun(f"the build has failed: {error}") from error
+    return replace(system, program=replace(system.program, command=[str(executable)]))
+
+
+def _build(source: Path, executable: Path) -> None:
+    compiler = "go" if (source / "go.mod").exists() else "cargo"
+    if shutil.which(compiler) is None:
+        raise Unavailable(f"the build needs the program {compiler}, which is not installed")
+    print(f"building {executable}; this can take several minutes", flush=True)
+    if compiler == "go":
+        subprocess.run(["go", "build", "-o", executable, "."], cwd=source, check=True)
+        return
+    # Cargo writes files next to the source code, so it gets a copy.
+    copy = executable.with_name(f"{source.name}-source")
+    shutil.copytree(source, copy, dirs_exist_ok=True)
+    subprocess.run(["cargo", "build", "--release", "--target-dir", "target"], cwd=copy, check=True)
+    shutil.copy(copy / "target" / "release" / source.name, executable)

@@ -1,0 +1,108 @@
+// Package goload has the load generator and the process protocol of all Go programs.
+// benchmarks/process.py describes the protocol.
+package goload
+
+import (
+	"encoding/json"
+	"log"
+	"math"
+	"os"
+	"slices"
+	"sync"
+	"syscall"
+	"time"
+)
+
+// Payload is the value of each write.
+var Payload = func() []byte {
+	value := make([]byte, 100)
+	for i := range value {
+		value[i] = byte(i)
+	}
+	return value
+}()
+
+// Setup is the only command line argument of a process.
+type Setup struct {
+	Index     int
+	Addresses []string
+	Directory string
+	Options   map[string]int
+}
+
+// State is the result of the command "state".
+type State struct {
+	Leader bool   `json:"leader"`
+	Term   uint64 `json:"term"`
+	Writes uint64 `json:"writes"`
+}
+
+// Check ends the process if there is an error.
+func Check(err error) {
+	if err != nil {
+		log.Fatal(err)
+	}
+}
+
+// ReadSetup parses the command line.
+func ReadSetup() (setup Setup) {
+	Check(json.Unmarshal([]byte(os.Args[1]), &setup))
+	return setup
+}
+
+// runRound measures in the same way as run_round in benchmarks/load.py.
+func runRound(inFlight int, seconds float64, write func() error) map[string]any {
+	start := time.Now()
+	end := start.Add(time.Duration(seconds * float64(time.Second)))
+	byWorker := make([][]time.Duration, inFlight)
+	var workers sync.WaitGroup
+	for worker := range inFlight {
+		workers.Add(1)
+		go func() {
+			defer workers.Done()
+			var latencies []time.Duration
+			for started := time.Now(); latencies == nil || started.Before(end); {
+				Check(write())
+				returned := time.Now()
+				latencies = append(latencies, returned.Sub(started))
+				started = returned
+			}
+			byWorker[worker] = latencies
+		}()
+	}
+	workers.Wait()
+	elapsed := time.Since(start).Seconds()
+	latencies := slices.Concat(byWorker...)
+	slices.Sort(latencies)
+	count := float64(len(latencies))
+	percentile := func(fraction float64) float64 {
+		return 1000 * latencies[int(math.Ceil(fraction*count))-1].Seconds()
+	}
+	return map[string]any{
+		"per_second": count / elapsed, "p50_ms": percentile(0.5), "p99_ms": percentile(0.99),
+		"acknowledged": len(latencies),
+	}
+}
+
+// Serve executes commands until the standard input is closed.
+func Serve(state func() State, write func() error) {
+	input, output := json.NewDecoder(os.Stdin), json.NewEncoder(os.Stdout)
+	for {
+		var request []any
+		Check(input.Decode(&request))
+		var result any
+		switch arguments := request[2].([]any); request[1] {
+		case "state":
+			result = state()
+		case "write":
+			result = runRound(int(arguments[0].(float64)), arguments[1].(float64), write)
+		case "cpu":
+			var usage syscall.Rusage
+			Check(syscall.Getrusage(syscall.RUSAGE_SELF, &usage))
+			result = float64(usage.Utime.Nano()+usage.Stime.Nano()) / 1e9
+		default:
+			log.Fatal("unknown command: ", request[1])
+		}
+		Check(output.Encode([]any{request[0], result, nil}))
+	}
+}

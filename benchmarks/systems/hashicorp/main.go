@@ -1,0 +1,56 @@
+// A node of hashicorp/raft with raft-wal.
+package main
+
+import (
+	"errors"
+	"io"
+	"sync/atomic"
+	"time"
+
+	"bench/goload"
+	"github.com/hashicorp/go-hclog"
+	"github.com/hashicorp/raft"
+	wal "github.com/hashicorp/raft-wal"
+)
+
+type counter struct{ atomic.Uint64 }
+
+func (c *counter) Apply(*raft.Log) any { c.Add(1); return nil }
+
+// The first snapshot is due after two minutes. A measurement ends before that.
+func (c *counter) Snapshot() (raft.FSMSnapshot, error) { return nil, errors.ErrUnsupported }
+func (c *counter) Restore(io.ReadCloser) error         { return errors.ErrUnsupported }
+
+func main() {
+	setup := goload.ReadSetup()
+	address := setup.Addresses[setup.Index]
+	logger := hclog.New(&hclog.LoggerOptions{Level: hclog.Error})
+	store, err := wal.Open(setup.Directory, wal.WithLogger(logger))
+	goload.Check(err)
+	cache, err := raft.NewLogCache(4096, store)
+	goload.Check(err)
+	transport, err := raft.NewTCPTransportWithLogger(address, nil, 3, 10*time.Second, logger)
+	goload.Check(err)
+	config := raft.DefaultConfig()
+	config.LocalID = raft.ServerID(address)
+	config.Logger = logger
+	config.BatchApplyCh = true
+	if limit, found := setup.Options["max_append_entries"]; found {
+		config.MaxAppendEntries = limit
+	}
+	writes := &counter{}
+	node, err := raft.NewRaft(config, writes, cache, store, raft.NewDiscardSnapshotStore(), transport)
+	goload.Check(err)
+	if setup.Index == 0 {
+		var servers []raft.Server
+		for _, member := range setup.Addresses {
+			servers = append(servers, raft.Server{ID: raft.ServerID(member), Address: raft.ServerAddress(member)})
+		}
+		goload.Check(node.BootstrapCluster(raft.Configuration{Servers: servers}).Error())
+	}
+	goload.Serve(func() goload.State {
+		return goload.State{Leader: node.State() == raft.Leader, Term: node.CurrentTerm(), Writes: writes.Load()}
+	}, func() error {
+		return node.Apply(goload.Payload, 10*time.Second).Error()
+	})
+}
