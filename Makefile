@@ -22,7 +22,7 @@ PARALLEL := -n $(WORKERS) --dist loadfile --no-loadscope-reorder
 # time is spent on compiling this package. Therefore the bytecode is written to a separate folder.
 CACHED := PYTHONDONTWRITEBYTECODE= PYTHONPYCACHEPREFIX="$(CURDIR)/$(VENV)/bytecode"
 
-.PHONY: help setup demo test test-unit golden lint check fix mutants sim sim-core sim-start sim-mutants protos bench bench-snapshots bench-core bench-sim bench-engine soak chaos cli release-check clean
+.PHONY: help setup demo test test-unit golden lint check fix mutants sim sim-core sim-start sim-mutants protos bench bench-peers bench-scale bench-snapshots bench-core bench-sim bench-engine soak chaos cli release-check clean
 .DEFAULT_GOAL := help
 
 help: ## show this list
@@ -73,8 +73,16 @@ sim-mutants: $(DEV) ## mutation test: fault runs must find each fault; ARGS="sna
 protos: ## generate raftify/wire/*_pb2* from protos/
 	PYTHON="$(PYTHON)" scripts/protos.sh
 
-bench: $(BENCH) ## measure writes per second; ARGS="--profile" profiles the leader
+bench: $(BENCH) ## measure writes, reads and CPU usage; ARGS="--profile" profiles the leader
 	@$(BIN)/python -m benchmarks.cluster $(ARGS)
+
+# PySyncObj has no wheel, so scripts/setup.sh cannot install it.
+bench-peers: $(BENCH) ## build other Raft systems and compare them with raftify; ARGS="--only raftify etcd" selects some
+	-@$(BIN)/python -m pip install --quiet --disable-pip-version-check pysyncobj==0.3.17
+	@$(BIN)/python -m benchmarks.peers $(ARGS)
+
+bench-scale: $(BENCH) ## measure entry sizes, members, failover, restart, catch-up and memory; ARGS="--only failover" selects some
+	@$(BIN)/python -m benchmarks.scale $(ARGS)
 
 bench-snapshots: $(RUN) ## measure the longest time without a write while the nodes take snapshots of 1 GB
 	@$(BIN)/python -m benchmarks.snapshots $(ARGS)
