@@ -106,8 +106,7 @@ SYSTEMS = {
     ),
     "bare": System(
         "bare pipeline, no Raft",
-        "Replication with the libraries of raftify: grpc.aio, protobuf and LMDB. It has no "
-        "elections, checksums, deadlines or recovery.",
+        "Replication with grpc.aio, protobuf and LMDB. No elections, checksums or deadlines.",
         Program([sys.executable, "-m", "benchmarks.systems.bare"]),
     ),
 }
@@ -150,11 +149,12 @@ def prepare(system: System, directory: Path) -> System:
 
 
 def _build(source: Path, executable: Path) -> None:
-    compiler = "go" if (source / "go.mod").exists() else "cargo"
-    if shutil.which(compiler) is None:
-        raise Unavailable(f"the build needs the program {compiler}, which is not installed")
+    is_go = (source / "go.mod").exists()
+    for compiler in ["go"] if is_go else ["cargo", "protoc"]:
+        if shutil.which(compiler) is None:
+            raise Unavailable(f"the build needs the program {compiler}, which is not installed")
     print(f"building {executable}; this can take several minutes", flush=True)
-    if compiler == "go":
+    if is_go:
         subprocess.run(["go", "build", "-o", executable, "."], cwd=source, check=True)
         return
     # Cargo writes files next to the source code, so it gets a copy.
