@@ -137,7 +137,7 @@ async def profile(run: Run) -> None:
 
 
 def main() -> int:
-    parser = create_parser("cluster", __doc__, [*PARTS, "lease"], seconds=1.4)
+    parser = create_parser("cluster", __doc__, [*PARTS, "lease"], seconds=1.25)
     parser.add_argument(
         "--profile", type=int, nargs="?", const=1024, metavar="IN_FLIGHT",
         help="only profile the leader, with this number of concurrent proposals (default: 1024)",

@@ -37,10 +37,12 @@ async def run_round(
 ) -> Round:
     """Call `request(data)` repeatedly in `in_flight` tasks, at least once in each.
 
-    No call is repeated after `seconds`. The round ends when the last call has returned, so the
-    result also contains the slowest calls. A failed call ends the round with its exception.
+    The rate and the latencies include only the calls that returned within `seconds`, because some
+    systems finish the last calls slowly when no new ones arrive. If there are none, they include
+    all calls. `acknowledged` always counts all calls. A failed call raises its exception.
     """
     latencies: list[float] = []
+    late: list[float] = []
     start = clock()
     end = start + seconds
 
@@ -49,19 +51,22 @@ async def run_round(
         while True:
             await request(data)
             returned = clock()
-            latencies.append(returned - started)
             if returned >= end:
+                late.append(returned - started)
                 return
+            latencies.append(returned - started)
             started = returned
 
     async with asyncio.TaskGroup() as group:
         for _ in range(in_flight):
             group.create_task(repeat())
-    elapsed = clock() - start
+    acknowledged = len(latencies) + len(late)
+    if not latencies:
+        latencies, seconds = late, clock() - start
     latencies.sort()
     return Round(
-        per_second=len(latencies) / elapsed,
+        per_second=len(latencies) / seconds,
         p50_ms=1000 * percentile(latencies, 0.50),
         p99_ms=1000 * percentile(latencies, 0.99),
-        acknowledged=len(latencies),
+        acknowledged=acknowledged,
     )

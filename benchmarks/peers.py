@@ -68,6 +68,7 @@ def add_ratios(results: Results, systems: list[System]) -> None:
     def ratio(other: System, source: str, in_flight: int) -> float:
         return median(RATE, ours, source, in_flight) / median(RATE, other, source, in_flight)
 
+    table = results.table("Writes per second of raftify relative to each system", plotted=False)
     for name, targets in TARGETS.items():
         other = SYSTEMS[name]
         (source,) = other.sources
@@ -83,7 +84,6 @@ def add_ratios(results: Results, systems: list[System]) -> None:
         with if_measured:
             percent = results.tables[IDLE].median(ours.title, role)
             results.add_target(f"CPU of an idle {role}, % of a core", percent, 0.8, at_most=True)
-    table = results.table("Writes per second of raftify relative to each system", plotted=False)
     for other in systems:
         for source, in_flight in itertools.product(other.sources, IN_FLIGHT):
             if other is not ours:

@@ -110,11 +110,11 @@ async def test_the_number_of_concurrent_proposals() -> None:
     assert 0 < result["p50_ms"] <= result["p99_ms"]
 
 
-async def test_a_round_ends_with_its_last_write() -> None:
+async def test_late_writes_are_not_counted() -> None:
     async def propose(_data: bytes) -> bytes:
         return b""
 
-    # The round starts at 0 ms and the task at 30. Writes return at 60, 90 and 120. The end is 150.
+    # The clock is read at 0 and 30 ms, and after each write. The writes at 60 and 90 ms count.
     result = await run_round(propose, b"", in_flight=1, seconds=0.1, clock=clock_of(30))
     assert result["per_second"] == 20
     assert result["p50_ms"] == pytest.approx(30)

@@ -55,6 +55,7 @@ func runRound(inFlight int, seconds float64, write func() error) map[string]any 
 	start := time.Now()
 	end := start.Add(time.Duration(seconds * float64(time.Second)))
 	byWorker := make([][]time.Duration, inFlight)
+	late := make([]time.Duration, inFlight)
 	var workers sync.WaitGroup
 	for worker := range inFlight {
 		workers.Add(1)
@@ -67,20 +68,24 @@ func runRound(inFlight int, seconds float64, write func() error) map[string]any 
 				latencies = append(latencies, returned.Sub(started))
 				started = returned
 			}
-			byWorker[worker] = latencies
+			last := len(latencies) - 1
+			byWorker[worker], late[worker] = latencies[:last], latencies[last]
 		}()
 	}
 	workers.Wait()
-	elapsed := time.Since(start).Seconds()
 	latencies := slices.Concat(byWorker...)
+	acknowledged := len(latencies) + inFlight
+	if len(latencies) == 0 {
+		latencies, seconds = late, time.Since(start).Seconds()
+	}
 	slices.Sort(latencies)
 	count := float64(len(latencies))
 	percentile := func(fraction float64) float64 {
 		return 1000 * latencies[int(math.Ceil(fraction*count))-1].Seconds()
 	}
 	return map[string]any{
-		"per_second": count / elapsed, "p50_ms": percentile(0.5), "p99_ms": percentile(0.99),
-		"acknowledged": len(latencies),
+		"per_second": count / seconds, "p50_ms": percentile(0.5), "p99_ms": percentile(0.99),
+		"acknowledged": acknowledged,
 	}
 }
 

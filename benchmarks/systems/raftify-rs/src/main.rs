@@ -50,7 +50,7 @@ impl AbstractStateMachine for Counter {
 }
 
 /// Measures in the same way as `run_round` in benchmarks/load.py.
-async fn run_round(node: &Node, in_flight: usize, seconds: f64) -> Value {
+async fn run_round(node: &Node, in_flight: usize, mut seconds: f64) -> Value {
     let start = Instant::now();
     let end = start + Duration::from_secs_f64(seconds);
     let mut workers = tokio::task::JoinSet::new();
@@ -68,15 +68,20 @@ async fn run_round(node: &Node, in_flight: usize, seconds: f64) -> Value {
             latencies
         });
     }
-    let mut latencies = workers.join_all().await.concat();
-    let elapsed = start.elapsed().as_secs_f64();
+    let mut by_worker = workers.join_all().await;
+    let late = by_worker.iter_mut().filter_map(Vec::pop).collect();
+    let mut latencies = by_worker.concat();
+    let acknowledged = latencies.len() + in_flight;
+    if latencies.is_empty() {
+        (latencies, seconds) = (late, start.elapsed().as_secs_f64());
+    }
     latencies.sort();
     let count = latencies.len() as f64;
     let percentile =
         |fraction: f64| 1000.0 * latencies[(fraction * count).ceil() as usize - 1].as_secs_f64();
     json!({
-        "per_second": count / elapsed, "p50_ms": percentile(0.5), "p99_ms": percentile(0.99),
-        "acknowledged": latencies.len(),
+        "per_second": count / seconds, "p50_ms": percentile(0.5), "p99_ms": percentile(0.99),
+        "acknowledged": acknowledged,
     })
 }
 
