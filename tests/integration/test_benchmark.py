@@ -159,3 +159,13 @@ async def test_profiling_the_leader(tmp_path: Path) -> None:
     assert bench.returncode == 0, output.decode()
     assert b"tottime" in output
     assert (tmp_path / "leader.prof").stat().st_size > 0
+
+
+@pytest.mark.slow
+@pytest.mark.timeout(120)
+async def test_measuring_a_restart(tmp_path: Path) -> None:
+    options = ("--quick", "--only", "restart", "--results", str(tmp_path))
+    async with program("-m", "benchmarks.scale", *options) as bench:
+        output, _ = await bench.communicate()
+    assert bench.returncode == 0, output.decode()
+    assert "| 1,000 entries after the snapshot |" in (tmp_path / "scale.md").read_text()
