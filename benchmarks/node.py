@@ -27,12 +27,12 @@ from raftify import (
     StableStorage,
     create_client,
 )
-from raftify.core import raw_node
+from raftify.core import raft_core
 from raftify.errors import OutcomeUnknown
 
 #: Number of entries in a call of `propose_many`.
 BATCH = 1000
-COMPILED = str(raw_node.__file__).endswith(tuple(EXTENSION_SUFFIXES))
+COMPILED = str(raft_core.__file__).endswith(tuple(EXTENSION_SUFFIXES))
 
 
 class Counter(AbstractStateMachine):
@@ -144,7 +144,9 @@ async def run_node(setup: Setup) -> None:
     options = setup.options
     # With an initial leader, a new cluster does not wait for an election timeout.
     peers = Peers(
-        Peer(node_id, address, InitialRole.LEADER if node_id == 1 else InitialRole.VOTER)
+        Peer(
+            node_id, address, initial_role=InitialRole.LEADER if node_id == 1 else InitialRole.VOTER
+        )
         for node_id, address in enumerate(setup.addresses, 1)
     )
     config = Config(initial_peers=peers, **options.get("config", {}))

@@ -114,5 +114,6 @@ def run_node(
     parser.add_argument("--log-dir", required=True)
     arguments = parser.parse_args()
     logging.basicConfig(level=logging.INFO, format="%(asctime)s %(levelname)s %(message)s")
+    raftify.tune_interpreter()
     with asyncio.Runner(loop_factory=raftify.new_event_loop) as runner:
         runner.run(run(arguments.raft_addr, arguments.cluster.split(","), arguments.log_dir))

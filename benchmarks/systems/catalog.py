@@ -42,7 +42,7 @@ SYSTEMS = {
     "raftify": System(
         "raftify",
         "gRPC streams and LMDB, which flushes twice for each batch. Default settings, including "
-        "snapshots and log compaction.",
+        "snapshots and log compaction. All Python programs call `tune_interpreter`.",
         Program(),
         _BOTH,
     ),
@@ -118,7 +118,7 @@ def from_checkout(directory: Path) -> System:
         f"import runpy, sys; sys.path.insert(0, {str(directory)!r}); import raftify; "
         "sys.path.append(sys.path.pop(0)); runpy.run_module('benchmarks.node', run_name='__main__')"
     )
-    program = Program([sys.executable, "-c", start])
+    program = Program(["env", "RAFTIFY_PURE_PYTHON=1", sys.executable, "-c", start])
     return System(f"raftify in {directory.name}", "Another checkout, with LMDB.", program, _BOTH)
 
 
