@@ -159,7 +159,8 @@ class CallServer:
     def __init__(self, service: PeerService, config: Config) -> None:
         self._service = service
         self._config = config
-        self._tasks: set[asyncio.Task[None]] = set()
+        # Not a set: its order depends on memory addresses, so runs would not be reproducible.
+        self._tasks: dict[asyncio.Task[None], None] = {}
         self._closing = False
 
     def serve(
@@ -194,8 +195,8 @@ class CallServer:
         task = asyncio.get_running_loop().create_task(
             self._serve(rpc, request, timeout, reply, leader), name=f"serve-{name}"
         )
-        self._tasks.add(task)
-        task.add_done_callback(self._tasks.discard)
+        self._tasks[task] = None
+        task.add_done_callback(self._tasks.pop)
 
     def _propose(
         self,
