@@ -138,7 +138,7 @@ def first_members(members: Mapping[int, str] | Mapping[int, Peer]) -> Peers:
 
 
 def check_change(change: object) -> ConfChangeV2:
-    """Return a copy of `change`; raise ConfigError if it is not a valid `ConfChangeV2`."""
+    """Return `change`; raise ConfigError if it is not a valid `ConfChangeV2`."""
     if not isinstance(change, ConfChangeV2):
         raise ConfigError(f"expected a ConfChangeV2, not {type(change).__name__}")
     given: object = change.transition
@@ -155,6 +155,9 @@ def check_change(change: object) -> ConfChangeV2:
             raise ConfigError(f"change_type must be a ConfChangeType, not {kind!r:.60}")
         check_node_id(single.node_id)
         singles.append(single)
+    changes: object = change.changes
+    if isinstance(changes, tuple):
+        return change
     # The compiled core accepts only a tuple.
     return ConfChangeV2(change.transition, tuple(singles), change.context)
 
