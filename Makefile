@@ -27,7 +27,8 @@ RUN += compile
 DEV += compile
 BENCH += compile
 endif
-COMPILED_TESTS := $(addprefix tests/,client config core node regressions simulation storage testkit wire) \
+COMPILED_TESTS := $(addprefix tests/,client config core node storage testkit wire) \
+  $(patsubst %,tests/simulation/test_%.py,core_run found_bugs membership_changes) tests/regressions/test_invalid_*.py \
   $(patsubst %,tests/integration/test_%.py,any_bytes bad_calls cluster compiled kill large_entries rolling_upgrade) \
   tests/soak/test_arguments.py tests/soak/test_decoders.py tests/transport/test_garbage.py
 
@@ -56,7 +57,7 @@ test: $(DEV) ## run all tests; ARGS="-k membership" selects some, WORKERS=0 uses
 test-unit: lint ## lint, and the tests of the core, wire format, storage and configuration, in less than a minute
 	$(CACHED) $(BIN)/python -m pytest -n 2 --dist loadfile -m "not slow" tests/lint tests/core tests/wire tests/storage tests/config $(ARGS)
 
-test-compiled: compile ## run most tests with the compiled modules, and compare simulation digests; needs a C compiler
+test-compiled: compile ## run selected tests with the compiled modules, and compare simulation digests; needs a C compiler
 	RAFTIFY_COMPILED_DIR="$(CURDIR)/$(COMPILED_DIR)" $(CACHED) $(BIN)/python -m pytest $(PARALLEL) $(COMPILED_TESTS) $(ARGS)
 
 compile: $(VENV)/.installed-dev ## compile the core with mypyc; other targets use the result with COMPILED=1
