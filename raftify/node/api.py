@@ -122,7 +122,7 @@ class NodeService:
 
     def propose(self, data: bytes, *, timeout: float, term: int = 0) -> asyncio.Future[bytes]:
         """See `NodeApi.propose`. If `term` is not 0, only the leader of that term appends it."""
-        loop = asyncio.get_running_loop()
+        loop = self._state.loop or asyncio.get_running_loop()
         return self._queue.put_proposal(data, loop, loop.time() + timeout, term)
 
     async def read_index(self, *, timeout: float) -> int:

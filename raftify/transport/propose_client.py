@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import asyncio
 import copy
+import math
 from collections import deque
 from collections.abc import Iterable
 from contextlib import suppress
@@ -51,18 +52,8 @@ _DRAIN_SECONDS: Final = 1.0
 _CANCEL_SECONDS: Final = 0.005
 
 _Call = grpc.aio.StreamStreamCall[pb.ProposeBatch, pb.ProposeResults | None]
-
-
-class _Proposal:
-    __slots__ = ("data", "deadline", "future", "request_id")
-
-    def __init__(
-        self, request_id: int, data: bytes, deadline: float, future: asyncio.Future[bytes]
-    ) -> None:
-        self.request_id = request_id
-        self.data = data
-        self.deadline = deadline
-        self.future = future
+#: The data of a proposal, its deadline as a time of the event loop, and the future of its result.
+_Proposal = tuple[bytes, float, asyncio.Future[bytes]]
 
 
 class ProposalStream:
@@ -72,6 +63,7 @@ class ProposalStream:
     """
 
     def __init__(self, address: str, config: Config, dialer: Dialer, metadata: Metadata) -> None:
+        self._loop = asyncio.get_running_loop()
         self._address = address
         self._config = config
         self._dialer = dialer
@@ -81,6 +73,7 @@ class ProposalStream:
         self.applied_index = 0
         #: The size of the largest message that both ends accept. The node sends its limit.
         self._max_bytes = config.max_grpc_message_bytes
+        self._own_limit = max_payload_bytes(self._max_bytes)
         self._last_id = 0
         self._unsent: deque[_Proposal] = deque()
         self._unsent_bytes = 0
@@ -88,38 +81,39 @@ class ProposalStream:
         self._wake = asyncio.Event()
         self._task: asyncio.Task[None] | None = None
         self._sweep: asyncio.TimerHandle | None = None
+        self._sweep_time = math.inf
         self._closed = False
 
     def propose(self, data: bytes, *, timeout: float) -> asyncio.Future[bytes]:
         """Return the future result of proposing `data`; see `NodeApi.propose`."""
-        loop = asyncio.get_running_loop()
+        loop, size = self._loop, len(data)
         future: asyncio.Future[bytes] = loop.create_future()
-        error = self._validate(data)
-        if error is not None:
-            future.set_exception(error)
+        is_full = self._unsent_bytes > self._config.max_send_queue_bytes
+        if self._closed or size > self._own_limit or is_full:
+            future.set_exception(self._rejection(data))
             return future
-        self._last_id += 1
-        proposal = _Proposal(self._last_id, data, loop.time() + timeout, future)
-        self._unsent.append(proposal)
-        self._unsent_bytes += len(data) + _PER_WAITING_BYTES
-        self._wake.set()
+        if not self._unsent:
+            self._wake.set()
         if self._task is None or self._task.done():
+            self._wake.set()
             self._task = loop.create_task(self._run(), name=f"raftify-propose-{self._address}")
-        self._schedule_sweep(proposal.deadline)
+        deadline = loop.time() + timeout
+        self._unsent.append((data, deadline, future))
+        self._unsent_bytes += size + _PER_WAITING_BYTES
+        if deadline < self._sweep_time:
+            self._schedule_sweep(deadline)
         return future
 
-    def _validate(self, data: bytes) -> RaftifyError | None:
+    def _rejection(self, data: bytes) -> RaftifyError:
         if self._closed:
             return PeerUnreachable(f"the connection to {self._address} was closed by this client")
-        if len(data) > max_payload_bytes(self._max_bytes):
+        if len(data) > self._own_limit:
             return self._too_large(data)
-        if self._unsent_bytes > self._config.max_send_queue_bytes:
-            return Overloaded(
-                f"{self._unsent_bytes} bytes of proposals wait for the node at {self._address}. "
-                "Send fewer proposals at the same time, or increase Config.max_send_queue_bytes "
-                f"({self._config.max_send_queue_bytes})"
-            )
-        return None
+        return Overloaded(
+            f"{self._unsent_bytes} bytes of proposals wait for the node at {self._address}. "
+            "Send fewer proposals at the same time, or increase Config.max_send_queue_bytes "
+            f"({self._config.max_send_queue_bytes})"
+        )
 
     def _too_large(self, data: bytes) -> ProposalTooLarge:
         return ProposalTooLarge(
@@ -227,31 +221,26 @@ class ProposalStream:
         """Remove the next proposals from the queue and return them as one message."""
         unsent, batch, limit = self._unsent, pb.ProposeBatch(), max_payload_bytes(self._max_bytes)
         room = min(_BATCH_BYTES, limit)
-        add, now = batch.items.add, asyncio.get_running_loop().time()
-        first = True
+        add, now, id_before = batch.items.add, self._loop.time(), self._last_id
         while unsent:
-            proposal = unsent[0]
-            if len(proposal.data) > room and not first:
+            data, deadline, future = proposal = unsent[0]
+            size = len(data)
+            if size > room and self._last_id > id_before:
                 break
             unsent.popleft()
-            self._unsent_bytes -= len(proposal.data) + _PER_WAITING_BYTES
-            remaining = proposal.deadline - now
-            if proposal.future.done() or remaining <= 0:
-                # The proposal was cancelled, or its deadline has passed.
-                if not proposal.future.done():
-                    proposal.future.set_exception(self._not_sent_in_time())
-                continue
-            if len(proposal.data) > limit:
-                proposal.future.set_exception(self._too_large(proposal.data))
-                continue
-            first = False
-            room -= len(proposal.data) + _PER_ITEM_BYTES
-            add(
-                request_id=proposal.request_id,
-                data=proposal.data,
-                timeout_ms=min(int(remaining * 1000) + 1, 0xFFFFFFFF),
-            )
-            self._sent[proposal.request_id] = proposal
+            self._unsent_bytes -= size + _PER_WAITING_BYTES
+            if future.done():
+                continue  # it was cancelled, or has expired
+            if deadline <= now:
+                future.set_exception(self._not_sent_in_time())
+            elif size > limit:
+                future.set_exception(self._too_large(data))
+            else:
+                room -= size + _PER_ITEM_BYTES
+                self._last_id = request_id = self._last_id + 1
+                self._sent[request_id] = proposal
+                timeout_ms = min(int((deadline - now) * 1000) + 1, 0xFFFFFFFF)
+                add(request_id=request_id, data=data, timeout_ms=timeout_ms)
         return batch
 
     async def _read(self, call: _Call) -> None:
@@ -268,12 +257,15 @@ class ProposalStream:
                 self.applied_index = results.applied_index
                 for result in results.results:
                     proposal = self._sent.pop(result.request_id, None)
-                    if proposal is None or proposal.future.done():
+                    if proposal is None:
+                        continue
+                    _, _, future = proposal
+                    if future.done():
                         continue
                     if result.HasField("error"):
-                        proposal.future.set_exception(error_from_wire(result.error))
+                        future.set_exception(error_from_wire(result.error))
                     else:
-                        proposal.future.set_result(result.result)
+                        future.set_result(result.result)
 
     # -- failures ---------------------------------------------------------------------------
 
@@ -305,26 +297,26 @@ class ProposalStream:
     # -- deadlines --------------------------------------------------------------------------
 
     def _schedule_sweep(self, deadline: float) -> None:
-        if self._sweep is None or deadline < self._sweep.when():
-            if self._sweep is not None:
-                self._sweep.cancel()
-            loop = asyncio.get_running_loop()
-            self._sweep = loop.call_at(max(deadline, loop.time() + _SWEEP_INTERVAL), self._expire)
+        if self._sweep is not None:
+            self._sweep.cancel()
+        self._sweep_time = deadline
+        earliest = self._loop.time() + _SWEEP_INTERVAL
+        self._sweep = self._loop.call_at(max(deadline, earliest), self._expire)
 
     def _expire(self) -> None:
-        self._sweep = None
-        now = asyncio.get_running_loop().time()
-        late = [p for p in self._sent.values() if p.deadline <= now]
-        for proposal in late:
-            del self._sent[proposal.request_id]
+        self._sweep, self._sweep_time, now = None, math.inf, self._loop.time()
+        late = [i for i, (_, deadline, _) in self._sent.items() if deadline <= now]
         _fail(
-            late,
+            map(self._sent.pop, late),
             DeadlineExceeded(f"{self._address} did not respond to a proposal before its deadline"),
         )
+        deadlines = [deadline for _, deadline, _ in self._sent.values()]
         # Expired proposals stay in the queue. `_take_batch` skips them.
-        _fail((p for p in self._unsent if p.deadline <= now), self._not_sent_in_time())
-        deadlines = [p.deadline for p in self._sent.values()]
-        deadlines += [p.deadline for p in self._unsent if not p.future.done()]
+        for _, deadline, future in self._unsent:
+            if deadline > now:
+                deadlines.append(deadline)
+            elif not future.done():
+                future.set_exception(self._not_sent_in_time())
         if deadlines:
             self._schedule_sweep(min(deadlines))
 
@@ -334,6 +326,6 @@ class ProposalStream:
 
 def _fail(proposals: Iterable[_Proposal], error: RaftifyError) -> None:
     # A shared exception would collect the tracebacks of all futures.
-    for proposal in proposals:
-        if not proposal.future.done():
-            proposal.future.set_exception(copy.copy(error))
+    for _, _, future in proposals:
+        if not future.done():
+            future.set_exception(copy.copy(error))

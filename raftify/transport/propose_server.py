@@ -21,12 +21,20 @@ MAX_PENDING: Final = 4096
 #: Size of the results in one message, unless a single one is larger.
 _RESULT_BYTES: Final = 1 << 20
 _PER_RESULT_BYTES: Final = 32
+#: Maximum number of results in one message. The client then proposes its next entries while this
+#: node still works on the others.
+_MAX_RESULTS: Final = 256
+#: Seconds for which a result can wait for the last one of its batch.
+_BATCH_WAIT: Final = 0.05
+
+#: The request id of a proposal, the size of its data, and the future of its result.
+_Request = tuple[int, int, asyncio.Future[bytes]]
 
 
 class ProposeSession:
     """Serves one stream with two tasks: one reads and proposes batches, the other writes results.
 
-    An entry costs one callback and no task.
+    An entry costs no task, and usually no callback.
     """
 
     def __init__(
@@ -51,7 +59,7 @@ class ProposeSession:
         self._write = write
         self._pending = 0
         self._pending_bytes = 0
-        self._results: list[tuple[int, int, asyncio.Future[bytes] | BaseException]] = []
+        self._results: list[tuple[int, bytes | BaseException]] = []
         self._results_ready = asyncio.Event()
         self._capacity = asyncio.Event()
         self._no_more_requests = False
@@ -98,29 +106,44 @@ class ProposeSession:
 
     def _submit(self, items: Sequence[pb.ProposeItem]) -> None:
         propose, default = self._propose, self._default_timeout
+        requests: list[_Request] = []
         for item in items:
-            data, request_id, timeout_ms = item.data, item.request_id, item.timeout_ms
-            self._pending += 1
-            self._pending_bytes += len(data)
+            data = item.data
             try:
-                future = propose(data, timeout=timeout_ms / 1000 if timeout_ms else default)
+                future = propose(data, timeout=item.timeout_ms / 1000 or default)
             except RaftifyError as error:
-                self._on_result(request_id, len(data), error)
-            else:
-                future.add_done_callback(partial(self._on_result, request_id, len(data)))
+                future = asyncio.get_running_loop().create_future()
+                future.set_exception(error)
+            requests.append((item.request_id, len(data), future))
+            self._pending_bytes += len(data)
+        self._pending += len(requests)
+        # The entries of a batch are usually applied together.
+        future.add_done_callback(partial(self._collect, requests))
+        if len(requests) > 1:
+            timer = future.get_loop().call_later(_BATCH_WAIT, self._collect, requests)
+            future.add_done_callback(lambda _: timer.cancel())
 
     # -- results ----------------------------------------------------------------------------
 
-    def _on_result(
-        self, request_id: int, size: int, answer: asyncio.Future[bytes] | BaseException
-    ) -> None:
-        held = 0
-        # Retrieve the exception, so that asyncio does not log it if the stream has ended.
-        if isinstance(answer, asyncio.Future) and not answer.cancelled() and not answer.exception():
-            held = len(answer.result())
-        # From now on the result occupies memory instead of the proposal.
-        self._pending_bytes += held - size
-        self._results.append((request_id, held, answer))
+    def _collect(self, requests: list[_Request], _done: object = None) -> None:
+        """Take the available results, and wait for each other one. Empties `requests`."""
+        for request in requests:
+            request_id, size, future = request
+            result: bytes | BaseException
+            if not future.done():
+                future.add_done_callback(partial(self._collect, [request]))
+                continue
+            if future.cancelled():
+                result = NodeStopped("the node cancelled the proposal")
+            elif (error := future.exception()) is not None:
+                result = error
+            elif len(result := future.result()) > self._message_limit:
+                result = _too_large(result)
+            else:
+                size -= len(result)  # from now on, it occupies memory instead of the proposal
+            self._pending_bytes -= size
+            self._results.append((request_id, result))
+        requests.clear()
         self._results_ready.set()
 
     async def _write_results(self) -> None:
@@ -137,38 +160,23 @@ class ProposeSession:
         answers, room, taken = self._results, _RESULT_BYTES, 0
         results = pb.ProposeResults(applied_index=self._node.applied_index)
         add = results.results.add
-        for request_id, _, answer in answers:
-            if room <= 0:
-                break
-            taken += 1
-            error = _error_of(answer)
-            if error is not None:
-                add(request_id=request_id, error=error_to_wire(error))
+        for request_id, result in answers[:_MAX_RESULTS]:
+            if not isinstance(result, bytes):
+                if room <= 0:
+                    break
+                add(request_id=request_id, error=error_to_wire(result))
                 room -= 1024
-                continue
-            assert isinstance(answer, asyncio.Future)
-            result = answer.result()
-            if len(result) > room and taken > 1:
-                taken -= 1
+            elif len(result) > room and taken:
                 break
-            room -= len(result) + _PER_RESULT_BYTES
-            if len(result) > self._message_limit:
-                add(request_id=request_id, error=error_to_wire(_too_large(result)))
             else:
                 add(request_id=request_id, result=result)
+                room -= len(result) + _PER_RESULT_BYTES
+                self._pending_bytes -= len(result)
+            taken += 1
         self._pending -= taken
-        self._pending_bytes -= sum([held for _, held, _ in answers[:taken]])
         self._capacity.set()
         del answers[:taken]
         return results
-
-
-def _error_of(answer: asyncio.Future[bytes] | BaseException) -> BaseException | None:
-    if isinstance(answer, BaseException):
-        return answer
-    if answer.cancelled():
-        return NodeStopped("the node cancelled the proposal")
-    return answer.exception()
 
 
 def _too_large(result: bytes) -> OutcomeUnknown:
