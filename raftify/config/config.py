@@ -85,7 +85,7 @@ class Config:
             they fail with QuotaExceeded. At most an eighth of the disk and a quarter of the file
             are reserved. 0 turns the quota off: a full storage then stops the node.
         entry_cache_bytes: memory for recent log entries, so that they need not be read from disk. 0
-            turns the cache off.
+            turns the cache off. It holds at most 16,384 entries.
         compaction_batch_entries: number of old entries that are deleted in one transaction. New
             entries can be written between two transactions.
         archive_compacted_logs: entries that are deleted from the log are first copied to the

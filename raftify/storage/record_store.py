@@ -68,6 +68,8 @@ _PUBLISH_TIMEOUT: Final = 10.0
 _ENTRY_OVERHEAD_BYTES: Final = 300
 #: When the cache exceeds its limit, it is reduced to this share of it, so that this happens rarely.
 _CACHE_SHARE_KEPT: Final = 0.75
+#: With more entries, reducing the cache and collecting garbage delay writes by 10 ms and more.
+_MAX_CACHED_ENTRIES: Final = 1 << 14
 
 
 class RecordStorage(StableStorage):
@@ -584,7 +586,7 @@ class EntryCache:
         next(sums)
         self._entries += entries
         self._sums += sums
-        if self._memory_bytes(0) <= limit_bytes:
+        if len(self._sums) <= _MAX_CACHED_ENTRIES and self._memory_bytes(0) <= limit_bytes:
             return self
         return self._evict(int(limit_bytes * _CACHE_SHARE_KEPT))
 
@@ -607,6 +609,7 @@ class EntryCache:
         cut = bisect_left(
             range(len(self._sums)), -limit_bytes, key=lambda position: -self._memory_bytes(position)
         )
+        cut = max(cut, len(self._sums) - int(_MAX_CACHED_ENTRIES * _CACHE_SHARE_KEPT))
         cache = EntryCache(self.first + cut)
         cache._entries = self._entries[cut:]
         cache._sums = self._sums[cut:]
