@@ -20,6 +20,7 @@ ROOT = Path(__file__).resolve().parents[1]
 #: The compiled modules. Read decision 26 before you add one.
 INCLUDE = (
     "raftify/core/*.py",
+    "raftify/node/proposals.py",
     "raftify/wire/codec.py",
     "raftify/wire/framing.py",
 )
