@@ -10,7 +10,7 @@ from typing import Final
 #: New objects after which the garbage collector runs. Python's default is 700 or 2,000.
 _GC_THRESHOLD: Final = 50_000
 #: Seconds after which a computing thread must release the GIL. Python's default is 0.005.
-_SWITCH_INTERVAL: Final = 0.0002
+_SWITCH_INTERVAL: Final = 0.001
 
 
 def new_event_loop() -> asyncio.AbstractEventLoop:
