@@ -59,8 +59,6 @@ class RocksEnvironment:
         # `close` must wait for an open read transaction.
         self._read_lock = threading.Lock()
         self._failed = False
-        self._write_options = rocksdict.WriteOptions()
-        self._write_options.sync = True
         with self._translate_errors("open"):
             self._db = rocksdict.Rdict(
                 str(path if readonly_at is None else readonly_at),
@@ -83,16 +81,21 @@ class RocksEnvironment:
             transaction = ReadTransaction(self._db.iter())
             record = transaction.get_key(_COUNTS_KEY)
             counts = (0, 0) if record is None else _unpack_counts(record, self.path)
+            if counts[0] != self._txn_id:  # its sync has failed
+                self._check_last_write()
             transaction.begin(*counts, counted_db=self.log_db)
             yield transaction
 
-    @contextlib.contextmanager
-    def writing(self) -> Iterator[WriteTransaction]:
+    def _check_last_write(self) -> None:
         if self._failed:
             raise StorageError(
                 f"an earlier write to {self.path} failed, and it is unknown whether it was stored: "
                 "check the disk and its free space, then restart the node"
             )
+
+    @contextlib.contextmanager
+    def writing(self) -> Iterator[WriteTransaction]:
+        self._check_last_write()
         with self._translate_errors("read"):
             transaction = WriteTransaction(self._db.iter())
             transaction.begin(self._txn_id + 1, self._block_count, counted_db=self.log_db)
@@ -111,10 +114,13 @@ class RocksEnvironment:
                 batch.put(key, value)
         batch.put(_COUNTS_KEY, schema.pack_record(_COUNTS_KEY, _COUNTS.pack(txn_id, block_count)))
         self._failed = True
-        with self._translate_errors("write to"):
-            self._db.write(batch, self._write_options)
-        self._failed = False
-        self._txn_id, self._block_count = txn_id, block_count
+        # A write with the option `sync` would hold the GIL while it waits for the disk, and stop
+        # the event loop. The lock hides the batch from readers until it is synced.
+        with self._read_lock, self._translate_errors("write to"):
+            self._db.write(batch)
+            self._db.flush_wal(sync=True)
+            self._failed = False
+            self._txn_id, self._block_count = txn_id, block_count
 
     def last_txn_id(self) -> int:
         return self._txn_id
