@@ -27,6 +27,10 @@ from raftify.transport.interface import RemoteNode
 FIRST_DELAY: Final = 0.02
 #: The longest retry delay in seconds, shorter than a usual election.
 MAX_DELAY: Final = 0.5
+#: Above this number of seconds, a delay is at most `_SHARE` of the earlier ones together. So the
+#: first write follows soon after an election.
+_SHORT_DELAY: Final = 0.1
+_SHARE: Final = 0.05
 
 T = TypeVar("T")
 #: Sends a request to a node, with the remaining time in seconds.
@@ -34,17 +38,20 @@ NodeRequest = Callable[[RemoteNode, float], Awaitable[T]]
 
 
 class Backoff:
-    """Exponential retry delays with jitter, so that the clients of a lost leader spread out."""
+    """Growing retry delays with jitter, so that the clients of a lost leader spread out."""
 
-    __slots__ = ("_delay", "_random")
+    __slots__ = ("_delay", "_random", "_total")
 
     def __init__(self, source: random.Random) -> None:
         self._random = source
         self._delay = FIRST_DELAY
+        self._total = 0.0
 
     def next_delay(self) -> float:
         """Return the next delay in seconds. Half of it is random."""
-        delay, self._delay = self._delay, min(2 * self._delay, MAX_DELAY)
+        delay = self._delay
+        self._total += delay
+        self._delay = min(2 * delay, max(_SHORT_DELAY, _SHARE * self._total), MAX_DELAY)
         return delay * (0.5 + 0.5 * self._random.random())
 
 
