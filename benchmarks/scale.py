@@ -17,7 +17,7 @@ from raftify import Config
 
 SIZES = (16, 256, 4096, 65_536, 1 << 20)
 _MAX_BYTES_IN_FLIGHT = 16 << 20
-_MAX_CATCH_UP_SECONDS = 45
+_MAX_CATCH_UP_SECONDS = 180
 _SNAPSHOTS = "Automatic snapshots are off. A snapshot has 100 bytes for each applied entry."
 
 
@@ -212,8 +212,7 @@ def anonymous_megabytes(process: Child) -> float:
 async def memory(run: Run) -> None:
     table = run.results.table(
         "Anonymous memory with a growing log",
-        "One round without snapshots. Mapped files are not counted. The entry cache grows to "
-        f"{Config().entry_cache_bytes / 1e6:.0f} MB.",
+        "One round without snapshots. Mapped files are not counted.",
     )
     async with long_log_cluster(run) as cluster:
         nodes = {

@@ -12,6 +12,7 @@ from pathlib import Path
 from typing import Final
 
 from raftify.config import Config
+from raftify.core.progress import ProgressState
 from raftify.core.types import Entry, Snapshot, SnapshotMetadata
 from raftify.errors import (
     Compacted,
@@ -59,6 +60,8 @@ class SnapshotManager:
         self._storage = context.storage
         self._runner = runner
         self._quota = quota
+        self._raft = context.raw.raft
+        self._is_inactive = context.activity.is_inactive
         #: The space of all entries up to this index is free, see `_reclaim_space`.
         self._reclaimed_index = 0
         self._reclaim_time = 0.0
@@ -216,6 +219,19 @@ class SnapshotManager:
             self._logger.warning("compacting the log failed: %s", error)
         self._reclaim_time = asyncio.get_running_loop().time() + _RETRY_SECONDS
 
+    def _sent_to_followers(self) -> list[int]:
+        """Return the last index that each active follower receives, in entries or in a snapshot.
+
+        Without the later entries, it would need another snapshot, and might never catch up.
+        """
+        return [
+            max(progress.pending_snapshot, progress.next_idx - 1)
+            for node_id, progress in self._raft.tracker.progress.items()
+            if self._state.is_leader
+            and progress.state is not ProgressState.PROBE
+            and not self._is_inactive(node_id)
+        ]
+
     def create_sink_for(self, received: Snapshot) -> SnapshotSink | None:
         """See `PeerService.create_snapshot_sink`."""
         descriptor = SnapshotDescriptor.decode(received.data)
@@ -305,7 +321,7 @@ class SnapshotManager:
         except SnapshotOutOfDate:
             return self._storage.latest_snapshot()
         index = snapshot.metadata.index
-        kept = index - self._config.snapshot_keep_entries
+        kept = min([index - self._config.snapshot_keep_entries, *self._sent_to_followers()])
         await self.purge(max(kept, self._sizes.index_before_limit()))
         await self._reclaim_space()
         self._bytes_before_snapshot = self._bytes_at_snapshot

@@ -66,3 +66,14 @@ async def test_no_limit_if_the_quorum_needs_the_follower(cluster: SimulatedClust
     leader, late = await leader_and_late(cluster)
     await next(n for n in cluster.running() if n not in (leader, late)).stop()
     assert await leader.raft.propose(b"new", timeout=5) == b"new:1"
+
+
+@simulated(raft_config=SETTINGS, snapshot_keep_entries=0)
+async def test_a_snapshot_keeps_the_entries_that_are_being_sent(cluster: SimulatedCluster) -> None:
+    leader, late = await leader_and_late(cluster)
+    while tally(late).counts.total() < 50:
+        await leader.raft.propose(ENTRY)
+    index = await leader.raft.make_snapshot()
+    assert 0 < leader.raft.metrics().compacted_index < index - 100
+    await cluster.wait_applied()
+    assert tally(late).restored == 0
