@@ -5,6 +5,7 @@ from __future__ import annotations
 import shutil
 from pathlib import Path
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 
@@ -158,6 +159,19 @@ class _Failing:
 
     def write(self, *args: object) -> None:
         raise Exception(self._words)
+
+
+def test_a_write_is_invisible_until_it_is_synced(tmp_path: Path) -> None:
+    storage = make_store(tmp_path)
+    environment: Any = storage._env
+    environment._db = Mock(wraps=environment._db)
+    environment._db.flush_wal.side_effect = Exception("IO error: While fdatasync")
+    with pytest.raises(StorageError, match="fdatasync"), environment.writing() as txn:
+        txn.put(b"key", b"value", db=environment.meta_db)
+    environment._db.flush_wal.assert_called_once_with(sync=True)
+    with environment.reading() as txn:
+        assert txn.get(b"key", db=environment.meta_db) is None
+    storage.close()
 
 
 def test_writes_are_rejected_after_a_failed_write(tmp_path: Path) -> None:

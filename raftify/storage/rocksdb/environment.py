@@ -58,7 +58,8 @@ class RocksEnvironment:
         self.meta_db = _META_PREFIX
         # `close` must wait for an open read transaction.
         self._read_lock = threading.Lock()
-        self._failed = False
+        #: While a write is not synced, also after its failure: shows readers the state before it.
+        self._before_write: rocksdict.RdictIter | None = None
         with self._translate_errors("open"):
             self._db = rocksdict.Rdict(
                 str(path if readonly_at is None else readonly_at),
@@ -78,24 +79,20 @@ class RocksEnvironment:
     @contextlib.contextmanager
     def reading(self) -> Iterator[ReadTransaction]:
         with self._read_lock, self._translate_errors("read"):
-            transaction = ReadTransaction(self._db.iter())
+            current = self._db.iter()  # first, because a write can begin at any time
+            transaction = ReadTransaction(self._before_write or current)
             record = transaction.get_key(_COUNTS_KEY)
             counts = (0, 0) if record is None else _unpack_counts(record, self.path)
-            if counts[0] != self._txn_id:  # its sync has failed
-                self._check_last_write()
             transaction.begin(*counts, counted_db=self.log_db)
             yield transaction
 
-    def _check_last_write(self) -> None:
-        if self._failed:
+    @contextlib.contextmanager
+    def writing(self) -> Iterator[WriteTransaction]:
+        if self._before_write is not None:
             raise StorageError(
                 f"an earlier write to {self.path} failed, and it is unknown whether it was stored: "
                 "check the disk and its free space, then restart the node"
             )
-
-    @contextlib.contextmanager
-    def writing(self) -> Iterator[WriteTransaction]:
-        self._check_last_write()
         with self._translate_errors("read"):
             transaction = WriteTransaction(self._db.iter())
             transaction.begin(self._txn_id + 1, self._block_count, counted_db=self.log_db)
@@ -113,14 +110,13 @@ class RocksEnvironment:
             else:
                 batch.put(key, value)
         batch.put(_COUNTS_KEY, schema.pack_record(_COUNTS_KEY, _COUNTS.pack(txn_id, block_count)))
-        self._failed = True
-        # A write with the option `sync` would hold the GIL while it waits for the disk, and stop
-        # the event loop. The lock hides the batch from readers until it is synced.
-        with self._read_lock, self._translate_errors("write to"):
+        self._before_write = self._db.iter()
+        with self._translate_errors("write to"):
+            # With the option `sync`, `write` would hold the GIL while it waits for the disk.
             self._db.write(batch)
             self._db.flush_wal(sync=True)
-            self._failed = False
-            self._txn_id, self._block_count = txn_id, block_count
+        self._before_write = None
+        self._txn_id, self._block_count = txn_id, block_count
 
     def last_txn_id(self) -> int:
         return self._txn_id
@@ -151,6 +147,7 @@ class RocksEnvironment:
     def close(self) -> None:
         """Close the database, after a read transaction on another thread has ended."""
         with self._read_lock, self._translate_errors("close"):
+            self._before_write = None
             self._db.close()
 
     @contextlib.contextmanager
