@@ -27,10 +27,9 @@ from raftify.transport.interface import RemoteNode
 FIRST_DELAY: Final = 0.02
 #: The longest retry delay in seconds, shorter than a usual election.
 MAX_DELAY: Final = 0.5
-#: Above this number of seconds, a delay is at most `_SHARE` of the earlier ones together. So the
-#: first write follows soon after an election.
-_SHORT_DELAY: Final = 0.1
-_SHARE: Final = 0.05
+#: The same while there is no leader, in the first seconds of a call. It adds to the failover time.
+_ELECTION_DELAY: Final = 0.1
+_ELECTION_SECONDS: Final = 3.0
 
 T = TypeVar("T")
 #: Sends a request to a node, with the remaining time in seconds.
@@ -38,21 +37,18 @@ NodeRequest = Callable[[RemoteNode, float], Awaitable[T]]
 
 
 class Backoff:
-    """Growing retry delays with jitter, so that the clients of a lost leader spread out."""
+    """Exponential retry delays with jitter, so that the clients of a lost leader spread out."""
 
-    __slots__ = ("_delay", "_random", "_total")
+    __slots__ = ("_delay", "_random")
 
     def __init__(self, source: random.Random) -> None:
         self._random = source
         self._delay = FIRST_DELAY
-        self._total = 0.0
 
-    def next_delay(self) -> float:
+    def next_delay(self, limit: float = MAX_DELAY) -> float:
         """Return the next delay in seconds. Half of it is random."""
-        delay = self._delay
-        self._total += delay
-        self._delay = min(2 * delay, max(_SHORT_DELAY, _SHARE * self._total), MAX_DELAY)
-        return delay * (0.5 + 0.5 * self._random.random())
+        delay, self._delay = self._delay, min(2 * self._delay, MAX_DELAY)
+        return min(delay, limit) * (0.5 + 0.5 * self._random.random())
 
 
 class LeaderCall:
@@ -151,7 +147,10 @@ class LeaderCall:
 
     async def _pause(self) -> None:
         self._may_redirect = True
-        await asyncio.sleep(max(0.0, min(self._backoff.next_delay(), self._time_left())))
+        left = self._time_left()
+        is_election = self._endpoints.leader is None and self._timeout - left < _ELECTION_SECONDS
+        delay = self._backoff.next_delay(_ELECTION_DELAY if is_election else MAX_DELAY)
+        await asyncio.sleep(max(0.0, min(delay, left)))
 
     def _time_left(self) -> float:
         return self._started + self._timeout - asyncio.get_running_loop().time()
