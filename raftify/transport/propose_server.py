@@ -60,6 +60,8 @@ class ProposeSession:
         self._pending = 0
         self._pending_bytes = 0
         self._results: list[tuple[int, bytes | BaseException]] = []
+        #: The batches that wait for their last future, with the timer for `_BATCH_WAIT`.
+        self._batches: dict[asyncio.Future[bytes], tuple[list[_Request], asyncio.Handle]] = {}
         self._results_ready = asyncio.Event()
         self._capacity = asyncio.Event()
         self._no_more_requests = False
@@ -88,6 +90,8 @@ class ProposeSession:
     def finish(self) -> None:
         """Send the results that are available, then end the stream: the node is stopping."""
         self._finishing = True
+        for last in list(self._batches):
+            self._end_batch(last)
         self._results_ready.set()
 
     # -- proposals --------------------------------------------------------------------------
@@ -118,15 +122,20 @@ class ProposeSession:
             self._pending_bytes += len(data)
         self._pending += len(requests)
         # The entries of a batch are usually applied together.
-        future.add_done_callback(partial(self._collect, requests))
-        if len(requests) > 1:
-            timer = future.get_loop().call_later(_BATCH_WAIT, self._collect, requests)
-            future.add_done_callback(lambda _: timer.cancel())
+        timer = future.get_loop().call_later(_BATCH_WAIT, self._end_batch, future)
+        self._batches[future] = (requests, timer)
+        future.add_done_callback(self._end_batch)
 
     # -- results ----------------------------------------------------------------------------
 
+    def _end_batch(self, last: asyncio.Future[bytes]) -> None:
+        if last in self._batches:
+            requests, timer = self._batches.pop(last)
+            timer.cancel()
+            self._collect(requests)
+
     def _collect(self, requests: list[_Request], _done: object = None) -> None:
-        """Take the available results, and wait for each other one. Empties `requests`."""
+        """Take the available results, and wait for each other one."""
         for request in requests:
             request_id, size, future = request
             result: bytes | BaseException
@@ -143,7 +152,6 @@ class ProposeSession:
                 size -= len(result)  # from now on, it occupies memory instead of the proposal
             self._pending_bytes -= size
             self._results.append((request_id, result))
-        requests.clear()
         self._results_ready.set()
 
     async def _write_results(self) -> None:

@@ -81,6 +81,17 @@ async def test_concurrent_proposals_receive_their_own_results(
     assert await asyncio.gather(*futures) == [b"re:%d" % i for i in range(1_000)]
 
 
+async def test_a_result_does_not_need_the_rest_of_its_batch(
+    one: Running, remote: RemoteNode
+) -> None:
+    held, changed = hold(one)
+    futures = [remote.propose(b"x", timeout=30) for _ in range(3)]
+    await wait_for_held(held, changed, 3)
+    for position in (1, 0, 2):
+        held[position][1].set_result(b"%d" % position)
+        assert await futures[position] == b"%d" % position
+
+
 async def test_a_proposal_needs_no_task(one: Running, remote: RemoteNode) -> None:
     held, changed = hold(one)
     await_first = remote.propose(b"first", timeout=30)
