@@ -27,6 +27,7 @@ from raftify.errors import (
 )
 from raftify.peers import Peer
 from raftify.records import SnapshotDescriptor
+from raftify.testing.simulation.disk_files import ProcessIsDead
 from raftify.testing.simulation.network import (
     ConnectionBroken,
     Host,
@@ -604,7 +605,8 @@ class _SnapshotReceiver:
         except RaftifyError as error:
             incoming = self._incoming.pop(key, None)
             if incoming is not None:
-                incoming[1].abort()
+                with suppress(ProcessIsDead):  # a crash can happen while the file is deleted
+                    incoming[1].abort()
             reply(encode_error(error))
         else:
             reply(_OK)
