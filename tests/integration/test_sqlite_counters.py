@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import os
 import shutil
 import sys
 from collections.abc import Sequence
@@ -22,11 +23,11 @@ from tests.ports import free_address
 
 class TestSqliteCounters(StateMachineSuite):
     @pytest.fixture(autouse=True)
-    def _use_directory(self, tmp_path: Path) -> None:
-        self._directory = tmp_path
+    def _use_directory(self, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+        monkeypatch.setenv("TMPDIR", str(tmp_path))  # the suite also starts a process
 
     def make(self) -> SqliteCounters:
-        return SqliteCounters(Path(mkdtemp(dir=self._directory), "counters.sqlite"))
+        return SqliteCounters(Path(mkdtemp(dir=os.environ.get("TMPDIR")), "counters.sqlite"))
 
     def entries(self) -> Sequence[bytes]:
         return [b"a", b"b", b"a", b"\xff", b""]

@@ -399,6 +399,7 @@ class CoreRun:
                 raw.adjust_max_inflight_msgs, random.choice(list(self.nodes)), random.randint(0, 3)
             ),
         ))()  # fmt: skip
+        node.call(partial(raw.send_appends, random.choice(list(self.nodes))))
 
     def _change_commit_groups(self, node: CoreNode) -> None:
         raw, random = node.raw, self.random

@@ -39,8 +39,8 @@ async def one(machines: Machines) -> Running:
 def connections() -> int:
     """Return the number of established TCP connections of this process within this machine."""
     lines = (line.split() for name in ("tcp", "tcp6") for line in _lines(name))
-    own = _sockets()
-    return sum(fields[3] == "01" and fields[9] in own for fields in lines)
+    # The kernel repeats lines while other processes open connections.
+    return len({fields[9] for fields in lines if fields[3] == "01"} & _sockets())
 
 
 def _lines(name: str) -> list[str]:
