@@ -40,7 +40,7 @@ PARALLEL := -n $(WORKERS) --dist loadfile --no-loadscope-reorder
 # time is spent on compiling this package. Therefore the bytecode is written to a separate folder.
 CACHED := PYTHONDONTWRITEBYTECODE= PYTHONPYCACHEPREFIX="$(CURDIR)/$(VENV)/bytecode"
 
-.PHONY: help setup demo test test-unit test-compiled compile wheels golden lint check fix mutants sim sim-core sim-start sim-mutants protos bench bench-peers bench-scale bench-snapshots bench-core bench-sim bench-engine soak chaos cli release-check clean
+.PHONY: help setup demo test test-long test-unit test-compiled compile wheels golden lint check fix mutants sim sim-core sim-start sim-mutants protos bench bench-peers bench-scale bench-snapshots bench-core bench-sim bench-engine soak chaos cli release-check clean
 .DEFAULT_GOAL := help
 
 help: ## show this list
@@ -51,8 +51,11 @@ setup: $(DEV) ## create .venv with all dependencies for development
 demo: $(RUN) ## run three nodes, kill the leader under load, and check the result
 	@$(BIN)/python -m examples.demo $(ARGS)
 
-test: $(DEV) ## run all tests; ARGS="-k membership" selects some, WORKERS=0 uses one process
-	$(CACHED) $(BIN)/python -m pytest $(PARALLEL) $(ARGS)
+test: $(DEV) ## run all but the longest tests; ARGS="-k membership" selects some, WORKERS=0 uses one process
+	$(CACHED) $(BIN)/python -m pytest $(PARALLEL) -m "not long" $(ARGS)
+
+test-long: $(DEV) ## run the tests that `make test` omits
+	$(CACHED) $(BIN)/python -m pytest -n 2 --dist loadfile -m long $(ARGS)
 
 test-unit: lint ## lint, and the tests of the core, wire format, storage and configuration, in less than a minute
 	$(CACHED) $(BIN)/python -m pytest -n 2 --dist loadfile -m "not slow" tests/lint tests/core tests/wire tests/storage tests/config $(ARGS)

@@ -49,6 +49,7 @@ async def watch_memory(nodes: list[NodeProcess], growth: dict[int, int]) -> None
 @pytest.mark.parametrize(
     ("machine", "size", "copies"), [("BigStream", 300 * MIB, 0), ("BigBytes", 100 * MIB, 3)]
 )
+@pytest.mark.long
 async def test_a_snapshot_of_300_megabytes(
     tmp_path: Path, machine: str, size: int, copies: int
 ) -> None:

@@ -23,7 +23,9 @@ from tests.simulation.full_run import run_seed
 ROOT = Path(__file__).resolve().parents[2]
 
 
-@pytest.mark.parametrize("seed", range(20))
+@pytest.mark.parametrize(
+    "seed", [*range(8), *(pytest.param(n, marks=pytest.mark.long) for n in range(8, 20))]
+)
 def test_short_run_passes(seed: int) -> None:
     report = run_seed(f"short {seed}", seconds=8)
     assert report.operations["ok"]
@@ -119,7 +121,7 @@ def test_program_reports_failed_seeds(
 @pytest.mark.slow
 def test_program_runs_seeds_in_several_processes() -> None:
     """Starts the program as `make sim` does, so that its processes must import the run."""
-    command = [sys.executable, "-m", "tests.simulation", "--first", "3", "--seeds", "2"]
+    command = [sys.executable, "-m", "tests.simulation", "--first", "7", "--seeds", "2"]
     run = subprocess.run(
         [*command, "--processes", "2"],
         cwd=ROOT,
@@ -129,13 +131,13 @@ def test_program_runs_seeds_in_several_processes() -> None:
         timeout=50,
     )
     assert run.returncode == 0, run.stdout + run.stderr
-    assert "seed 3: ok" in run.stdout
+    assert "seed 7: ok" in run.stdout
     assert "2 seeds" in run.stdout
 
 
 def test_killed_program_leaves_no_process() -> None:
     """All processes share the standard output, which closes when the last of them has ended."""
-    command = [sys.executable, "-m", "tests.simulation", "--seeds", "10000"]
+    command = [sys.executable, "-m", "tests.simulation", "--first", "7", "--seeds", "10000"]
     with subprocess.Popen(
         [*command, "--processes", "2"], cwd=ROOT, stdout=subprocess.PIPE, text=True
     ) as program:

@@ -117,7 +117,7 @@ def test_joint_configuration_that_is_not_left_automatically_is_found(
         simulate(scenario, machine=Store, seed=1)
 
 
-@pytest.mark.parametrize("size", [3, 5, 7])
+@pytest.mark.parametrize("size", [3, *(pytest.param(n, marks=pytest.mark.long) for n in (5, 7))])
 def test_all_voters_are_replaced_in_one_change(size: int) -> None:
     """Some of the seeds replace all voters, others only some of them."""
     milestones: Counter[str] = Counter()

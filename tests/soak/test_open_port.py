@@ -21,7 +21,10 @@ from tests.soak.target import Attack
 @pytest.mark.skipif(not Path("/proc/self/fd").exists(), reason="measures by /proc")
 @pytest.mark.parametrize(
     "attacks",
-    [(*MALFORMED_REQUESTS, *INVALID_REQUESTS), RESOURCE_EXHAUSTION],
+    [
+        (*MALFORMED_REQUESTS, *INVALID_REQUESTS),
+        pytest.param(RESOURCE_EXHAUSTION, marks=pytest.mark.long),
+    ],
     ids=["content", "weight"],
 )
 async def test_cluster_withstands_all_attacks(attacks: tuple[Attack, ...], tmp_path: Path) -> None:
