@@ -52,9 +52,10 @@ async def disaster_recovery(context: RunContext, members: list[SimulatedNode]) -
     """
     random = Random(f"{context.config.seed}/refounding")
     source = random.choice(members)
+    applied, state = source.runtime.state.applied, context.workload.state(source.machine)
     index = await source.raft.make_snapshot(timeout=_TIMEOUT)
-    state = context.workload.state(source.machine)
-    if source.runtime.state.applied != index:
+    # A comparison of the states can append an entry at any time.
+    if index < applied:
         raise SimulationFailed(f"{source} is idle, but its snapshot ends at {index}")
     context.count_milestone("disaster recovery from a snapshot")
     cluster = _create_cluster(context)
