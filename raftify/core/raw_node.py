@@ -21,7 +21,12 @@ from raftify.core.leader import transfer_message
 from raftify.core.raft_core import RaftCore
 from raftify.core.ready import LightReady, Ready
 from raftify.core.ready_queue import ReadyQueue
-from raftify.core.replication import bcast_append, maybe_commit, send_append_aggressively
+from raftify.core.replication import (
+    bcast_append,
+    maybe_commit,
+    send_append,
+    send_append_aggressively,
+)
 from raftify.core.status import Status, status_of
 from raftify.core.storage import Storage
 from raftify.core.types import (
@@ -442,8 +447,12 @@ class RawNode:
 
     @_stop_on_failure
     def send_appends(self, node_id: int) -> None:
-        """Send `node_id` its missing entries, up to its limit of appends, if this node leads."""
+        """Send `node_id` its missing entries, up to its limit of appends, if this node leads.
+
+        If the entries are compacted, send a snapshot.
+        """
         if self.raft.role is Role.LEADER and self.raft.tracker.get(node_id) is not None:
+            send_append(self.raft, node_id)
             send_append_aggressively(self.raft, node_id)
 
     # -- group commit -----------------------------------------------------------------------

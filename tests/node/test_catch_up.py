@@ -77,3 +77,13 @@ async def test_a_snapshot_keeps_the_entries_that_are_being_sent(cluster: Simulat
     assert 0 < leader.raft.metrics().compacted_index < index - 100
     await cluster.wait_applied()
     assert tally(late).restored == 0
+
+
+@simulated(raft_config=SETTINGS)
+async def test_a_compaction_during_a_pause_leads_to_a_snapshot(cluster: SimulatedCluster) -> None:
+    leader, late = await leader_and_late(cluster)
+    while tally(late).counts.total() < 50:
+        await leader.raft.propose(ENTRY)
+    await leader.raft.purge_log(await leader.raft.make_snapshot())
+    await cluster.wait_applied(timeout=5)
+    assert tally(late).restored == 1
