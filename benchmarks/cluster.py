@@ -9,6 +9,7 @@ import sys
 import tempfile
 from collections.abc import Awaitable, Callable
 from functools import partial
+from typing import Any
 
 import lmdb
 
@@ -49,10 +50,11 @@ async def reads(run: Run, cluster: Cluster) -> None:
     await read_on("follower", cluster.follower_index, run, cluster)
 
 
-async def lease_reads(run: Run) -> None:
-    async with run.cluster(lease_reads=True) as cluster:
-        for _ in range(run.rounds):
-            await read_on("leader with lease", cluster.leader_index, run, cluster)
+async def other_reads(run: Run, row: str, **options: Any) -> None:
+    with run.part(row):
+        async with run.cluster(**options) as cluster:
+            for _ in range(run.rounds):
+                await read_on(row, cluster.leader_index, run, cluster)
 
 
 async def batches(run: Run, cluster: Cluster) -> None:
@@ -115,8 +117,9 @@ async def measure(run: Run) -> None:
                 for part in parts * run.rounds:
                     await part(run, cluster)
     if "lease" in run.arguments.only:
-        with run.part("lease reads"):
-            await lease_reads(run)
+        await other_reads(run, "leader with lease", lease_reads=True)
+    if "coroutine" in run.arguments.only:
+        await other_reads(run, "leader, query is a coroutine", async_query=True)
     for name, (*cells, target) in RATIOS.items():
         with contextlib.suppress(KeyError):  # not selected
             rate, reference = (run.results.tables[title].median(row, RATE) for title, row in cells)
@@ -137,7 +140,7 @@ async def profile(run: Run) -> None:
 
 
 def main() -> int:
-    parser = create_parser("cluster", __doc__, [*PARTS, "lease"], seconds=1.25)
+    parser = create_parser("cluster", __doc__, [*PARTS, "lease", "coroutine"], seconds=1.2)
     parser.add_argument(
         "--profile", type=int, nargs="?", const=1024, metavar="IN_FLIGHT",
         help="only profile the leader, with this number of concurrent proposals (default: 1024)",

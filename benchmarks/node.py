@@ -1,7 +1,7 @@
 """A node or a client of raftify for the benchmarks. `benchmarks.process` has the protocol.
 
-The options are `storage`, `lease_reads`, `snapshot_bytes_per_entry` and `config`, which contains
-arguments of `Config`.
+The options are `storage`, `lease_reads`, `async_query`, `snapshot_bytes_per_entry` and `config`,
+which contains arguments of `Config`.
 """
 
 from __future__ import annotations
@@ -47,7 +47,7 @@ class Counter(AbstractStateMachine):
         self.applied += 1
         return b""
 
-    async def query(self, data: bytes) -> bytes:
+    def query(self, data: bytes) -> bytes:
         return b""
 
     def snapshot(self) -> bytes:
@@ -64,6 +64,11 @@ class Counter(AbstractStateMachine):
         counter = cls()
         counter.restore(data)
         return counter
+
+
+class AsyncCounter(Counter):
+    async def query(self, data: bytes) -> bytes:  # type: ignore[override]
+        return b""
 
 
 class Commands:
@@ -152,7 +157,8 @@ async def run_node(setup: Setup) -> None:
     config = Config(initial_peers=peers, **options.get("config", {}))
     if options.get("lease_reads"):
         config.raft_config = RaftConfig(read_only_option=ReadOnlyOption.LEASE_BASED)
-    counter = Counter(options.get("snapshot_bytes_per_entry", 0))
+    kind = AsyncCounter if options.get("async_query") else Counter
+    counter = kind(options.get("snapshot_bytes_per_entry", 0))
     async with Raft.bootstrap(
         setup.index + 1, setup.addresses[setup.index], open_storage(setup, config), counter, config
     ) as raft:

@@ -116,7 +116,7 @@ async def restart(run: Run) -> None:
         f"`wait_until_caught_up` returns. The files are in the page cache. {_SNAPSHOTS}",
     )
 
-    async def measure_restarts(row: str, in_snapshot: int) -> float:
+    async def measure_restarts(row: str, in_snapshot: int) -> None:
         for _ in range(run.rounds):
             await cluster.kill(index)
             start = perf_counter()
@@ -128,7 +128,8 @@ async def restart(run: Run) -> None:
             await check_restored(node, in_snapshot)
             await cluster.check()
             table.record(row, {"running": running, "state is current": current})
-        return table.median(row, "state is current")
+        seconds = table.median(row, "state is current")
+        run.results.add_target(f"restart, {row}, seconds", seconds, 2, at_most=True)
 
     entries = run.arguments.entries
     async with long_log_cluster(run) as cluster:
@@ -138,10 +139,7 @@ async def restart(run: Run) -> None:
         await fill(cluster, entries)
         await measure_restarts(f"{entries:,} entries after the snapshot", BATCH)
         await cluster.nodes[index].call("snapshot")
-        seconds = await measure_restarts(
-            f"{entries:,} entries before the snapshot", cluster.acknowledged
-        )
-    run.results.add_target("restart with a snapshot, seconds", seconds, 2, at_most=True)
+        await measure_restarts(f"{entries:,} entries before the snapshot", cluster.acknowledged)
 
 
 async def wait_for_follower(cluster: Cluster, follower: Child) -> None:
@@ -156,7 +154,10 @@ async def wait_for_follower(cluster: Cluster, follower: Child) -> None:
         await asyncio.sleep(0.05)
 
 
-async def measure_catch_up(run: Run, cluster: Cluster, *, snapshot: bool) -> dict[str, float]:
+async def measure_catch_up(
+    run: Run, cluster: Cluster, *, snapshot: bool | None
+) -> dict[str, float]:
+    """Measure the rates. If `snapshot` is None, the nodes take snapshots automatically."""
     client, index = await cluster.client(), cluster.follower_index
 
     async def rate(intervals: int) -> float:
@@ -182,7 +183,8 @@ async def measure_catch_up(run: Run, cluster: Cluster, *, snapshot: bool) -> dic
         rates.append(await rate(1))
     seconds = perf_counter() - start
     await caught_up
-    await check_restored(follower, in_snapshot)
+    if snapshot is not None:
+        await check_restored(follower, in_snapshot)
     during = (cluster.acknowledged - first) / seconds
     return {**values, "during catch-up": during, "slowest interval": min(rates), "seconds": seconds}
 
@@ -191,10 +193,11 @@ async def catch_up(run: Run) -> None:
     table = run.results.table(
         f"Writes of a client while a follower catches up on {run.arguments.entries:,} entries",
         f"One round, 256 in flight, intervals of {run.seconds / 4:g} s. The follower also lacks "
-        f'the writes of "follower stopped". {_SNAPSHOTS}',
+        f'the writes of "follower stopped". First two rows: {_SNAPSHOTS}',
     )
-    for row, snapshot in (("by snapshot", True), ("from the log", False)):
-        async with long_log_cluster(run) as cluster:
+    rows = {"by snapshot": True, "from the log": False, "with default settings": None}
+    for row, snapshot in rows.items():
+        async with run.cluster() if snapshot is None else long_log_cluster(run) as cluster:
             values = await measure_catch_up(run, cluster, snapshot=snapshot)
         table.record(row, values)
         ratio = values["during catch-up"] / values["writes/s before"]

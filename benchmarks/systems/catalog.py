@@ -42,7 +42,8 @@ SYSTEMS = {
     "raftify": System(
         "raftify",
         "gRPC streams and LMDB, which flushes twice for each batch. Default settings, including "
-        "snapshots and log compaction. All Python programs call `tune_interpreter`.",
+        "snapshots and log compaction. `apply` is a coroutine. All Python programs use uvloop "
+        "and `tune_interpreter`; the Go programs use the default garbage collector.",
         Program(),
         _BOTH,
     ),

@@ -138,7 +138,7 @@ async def test_a_quick_run_writes_the_results(tmp_path: Path) -> None:
         output, _ = await bench.communicate()
     assert bench.returncode == 0, output.decode()
     results = json.loads((tmp_path / "cluster.json").read_text())
-    assert [len(table["rows"]) for table in results["tables"].values()] == [8, 3, 3, 3, 3, 4]
+    assert [len(table["rows"]) for table in results["tables"].values()] == [8, 3, 4, 3, 3, 4]
     assert all(row[RATE][0] > 0 for row in results["tables"]["Writes"]["rows"].values())
     assert results["settings"]["raftify-py"] != "not installed"
     assert results["settings"]["compiled"] in (True, False)
