@@ -103,7 +103,7 @@ class Config:
             limit.
         snapshot_keep_entries: number of entries before a snapshot that stay in the log. A follower
             that is slightly behind then receives entries instead of the complete snapshot. The
-            leader keeps more while a follower is catching up.
+            leader keeps more while a follower is catching up, up to `snapshot_keep_bytes`.
         snapshot_keep_bytes: maximum size of these entries. Older ones are deleted, even if there
             are fewer than `snapshot_keep_entries`.
         state_check_interval: time between two comparisons of the members' states, if the state

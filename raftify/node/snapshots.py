@@ -219,16 +219,17 @@ class SnapshotManager:
             self._logger.warning("compacting the log failed: %s", error)
         self._reclaim_time = asyncio.get_running_loop().time() + _RETRY_SECONDS
 
-    def _sent_to_followers(self) -> list[int]:
-        """Return the last index that each active follower receives, in entries or in a snapshot.
+    def _indexes_of_followers(self) -> list[int]:
+        """Return the last index of each follower that catches up, or that of its snapshot.
 
         Without the later entries, it would need another snapshot, and might never catch up.
         """
         return [
-            max(progress.pending_snapshot, progress.next_idx - 1)
+            max(progress.pending_snapshot, progress.matched)
             for node_id, progress in self._raft.tracker.progress.items()
             if self._state.is_leader
             and progress.state is not ProgressState.PROBE
+            and progress.next_idx <= self._state.committed
             and not self._is_inactive(node_id)
         ]
 
@@ -321,7 +322,7 @@ class SnapshotManager:
         except SnapshotOutOfDate:
             return self._storage.latest_snapshot()
         index = snapshot.metadata.index
-        kept = min([index - self._config.snapshot_keep_entries, *self._sent_to_followers()])
+        kept = min([index - self._config.snapshot_keep_entries, *self._indexes_of_followers()])
         await self.purge(max(kept, self._sizes.index_before_limit()))
         await self._reclaim_space()
         self._bytes_before_snapshot = self._bytes_at_snapshot
