@@ -509,6 +509,7 @@ class Raft(MembershipChanges, Generic[Machine_co]):
         loop = node.state.check_loop()
         if term is not None:
             return await node.api.propose(wanted, timeout=timeout, term=_check_term(term))
+        last_error = None
         if node.state.is_leader:
             # Optimized: the first attempt of a leader needs no closure and no further coroutine.
             deadline = loop.time() + timeout
@@ -517,12 +518,13 @@ class Raft(MembershipChanges, Generic[Machine_co]):
             except RaftifyError as error:
                 if not is_retryable(error):
                     raise
-            timeout = deadline - loop.time()
+                last_error, timeout = error, deadline - loop.time()
         return await node.leader.call(
             lambda leader, remaining: leader.propose(wanted, timeout=remaining),
             timeout=timeout,
             what="the proposal",
             wait_for_apply=wait_for_apply,
+            last_error=last_error,
         )
 
     async def propose_many(
@@ -563,7 +565,7 @@ class Raft(MembershipChanges, Generic[Machine_co]):
 
         The read is linearizable on every node: it sees all writes that were acknowledged before the
         call (thesis section 6.4). Concurrent reads share one request to the leader. Cancelling
-        the call does not interrupt the state machine's `query`.
+        the call interrupts `query` only if that is a coroutine function.
 
         Args:
             stale: answer immediately from the local state, which may be old.
@@ -573,6 +575,7 @@ class Raft(MembershipChanges, Generic[Machine_co]):
             QueryFailed: the state machine has no `query`, or `query` raised an exception. The node
                 continues.
             NoLeader, DeadlineExceeded: no response within `timeout` seconds.
+            Overloaded: `Config.max_pending_requests` reads are waiting.
         """
         node, question = self._node, payload(data, "a query")
         timeout = seconds(timeout, node.config.proposal_timeout)
@@ -590,6 +593,7 @@ class Raft(MembershipChanges, Generic[Machine_co]):
 
         Raises:
             NoLeader, DeadlineExceeded: not within `timeout` seconds.
+            Overloaded: `Config.max_pending_requests` reads are waiting.
         """
         node = self._node
         index: int = await node.reads.read(None, seconds(timeout, node.config.proposal_timeout))

@@ -58,6 +58,7 @@ class LeaderClient:
         repeatable: bool = False,
         wait_for_apply: bool = False,
         patience: float | None = None,
+        last_error: Exception | None = None,
     ) -> T:
         """Return the result of `send(leader, seconds_left)`.
 
@@ -67,6 +68,7 @@ class LeaderClient:
             wait_for_apply: if another node leads, wait until this node has applied the proposal or
                 the membership change, too.
             patience: for forwarded calls, the seconds to wait for a leader.
+            last_error: of an earlier attempt, for the message of NoLeader.
 
         Raises:
             NoLeader: no leader accepted the request within `timeout` seconds. It had no effect.
@@ -76,7 +78,6 @@ class LeaderClient:
         """
         loop = asyncio.get_running_loop()
         deadline = loop.time() + timeout
-        last_error: Exception | None = None
         await self._state.check_started()
         while True:
             leader = await self._get_leader(deadline, what, last_error, patience)

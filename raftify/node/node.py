@@ -6,7 +6,6 @@ import asyncio
 import logging
 from collections.abc import Callable, Coroutine, Iterable, Sequence
 from contextlib import suppress
-from contextvars import copy_context
 from dataclasses import replace
 from random import Random
 from typing import Any, Final, Generic
@@ -200,7 +199,6 @@ class RaftNode(Generic[Machine_co]):
         if self.state.running is not RunningState.NEW:
             raise NodeStopped("a node can only run once, and `Raft.open` runs it: create a new one")
         self.state.loop = asyncio.get_running_loop()
-        self.reads.context_variables = copy_context()
         self.state.running = RunningState.STARTING
         try:
             await self._start()

@@ -4,10 +4,12 @@ from __future__ import annotations
 
 import asyncio
 import copy
-from contextvars import copy_context
+import inspect
+from dataclasses import dataclass, field
+from functools import partial
 from typing import Any, Final
 
-from raftify.errors import DeadlineExceeded, Overloaded
+from raftify.errors import DeadlineExceeded, Overloaded, QueryFailed
 from raftify.node.context import NodeContext
 from raftify.node.leader_client import LeaderClient
 from raftify.node.state_machine_runner import StateMachineRunner
@@ -17,8 +19,16 @@ _TIMEOUT_STEP: Final = 0.01
 #: Maximum number of queries that are passed to the state machine's thread together.
 _MAX_QUERIES: Final = 1024
 
-#: A future, and its query. Without a query, the result is the read index.
-_Read = tuple[asyncio.Future[Any], bytes | None]
+
+@dataclass(slots=True)
+class _Batch:
+    """Reads that began together. `waiting` is the number of their callers that still wait."""
+
+    deadline: float
+    task: asyncio.Task[None] = field(init=False)
+    index_reads: list[asyncio.Future[int]] = field(default_factory=list)
+    queries: list[tuple[asyncio.Future[bytes], bytes]] = field(default_factory=list)
+    waiting: int = 0
 
 
 class ReadBatcher:
@@ -36,81 +46,87 @@ class ReadBatcher:
         self._limit = context.config.max_pending_requests
         self._leader = leader
         self._runner = runner
+        self._query_is_async = inspect.iscoroutinefunction(runner.state_machine.query)
         #: The batches that still accept reads, by their timeout.
-        self._open: dict[float, list[_Read]] = {}
-        self._pending = 0
-        #: Those of the running node. A query must not see the variables of another caller.
-        self.context_variables = copy_context()
+        self._open: dict[float, _Batch] = {}
+        self._waiting = 0
 
-    def read(self, query: bytes | None, timeout: float) -> asyncio.Future[Any]:
-        """Return the future result of `Raft.query` or, without a query, of `Raft.read_index`."""
+    async def read(self, query: bytes | None, timeout: float) -> Any:
+        """Return the result of `Raft.query` or, without a query, of `Raft.read_index`."""
         loop = self._state.check_loop()
-        if self._pending >= self._limit:
+        if self._waiting >= self._limit:
             raise Overloaded(f"{self._limit} reads are pending already; retry more slowly")
-        key = timeout // _TIMEOUT_STEP
-        reads = self._open.get(key)
-        if reads is None:
-            reads = self._open_batch(key, timeout)
+        batch = self._open.get(timeout // _TIMEOUT_STEP) or self._open_batch(timeout)
         future = loop.create_future()
-        reads.append((future, query))
-        self._pending += 1
-        return future
+        if query is None or self._query_is_async:
+            batch.index_reads.append(future)
+        else:
+            batch.queries.append((future, query))
+        self._waiting += 1
+        batch.waiting += 1
+        try:
+            result = await future
+            if query is None or not self._query_is_async:
+                return result
+            # A coroutine runs in the task of its caller, so that the caller can cancel it.
+            async with asyncio.timeout_at(batch.deadline):
+                return await self._runner.query(query)
+        except TimeoutError:
+            raise DeadlineExceeded(f"no response to the query within {timeout:g} s") from None
+        finally:
+            self._waiting -= 1
+            batch.waiting -= 1
+            if not batch.waiting:
+                self._close(batch, timeout)
+                batch.task.cancel()
 
-    def _open_batch(self, key: float, timeout: float) -> list[_Read]:
-        reads: list[_Read] = []
-
-        def close() -> None:
-            if self._open.get(key) is reads:
-                del self._open[key]
-
-        async def run() -> None:
-            close()
-            await self._process(reads, timeout)
-
-        def on_done(task: asyncio.Task[None]) -> None:
-            close()
-            self._pending -= len(reads)
-            if error := self._state.stopped_error() if task.cancelled() else task.exception():
-                for future, _ in reads:
-                    if not future.done():
-                        future.set_exception(copy.copy(error))
-
-        self._open[key] = reads
-        task = asyncio.create_task(run(), context=self.context_variables.copy())
-        task.add_done_callback(on_done)
-        self._background.add(task)
-        return reads
-
-    async def _process(self, reads: list[_Read], timeout: float) -> None:
+    def _open_batch(self, timeout: float) -> _Batch:
         loop = asyncio.get_running_loop()
-        deadline = loop.time() + timeout
+        batch = self._open[timeout // _TIMEOUT_STEP] = _Batch(loop.time() + timeout)
+        batch.task = loop.create_task(self._process(batch, timeout))
+        batch.task.add_done_callback(partial(self._on_done, batch, timeout))
+        self._background.add(batch.task)
+        return batch
+
+    def _close(self, batch: _Batch, timeout: float) -> None:
+        if self._open.get(timeout // _TIMEOUT_STEP) is batch:
+            del self._open[timeout // _TIMEOUT_STEP]
+
+    def _on_done(self, batch: _Batch, timeout: float, task: asyncio.Task[None]) -> None:
+        self._close(batch, timeout)
+        if error := self._state.stopped_error() if task.cancelled() else task.exception():
+            futures: list[asyncio.Future[Any]] = [future for future, _ in batch.queries]
+            for future in futures + batch.index_reads:
+                if not future.done():
+                    # A shared exception would collect the tracebacks of all callers.
+                    own = copy.copy(error).with_traceback(error.__traceback__)
+                    own.__cause__ = error.__cause__
+                    future.set_exception(own)
+
+    async def _process(self, batch: _Batch, timeout: float) -> None:
+        self._close(batch, timeout)
         index = await self._leader.call(
             lambda leader, remaining: leader.read_index(timeout=remaining),
             timeout=timeout,
             what="the read",
             repeatable=True,
         )
-        await self._state.wait_for_applied(index, timeout=max(deadline - loop.time(), 0))
-        for future, query in reads:
-            if query is None and not future.done():
+        remaining = max(batch.deadline - asyncio.get_running_loop().time(), 0)
+        await self._state.wait_for_applied(index, timeout=remaining)
+        for future in batch.index_reads:
+            if not future.done():
                 future.set_result(index)
-        self._pending -= len(reads)
-        reads[:] = [read for read in reads if read[1] is not None]
-        self._pending += len(reads)
-        if not reads:
-            return
-        try:
-            async with asyncio.timeout_at(deadline):
-                await self._answer(reads)
-        except TimeoutError:
-            raise DeadlineExceeded(f"no response to the query within {timeout:g} s") from None
+        while batch.queries:
+            async with asyncio.timeout_at(batch.deadline):
+                await self._answer_first(batch.queries)
 
-    async def _answer(self, reads: list[_Read]) -> None:
-        """Resolve the queries in `reads`, and remove them from the list."""
-        while True:
-            taken = reads[:_MAX_QUERIES]
-            pending = [read for read in taken if not read[0].done()]
-            results = await self._runner.query_some([query or b"" for _, query in pending])
+    async def _answer_first(self, queries: list[tuple[asyncio.Future[bytes], bytes]]) -> None:
+        """Resolve the first queries, and remove them from the list."""
+        pending = [read for read in queries[:_MAX_QUERIES] if not read[0].done()]
+        results: list[bytes | QueryFailed] = []
+        try:
+            await self._runner.query_some([query for _, query in pending], results)
+        finally:  # also if a slow query exceeds the deadline
             for (future, _), result in zip(pending, results, strict=False):
                 if future.done():
                     continue
@@ -118,8 +134,4 @@ class ReadBatcher:
                     future.set_result(result)
                 else:
                     future.set_exception(result)
-            reads[:_MAX_QUERIES] = unanswered = pending[len(results) :]
-            self._pending -= len(taken) - len(unanswered)
-            if not reads:
-                return
-            await asyncio.sleep(0)  # queries that never wait would delay heartbeats
+        queries[:_MAX_QUERIES] = pending[len(results) :]

@@ -34,8 +34,10 @@ _WRITE_BYTES: Final = 1 << 20
 #: `apply` returns the results so far after this many seconds. The callers that wait for the first
 #: entries, and the shutdown of the node, then do not have to wait for the rest of the batch.
 _BATCH_SECONDS: Final = 0.02
-#: Seconds after which a batch of coroutines yields to the event loop, and one of queries ends.
+#: Seconds after which a batch of coroutines yields to the event loop.
 _LOOP_SHARE_SECONDS: Final = 0.002
+#: Seconds after which `query_some` starts no further query.
+_QUERY_SECONDS: Final = 0.002
 
 
 class Rejection(bytes):
@@ -320,37 +322,27 @@ class StateMachineRunner:
         """Return the state machine's response to a query, or raise QueryFailed."""
         return await self._read("query", self.state_machine.query, data)
 
-    async def query_some(self, queries: Sequence[bytes]) -> list[bytes | QueryFailed]:
-        """Return the response or the error of each query; only of the first if they take long."""
-        if inspect.iscoroutinefunction(self.state_machine.query):
-            return await self._read_on_loop("query", self._query_on_loop, queries)
-        return await self._read_on_thread("query", self._query_on_thread, queries)
+    async def query_some(
+        self, queries: Sequence[bytes], results: list[bytes | QueryFailed]
+    ) -> None:
+        """Call a plain `query` for each of `queries`, and add its response or error to `results`.
 
-    async def _query_on_loop(self, queries: Sequence[bytes]) -> list[bytes | QueryFailed]:
-        clock = asyncio.get_running_loop().time
-        end, results = clock() + _LOOP_SHARE_SECONDS, []
-        for data in queries:
-            try:
-                result = await self.state_machine.query(data)  # type: ignore[misc]  # a coroutine
-            except Exception as error:  # noqa: BLE001 - passed to the caller
-                result = error
-            results.append(result if type(result) is bytes else self._response("query", result))
-            if clock() > end:
-                break
-        return results
+        If this takes long, the remaining queries are left out, so that entries can be applied.
+        """
 
-    def _query_on_thread(self, queries: Sequence[bytes]) -> list[bytes | QueryFailed]:
-        clock = self._worker.clock
-        end, results = clock() + _LOOP_SHARE_SECONDS, []
-        for data in queries:
-            try:
-                result: object = self.state_machine.query(data)
-            except Exception as error:  # noqa: BLE001 - passed to the caller
-                result = error
-            results.append(result if type(result) is bytes else self._response("query", result))
-            if clock() > end:
-                break
-        return results
+        def run() -> None:
+            clock, query = self._worker.clock, self.state_machine.query
+            end = clock() + _QUERY_SECONDS
+            for data in queries:
+                try:
+                    result: object = query(data)
+                except Exception as error:  # noqa: BLE001 - passed to the caller
+                    result = error
+                results.append(result if type(result) is bytes else self._response("query", result))
+                if clock() > end:
+                    break
+
+        await self._read_on_thread("query", run)
 
     @property
     def has_digest(self) -> bool:
@@ -371,7 +363,11 @@ class StateMachineRunner:
         """Call a method that does not change the state. Its exceptions do not stop the node."""
         try:
             if inspect.iscoroutinefunction(method):
-                result: object = await self._read_on_loop(operation, method, *args)
+                async with self._lock:
+                    self._check_consistent()
+                    self._set_call(operation)
+                    with self._call:
+                        result: object = await method(*args)
             else:
                 result = await self._read_on_thread(operation, method, *args)
         except NodeStopped:
@@ -393,15 +389,6 @@ class StateMachineRunner:
         failure = QueryFailed(f"{name} raised {type(result).__name__}: {result}")
         failure.__cause__ = result
         return failure
-
-    async def _read_on_loop(
-        self, operation: str, method: Callable[..., Awaitable[T]], *args: object
-    ) -> T:
-        async with self._lock:
-            self._check_consistent()
-            self._set_call(operation)
-            with self._call:
-                return await method(*args)
 
     async def _read_on_thread(self, operation: str, method: Callable[..., T], *args: object) -> T:
         """Call `method` on the thread, and hold the lock until it has returned.

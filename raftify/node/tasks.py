@@ -123,7 +123,7 @@ class SerialExecutor(Protocol):
     def run(self, call: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> asyncio.Future[T]:
         """Start `call`; return the future of its result.
 
-        Cancelling the future does not stop the call.
+        Cancelling the future does not stop a call that is running.
         """
         ...
 

@@ -122,7 +122,7 @@ async def test_a_call_waits_for_an_election() -> None:
         asyncio.get_running_loop().call_later(1.5, cluster.elect, 3)
         started = now()
         await client.propose(b"2")
-        assert 1.5 <= now() - started < 2.1
+        assert 1.5 <= now() - started < 1.62
         assert cluster.nodes[3].applied == [b"2"]
 
 

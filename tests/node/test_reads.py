@@ -3,17 +3,18 @@
 from __future__ import annotations
 
 import asyncio
-from contextvars import ContextVar
+import threading
 from unittest.mock import patch
 
 import pytest
 
+from raftify import MemStorage, Raft
 from raftify.errors import DeadlineExceeded, NodeStopped, Overloaded, QueryFailed
 from raftify.testing.simulation import SimulatedCluster
+from tests.integration.local_cluster import make_config
 from tests.integration.machines import PlainTally, Tally
+from tests.ports import free_address
 from tests.regressions.simulation import follower, simulated
-
-USER: ContextVar[bytes] = ContextVar("user", default=b"none")
 
 
 class Inverse(PlainTally):
@@ -24,7 +25,7 @@ class Inverse(PlainTally):
 class Sleeper(Tally):
     async def query(self, data: bytes) -> bytes:
         await asyncio.sleep(int(data))
-        return data + b" " + USER.get()
+        return data
 
 
 @simulated(machine=Inverse)
@@ -56,14 +57,13 @@ async def test_a_read_does_not_use_an_earlier_request(cluster: SimulatedCluster)
 @simulated(machine=Sleeper)
 async def test_callers_are_independent(cluster: SimulatedCluster) -> None:
     raft = (await cluster.leader()).raft
-    USER.set(b"secret")
     cancelled, patient, impatient = (
         asyncio.create_task(raft.query(b"2", timeout=timeout)) for timeout in (9, 9, 1)
     )
     with pytest.raises(DeadlineExceeded):
         await impatient
     cancelled.cancel()
-    assert await patient == b"2 none"
+    assert await patient == b"2"
 
 
 @simulated(machine=Sleeper, max_pending_requests=4)
@@ -76,7 +76,11 @@ async def test_pending_reads_are_limited_and_end_with_the_node(cluster: Simulate
             await raft.query(b"1")
 
     await asyncio.gather(*(read_repeatedly() for _ in range(4)))
-    reads = [asyncio.create_task(raft.query(b"500", timeout=900)) for _ in range(5)]
+    cluster.network.isolate(node.name)
+    for _ in range(9):
+        with pytest.raises(TimeoutError):
+            await asyncio.wait_for(raft.read_index(timeout=900), 0.1)
+    reads = [asyncio.create_task(raft.query(b"1", timeout=900)) for _ in range(5)]
     with pytest.raises(Overloaded):
         await reads.pop()
     await asyncio.sleep(1)
@@ -84,3 +88,28 @@ async def test_pending_reads_are_limited_and_end_with_the_node(cluster: Simulate
     for read in reads:
         with pytest.raises(NodeStopped):
             await read
+
+
+@simulated(machine=Sleeper)
+async def test_a_cancelled_query_does_not_block_writes(cluster: SimulatedCluster) -> None:
+    raft = (await cluster.leader()).raft
+    with pytest.raises(TimeoutError):
+        await asyncio.wait_for(raft.query(b"50", timeout=60), 0.5)
+    assert await raft.propose(b"a", timeout=1) == b"a:1"
+
+
+async def test_a_blocked_query_does_not_discard_earlier_results() -> None:
+    gate = threading.Event()
+
+    class Blocking(PlainTally):
+        def query(self, data: bytes) -> bytes:
+            return data if data or gate.wait() else b""
+
+    async with Raft.bootstrap(1, free_address(), MemStorage(), Blocking(), make_config()) as raft:
+        await raft.read_index()
+        fast, blocked = await asyncio.gather(
+            raft.query(b"fast", timeout=2), raft.query(b"", timeout=2), return_exceptions=True
+        )
+        gate.set()
+    assert fast == b"fast"
+    assert isinstance(blocked, DeadlineExceeded)
