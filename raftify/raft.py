@@ -19,7 +19,7 @@ from dataclasses import replace
 from pathlib import Path
 from random import Random
 from types import TracebackType
-from typing import Generic, Self, TypeVar, cast
+from typing import Generic, Literal, Self, TypeVar, cast
 
 from raftify import join_leave
 from raftify.client.arguments import check_bool, check_int, payload, payloads, seconds, short_repr
@@ -39,6 +39,7 @@ from raftify.errors import (
 from raftify.leader_tasks import LeaderCallback, LeaderTask
 from raftify.node.bootstrap import (
     claim_storage,
+    open_backend,
     open_or_initialize_storage,
     open_store_of_any_node,
     release_storage,
@@ -51,7 +52,6 @@ from raftify.node.state import RunningState, RuntimeConfig
 from raftify.node.tasks import InterruptedBlock, run_shielded
 from raftify.peers import Address, ClusterJoinTicket, Membership, Peers, check_node_id
 from raftify.state_machine import AbstractLogEntry, AbstractStateMachine, Machine, Machine_co
-from raftify.storage import LmdbStorage
 from raftify.storage.base import StableStorage
 from raftify.storage.directory import set_aside_log
 from raftify.text import line_logger
@@ -161,6 +161,7 @@ class Raft(MembershipChanges, Generic[Machine_co]):
         address: str,
         cluster: str | Iterable[str],
         data_dir: str | os.PathLike[str],
+        backend: Literal["lmdb", "rocksdb"] = "lmdb",
         initial_size: int | None = None,
         name: str | None = None,
         create: bool = True,
@@ -187,6 +188,7 @@ class Raft(MembershipChanges, Generic[Machine_co]):
                 also this one. A string is one address, or a DNS name with a port that has a record
                 for each node.
             data_dir: directory for the data of this node. It is created if needed.
+            backend: the database in `data_dir`. "rocksdb" needs the extra of that name.
             initial_size: number of nodes that create the cluster. Required if `cluster` has DNS
                 names with several records, because DNS responses can be incomplete.
             name: unique name of the machine. It identifies the machine when its address and its
@@ -223,7 +225,7 @@ class Raft(MembershipChanges, Generic[Machine_co]):
             raise ConfigError(f"data_dir must be the path of a directory, not {data_dir!r:.60}")
         path = Path(data_dir)
         storage = open_store_of_any_node(
-            lambda: LmdbStorage.create(path, config),
+            lambda: open_backend(backend, path, config),
             lambda: set_aside_log(path),
             config=config,
             logger=logger,

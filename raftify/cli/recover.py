@@ -11,10 +11,10 @@ from raftify.cli.format import Decoders
 from raftify.cli.options import Commands, add_command
 from raftify.cli.output import key_value_table, make_console, print_json
 from raftify.errors import NotALogDirectory, Rejected
+from raftify.node.bootstrap import open_backend
 from raftify.peers import Address
 from raftify.storage import LogReader
 from raftify.storage.directory import ROCKSDB_NAME, has_log_set_aside, take_back_log
-from raftify.storage.lmdb import LmdbStorage
 from raftify.storage.record_store import RecordStorage
 
 _EXPLANATION: Final = (
@@ -90,11 +90,7 @@ def _open_storage(path: Path) -> RecordStorage:
         if not has_log_set_aside(path):
             raise NotALogDirectory(f"{path} has no entries: its node never was in a cluster")
         take_back_log(path)
-    if (path / ROCKSDB_NAME).is_dir():
-        from raftify.storage.rocksdb import RocksDbStorage  # noqa: PLC0415 - optional extra
-
-        return RocksDbStorage.create(path)
-    return LmdbStorage.create(path)
+    return open_backend("rocksdb" if (path / ROCKSDB_NAME).is_dir() else "lmdb", path)
 
 
 def _describe(storage: RecordStorage) -> dict[str, object]:

@@ -45,12 +45,14 @@ from raftify.peers import (
 from raftify.records import SnapshotDescriptor
 from raftify.storage.base import StableStorage, StoreIdentity, WriteBatch
 from raftify.storage.directory import has_log_set_aside
+from raftify.storage.lmdb import LmdbStorage
 from raftify.storage.log_state import (
     BOOTSTRAP_INDEX,
     BOOTSTRAP_TERM,
     RECOVERY_TERM_STEP,
     bootstrap_state,
 )
+from raftify.storage.record_store import RecordStorage
 from raftify.storage.snapshot_files import FINISHED_SUFFIX
 
 _COPY_BYTES: Final = 1 << 20
@@ -148,6 +150,19 @@ def _warn_of_unused_peers(membership: Membership, config: Config, logger: loggin
             "setting has no effect on an existing cluster: add and remove nodes with change_config",
             list(peers), sorted(members),
         )  # fmt: skip
+
+
+def open_backend(name: str, path: Path, config: Config | None = None) -> RecordStorage:
+    """Open the log in `path` with "lmdb" or "rocksdb". Raises ConfigError and StorageError."""
+    if name == "lmdb":
+        return LmdbStorage.create(path, config)
+    if name != "rocksdb":
+        raise ConfigError(f"backend must be 'lmdb' or 'rocksdb', not {name!r:.60}")
+    try:
+        from raftify.storage.rocksdb import RocksDbStorage  # noqa: PLC0415 - optional extra
+    except ImportError as error:
+        raise ConfigError(str(error)) from error
+    return RocksDbStorage.create(path, config)
 
 
 def open_store_of_any_node(
