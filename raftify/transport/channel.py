@@ -257,6 +257,7 @@ class Dialer:
         self._certificates = 0
         self._attempt: asyncio.Task[RaftStub] | None = None
         self._change: asyncio.Task[None] | None = None
+        self._shutdown: asyncio.Task[None] | None = None
         self._closed = False
 
     async def stub(self, *, timeout: float) -> RaftStub:
@@ -362,16 +363,17 @@ class Dialer:
 
     async def _close_channel(self) -> None:
         channel, self._channel, self._stub = self._channel, None, None
-        if channel is None:
-            return
         # The event loop may end after this call. gRPC would then report the end of cancelled
         # operations to the next loop, which logs an exception. It reports the shutdown after them.
-        shutdown, self._change = self._watch(channel), None
-        try:
-            await asyncio.sleep(0)  # starts the task, which needs an open channel
-        finally:
-            await channel.close()
-        await asyncio.wait((shutdown,), timeout=_SHUTDOWN_TIMEOUT)
+        if channel is not None:
+            self._shutdown, self._change = self._watch(channel), None
+            try:
+                await asyncio.sleep(0)  # starts the task, which needs an open channel
+            finally:
+                await channel.close()
+        if self._shutdown is not None:  # also that of an earlier call, which was cancelled
+            await asyncio.wait((self._shutdown,), timeout=_SHUTDOWN_TIMEOUT)
+            self._shutdown = None
 
     def _watch(self, channel: grpc.aio.Channel, state: _State | None = None) -> asyncio.Task[None]:
         """Return a task that ends when `channel` leaves `state`, by default its current one.

@@ -10,7 +10,9 @@ import socket
 import time
 from collections.abc import Sequence
 from multiprocessing.connection import Connection
+from unittest.mock import patch
 
+import grpc
 import pytest
 
 from raftify.config import Config
@@ -19,7 +21,7 @@ from raftify.errors import PeerUnreachable
 from raftify.peers import Peer
 from raftify.transport.channel import Dialer
 from raftify.transport.grpc_transport import GrpcTransport
-from tests.ports import free_port
+from tests.ports import free_address, free_port
 from tests.transport.fakes import LOGGER, PATIENCE, FakeNode, Machines, message
 
 
@@ -101,3 +103,23 @@ async def test_close_leaves_no_operation_for_the_next_event_loop() -> None:
             await dialer.stub(timeout=0.05)
         await dialer.close()
         assert asyncio.all_tasks() == before
+
+
+async def test_close_waits_for_the_channel_of_a_failed_attempt() -> None:
+    before, closing = asyncio.all_tasks(), asyncio.Event()
+    wait = grpc.aio._channel.Channel.wait_for_state_change  # type: ignore[attr-defined]
+
+    async def report_late(channel: grpc.aio.Channel, state: grpc.ChannelConnectivity) -> None:
+        await wait(channel, state)
+        if state is grpc.ChannelConnectivity.TRANSIENT_FAILURE:
+            closing.set()
+            for _ in range(100):
+                await asyncio.sleep(0)
+
+    with patch("grpc.aio._channel.Channel.wait_for_state_change", report_late):
+        dialer = Dialer(free_address(), Config())
+        with pytest.raises(PeerUnreachable):
+            await dialer.stub(timeout=0)
+        await closing.wait()
+        await dialer.close()
+    assert asyncio.all_tasks() == before
