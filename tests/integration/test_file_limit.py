@@ -28,7 +28,8 @@ def limit_files(node: NodeProcess, *, free: int) -> None:
     while left or limit in is_open:
         left -= limit not in is_open
         limit += 1
-    resource.prlimit(pid, resource.RLIMIT_NOFILE, (limit, hard))
+    # With only the standard streams below the limit, a connection that ends frees no number.
+    resource.prlimit(pid, resource.RLIMIT_NOFILE, (limit if free else 3, hard))
 
 
 async def test_snapshots_fail_without_free_descriptors_and_the_node_continues(
