@@ -364,7 +364,7 @@ class Dialer:
     async def _close_channel(self) -> None:
         channel, self._channel, self._stub = self._channel, None, None
         # The event loop may end after this call. gRPC would then report the end of cancelled
-        # operations to the next loop, which logs an exception. It reports the shutdown after them.
+        # operations to the next loop, which logs an exception. Most end before the shutdown.
         if channel is not None:
             self._shutdown, self._change = self._watch(channel), None
             try:

@@ -49,7 +49,7 @@ _SWEEP_INTERVAL: Final = 0.02
 #: Seconds to wait for results that were in transit when the stream ended.
 _DRAIN_SECONDS: Final = 1.0
 #: Seconds to wait after a cancellation until gRPC has ended the call. It needs less than 1 ms.
-_CANCEL_SECONDS: Final = 0.005
+CANCEL_SECONDS: Final = 0.005
 
 _Call = grpc.aio.StreamStreamCall[pb.ProposeBatch, pb.ProposeResults | None]
 #: The data of a proposal, its deadline as a time of the event loop, and the future of its result.
@@ -198,7 +198,7 @@ class ProposalStream:
             if is_being_cancelled():
                 # `asyncio.run` closes its event loop after this task. gRPC would then report the
                 # end of the call to the next loop, which logs an exception.
-                await asyncio.sleep(_CANCEL_SECONDS)
+                await asyncio.sleep(CANCEL_SECONDS)
             # The node may return with other settings.
             self._max_bytes = self._config.max_grpc_message_bytes
         self._on_broken(error)

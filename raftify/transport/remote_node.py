@@ -40,7 +40,7 @@ from raftify.transport import rpcs
 from raftify.transport.channel import Dialer, check_process
 from raftify.transport.handshake import caller_metadata
 from raftify.transport.interface import Handshake
-from raftify.transport.propose_client import ProposalStream
+from raftify.transport.propose_client import CANCEL_SECONDS, ProposalStream
 from raftify.transport.rpc_errors import error_of_call, is_being_cancelled
 from raftify.transport.rpcs import A, Q, Rpc
 from raftify.wire import codec
@@ -263,6 +263,10 @@ class GrpcRemoteNode(RpcClient):
         await self._dialer.close()
         if self._on_closed is not None:
             self._on_closed(self)
+        else:
+            # The event loop of a client often ends now. gRPC would report late completions to the
+            # next loop, which logs an exception. A cancelled call has no event to wait for.
+            await asyncio.sleep(CANCEL_SECONDS)
 
     def _enter_loop(self) -> None:
         """Connect again if the event loop has changed.
