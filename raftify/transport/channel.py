@@ -228,12 +228,9 @@ def register(servicer: RaftServiceServicer, server: Server) -> None:
 #: A call that no node implements. If there is no connection, its error has the reason.
 _DIAGNOSIS_METHOD: Final = "/raftify.RaftService/Why"
 _DIAGNOSIS_TIMEOUT: Final = 1.0
-#: Seconds to wait until gRPC confirms that a channel is closed. It needs about a millisecond.
-_SHUTDOWN_TIMEOUT: Final = 1.0
 
-_State = grpc.ChannelConnectivity
-_READY = _State.READY
-_FAILED = (_State.TRANSIENT_FAILURE, _State.SHUTDOWN)
+_READY = grpc.ChannelConnectivity.READY
+_FAILED = (grpc.ChannelConnectivity.TRANSIENT_FAILURE, grpc.ChannelConnectivity.SHUTDOWN)
 
 
 class Dialer:
@@ -256,8 +253,6 @@ class Dialer:
         self._stub: RaftStub | None = None
         self._certificates = 0
         self._attempt: asyncio.Task[RaftStub] | None = None
-        self._change: asyncio.Task[None] | None = None
-        self._shutdown: asyncio.Task[None] | None = None
         self._closed = False
 
     async def stub(self, *, timeout: float) -> RaftStub:
@@ -340,7 +335,8 @@ class Dialer:
                 failure = await self._diagnose_failure(channel)
                 await self._close_channel()
                 raise failure
-            await asyncio.shield(self._watch(channel, state))
+            # gRPC never frees the memory of a cancelled wait. This one ends with the channel.
+            await asyncio.shield(channel.wait_for_state_change(state))
             state = channel.get_state(try_to_connect=True)
         return stub
 
@@ -363,28 +359,8 @@ class Dialer:
 
     async def _close_channel(self) -> None:
         channel, self._channel, self._stub = self._channel, None, None
-        # The event loop may end after this call. gRPC would then report the end of cancelled
-        # operations to the next loop, which logs an exception. Most end before the shutdown.
         if channel is not None:
-            self._shutdown, self._change = self._watch(channel), None
-            try:
-                await asyncio.sleep(0)  # starts the task, which needs an open channel
-            finally:
-                await channel.close()
-        if self._shutdown is not None:  # also that of an earlier call, which was cancelled
-            await asyncio.wait((self._shutdown,), timeout=_SHUTDOWN_TIMEOUT)
-            self._shutdown = None
-
-    def _watch(self, channel: grpc.aio.Channel, state: _State | None = None) -> asyncio.Task[None]:
-        """Return a task that ends when `channel` leaves `state`, by default its current one.
-
-        Do not cancel it: gRPC never frees the memory of a cancelled wait. It ends with the channel.
-        """
-        if self._change is None or self._change.done():
-            self._change = asyncio.create_task(
-                channel.wait_for_state_change(state or channel.get_state())
-            )
-        return self._change
+            await channel.close()
 
     def _on_attempt_done(self, attempt: asyncio.Task[RaftStub]) -> None:
         self._attempt = None

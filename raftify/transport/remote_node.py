@@ -265,7 +265,7 @@ class GrpcRemoteNode(RpcClient):
             self._on_closed(self)
         else:
             # The event loop of a client often ends now. gRPC would report late completions to the
-            # next loop, which logs an exception. A cancelled call has no event to wait for.
+            # next loop, which logs an exception. It offers no event to wait for.
             await asyncio.sleep(CANCEL_SECONDS)
 
     def _enter_loop(self) -> None:

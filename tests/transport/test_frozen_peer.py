@@ -6,22 +6,17 @@ import asyncio
 import multiprocessing
 import os
 import signal
-import socket
 import time
 from collections.abc import Sequence
 from multiprocessing.connection import Connection
-from unittest.mock import patch
 
-import grpc
 import pytest
 
 from raftify.config import Config
 from raftify.core.types import Message
-from raftify.errors import PeerUnreachable
 from raftify.peers import Peer
-from raftify.transport.channel import Dialer
 from raftify.transport.grpc_transport import GrpcTransport
-from tests.ports import free_address, free_port
+from tests.ports import free_port
 from tests.transport.fakes import LOGGER, PATIENCE, FakeNode, Machines, message
 
 
@@ -93,33 +88,3 @@ async def _repeat(transport: GrpcTransport) -> None:
     while True:
         transport.send([message(2, 1, int(loop.time() * 1000))])
         await asyncio.sleep(0.05)
-
-
-async def test_close_leaves_no_operation_for_the_next_event_loop() -> None:
-    before = asyncio.all_tasks()
-    with socket.create_server(("127.0.0.1", 0)) as silent:
-        dialer = Dialer(f"127.0.0.1:{silent.getsockname()[1]}", Config())
-        with pytest.raises(PeerUnreachable, match="frozen"):
-            await dialer.stub(timeout=0.05)
-        await dialer.close()
-        assert asyncio.all_tasks() == before
-
-
-async def test_close_waits_for_the_channel_of_a_failed_attempt() -> None:
-    before, closing = asyncio.all_tasks(), asyncio.Event()
-    wait = grpc.aio._channel.Channel.wait_for_state_change  # type: ignore[attr-defined]
-
-    async def report_late(channel: grpc.aio.Channel, state: grpc.ChannelConnectivity) -> None:
-        await wait(channel, state)
-        if state is grpc.ChannelConnectivity.TRANSIENT_FAILURE:
-            closing.set()
-            for _ in range(100):
-                await asyncio.sleep(0)
-
-    with patch("grpc.aio._channel.Channel.wait_for_state_change", report_late):
-        dialer = Dialer(free_address(), Config())
-        with pytest.raises(PeerUnreachable):
-            await dialer.stub(timeout=0)
-        await closing.wait()
-        await dialer.close()
-    assert asyncio.all_tasks() == before
