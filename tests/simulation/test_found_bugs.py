@@ -20,6 +20,7 @@ from raftify.peers import Membership, Peer
 from raftify.storage.base import StoreIdentity
 from raftify.testing.fault_injection.kv_store import Store
 from raftify.testing.simulation import SimulatedCluster, simulate
+from tests.simulation.full_run import run_seed
 
 
 def node_8(errors: list[RaftifyError], probes: list[int]) -> PeerServiceImpl:
@@ -342,3 +343,9 @@ def test_proposal_is_repeated_after_wrong_leader_address(many: bool) -> None:
         assert results == [b"null"]
 
     simulate(scenario, seed=9, machine=Store)
+
+
+@pytest.mark.long
+def test_the_final_check_waits_for_an_entry_that_the_leader_has_just_appended() -> None:
+    """Seed 82: the logs were compared while a periodic comparison of states was uncommitted."""
+    run_seed(82)

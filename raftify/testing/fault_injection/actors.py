@@ -333,7 +333,12 @@ class FinalChecks(Actor):
                 if call.outcome is not Outcome.OK:
                     raise SimulationFailed(f"a read at {node} failed after recovery")
         await client.close()
-        await context.cluster.converge()
+        index = await context.cluster.converge()
+        for node in members:
+            if node.leads and (last := node.raft.metrics().last_index) > index:
+                # The leader has just appended an entry of its own, such as a comparison of states.
+                await node.applied(last)
+                index = await context.cluster.converge()
         check_nodes(context, members)
         for verdict in check_history(context, members[0]):
             verdict.assert_linearizable()
