@@ -10,6 +10,7 @@ import pytest
 from raftify import RaftConfig
 from raftify.node import catch_up
 from raftify.testing.simulation import SimulatedCluster, SimulatedNode
+from raftify.testing.simulation.network import LinkConditions
 from tests.regressions.simulation import follower, simulated, tally
 
 SETTINGS = RaftConfig(max_size_per_msg=1000)
@@ -86,4 +87,20 @@ async def test_a_compaction_during_a_pause_leads_to_a_snapshot(cluster: Simulate
         await leader.raft.propose(ENTRY)
     await leader.raft.purge_log(await leader.raft.make_snapshot())
     await cluster.wait_applied(timeout=5)
+    assert tally(late).restored == 1
+
+
+@simulated(snapshot_keep_entries=0)
+async def test_a_snapshot_keeps_the_entries_after_one_that_is_being_sent(
+    cluster: SimulatedCluster,
+) -> None:
+    leader, late = await leader_and_late(cluster)
+    cluster.network.set_link(leader.name, late.name, LinkConditions(delay=0.2))
+    first = await leader.raft.make_snapshot()
+    progress = leader.runtime.context.raw.raft.tracker.progress[late.id]
+    await cluster.until(lambda: progress.pending_snapshot == first)
+    await leader.raft.propose_many([ENTRY] * 50)
+    assert await leader.raft.make_snapshot() == first + 50
+    assert leader.raft.metrics().compacted_index == first
+    await cluster.wait_applied()
     assert tally(late).restored == 1
