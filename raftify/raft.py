@@ -37,6 +37,7 @@ from raftify.errors import (
     is_retryable,
 )
 from raftify.leader_tasks import LeaderCallback, LeaderTask
+from raftify.node.arguments import check_bootstrap, check_machine, create_transport
 from raftify.node.bootstrap import (
     claim_storage,
     open_backend,
@@ -50,12 +51,11 @@ from raftify.node.metrics import Metrics
 from raftify.node.node import RaftNode
 from raftify.node.state import RunningState, RuntimeConfig
 from raftify.node.tasks import InterruptedBlock, run_shielded
-from raftify.peers import Address, ClusterJoinTicket, Membership, Peers, check_node_id
-from raftify.state_machine import AbstractLogEntry, AbstractStateMachine, Machine, Machine_co
+from raftify.peers import ClusterJoinTicket, Membership, Peers, check_node_id
+from raftify.state_machine import AbstractLogEntry, Machine, Machine_co
 from raftify.storage.base import StableStorage
 from raftify.storage.directory import set_aside_log
 from raftify.text import line_logger
-from raftify.transport.grpc_transport import GrpcTransport
 from raftify.transport.handshake import validate_unary_message
 from raftify.transport.interface import NodeApi, Transport
 from raftify.wait import Wait, Watch
@@ -127,10 +127,10 @@ class Raft(MembershipChanges, Generic[Machine_co]):
         """
         config = Config() if config is None else config
         logger = logging.getLogger("raftify") if logger is None else logger
-        address = _check_arguments(raft_addr, log_storage, fsm, config, logger, transport, random)
+        address = check_bootstrap(raft_addr, log_storage, fsm, config, logger, transport, random)
         logger = line_logger(logger)
         if transport is None:
-            transport = _grpc_transport(address, listen_address, peer_address, config, logger)
+            transport = create_transport(address, listen_address, peer_address, config, logger)
         elif listen_address is not None or peer_address is not None:
             raise ConfigError(
                 "peer_address or listen_address has no effect with transport: give only one"
@@ -215,8 +215,8 @@ class Raft(MembershipChanges, Generic[Machine_co]):
         """
         config = Config() if config is None else config
         logger = line_logger(logging.getLogger("raftify"))
-        own = _check_machine("address", address, "state_machine", state_machine, config)
-        transport = _grpc_transport(own, listen_address, peer_address, config, logger)
+        own = check_machine("address", address, "state_machine", state_machine, config)
+        transport = create_transport(own, listen_address, peer_address, config, logger)
         settings = join_leave.cluster_settings(address, cluster, initial_size, name, create=create)
         name = join_leave.machine_name(settings.name, config)
         settings = replace(settings, name=name, peer_address=peer_address or "")
@@ -900,73 +900,6 @@ def _owned(storage: StableStorage) -> Iterator[None]:
         storage.close()
         release_storage(storage)
         raise
-
-
-def _check_arguments(
-    raft_addr: str,
-    log_storage: object,
-    fsm: object,
-    config: object,
-    logger: object,
-    transport: object,
-    random: object,
-) -> Address:
-    """Check the arguments of `Raft.bootstrap`; return the parsed address."""
-    if not isinstance(logger, logging.Logger | logging.LoggerAdapter):
-        raise ConfigError(f"logger must be a logging.Logger, not {type(logger).__name__}")
-    if transport is not None and not isinstance(transport, Transport):
-        raise ConfigError(f"transport must be a Transport, not {type(transport).__name__}")
-    if random is not None and not isinstance(random, Random):
-        raise ConfigError(f"random must be a random.Random, not {type(random).__name__}")
-    if not isinstance(log_storage, StableStorage):
-        raise ConfigError(
-            f"log_storage must be a StableStorage, not {type(log_storage).__name__}: "
-            "use LmdbStorage.create"
-        )
-    return _check_machine("raft_addr", raft_addr, "fsm", fsm, config)
-
-
-def _check_machine(
-    address_name: str, address: str, machine_name: str, machine: object, config: object
-) -> Address:
-    """Check the arguments that `bootstrap` and `open` have in common; return the parsed address."""
-    if not isinstance(config, Config):
-        raise ConfigError(f"config must be a Config, not {type(config).__name__}")
-    parsed = _reachable(address_name, address)
-    if not isinstance(machine, AbstractStateMachine):
-        raise ConfigError(
-            f"{machine_name} must be an AbstractStateMachine, not {type(machine).__name__}"
-        )
-    return parsed
-
-
-def _reachable(argument: str, address: str) -> Address:
-    """Parse an address to which other nodes connect."""
-    parsed = Address.parse(address)
-    if parsed.host in ("0.0.0.0", "[::]"):  # noqa: S104 - rejected, not bound
-        raise ConfigError(
-            f"{argument} {parsed} does not identify a machine: the other nodes connect to it, "
-            "so use the address or host name under which they can reach this machine"
-        )
-    return parsed
-
-
-def _grpc_transport(
-    address: Address,
-    listen_address: str | None,
-    peer_address: str | None,
-    config: Config,
-    logger: logging.Logger,
-) -> GrpcTransport:
-    """Check the addresses of this node; return a transport that will listen on them."""
-    listen = address if listen_address is None else Address.parse(listen_address)
-    if peer_address is None:
-        return GrpcTransport(listen, config, logger)
-    peer = _reachable("peer_address", peer_address)
-    for_peers = peer if listen_address is None else f"{listen.host}:{peer.port}"
-    if peer == address or for_peers == listen:
-        raise ConfigError(f"peer_address {peer} is the port for clients: choose another port")
-    return GrpcTransport(listen, config, logger, peer_listen_address=for_peers)
 
 
 def _check_term(term: object) -> int:

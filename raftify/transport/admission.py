@@ -14,7 +14,7 @@ import grpc
 from raftify.errors import MalformedMessage, Overloaded, RaftifyError, TransportError
 from raftify.transport.channel import MESSAGES_METHOD
 from raftify.transport.roles import Caller
-from raftify.transport.rpc_errors import Context, abort
+from raftify.transport.rpc_errors import RpcContext, abort
 from raftify.transport.rpcs import RPCS
 from raftify.wire import codec
 from raftify.wire.framing import check_fields
@@ -120,7 +120,7 @@ _MESSAGE_FIELD: Final = 1
 
 _Handler: TypeAlias = "grpc.RpcMethodHandler[_Q, _A]"
 #: Checks the caller of the RPC with this name, and counts the call while it runs.
-Admit: TypeAlias = Callable[[str, Context], AbstractContextManager[None]]
+Admit: TypeAlias = Callable[[str, RpcContext], AbstractContextManager[None]]
 
 
 class DecodeErrorInterceptor(grpc.aio.ServerInterceptor):
@@ -158,11 +158,11 @@ class DecodeErrorInterceptor(grpc.aio.ServerInterceptor):
             return grpc.stream_unary_rpc_method_handler(
                 _drop_references(handler.stream_unary), read, handler.response_serializer
             )
-        serve = cast("Callable[[_Q, Context], Awaitable[_A]]", handler.unary_unary)
+        serve = cast("Callable[[_Q, RpcContext], Awaitable[_A]]", handler.unary_unary)
         assert read is not None
         parse = cast("Callable[[bytes], _Q]", read)
 
-        async def read_and_serve(_: AsyncIterator[bytes], context: Context) -> _A:
+        async def read_and_serve(_: AsyncIterator[bytes], context: RpcContext) -> _A:
             try:
                 with self._admit(name, context):
                     return await serve(parse(await _read_single(context)), context)
@@ -210,7 +210,7 @@ def _read(parse: Callable[[bytes], _Q], name: str, data: bytes) -> _Q:
     return codec.decode_with(parse, data, what)
 
 
-async def _read_single(context: Context) -> bytes:
+async def _read_single(context: RpcContext) -> bytes:
     """Return the encoded request of a unary call.
 
     Raises:

@@ -46,7 +46,7 @@ _Writable: TypeAlias = "grpc.aio.StreamUnaryCall[_M, _A] | grpc.aio.StreamStream
 
 _Code = grpc.StatusCode
 #: The context of any call, regardless of its message types.
-Context = grpc.aio.ServicerContext[object, object]
+RpcContext = grpc.aio.ServicerContext[object, object]
 #: A subclass has the status of its nearest ancestor in this table.
 _CODES: Final[dict[type[BaseException], grpc.StatusCode]] = {
     errors.ConfigError: _Code.INVALID_ARGUMENT,
@@ -78,7 +78,7 @@ def status_of(error: BaseException) -> grpc.StatusCode:
     return _Code.INTERNAL
 
 
-async def abort(context: Context, error: RaftifyError) -> Never:
+async def abort(context: RpcContext, error: RaftifyError) -> Never:
     """End the call with `error`: as a status for any client, and as a typed error for ours."""
     encoded = encode_error(error)
     details = decode_error(encoded).args[0]

@@ -32,7 +32,7 @@ from raftify.transport.handshake import (
 from raftify.transport.interface import Handshake, LeaderApi, PeerService
 from raftify.transport.propose_server import ProposeSession
 from raftify.transport.roles import Caller, CallerRole
-from raftify.transport.rpc_errors import Context, abort, settle
+from raftify.transport.rpc_errors import RpcContext, abort, settle
 from raftify.transport.rpcs import PROPOSE, RPCS, A, Q, Rpc
 from raftify.transport.snapshot_receiver import SnapshotReceiver
 from raftify.transport.trust import identify
@@ -85,7 +85,7 @@ class RaftServicer(RaftServiceServicer):
         self._other_calls: set[asyncio.Task[object]] = set()
         self._closing = False
 
-    def admission(self, name: str, context: Context) -> AbstractContextManager[None]:
+    def admission(self, name: str, context: RpcContext) -> AbstractContextManager[None]:
         """Check the caller of the RPC `name`, and count the call while it runs.
 
         Raises:
@@ -112,7 +112,7 @@ class RaftServicer(RaftServiceServicer):
     def _own_id(self) -> int:
         return self._service.handshake().from_id
 
-    async def _send_accepted(self, context: Context) -> None:
+    async def _send_accepted(self, context: RpcContext) -> None:
         metadata: Metadata = (
             (ACCEPTED_KEY, str(self._own_id())),
             (LIMIT_KEY, str(self._config.max_grpc_message_bytes)),
@@ -127,11 +127,11 @@ class RaftServicer(RaftServiceServicer):
 
     # -- callers ----------------------------------------------------------------------------
 
-    def _certified(self, context: Context) -> Caller:
+    def _certified(self, context: RpcContext) -> Caller:
         tls = self._config.tls
         return Caller() if tls is None else identify(context.auth_context(), tls)
 
-    def _authorize(self, rpc: Rpc[Any, Any], context: Context) -> Caller:
+    def _authorize(self, rpc: Rpc[Any, Any], context: RpcContext) -> Caller:
         metadata = context.invocation_metadata()
         caller = authorize(self._service, rpc, metadata, self._certified(context))
         if self._is_peer_port and caller.role is not CallerRole.MEMBER and not rpc.any_cluster:
@@ -141,7 +141,7 @@ class RaftServicer(RaftServiceServicer):
         return caller
 
     @contextmanager
-    def _until_revoked(self, context: Context) -> Iterator[None]:
+    def _until_revoked(self, context: RpcContext) -> Iterator[None]:
         """End the current stream when its certificate is revoked or blocked, even if it is idle."""
         if self._config.tls is None:
             yield
@@ -171,7 +171,7 @@ class RaftServicer(RaftServiceServicer):
         finally:
             timer.cancel()
 
-    def _leader_for(self, caller: Caller, context: Context) -> LeaderApi | None:
+    def _leader_for(self, caller: Caller, context: RpcContext) -> LeaderApi | None:
         """Return the object that forwards the call to the leader; None if it is not forwarded.
 
         The leader accepts all calls of this member. It must check a machine itself, because this
@@ -182,7 +182,9 @@ class RaftServicer(RaftServiceServicer):
 
     # -- peers ------------------------------------------------------------------------------
 
-    async def Messages(self, requests: AsyncIterator[bytes], context: Context) -> pb.MessagesClosed:
+    async def Messages(
+        self, requests: AsyncIterator[bytes], context: RpcContext
+    ) -> pb.MessagesClosed:
         async def receive() -> pb.MessagesClosed:
             with self._accept_peer(context, MESSAGES) as handshake:
                 self._on_contact(handshake.from_id)
@@ -206,7 +208,7 @@ class RaftServicer(RaftServiceServicer):
         return await self._run_call("Messages", context, self._peer_calls, receive)
 
     async def InstallSnapshot(
-        self, requests: AsyncIterator[pb.SnapshotChunk], context: Context
+        self, requests: AsyncIterator[pb.SnapshotChunk], context: RpcContext
     ) -> pb.SnapshotReceipt:
         async def receive() -> pb.SnapshotReceipt:
             with self._accept_peer(context, INSTALL_SNAPSHOT) as handshake:
@@ -228,7 +230,7 @@ class RaftServicer(RaftServiceServicer):
         return self._service.is_member(handshake.from_id)
 
     @contextmanager
-    def _accept_peer(self, context: Context, kind: str) -> Iterator[Handshake]:
+    def _accept_peer(self, context: RpcContext, kind: str) -> Iterator[Handshake]:
         """Check the handshake of a peer, and count its stream while it runs."""
         name = self._certified(context).machine_name
         handshake = replace(read_handshake(context.invocation_metadata()), from_name=name)
@@ -243,7 +245,7 @@ class RaftServicer(RaftServiceServicer):
     # -- clients ----------------------------------------------------------------------------
 
     async def ProposeStream(
-        self, requests: AsyncIterator[pb.ProposeBatch], context: Context
+        self, requests: AsyncIterator[pb.ProposeBatch], context: RpcContext
     ) -> None:
         async def write_to_node(results: pb.ProposeResults) -> None:
             # The caller waits until it has applied the entries, too.
@@ -279,7 +281,7 @@ class RaftServicer(RaftServiceServicer):
 
         await self._run_call("ProposeStream", context, self._other_calls, serve)
 
-    async def _serve_unary(self, rpc: Rpc[Q, A], request: Q, context: Context) -> A:
+    async def _serve_unary(self, rpc: Rpc[Q, A], request: Q, context: RpcContext) -> A:
         async def serve() -> A:
             # The caller may have lost its rights since `admission`, while the request was read.
             caller = self._authorize(rpc, context)
@@ -299,7 +301,7 @@ class RaftServicer(RaftServiceServicer):
     async def _run_call(
         self,
         name: str,
-        context: Context,
+        context: RpcContext,
         calls: set[asyncio.Task[object]],
         work: Callable[[], Awaitable[A]],
     ) -> A:

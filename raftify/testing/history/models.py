@@ -11,7 +11,7 @@ from typing import Any, Generic, TypeVar, cast
 
 from raftify.testing.history.history import Operation, Outcome, check_hashable
 
-State = TypeVar("State", bound=Hashable)
+ModelState = TypeVar("ModelState", bound=Hashable)
 
 
 class Effect(Enum):
@@ -25,7 +25,7 @@ class Effect(Enum):
     DEPENDENT = "dependent"
 
 
-class Model(ABC, Generic[State]):
+class Model(ABC, Generic[ModelState]):
     """A sequential object: it executes one request after the other and returns an output for each.
 
     Subclasses implement `initial` and `apply`. States and requests must be immutable and hashable:
@@ -46,11 +46,11 @@ class Model(ABC, Generic[State]):
     """
 
     @abstractmethod
-    def initial(self) -> State:
+    def initial(self) -> ModelState:
         """Return the initial state, or that of one partition if the model has partitions."""
 
     @abstractmethod
-    def apply(self, state: State, request: Any) -> tuple[State, Any]:
+    def apply(self, state: ModelState, request: Any) -> tuple[ModelState, Any]:
         """Return the state after `request` and its output. Must not modify `state`."""
 
     def agrees(self, expected: Any, output: Any) -> bool:
@@ -90,7 +90,7 @@ class Model(ABC, Generic[State]):
         """Format the `output` of `request` for explanations and diagrams."""
         return str(output)
 
-    def describe_state(self, state: State) -> str:
+    def describe_state(self, state: ModelState) -> str:
         """Format `state` for explanations and diagrams."""
         return str(state)
 

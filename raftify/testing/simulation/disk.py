@@ -38,7 +38,13 @@ from raftify.testing.simulation.disk_files import (
     StoredFile,
     StoredFolder,
 )
-from raftify.testing.simulation.disk_lmdb import Change, SimulatedEnvironment, Table, Tables, undo
+from raftify.testing.simulation.disk_lmdb import (
+    KeyChange,
+    SimulatedEnvironment,
+    Table,
+    Tables,
+    undo,
+)
 from raftify.wire.codec import decode_snapshot
 
 #: The directory of archived log entries on each simulated disk.
@@ -541,7 +547,7 @@ def _undo_transactions(
 def _restore_old_record(tables: Tables, random: Random) -> str | None:
     """Restore the previous version of a random record. Return its name; None if there is none."""
     seen: set[tuple[bytes, bytes]] = set()
-    last_changes: list[Change] = []
+    last_changes: list[KeyChange] = []
     for commit in reversed(tables.commits):
         for change in reversed(commit.changes):
             record = (change.table.name, change.key)

@@ -61,7 +61,7 @@ class Table:
 
 
 @dataclass(slots=True)
-class Change:
+class KeyChange:
     """A changed record, with its value `before` the change; None if it did not exist."""
 
     table: Table
@@ -79,7 +79,7 @@ class Commit:
     """
 
     number: int
-    changes: list[Change]
+    changes: list[KeyChange]
     folder: Any = None
 
 
@@ -106,14 +106,14 @@ class Tables:
         """Return the table and key of every record, in a fixed order."""
         return [(table, key) for table in (self.log, self.meta) for key in table.keys]
 
-    def commit(self, changes: list[Change], folder: object) -> None:
+    def commit(self, changes: list[KeyChange], folder: object) -> None:
         """Add a transaction whose changes are already in the tables."""
         self.last_txn_id += 1
         self.commits.append(Commit(self.last_txn_id, changes, folder))
         self.peak_bytes = max(self.peak_bytes, self.size_bytes)
 
 
-def undo(changes: list[Change]) -> None:
+def undo(changes: list[KeyChange]) -> None:
     """Revert `changes`, which must be in the order in which they were made."""
     for change in reversed(changes):
         change.table.put(change.key, change.before)
@@ -161,7 +161,7 @@ class SimulatedEnvironment:
             self._handle.check_alive()
             tables = self._tables
             image = self._folder_image()
-            changes: list[Change] = []
+            changes: list[KeyChange] = []
             try:
                 yield SimulatedTransaction(tables.last_txn_id + 1, changes)
                 self._check_room()
@@ -175,7 +175,7 @@ class SimulatedEnvironment:
                 keep=lambda: self._commit(changes, image), drop=lambda: undo(changes)
             )
 
-    def _commit(self, changes: list[Change], image: object) -> None:
+    def _commit(self, changes: list[KeyChange], image: object) -> None:
         self._tables.commit(changes, image)
         self._handle.on_persisted(
             f"{len(changes)} changes", [part for c in changes for part in _after(c)]
@@ -228,13 +228,13 @@ class SimulatedEnvironment:
             )
 
 
-def _written_bytes(changes: list[Change]) -> int:
+def _written_bytes(changes: list[KeyChange]) -> int:
     """Return the total size of the values that were written."""
     values = [change.table.values.get(change.key) for change in changes]
     return sum(len(value) for value in values if value is not None)
 
 
-def _after(change: Change) -> tuple[bytes, ...]:
+def _after(change: KeyChange) -> tuple[bytes, ...]:
     """Return table, key and value of a changed record. There is no value if it was removed."""
     value = change.table.values.get(change.key)
     record = (change.table.name, change.key)
@@ -246,7 +246,7 @@ class SimulatedTransaction:
 
     __slots__ = ("_changes", "_id")
 
-    def __init__(self, txn_id: int, changes: list[Change] | None) -> None:
+    def __init__(self, txn_id: int, changes: list[KeyChange] | None) -> None:
         self._id = txn_id
         self._changes = changes
 
@@ -282,7 +282,7 @@ class SimulatedTransaction:
         if self._changes is None:
             raise StorageError("a read transaction cannot write")
         before = table.put(key, value)
-        self._changes.append(Change(table, key, before))
+        self._changes.append(KeyChange(table, key, before))
         return before
 
 
