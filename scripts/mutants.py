@@ -33,7 +33,9 @@ CORE = Path("raftify/core")
 COPIED = (
     "raftify/core",
     "raftify/wire",
+    "raftify/compiled.py",
     "raftify/errors.py",
+    "raftify/text.py",
     "tests/conftest.py",
     "tests/core",
     "docs/testing/raft-paper.md",

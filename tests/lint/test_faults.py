@@ -113,3 +113,8 @@ def test_the_results_page_lists_faults_that_were_not_found() -> None:
     assert f"| {found.name} | {found.origin} |" in table
     assert "| 3 | 3 | ElectionSafety |" in table
     assert "| not found | 10 |  |" in table
+
+
+def test_the_copy_for_mutants_has_all_imported_files(tmp_path: Path) -> None:
+    mutants.copy_to(tmp_path)
+    assert mutants.first_failure(tmp_path, ["--collect-only", "tests/core"]) is None
