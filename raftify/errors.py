@@ -16,6 +16,7 @@
     |   +-- TransferRejected            the selected node cannot become leader
     |   +-- JoinRejected                the cluster does not accept this node
     |   +-- RejectEntry                 the state machine's `apply` rejected the entry
+    |   +-- UnsupportedCommand          some members have a class without this command
     |   +-- QueryFailed                 the state machine could not answer the query
     |   +-- PermissionDenied            the caller's role does not allow this call
     |   +-- StepLocalMessage            RawNode.step received a message type of this node only
@@ -23,6 +24,9 @@
     +-- OutcomeUnknown                  the entry may or may not be applied, now or later
     |   +-- LeadershipLost              the leader lost leadership before it applied the entry
     |   +-- DeadlineExceeded            the deadline passed before the request was complete
+    |   +-- SessionExpired              the session expired before the request was repeated
+    +-- CommandFailed                   a command raised an exception that is not in its `raises`
+    +-- ChangesLost                     a watch needs changes that the node no longer has
     +-- LocalApplyPending               the request took effect, but this node lags; see `result`
     +-- StorageError                    the log or a snapshot cannot be read or written
     |   +-- Compacted                   the entry was deleted after a snapshot
@@ -49,6 +53,7 @@
     +-- NodeStopped                     the node is not running
     +-- StateMachineError               the user's state machine raised an exception
     |   +-- StateDiverged               the state differs from that of the majority
+    +-- ReplicaFailure                  raised by `apply`: it may succeed on other members
     +-- CommittedLogConflict            the leader contradicts committed entries; keep this data
     +-- InvariantViolation              a bug in raftify, or an inconsistent store; the node stops
 
@@ -162,6 +167,10 @@ class RejectEntry(Rejected):
     """
 
 
+class UnsupportedCommand(Rejected):
+    """Not all members have this command with these parameters. Complete the rolling upgrade."""
+
+
 class QueryFailed(Rejected):
     """The state machine has no `query` method, or the method raised. The state is unchanged."""
 
@@ -191,6 +200,25 @@ class LeadershipLost(OutcomeUnknown):
 
 class DeadlineExceeded(OutcomeUnknown):
     """The deadline passed before the request was complete. The request may still take effect."""
+
+
+class SessionExpired(OutcomeUnknown):
+    """The session expired before a request was repeated. The first attempt may have had an effect.
+
+    No attempt takes effect after this error.
+    """
+
+
+class CommandFailed(RaftifyError):
+    """A command raised an exception that is not in its `raises`, or returned an invalid value.
+
+    The cluster continues. The changes that the command made before remain on all members, unless
+    the message says that it had no effect.
+    """
+
+
+class ChangesLost(RaftifyError):
+    """A watch needs changes that the node no longer has. Read the state, and watch from there."""
 
 
 class LocalApplyPending(RaftifyError):
@@ -347,6 +375,13 @@ class StateDiverged(StateMachineError):
     """The state of this node differs from that of the majority, so it stops.
 
     `apply` is not deterministic. Correct it, then start the node with an empty directory.
+    """
+
+
+class ReplicaFailure(RaftifyError):
+    """Raised by `apply` after an error that other members may not have, such as a MemoryError.
+
+    See `AbstractStateMachine.restore_initial_state`. The caller may receive the message.
     """
 
 

@@ -25,6 +25,7 @@ from raftify import join_leave
 from raftify.client.arguments import check_bool, check_int, payload, payloads, seconds, short_repr
 from raftify.client.arguments import message as checked_message
 from raftify.client.membership import MembershipChanges, first_members
+from raftify.client.session import Session
 from raftify.config import Config
 from raftify.core.types import INVALID_ID, Message
 from raftify.errors import (
@@ -51,7 +52,7 @@ from raftify.node.metrics import Metrics
 from raftify.node.node import RaftNode
 from raftify.node.state import RunningState, RuntimeConfig
 from raftify.node.tasks import InterruptedBlock, run_shielded
-from raftify.peers import ClusterJoinTicket, Membership, Peers, check_node_id
+from raftify.peers import ClusterJoinTicket, ClusterView, Membership, Peers, check_node_id
 from raftify.state_machine import AbstractLogEntry, Machine, Machine_co
 from raftify.storage.base import StableStorage
 from raftify.storage.directory import set_aside_log
@@ -560,6 +561,19 @@ class Raft(MembershipChanges, Generic[Machine_co]):
         self._node.context.background.add(task)
         return task
 
+    def session(self) -> Session:
+        """Return a new `Session`, whose `propose` retries after failures without duplicates."""
+
+        async def get_view(timeout: float) -> ClusterView:
+            return await self._ask_leader(
+                lambda leader, remaining: leader.get_peers(timeout=remaining),
+                timeout=timeout,
+                what="the proposal",
+                repeatable=True,
+            )
+
+        return Session(self.propose, get_view, self._node.config.proposal_timeout)
+
     async def query(
         self, data: bytes, *, stale: bool = False, timeout: float | None = None
     ) -> bytes:
@@ -586,6 +600,25 @@ class Raft(MembershipChanges, Generic[Machine_co]):
             return await node.api.query(question, timeout=timeout, stale=True)
         response: bytes = await node.reads.read(question, timeout)
         return response
+
+    async def query_member(
+        self, node_id: int, data: bytes, *, timeout: float | None = None
+    ) -> bytes:
+        """Return the response of another member's state machine from its state, which may be old.
+
+        Each call opens a connection. Use it for rare questions, such as the version of a program.
+
+        Raises:
+            ConfigError: `node_id` is not a member, or `data` is not bytes.
+            QueryFailed: as for `query`.
+            PeerUnreachable, DeadlineExceeded: no response within `timeout` seconds.
+        """
+        node, question = self._node, payload(data, "a query")
+        check_node_id(node_id)
+        timeout = seconds(timeout, node.config.request_timeout)
+        node.state.check_loop()
+        async with node.leader.connect(node_id) as member:
+            return await member.query(question, timeout=timeout, stale=True)
 
     async def read_index(self, *, timeout: float | None = None) -> int:
         """Wait until the local state machine has all writes that were acknowledged before the call.

@@ -115,6 +115,14 @@ class StateDifference:
 
 
 @dataclass(frozen=True, slots=True)
+class SkipEntry:
+    """Internal command: no voter could apply entry `index`, so it has no effect."""
+
+    index: int
+    reason: str
+
+
+@dataclass(frozen=True, slots=True)
 class SetFeatureLevel:
     """Internal command: raise `Membership.feature_level`."""
 
@@ -129,8 +137,8 @@ class BlockMachines:
     unblock: bool = False
 
 
-#: Internal commands that are executed when the state machine has applied all entries before them.
-StateCommand = CompareStates | StateDifference
+#: Internal commands that concern the state machine.
+StateCommand = CompareStates | StateDifference | SkipEntry
 #: A log entry for raftify itself, not for the state machine. A node that cannot decode it stops, so
 #: each new command needs a new feature level (decision 0022).
 InternalCommand = ReserveId | SetAddresses | SetFeatureLevel | BlockMachines | StateCommand
@@ -147,6 +155,8 @@ def encode_command(command: InternalCommand) -> bytes:
             wire = pb.InternalCommand(set_feature_level=level)
         case BlockMachines(names, unblock):
             wire = pb.InternalCommand(block_machines=pb.MachineNames(names=names, unblock=unblock))
+        case SkipEntry(index, reason):
+            wire = pb.InternalCommand(skip_entry=pb.SkipEntry(index=index, reason=reason))
         case CompareStates():
             wire = pb.InternalCommand(compare_states=pb.Empty())
         case StateDifference(index, digest, install_snapshot):
@@ -171,6 +181,8 @@ def decode_command(data: bytes) -> InternalCommand | None:
             return SetAddresses(tuple(peer_from_wire(p) for p in wire.set_addresses.peers))
         case "block_machines":
             return BlockMachines(tuple(wire.block_machines.names), wire.block_machines.unblock)
+        case "skip_entry":
+            return SkipEntry(wire.skip_entry.index, wire.skip_entry.reason)
         case "compare_states":
             return CompareStates()
         case "report_difference":

@@ -65,8 +65,14 @@ class AbstractStateMachine(ABC):
     """
 
     #: The log index of the entry that `apply` receives, or of the state that `restore` receives.
-    #: The node sets it before each of these calls.
+    #: The node sets it before each of these calls, and before `digest`.
     entry_index: int = 0
+    #: The leader's wall clock when it appended the latest entry of a `Session`, in seconds since
+    #: the Unix epoch. It is equal on all members and never goes back. Use it for timestamps only.
+    entry_time: float = 0.0
+    #: True if the leader's own program proposed the entry that `apply` receives, with
+    #: `raft.propose(raftify.sessions.LEADER_HEADER + data, term=term)`. Clients cannot do this.
+    entry_is_from_leader: bool = False
 
     @abstractmethod
     def apply(self, data: bytes) -> bytes | Awaitable[bytes]:
@@ -102,6 +108,15 @@ class AbstractStateMachine(ABC):
         If it returns None, the node restores its latest snapshot.
         """
         return None
+
+    def restore_initial_state(self) -> None:
+        """Replace the complete state by that of a new instance. It runs on a thread.
+
+        This method is optional. With it, `apply` may raise ReplicaFailure, also after a change of
+        the state. If another voter has applied the entry, this node installs a snapshot. Otherwise
+        all members build their state again without the entry, and the caller gets RejectEntry.
+        """
+        raise NotImplementedError(f"{type(self).__name__} has no restore_initial_state method")
 
     def digest(self) -> bytes | Awaitable[bytes]:
         """Return a checksum of the complete state. It must be equal for equal states.

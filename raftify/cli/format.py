@@ -34,10 +34,12 @@ from raftify.records import (
     ReserveId,
     SetAddresses,
     SetFeatureLevel,
+    SkipEntry,
     StateDifference,
     decode_command,
     decode_peers,
 )
+from raftify.sessions import without_header
 from raftify.state_machine import AbstractStateMachine, StreamingStateMachine
 
 #: A state machine class, a function without parameters that returns an empty state machine, or a
@@ -210,6 +212,9 @@ def view_entry(
 def _view_proposal(data: bytes, preview_bytes: int | None, decoders: Decoders) -> EntryView:
     if not data:
         return EntryView("no-op", "(first entry of a new leader)", {})
+    if (inner := without_header(data)) is None:
+        return EntryView("internal", "open a session, or advance the clock", {"command": "session"})
+    data = inner
     content, decoded = bytes_content(data), decoders.entry(data)
     if decoded is None:
         return EntryView("normal", preview(data, preview_bytes), content)
@@ -241,6 +246,9 @@ def _view_command(entry: Entry) -> EntryView:
             content = {"command": "set_feature_level", "level": level}
         case None:
             raise MalformedMessage("a command of a newer release of raftify")
+        case SkipEntry(index, reason):
+            text = f"skip entry {index}: {preview(reason.encode())}"
+            content = {"command": "skip_entry", "index": index, "reason": reason}
         case CompareStates():
             text, content = "compare the states of the members", {"command": "compare_states"}
         case StateDifference(index, digest):

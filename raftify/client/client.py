@@ -15,6 +15,7 @@ from raftify.client.arguments import seconds as checked_seconds
 from raftify.client.cluster_directory import PROBE_TIMEOUT, Connect, EndpointTracker
 from raftify.client.leader_call import Backoff, LeaderCall, NodeRequest
 from raftify.client.membership import MembershipChanges, first_members
+from raftify.client.session import Session
 from raftify.config import Config
 from raftify.core.types import INVALID_ID, Message
 from raftify.errors import (
@@ -150,7 +151,7 @@ class RaftServiceClient(MembershipChanges):
     ) -> bytes:
         """Replicate one entry; return the result of the state machine's `apply` on the leader.
 
-        After OutcomeUnknown, check the state machine before you propose the entry again.
+        After OutcomeUnknown, check the state before you propose the entry again, or use `session`.
 
         Raises:
             ConfigError: `data` is neither bytes nor an entry.
@@ -192,6 +193,16 @@ class RaftServiceClient(MembershipChanges):
             return_exceptions=True,
         )
         return [_result_or_error(result) for result in results]
+
+    def session(self) -> Session:
+        """Return a new `Session`, whose `propose` retries after failures without duplicates."""
+
+        async def get_view(timeout: float) -> ClusterView:
+            return await self._on_leader(
+                lambda node, remaining: node.get_peers(timeout=remaining), timeout, repeatable=True
+            )
+
+        return Session(self.propose, get_view, self._timeout)
 
     async def query(
         self, data: bytes, *, stale: bool = False, timeout: float | None = None

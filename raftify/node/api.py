@@ -101,7 +101,12 @@ class NodeService:
         self.leader_transfer = LeaderTransfer(context, self._executor)
         self.voter_removal = VoterRemoval(context, self.leader_transfer, self.leader)
         self.state_comparison = StateComparison(
-            context, runner, self._executor, self.request_snapshot
+            context,
+            runner,
+            self._executor,
+            self.leader,
+            loop.applier.is_complete,
+            self.request_snapshot,
         )
         self.snapshot_turns = SnapshotTurns(context, runner, self.leader, self.leader_transfer)
 

@@ -19,7 +19,7 @@ from raftify.errors import (
     StorageError,
 )
 from raftify.node.state_machine_runner import StateMachineRunner
-from raftify.records import SnapshotDescriptor, StateCommand
+from raftify.records import SkipEntry, SnapshotDescriptor, StateCommand
 from raftify.storage.base import StableStorage
 
 #: `Entry.context` of a proposal without data, which would otherwise look like the empty entry of a
@@ -46,6 +46,7 @@ class Applier:
 
     `on_applied(entries, results)` is called after each batch, `on_restored(snapshot)` after each
     restore. `on_command(index, command)` is called when all entries up to `index` are applied.
+    `on_failed(index)` is called repeatedly while an entry blocks this node; see `FailedEntries`.
     """
 
     def __init__(
@@ -55,6 +56,7 @@ class Applier:
         on_applied: Callable[[Sequence[Entry], Sequence[bytes]], None],
         on_restored: Callable[[Snapshot], None],
         on_command: Callable[[int, StateCommand], Awaitable[None]],
+        on_failed: Callable[[int], Awaitable[None]],
         logger: logging.Logger,
     ) -> None:
         self._storage = storage
@@ -62,6 +64,7 @@ class Applier:
         self._on_applied = on_applied
         self._on_restored = on_restored
         self._on_command = on_command
+        self._on_failed = on_failed
         self._logger = logger
         #: The last entry that may be applied.
         self._target = INVALID_INDEX
@@ -93,7 +96,20 @@ class Applier:
 
     def add_command(self, index: int, command: StateCommand) -> None:
         """Call `on_command` when the entries up to `index` are applied, before any later one."""
-        self._commands.append((index, command))
+        if isinstance(command, SkipEntry):  # it concerns an earlier entry
+            self._runner.skips.setdefault(command.index, (index, command.reason))
+        else:
+            self._commands.append((index, command))
+
+    @property
+    def expects_snapshot(self) -> bool:
+        """True if a received snapshot is about to replace the state."""
+        return self.applied < self._pending_snapshot_index
+
+    def is_complete(self, index: int) -> bool:
+        """Return True if entry `index` is applied, and `on_command` cannot be running for it."""
+        is_command = bool(self._commands) and self._commands[0][0] == index
+        return self.applied > index or (self.applied == index and not is_command)
 
     def advance_to(self, index: int) -> None:
         """Allow entries up to `index` to be applied. They are committed, and durable here."""
@@ -119,6 +135,9 @@ class Applier:
         A persistent state machine already has the state if it has not lost its data.
         """
         if self._runner.stored_index >= snapshot.metadata.index:
+            if SnapshotDescriptor.decode(snapshot.data).file_id:
+                with await self._open(snapshot) as file:
+                    await self._runner.restore_only_sessions(file)
             self._finish_restore(snapshot)
             return
         self._pending_snapshot_index = snapshot.metadata.index
@@ -131,20 +150,71 @@ class Applier:
             StateMachineError: the state machine raised an exception.
             StorageError: the log or a snapshot cannot be read.
         """
+        try:
+            await self._run()
+        finally:
+            self._runner.resume(is_consistent=False)
+
+    async def _run(self) -> None:
         while True:
             await self._wake.wait()
             self._wake.clear()
             while self._snapshot is not None or self._can_apply():
                 snapshot, self._snapshot = self._snapshot, None
                 if snapshot is None:
-                    await self._apply_batch()
+                    await self._advance()
                 elif snapshot.metadata.index >= self.applied:
                     # A requested snapshot also replaces the state at the same index.
                     await self._restore(snapshot)
 
     def _can_apply(self) -> bool:
-        waits_for_snapshot = self.applied < self._pending_snapshot_index
-        return self.applied < self._target and not waits_for_snapshot
+        return self.applied < self._target and not self.expects_snapshot
+
+    async def _advance(self) -> None:
+        """Apply the next entries, or repair a state that contains a failed or skipped entry."""
+        runner = self._runner
+        index = runner.failed_index
+        if runner.skips:
+            oldest = min(self.applied, self._storage.latest_snapshot().metadata.index)
+            for skipped, (at, _) in list(runner.skips.items()):
+                if at <= oldest:
+                    del runner.skips[skipped]
+                elif skipped <= self.applied < at and skipped not in runner.sessions.skipped:
+                    index = min(skipped, index or skipped)
+        if not index:
+            await self._apply_batch()
+            return
+        await runner.suspend()
+        runner.needs_repair = True
+        while not self.expects_snapshot:
+            snapshot = self._storage.latest_snapshot()
+            if index not in runner.skips or snapshot.metadata.index >= index:
+                await self._on_failed(index)
+                continue
+            try:
+                await self._rebuild(snapshot)
+            except (Compacted, SnapshotOutOfDate, LogTemporarilyUnavailable):
+                await asyncio.sleep(_FETCH_RETRY_INTERVAL)  # usually, there is a newer snapshot
+            else:
+                self._logger.warning("skipped entry %d: %s", index, runner.skips[index][1])
+                runner.resume()
+                return
+
+    async def _rebuild(self, snapshot: Snapshot) -> None:
+        """Build the state at `applied` again from `snapshot` and the log."""
+        runner, index = self._runner, snapshot.metadata.index
+        has_file = SnapshotDescriptor.decode(snapshot.data).file_id
+        with await self._open(snapshot) as file:
+            await runner.restore(index, file if has_file else None)
+        while index < self.applied:
+            entries = self._storage.entries(index + 1, self.applied + 1, _BATCH_BYTES)
+            index += len(await runner.apply(index + 1, [*map(state_machine_payload, entries)]))
+            if runner.failed_index:
+                raise StateMachineError(
+                    f"entry {index + 1} failed when it was applied a second time: "
+                    f"{runner.failure_reason}. Correct the cause, and start this node again",
+                    index=index + 1,
+                )
 
     async def _apply_batch(self) -> None:
         low = self.applied + 1
@@ -156,7 +226,7 @@ class Applier:
             await asyncio.sleep(_FETCH_RETRY_INTERVAL)
             return
         except Compacted as error:
-            if self.applied < self._pending_snapshot_index:
+            if self.expects_snapshot:
                 return  # a received snapshot has just replaced the log and is restored next
             raise InvariantViolation(
                 f"entry {low} is to be applied but was compacted: {error}"
@@ -172,9 +242,6 @@ class Applier:
             else entry.data or None
             for entry in entries
         ]
-        stored = self._runner.stored_index + 1 - low
-        if stored > 0:
-            payloads[:stored] = [None] * min(stored, len(payloads))
         try:
             results = await self._runner.apply(low, payloads)
         except StateMachineError as error:
@@ -188,6 +255,10 @@ class Applier:
         if len(results) < len(entries):
             entries, rest = entries[: len(results)], entries[len(results) :]
             self._put_back(rest)
+            if index := self._runner.failed_index:
+                self._logger.error("cannot apply entry %d: %s", index, self._runner.failure_reason)
+            if not entries:
+                return
         self.applied = entries[-1].index
         self._on_applied(entries, results)
         if command is not None and command[0] == self.applied:
@@ -227,6 +298,7 @@ class Applier:
                 raise
             with file:
                 await self._runner.restore(index, file)
+            self._runner.resume()
         self._finish_restore(snapshot)
 
     async def _open(self, snapshot: Snapshot) -> BinaryIO:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass, replace
 from typing import Final
 
@@ -131,3 +131,5 @@ class NodeContext:
     executors: Executors
     background: BackgroundTasks
     logger: logging.Logger
+    #: Returns the seconds since the Unix epoch.
+    wall_clock: Callable[[], float]

@@ -18,6 +18,7 @@ from raftify.node.context import NodeContext
 from raftify.node.metrics import Metrics
 from raftify.node.raft_loop import RaftLoop
 from raftify.peers import Membership
+from raftify.sessions import without_header
 from raftify.state_machine import AbstractLogEntry
 from raftify.storage.base import StableStorage
 from raftify.text import printable
@@ -203,7 +204,9 @@ def _decoded(item: dict[str, object], decode: Callable[[bytes], object]) -> dict
     is_proposal = item.get("type") == EntryType.NORMAL.name.lower() and not item.get("context_hex")
     if not is_proposal or not isinstance(data_hex, str) or not data_hex:
         return item
-    result = format_safely(lambda: decode(bytes.fromhex(data_hex)))
+    if (data := without_header(bytes.fromhex(data_hex))) is None:
+        return item
+    result = format_safely(lambda: decode(data))
     return {**item, **({"decode_error": result.error} if result.error else {"entry": result.text})}
 
 

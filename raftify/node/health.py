@@ -94,7 +94,11 @@ class HealthMonitor:
                 "paused. Run blocking calls with asyncio.to_thread"
             )
         name, seconds = self._runner.current_call(now)
-        if seconds > _SLOW_CALL:
+        if index := self._runner.failed_index:
+            found["state machine"] = (
+                f"entry {index} cannot be applied: {self._runner.failure_reason}"
+            )
+        elif seconds > _SLOW_CALL:
             found["state machine"] = (
                 f"`{name}` of the state machine has not returned for {seconds:.0f} s, and no entry "
                 "is applied meanwhile"

@@ -6,12 +6,13 @@ The callers are the program that runs this node, and clients that are connected 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable, Sequence
-from contextlib import suppress
+from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
+from contextlib import asynccontextmanager, suppress
 from typing import Final, TypeVar
 
 from raftify.core.types import INVALID_ID
 from raftify.errors import (
+    ConfigError,
     DeadlineExceeded,
     LocalApplyPending,
     NodeStopped,
@@ -160,6 +161,21 @@ class LeaderClient:
             what,
         )
         return leader_id
+
+    @asynccontextmanager
+    async def connect(self, node_id: int) -> AsyncIterator[NodeApi]:
+        """Connect to any member for a rare request. Raise ConfigError if there is no such one."""
+        if node_id == self._state.node_id:
+            yield self._local
+            return
+        peer = self._state.membership.peers.get(node_id)
+        if peer is None:
+            raise ConfigError(f"node {node_id} is not a member")
+        remote = self._transport.connect(peer.address_for_members, to_id=node_id)
+        try:
+            yield remote
+        finally:
+            await remote.close()
 
     # -- for clients ------------------------------------------------------------------------
 

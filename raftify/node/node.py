@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import time
 from collections.abc import Callable, Coroutine, Iterable, Sequence
 from contextlib import suppress
 from dataclasses import replace
@@ -29,6 +30,7 @@ from raftify.node.cluster_finder import ClusterFinder
 from raftify.node.context import NodeContext, PeerAddresses
 from raftify.node.debug import describe_node, last_entries
 from raftify.node.discovery import ClusterSettings
+from raftify.node.failed_entries import FailedEntries
 from raftify.node.health import HealthMonitor
 from raftify.node.log_writer import WriteBehindLog
 from raftify.node.loop_queue import RaftLoopQueue
@@ -92,8 +94,14 @@ class RaftNode(Generic[Machine_co]):
         log = WriteBehindLog(storage, self._on_snapshot_missing)
         self.context = self._create_context(log, transport, executors)
         self._runner = StateMachineRunner(state_machine, self.context.executors)
-        self.raft_loop = RaftLoop(
-            self.context, log, self._runner, self._on_applied, self._on_restored, self._on_command
+        loop = self.raft_loop = RaftLoop(
+            self.context,
+            log,
+            self._runner,
+            self._on_applied,
+            self._on_restored,
+            self._on_command,
+            self._on_failed,
         )
         self._snapshots = SnapshotManager(
             self.context,
@@ -104,12 +112,7 @@ class RaftNode(Generic[Machine_co]):
         )
         self.metrics = MetricsCollector(self.context)
         self.api = NodeService(
-            self.context,
-            self.raft_loop,
-            self._snapshots,
-            self._runner,
-            self._answer,
-            self._describe,
+            self.context, loop, self._snapshots, self._runner, self._answer, self._describe
         )
         self.leader = self.api.leader
         self.reads = ReadBatcher(self.context, self.leader, self._runner)
@@ -118,11 +121,9 @@ class RaftNode(Generic[Machine_co]):
             self.context, cluster, self.raft_loop, self._monitor, random, self._on_rejected
         )
         self._joining = JoiningMembers(self.context, self.api)
+        self._failed = FailedEntries(self.context, self._runner, loop.applier, self.api)
         self._health = HealthMonitor(
-            self.context,
-            self._runner,
-            self.raft_loop.writer.stalled_for,
-            self.raft_loop.quota.problem,
+            self.context, self._runner, loop.writer.stalled_for, loop.quota.problem
         )
         self._last_report: dict[str, object] = {}
         self._rejection: RaftifyError | None = None
@@ -155,7 +156,11 @@ class RaftNode(Generic[Machine_co]):
             executors=executors or Executors.threads(),
             background=BackgroundTasks(self.logger),
             logger=self.logger,
+            wall_clock=self._wall_clock,
         )
+
+    def _wall_clock(self) -> float:
+        return time.time()
 
     def _create_raw_node(self, log: WriteBehindLog) -> RawNode:
         return RawNode(self._raft_config(), log, random=self.random)
@@ -301,6 +306,7 @@ class RaftNode(Generic[Machine_co]):
             self._snapshots.on_tick,
             self._monitor.on_tick,
             self._joining.on_tick,
+            self.raft_loop.clock.on_tick,
             self.api.state_comparison.on_tick,
             self._health.on_tick,
         )
@@ -427,6 +433,9 @@ class RaftNode(Generic[Machine_co]):
 
     async def _on_command(self, index: int, command: StateCommand) -> None:
         await self.api.state_comparison.apply(index, command)
+
+    async def _on_failed(self, index: int) -> None:
+        await self._failed.resolve(index)
 
     def _on_restored(self, snapshot: Snapshot) -> None:
         self.state.applied = snapshot.metadata.index

@@ -22,12 +22,14 @@ from raftify.errors import (
     QuotaExceeded,
     RaftifyError,
     Rejected,
+    UnsupportedFeatureLevel,
 )
 from raftify.node.applier import EMPTY_PROPOSAL
+from raftify.node.clock import LeaderClock
 from raftify.node.context import NodeContext
 from raftify.node.loop_queue import Proposal
 from raftify.node.quota import StorageQuota
-from raftify.node.state_machine_runner import Rejection
+from raftify.sessions import Rejection
 
 T = TypeVar("T")
 
@@ -46,12 +48,14 @@ class RequestQueue:
         self,
         context: NodeContext,
         quota: StorageQuota,
+        clock: LeaderClock,
         on_sent: Callable[[], None],
         not_leader: Callable[[], NotLeader],
     ) -> None:
         self._raw = context.raw
         self._queue = context.queue
         self._quota = quota
+        self._clock = clock
         self._on_sent = on_sent
         self._not_leader = not_leader
         self._max_reads = context.config.max_pending_requests
@@ -142,7 +146,7 @@ class RequestQueue:
     def _propose(self, proposals: list[Proposal]) -> None:
         if not proposals:
             return
-        payloads, futures, deadlines, _ = zip(*proposals, strict=True)
+        payloads, futures, deadlines, terms = zip(*proposals, strict=True)
         size = sum(map(len, payloads))
         if size > self._max_uncommitted_bytes and len(proposals) > 1:
             # If nothing else is uncommitted, the core accepts a batch of any size.
@@ -150,8 +154,8 @@ class RequestQueue:
             return
         try:
             self._quota.check(size, len(proposals))
-            term, index = self._propose_entries(payloads, futures)
-        except (Overloaded, QuotaExceeded) as error:
+            term, index = self._propose_entries(self._clock.stamp(payloads, terms), futures)
+        except (Overloaded, QuotaExceeded, UnsupportedFeatureLevel) as error:
             if len(proposals) == 1:
                 _fail(futures[0], error)
                 return
@@ -163,6 +167,7 @@ class RequestQueue:
                 _fail(future, _clone_error(error))
             return
         self._quota.admit(size, len(proposals))
+        self._clock.on_appended()
         self._on_sent()
         self.proposals.add_all(term, index, futures, deadlines)
 

@@ -20,6 +20,7 @@ from raftify.errors import (
 )
 from raftify.node.applier import Applier
 from raftify.node.catch_up import CatchUpPacer
+from raftify.node.clock import LeaderClock
 from raftify.node.conf_change import ConfChangeApplier
 from raftify.node.context import NodeContext
 from raftify.node.log_writer import LogWriter, WriteBehindLog
@@ -81,6 +82,7 @@ class RaftLoop:
         on_applied: Callable[[Sequence[Entry], Sequence[bytes]], None],
         on_restored: Callable[[Snapshot], None],
         on_command: Callable[[int, StateCommand], Awaitable[None]],
+        on_failed: Callable[[int], Awaitable[None]],
     ) -> None:
         raw, config = context.raw, context.config
         self._raw = raw
@@ -107,16 +109,18 @@ class RaftLoop:
         self.first_log: Snapshot | None = None
         self.runtime_config = RuntimeConfig()
         self.applier = Applier(
-            context.storage, runner, on_applied, on_restored, on_command, context.logger
+            context.storage, runner, on_applied, on_restored, on_command, on_failed, context.logger
         )
         self.conf_changes = ConfChangeApplier(
             raw, context.state.membership, context.logger, self.applier.add_command
         )
         self._pacer = CatchUpPacer(context)
         self.quota = StorageQuota(context)
+        self.clock = LeaderClock(context, runner.sessions)
         self.requests = RequestQueue(
             context,
             self.quota,
+            self.clock,
             on_sent=lambda: self._commit_broadcaster.on_sent(raw.raft.raft_log.committed),
             not_leader=self.not_leader,
         )

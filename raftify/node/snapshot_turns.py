@@ -135,12 +135,15 @@ class SnapshotTurns:
     async def _wait_for_turn(self, *, is_urgent: bool) -> None:
         state, loop = self._state, asyncio.get_running_loop()
         others_first_until = loop.time() + (0 if is_urgent else self._election_timeout)
+        # A member with an invalid state returns the leadership, and needs this snapshot.
+        may_transfer = True
         while True:
             if not state.is_leader:
                 if await self._ask():
                     return
             elif loop.time() >= others_first_until and self._request(state.node_id):
-                if self._expected_pause(is_urgent=is_urgent) > self._limit:
+                if may_transfer and self._expected_pause(is_urgent=is_urgent) > self._limit:
+                    may_transfer = False
                     await self._transfer_leadership()
                 if self._state.is_leader:  # also if no other voter can take over
                     return
@@ -182,16 +185,21 @@ class SnapshotTurns:
         A leader that is about to take its snapshot transfers leadership to a node that has applied
         all entries, so that the writes continue immediately.
         """
-        state = self._state
+        state, runner = self._state, self._runner
         while not is_finished.is_set():
             with suppress(TimeoutError):
                 await asyncio.wait_for(is_finished.wait(), _ASK_INTERVAL)
                 break
+            if runner.needs_repair:  # it may wait for the leader's snapshot
+                await self._ask(runner.snapshot_pause or 0.0)
+                return
             await self._ask()
         committed = state.committed
         with suppress(DeadlineExceeded):
             await state.wait_until(
-                lambda: state.applied >= committed, timeout=_TURN_SECONDS, what="catching up"
+                lambda: state.applied >= committed or runner.needs_repair,
+                timeout=_TURN_SECONDS,
+                what="catching up",
             )
         if self._runner.snapshot_pause is not None:
             await self._ask(self._runner.snapshot_pause)

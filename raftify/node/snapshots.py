@@ -140,7 +140,7 @@ class SnapshotManager:
         config, applied = self._config, self._state.applied
         snapshot = self._storage.latest_snapshot()
         latest = snapshot.metadata.index
-        if self._state.membership.index > applied:
+        if self._state.membership.index > applied or self._may_be_undone():
             return False
         now = asyncio.get_running_loop().time()
         if now < self._retry_time:
@@ -154,6 +154,13 @@ class SnapshotManager:
         by_bytes = 0 < config.snapshot_bytes <= new_bytes
         by_time = 0 < config.snapshot_interval <= now - self._last_snapshot_time
         return by_entries or by_bytes or by_time or self._frees_space(latest)
+
+    def _may_be_undone(self) -> bool:
+        """Return True during a replay of the log, whose end can have an unknown `SkipEntry`."""
+        runner = self._runner
+        return runner.can_skip and self._state.applied < min(
+            runner.start_index, self._storage.last_index()
+        )
 
     def _frees_space(self, latest: int) -> bool:
         """Return True if space is short, and a new snapshot would free most of the log."""
@@ -297,7 +304,7 @@ class SnapshotManager:
         index = self._state.applied
         # The snapshot must contain the membership at its index. With a newer one, a follower would
         # apply the changes in between a second time.
-        if membership.index > index:
+        if membership.index > index or self._may_be_undone():
             return None
         try:
             term = self._storage.term(index)

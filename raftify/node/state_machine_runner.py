@@ -17,12 +17,21 @@ from raftify.errors import (
     NodeStopped,
     QueryFailed,
     RejectEntry,
+    ReplicaFailure,
     StateMachineError,
     StorageError,
 )
 from raftify.node.state import StateMachineCall
 from raftify.node.tasks import Executors
 from raftify.records import SnapshotSink
+from raftify.sessions import (
+    NO_RESULT,
+    SESSION_PREFIX,
+    Rejection,
+    SessionTable,
+    file_header,
+    split_snapshot,
+)
 from raftify.state_machine import AbstractStateMachine, StreamingStateMachine
 from raftify.text import short_line
 
@@ -38,22 +47,6 @@ _BATCH_SECONDS: Final = 0.02
 _LOOP_SHARE_SECONDS: Final = 0.002
 #: Seconds after which `query_some` starts no further query.
 _QUERY_SECONDS: Final = 0.002
-
-
-class Rejection(bytes):
-    """The result of an entry for which `apply` raised RejectEntry.
-
-    It is bytes, so that the test tools compare it between nodes like any other result.
-    """
-
-    _PREFIX: Final = b"RejectEntry: "
-
-    @classmethod
-    def of(cls, error: RejectEntry) -> Rejection:
-        return cls(cls._PREFIX + short_line(str(error)).encode())
-
-    def error(self) -> RejectEntry:
-        return RejectEntry(self.removeprefix(self._PREFIX).decode())
 
 
 class StateMachineRunner:
@@ -72,6 +65,22 @@ class StateMachineRunner:
         #: The last entry in the state that a persistent state machine has loaded. Until the node
         #: has reached it again, the state is newer than `NodeState.applied`.
         self.stored_index = 0
+        #: The end of the log when the node started.
+        self.start_index = 0
+        self.sessions = SessionTable(state_machine)
+        #: The state machine may raise ReplicaFailure.
+        self.can_skip = (
+            type(state_machine).restore_initial_state
+            is not AbstractStateMachine.restore_initial_state
+        )
+        #: The entry for which it has done so, or 0.
+        self.failed_index = 0
+        self.failure_reason = ""
+        #: For each entry that must not be applied: the index of its `SkipEntry`, and the reason.
+        self.skips: dict[int, tuple[int, str]] = {}
+        #: The runner is suspended because the state contains a failed or skipped entry.
+        self.needs_repair = False
+        self._is_suspended = False
         self._worker = executors.machine
         self._writer = executors.writer
         self._lock = asyncio.Lock()
@@ -86,26 +95,79 @@ class StateMachineRunner:
         """Apply consecutive entries; return their results.
 
         If it takes long, only the first entries are applied, and the list is shorter. None stands
-        for an entry that the state machine does not receive; its result is empty.
+        for an entry that the state machine does not receive; its result is empty. After a
+        ReplicaFailure, `failed_index` is set and the runner is suspended.
         """
-        async with self._lock:
+        was_suspended = await self.suspend()
+        try:
             self._begin_change("apply")
-            if self._apply_is_async:
-                with self._call:
-                    results = await self._apply_on_loop(first_index, payloads)
+            if first_index <= self.stored_index or first_index in self.skips:
+                results = self._omit(first_index, payloads)
             else:
-                results = await self._run(self._apply_on_thread, first_index, payloads)
-            self._is_inconsistent = False
+                if later := [index for index in self.skips if index > first_index]:
+                    payloads = payloads[: min(later) - first_index]
+                if self._apply_is_async:
+                    with self._call:
+                        results = await self._apply_on_loop(first_index, payloads)
+                else:
+                    results = await self._run(self._apply_on_thread, first_index, payloads)
+            self._is_inconsistent = bool(self.failed_index)
             return results
+        finally:
+            if not was_suspended and not self.failed_index:
+                self.resume()
 
-    async def restore(self, index: int, file: BinaryIO) -> None:
-        """Replace the state by the one in `file`."""
-        async with self._lock:
-            self._begin_change("restore")
+    def _omit(self, first_index: int, payloads: Sequence[bytes | None]) -> list[bytes]:
+        """Update only the sessions for the first entries: they are stored already, or skipped."""
+        sessions, results = self.sessions, []
+        for index, payload in enumerate(payloads, first_index):
+            result: bytes
+            if index <= self.stored_index:
+                result = NO_RESULT if payload and payload.startswith(SESSION_PREFIX) else b""
+            elif index in self.skips:
+                sessions.skipped = {i: at for i, at in sessions.skipped.items() if at > index}
+                sessions.skipped[index], reason = self.skips[index]
+                result = Rejection.of(RejectEntry(f"{reason}; the request had no effect"))
+            else:
+                break
             self.state_machine.entry_index = index
-            self.stored_index = 0
-            await self._guard("restore", index, self._restore(file))
-            self._is_inconsistent = False
+            results.append(sessions.omit(payload or b"", result))
+        return results
+
+    async def suspend(self) -> bool:
+        """Let reads and snapshots wait until `resume`. Return True if they do so already."""
+        if self._is_suspended:
+            return True
+        await self._lock.acquire()
+        self._is_suspended = True
+        return False
+
+    def resume(self, *, is_consistent: bool = True) -> None:
+        """End `suspend`. If the state is not consistent, the waiting calls fail."""
+        if self._is_suspended:
+            self._is_suspended = self.needs_repair = False
+            self._is_inconsistent |= not is_consistent
+            self._lock.release()
+
+    async def restore(self, index: int, file: BinaryIO | None) -> None:
+        """Replace the state by the one in `file` or the initial one. Call `resume` afterwards."""
+        await self.suspend()
+        self._begin_change("restore")
+        self.state_machine.entry_index = index
+        self.stored_index = 0
+        await self._guard("restore", index, self._restore(file))
+        self.failed_index = 0
+        self._is_inconsistent = False
+
+    def _read_sessions(self, file: BinaryIO) -> BinaryIO:
+        """Read the sessions from a snapshot file; return its remaining part. This can block."""
+        table, rest = split_snapshot(file)
+        self.sessions.restore(table)
+        return rest
+
+    async def restore_only_sessions(self, file: BinaryIO) -> None:
+        """Restore the sessions for a persistent state machine, which has its own state already."""
+        await self._worker.run(self._read_sessions, file)
 
     async def load(self, last_index: int) -> None:
         """Set `stored_index`. `last_index` is the end of this node's log.
@@ -113,6 +175,7 @@ class StateMachineRunner:
         Raises:
             StateMachineError: the state contains entries that the log does not have.
         """
+        self.start_index = last_index
         if type(self.state_machine).applied_index is AbstractStateMachine.applied_index:
             return
         async with self._lock:
@@ -172,7 +235,7 @@ class StateMachineRunner:
     async def _apply_on_loop(
         self, first_index: int, payloads: Sequence[bytes | None]
     ) -> list[bytes]:
-        machine, apply = self.state_machine, self.state_machine.apply
+        machine, apply, sessions = self.state_machine, self.state_machine.apply, self.sessions
         loop = asyncio.get_running_loop()
         start = loop.time()
         yield_at, end = start + _LOOP_SHARE_SECONDS, start + _BATCH_SECONDS
@@ -182,13 +245,20 @@ class StateMachineRunner:
                 results.append(b"")
                 continue
             machine.entry_index = index
+            data = sessions.begin(payload) if payload.startswith(SESSION_PREFIX) else payload
+            if data is None:
+                results.append(sessions.result)
+                continue
             try:
-                result = await apply(payload)  # type: ignore[misc]  # `_apply_is_async` is set
+                result = await apply(data)  # type: ignore[misc]  # `_apply_is_async` is set
             except RejectEntry as error:
                 result = Rejection.of(error)
-            except Exception as error:
-                raise self._failure("apply", index, error) from error
+            except Exception as error:  # noqa: BLE001 - raised or recorded
+                self._on_apply_failed(index, error)
+                break
             results.append(result if type(result) is bytes else self._checked(result, index))
+            if data is not payload:
+                sessions.finish(results[-1])
             now = loop.time()
             if now > end:
                 break
@@ -203,7 +273,7 @@ class StateMachineRunner:
     def _apply_on_thread(self, first_index: int, payloads: Sequence[bytes | None]) -> list[bytes]:
         # `loop.time` of uvloop must not be called from another thread.
         clock = self._worker.clock
-        machine, apply = self.state_machine, self.state_machine.apply
+        machine, apply, sessions = self.state_machine, self.state_machine.apply, self.sessions
         end = clock() + _BATCH_SECONDS
         results: list[bytes] = []
         for index, payload in enumerate(payloads, first_index):
@@ -211,16 +281,28 @@ class StateMachineRunner:
                 results.append(b"")
                 continue
             machine.entry_index = index
+            data = sessions.begin(payload) if payload.startswith(SESSION_PREFIX) else payload
+            if data is None:
+                results.append(sessions.result)
+                continue
             try:
-                result = apply(payload)
+                result = apply(data)
             except RejectEntry as error:
                 result = Rejection.of(error)
-            except Exception as error:
-                raise self._failure("apply", index, error) from error
+            except Exception as error:  # noqa: BLE001 - raised or recorded
+                self._on_apply_failed(index, error)
+                break
             results.append(result if type(result) is bytes else self._checked(result, index))
+            if data is not payload:
+                sessions.finish(results[-1])
             if clock() > end:
                 break
         return results
+
+    def _on_apply_failed(self, index: int, error: Exception) -> None:
+        if not (self.can_skip and isinstance(error, ReplicaFailure)):
+            raise self._failure("apply", index, error) from error
+        self.failure_reason, self.failed_index = short_line(str(error)), index
 
     def _checked(self, result: object, index: int) -> bytes:
         if isinstance(result, bytes):
@@ -232,12 +314,16 @@ class StateMachineRunner:
         error = TypeError(f"apply returned {type(result).__name__}, not bytes")
         raise self._failure("apply", index, error)
 
-    async def _restore(self, file: BinaryIO) -> None:
+    async def _restore(self, file: BinaryIO | None) -> None:
         machine = self.state_machine
-        if isinstance(machine, StreamingStateMachine):
-            await self._run(machine.read_snapshot, file)
+        if file is None:
+            self.sessions.restore(b"")
+            await self._run(machine.restore_initial_state)
             return
-        data = await self._worker.run(file.read)
+        if isinstance(machine, StreamingStateMachine):
+            await self._run(lambda: machine.read_snapshot(self._read_sessions(file)))
+            return
+        data = await self._worker.run(lambda: self._read_sessions(file).read())
         if inspect.iscoroutinefunction(machine.restore):
             with self._call:
                 await machine.restore(data)
@@ -264,6 +350,8 @@ class StateMachineRunner:
                     return None
                 self._set_call("snapshot")
                 start = loop.time()
+                encode = self.sessions.encode
+                file.header = await self._worker.run(encode) if len(self.sessions) else encode()
                 if isinstance(machine, StreamingStateMachine):
                     writing = self._run(machine.write_snapshot, file)
                     finish = await self._guard("snapshot", metadata.index, writing)
@@ -349,8 +437,9 @@ class StateMachineRunner:
         """Return True if the state machine implements `digest`."""
         return type(self.state_machine).digest is not AbstractStateMachine.digest
 
-    async def digest(self) -> bytes:
-        """Return 16 bytes that identify the current state, or raise QueryFailed."""
+    async def digest(self, index: int) -> bytes:
+        """Return 16 bytes that identify the state at the current `index`, or raise QueryFailed."""
+        self.state_machine.entry_index = index
         digest = await self._read("digest", self.state_machine.digest)
         # A state machine can return its complete state. That must not leave this node.
         return blake2b(digest, digest_size=16).digest()
@@ -422,6 +511,8 @@ class _SnapshotWriter:
     def __init__(self, sink: SnapshotSink) -> None:
         self._sink = sink
         self._buffer = bytearray()
+        #: Precedes the state machine's data. None when it is written.
+        self.header: bytes | None = b""
         self._is_stopped = False
 
     def write(self, data: bytes, /) -> int:
@@ -432,6 +523,7 @@ class _SnapshotWriter:
             if len(self._buffer) >= _WRITE_BYTES:
                 self.flush()
             return len(data)
+        self._write_header(data)
         self.flush()
         view = memoryview(data)
         for start in range(0, len(data), _WRITE_BYTES):
@@ -439,7 +531,16 @@ class _SnapshotWriter:
                 self._sink.write(bytes(view[start : start + _WRITE_BYTES]))
         return len(data)
 
+    def _write_header(self, following: bytes = b"") -> None:
+        header, self.header = self.header, None
+        size = len(SESSION_PREFIX)
+        if header == b"" and (self._buffer[:size] + following[:size]).startswith(SESSION_PREFIX):
+            header = file_header(b"")  # otherwise the data would be read as a header
+        if header:
+            self._sink.write(header)
+
     def flush(self) -> None:
+        self._write_header()
         data, self._buffer = self._buffer, bytearray()
         if data:
             self._sink.write(bytes(data))

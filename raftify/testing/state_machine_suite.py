@@ -13,7 +13,7 @@ from io import BytesIO
 from typing import cast
 
 from raftify.errors import RejectEntry
-from raftify.node.state_machine_runner import Rejection
+from raftify.sessions import Rejection
 from raftify.state_machine import AbstractStateMachine, StreamingStateMachine
 from raftify.testing.subprocess_env import class_reference, subprocess_environment
 

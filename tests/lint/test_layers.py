@@ -21,11 +21,12 @@ LAYERS: list[set[str]] = [
     {"core"},
     {"wire"},
     {"peers", "state_machine"},
-    {"records", "config"},
+    {"records", "config", "sessions"},
     {"storage", "transport"},
     {"node", "client"},
     {"join_leave", "leader_tasks", "wait"},
     {"raft"},
+    {"model"},
     {"cli", "testing"},
 ]
 #: The packages that may import each third-party library.
@@ -34,6 +35,7 @@ USERS = {
     "google": {"wire"},
     "cryptography": {"transport"},
     "lmdb": {"storage"},
+    "msgspec": {"model"},
     "rocksdict": {"storage"},
     "pytest": {"testing"},
     "uvloop": {"event_loop"},

@@ -105,6 +105,7 @@ class RunningApplier:
             self._on_applied,
             self._on_restored,
             self._on_command,
+            lambda index: pytest.fail(f"entry {index} failed"),
             logging.getLogger("test"),
         )
         self.task = asyncio.create_task(self.applier.run())

@@ -20,6 +20,7 @@ from raftify.errors import (
     is_retryable,
 )
 from raftify.peers import MAX_FEATURE_LEVEL, Membership
+from raftify.sessions import OPEN_ENTRY
 from raftify.testing.simulation import SimulatedCluster
 from raftify.transport.handshake import (
     MAX_PROTOCOL_KEY,
@@ -177,3 +178,14 @@ def test_an_old_client_may_call_but_an_old_node_may_not_join() -> None:
 
 def test_a_call_that_a_node_does_not_have_is_sent_to_another_node() -> None:
     assert is_retryable(CallNotImplemented())
+
+
+@simulated()
+async def test_sessions_need_level_1(cluster: SimulatedCluster) -> None:
+    leader, session = await cluster.leader(), cluster.client().session()
+    with pytest.raises(UnsupportedFeatureLevel, match="sessions need"):
+        await session.propose(b"a")
+    rejected, result = await leader.raft.propose_many([OPEN_ENTRY, b"a"])
+    assert (type(rejected), result) == (UnsupportedFeatureLevel, b"a:1")
+    await leader.raft.raise_feature_level()
+    assert await session.propose(b"a") == b"a:2"

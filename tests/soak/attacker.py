@@ -26,7 +26,7 @@ from raftify.transport.handshake import (
     rejection_proof,
     sender_proof,
 )
-from raftify.transport.rpc_errors import Context, abort, final_status, typed_error_in
+from raftify.transport.rpc_errors import RpcContext, abort, final_status, typed_error_in
 from raftify.transport.tls import server_credentials
 from raftify.wire import codec
 from raftify.wire import raft_service_pb2 as pb
@@ -77,7 +77,7 @@ class Attacker:
         """Answer all streams to this node's address with NodeRemoved. Yield their number by id."""
         callers: Counter[int] = Counter()
 
-        async def reject(_requests: object, context: Context) -> None:
+        async def reject(_requests: object, context: RpcContext) -> None:
             handshake = read_handshake(context.invocation_metadata())
             callers[handshake.from_id] += 1
             error = NodeRemoved(f"{FORGED}: delete your data", acked_by_quorum=True)

@@ -33,6 +33,8 @@ _MAX_READS: Final = 12
 #: Seconds until such a write takes effect anyway, because the core did not read the log often
 #: enough. This is about the time between two steps.
 _MAX_READ_WAIT: Final = 0.0005
+#: The Unix time at which each simulation begins: 2030-01-01.
+_WALL_CLOCK_START: Final = 1_893_456_000
 
 
 class Hooks(Protocol):
@@ -51,6 +53,9 @@ class Hooks(Protocol):
 class InstrumentedNode(RaftNode[Machine_co]):
     """The real `RaftNode`. Reports the events of its core and its state machine to `hooks`."""
 
+    #: Seconds by which the wall clock of this process is wrong.
+    wall_clock_offset = 0.0
+
     def __init__(self, hooks: Hooks, **parts: Any) -> None:
         self._hooks = hooks
         super().__init__(**parts)
@@ -66,6 +71,9 @@ class InstrumentedNode(RaftNode[Machine_co]):
         return self.context.activity.last_contact_seconds(
             node_id, asyncio.get_running_loop().time()
         )
+
+    def _wall_clock(self) -> float:
+        return _WALL_CLOCK_START + self.wall_clock_offset + asyncio.get_running_loop().time()
 
     def _create_raw_node(self, log: WriteBehindLog) -> RawNode:
         return _InstrumentedRawNode(self._hooks, self._raft_config(), log, self.random)

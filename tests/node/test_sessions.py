@@ -1,0 +1,165 @@
+"""Sessions and the replicated clocks with a hand-written state machine (decision 28)."""
+
+from __future__ import annotations
+
+import asyncio
+import io
+from typing import Any
+
+import pytest
+
+from raftify import sessions
+from raftify.errors import (
+    DeadlineExceeded,
+    NoLeader,
+    OutcomeUnknown,
+    RejectEntry,
+    SessionExpired,
+    StorageCorrupted,
+)
+from raftify.sessions import (
+    OPEN_ENTRY,
+    REQUEST,
+    SESSION_PREFIX,
+    SessionTable,
+    file_header,
+    split_snapshot,
+)
+from raftify.testing.simulation import SimulatedCluster, SimulatedNode
+from tests.integration.machines import Tally
+from tests.regressions.simulation import follower, simulated, tally
+
+
+def table(node: SimulatedNode) -> SessionTable:
+    return node.runtime._runner.sessions
+
+
+def request(session_id: bytes, number: int, lowest: int = 0) -> bytes:
+    return REQUEST.pack(SESSION_PREFIX, int.from_bytes(session_id), number, lowest) + b"a"
+
+
+@pytest.mark.parametrize("caller", ["client", "follower"])
+@simulated()
+async def test_a_lost_response_leads_to_the_first_result(
+    cluster: SimulatedCluster, caller: str
+) -> None:
+    leader, other = await cluster.leader(), await follower(cluster)
+    session = cluster.client().session() if caller == "client" else other.raft.session()
+    assert await other.call(lambda _: session.propose(b"a")) == b"a:1"
+    leader.stall(disk=False)
+    calls = asyncio.gather(*(other.call(lambda _: session.propose(b"a")) for _ in range(5)))
+    await cluster.until(lambda: tally(other).counts.total() == 6)
+    leader.crash()
+    assert sorted(await calls) == [b"a:%d" % i for i in range(2, 7)]
+    assert await other.call(lambda _: session.propose(b"a")) == b"a:7"
+    assert [len(s.results) for s in table(await cluster.leader())._sessions.values()] == [1]
+    other.crash()  # the client runs in its process
+
+
+@simulated(snapshot_keep_entries=0)
+async def test_snapshots_contain_the_sessions(cluster: SimulatedCluster) -> None:
+    leader, late = await cluster.leader(), await follower(cluster)
+    await late.stop()
+    session = await leader.raft.propose(OPEN_ENTRY)
+    await leader.raft.propose_many([request(session, 0), request(session, 1, 1)])
+    await leader.raft.purge_log(await leader.raft.make_snapshot())
+    late.start()
+    await cluster.converge()
+    await leader.raft.transfer_leader(late.id)
+    assert await late.raft.propose(request(session, 1)) == b"a:2"
+    with pytest.raises(OutcomeUnknown, match="no longer stored"):
+        await late.raft.propose(request(session, 0))
+    assert (tally(late).restored, tally(late).counts.total()) == (1, 2)
+
+
+@simulated(1, tick_interval=1)
+async def test_a_retry_after_the_expiry_is_not_applied(cluster: SimulatedCluster) -> None:
+    node = await cluster.leader()
+    session = cluster.client(name="caller").session()
+    await session.propose(b"a")
+    node.apply_latency = 1
+    call = asyncio.create_task(session.propose(b"a", timeout=2000))
+    await cluster.until(lambda: tally(node).counts.total() == 2)
+    cluster.network.isolate("caller")
+    node.crash()
+    node.start()
+    vars(node.runtime)["wall_clock_offset"] = 86_400
+    await asyncio.sleep(595)
+    assert len(table(node)) == 1
+    await asyncio.sleep(130)
+    assert len(table(node)) == 0
+    cluster.heal()
+    with pytest.raises(SessionExpired):
+        await call
+    assert await session.propose(b"a") == b"a:3"
+
+
+@simulated()
+async def test_only_a_request_that_was_not_sent_is_rejected(cluster: SimulatedCluster) -> None:
+    leader = await cluster.leader()
+    session = leader.raft.session()
+    await leader.call(lambda _: session.propose(b"a"))
+    cluster.network.isolate(leader.name)
+    with pytest.raises(DeadlineExceeded, match="once or never"):
+        await leader.call(lambda _: session.propose(b"a"))
+    with pytest.raises(NoLeader):
+        await leader.call(lambda _: session.propose(b"a"))
+
+
+@simulated(1)
+async def test_limits_and_invalid_headers(
+    cluster: SimulatedCluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(sessions, "_MAX_SESSIONS", 8)
+    node = await cluster.leader()
+    ids = [await node.raft.propose(OPEN_ENTRY) for _ in range(9)]
+    with pytest.raises(SessionExpired):
+        await node.raft.propose(request(ids[0], 0))
+    with pytest.raises(RejectEntry, match="reserved"):
+        await node.raft.propose(SESSION_PREFIX + b"short")
+    forged_time = SESSION_PREFIX + b"\xff" * 17 + sessions.CLOCK_ENTRY[25:]
+    await node.raft.propose_many([forged_time] * 2)
+    assert await node.raft.propose(request(ids[-1], 1 << 63, 1 << 63)) == b"a:1"
+
+
+class Imitator(Tally):
+    def snapshot(self) -> Any:
+        return file_header(b"no table")
+
+    def restore(self, data: bytes) -> Any:
+        self.restored += data == self.snapshot()
+
+
+@simulated(1, machine=Imitator)
+async def test_a_snapshot_can_begin_with_any_bytes(cluster: SimulatedCluster) -> None:
+    node = await cluster.leader()
+    await node.raft.make_snapshot()
+    await node.stop()
+    node.start()
+    assert tally(await cluster.leader()).restored == 1
+
+
+@simulated(1, invariants=False)  # the results of stored entries are not known
+async def test_a_persistent_state_machine_gets_no_duplicate(cluster: SimulatedCluster) -> None:
+    node = await cluster.leader()
+    session = await node.raft.propose(OPEN_ENTRY)
+    await node.raft.propose(request(session, 0))
+    await node.raft.make_snapshot()
+    await node.raft.propose(request(session, 1))
+    stored = node.machine.entry_index
+    await node.stop()
+    cluster.make_machine = type("Persistent", (Tally,), {"applied_index": lambda _: stored})
+    node.start()
+    assert await node.raft.propose(request(session, 0)) == b"a:1"
+    with pytest.raises(OutcomeUnknown, match="no longer stored"):
+        await node.raft.propose(request(session, 1))
+    assert tally(node).counts.total() == 0
+
+
+def test_the_state_machine_sees_only_its_part_of_a_file() -> None:
+    data = file_header(b"table") + bytes(200_000) + b"end"
+    found, rest = split_snapshot(io.BytesIO(data))
+    assert (found, rest.tell(), rest.seek(-3, io.SEEK_END)) == (b"table", 0, 200_000)
+    assert (rest.seek(199_999), rest.read()) == (199_999, b"\x00end")
+    with pytest.raises(StorageCorrupted):
+        split_snapshot(io.BytesIO(data.replace(b"table", b"cable")))
