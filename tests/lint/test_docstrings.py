@@ -14,6 +14,7 @@ import raftify
 
 #: Coroutines that raise only the exceptions that their class documents.
 _WITHOUT_RAISES = {
+    "Client.close",
     "Raft.quit",
     "RaftServiceClient.close",
     "RaftServiceClient.create_snapshot",

@@ -1,0 +1,171 @@
+"""StateCaller: `call` and `read`, which `Node` and `Client` have in common."""
+
+from __future__ import annotations
+
+import asyncio
+import copy
+import inspect
+from collections.abc import Callable
+from typing import Any, Concatenate, Final, Generic, ParamSpec, Self, TypeVar, cast
+
+from msgspec import msgpack
+
+from raftify.client import RaftServiceClient
+from raftify.client.arguments import check_bool, seconds
+from raftify.client.session import Session
+from raftify.config import Config
+from raftify.errors import (
+    CommandFailed,
+    ConfigError,
+    LocalApplyPending,
+    NodeStopped,
+    RejectEntry,
+)
+from raftify.model.results import NOT_ENABLED, NOT_STARTED, decode_result
+from raftify.model.state import S, definition_of
+from raftify.raft import Raft
+
+P = ParamSpec("P")
+R = TypeVar("R")
+
+#: Seconds between the attempts of a new command. The leader may be about to enable it.
+_DELAYS: Final = (0.02, 0.1, 0.3, 0.6, 1.0)
+
+
+class StateCaller(Generic[S]):
+    """Sends the commands and queries of a `State` class through a node or a client."""
+
+    #: Has the connection, also for the copies that `with_options` returns.
+    _origin: Self
+
+    def __init__(self, state: type[S], config: Config | None = None) -> None:
+        self._definition = definition_of(state)
+        self._config = Config() if config is None else config
+        if not isinstance(self._config, Config):
+            raise ConfigError(f"config must be a Config, not {type(config).__name__}")
+        self._commands = self._definition.by_function(self._definition.commands)
+        self._queries = self._definition.by_function(self._definition.queries)
+        self._timeout: float | None = None
+        self._is_stale = False
+        self._origin = cast("Any", self)
+        self._connection: tuple[Raft | RaftServiceClient, Session] | None = None
+
+    def _connect(self, target: Raft | RaftServiceClient) -> None:
+        self._origin._connection = (target, target.session())
+
+    def _connected(self) -> tuple[Raft | RaftServiceClient, Session]:
+        if self._origin._connection is None:
+            raise NodeStopped("the node is not running: use it inside its `with` block")
+        return self._origin._connection
+
+    def with_options(self, *, timeout: float | None = None, stale: bool | None = None) -> Self:
+        """Return a view of this object with other options. It needs no `with` block.
+
+        Args:
+            timeout: seconds for each call or read; by default `Config.proposal_timeout`.
+            stale: `read` uses one member's state without asking the leader, so it works without a
+                majority. That member is the node itself, or the first one in a client's `cluster`.
+
+        Raises:
+            ConfigError: an argument is invalid.
+        """
+        view = copy.copy(self)
+        if timeout is not None:
+            view._timeout = seconds(timeout, 0)
+        if stale is not None:
+            view._is_stale = check_bool("stale", stale)
+        return view
+
+    async def call(
+        self, command: Callable[Concatenate[S, P], R], /, *args: P.args, **kwargs: P.kwargs
+    ) -> R:
+        """Run a `command` on all members, and return its result.
+
+            left = await node.call(Bank.transfer, "ann", "bob", 5)
+
+        The call is repeated after a failure of the leader, but the command runs only once (thesis
+        section 6.3). When a node's call returns, the node's own state contains the change. If the
+        call is cancelled, the command may still run.
+
+        Raises:
+            Exception: one of the command's `raises`.
+            CommandFailed: the command raised another exception.
+            ConfigError: an argument is invalid. Nothing was sent.
+            Rejected: the command did not run, for example with NoLeader or UnsupportedCommand.
+            OutcomeUnknown: no result within the timeout. The command runs once or never.
+            LocalApplyPending: the command has run, but not yet on this node. It has the result.
+            NodeStopped: the node is not running. A pending command may still run.
+        """
+        try:
+            method = self._commands[command]
+        except (KeyError, TypeError):
+            raise ConfigError(
+                f"`call` needs a method of {self._definition.name} with @command, not "
+                f"{command!r:.60}. Pass it as {self._definition.name}.method, without parentheses"
+            ) from None
+        data = method.encode_call(args, kwargs)
+        _, session = self._origin._connection or self._connected()
+        start = asyncio.get_running_loop().time()
+        try:
+            result = await session.propose(data, timeout=self._timeout)
+            if result in (NOT_STARTED, NOT_ENABLED):
+                result = await self._repeat(session, data, result, start)
+        except RejectEntry as error:
+            raise CommandFailed(str(error)) from None
+        except LocalApplyPending as error:
+            error.result = decode_result(error.result, method, self._definition)
+            raise
+        value: R = decode_result(result, method, self._definition)
+        return value
+
+    async def _repeat(self, session: Session, data: bytes, result: bytes, start: float) -> bytes:
+        """Propose a command again that the cluster's schema did not contain."""
+        loop, attempt = asyncio.get_running_loop(), 0
+        deadline = start + (self._timeout or self._config.proposal_timeout)
+        while result == NOT_STARTED or (result == NOT_ENABLED and attempt < len(_DELAYS)):
+            delay = _DELAYS[min(attempt, len(_DELAYS) - 1)]
+            if loop.time() + 2 * delay > deadline:
+                break
+            await asyncio.sleep(delay)
+            result = await session.propose(data, timeout=max(deadline - loop.time(), 0.001))
+            attempt += 1
+        return result
+
+    async def read(
+        self, query: Callable[Concatenate[S, P], R], /, *args: P.args, **kwargs: P.kwargs
+    ) -> R:
+        """Run a function that only reads the state, and return a copy of its result.
+
+            balance = await client.read(Bank.balance, "ann")            # a method with @query
+            total = await node.read(lambda bank: sum(bank.accounts.values()))   # only on a node
+
+        The read is linearizable: it sees all commands that returned before it began (thesis section
+        6.4). No command runs at the same time, so keep the function short. Cancelling the read does
+        not interrupt the function.
+
+        Raises:
+            Exception: one of the query's `raises`, or any exception of a function without @query.
+            QueryFailed: the query raised another exception.
+            ConfigError: an argument is invalid, or a client got a function without @query.
+            NoLeader, DeadlineExceeded: no response within the timeout.
+            NodeStopped: the node is not running.
+        """
+        if not callable(query) or inspect.iscoroutinefunction(query):
+            raise ConfigError(f"`read` needs a plain function of the state, not {query!r:.60}")
+        key = query if inspect.isfunction(query) else None
+        if key in self._commands:
+            raise ConfigError(f"{self._commands[key].label} is a command: use `call`")
+        method = self._queries.get(key)
+        if method is None:
+            return await self._read_function(lambda state: query(state, *args, **kwargs))
+        data = msgpack.encode((method.name, method.encode_each(args, kwargs)))
+        response = await self._connected()[0].query(
+            data, stale=self._is_stale, timeout=self._timeout
+        )
+        value: R = decode_result(response, method, self._definition)
+        return value
+
+    async def _read_function(self, function: Callable[[S], R]) -> R:
+        raise ConfigError(
+            f"a client cannot send a function: add a method with @query to {self._definition.name}"
+        )

@@ -1,0 +1,117 @@
+"""Definition and Schema: the contents of a `State` class, and the part that a cluster uses."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any, Final
+
+from msgspec import Struct
+
+from raftify.errors import ConfigError
+from raftify.model.hints import HintChecker, field_names
+from raftify.model.methods import Marker, Method
+
+#: Replaces the name of the `State` class in schemas and snapshots, so that it can be renamed.
+ROOT: Final = ""
+
+
+class Schema(Struct, frozen=True):
+    """Describes a version of a class. The replicated state has the one that all members support.
+
+    Attributes:
+        version: that of the last migration, or 1. It is 0 until a new cluster has a schema.
+        fields: by the name of each class in the state.
+        commands: the parameters by `Method.key`. A cluster also keeps earlier keys of a command.
+    """
+
+    version: int
+    fields: dict[str, list[str]]
+    commands: dict[str, list[str]]
+
+    def includes(self, other: Schema) -> bool:
+        """Return True if the cluster with this schema uses everything in `other`."""
+        is_equal = self.version == other.version and self.fields == other.fields
+        return is_equal and other.commands.keys() <= self.commands.keys()
+
+    def names(self) -> set[str]:
+        """Return the fields and commands, for messages."""
+        return {f"command {command_name(key)}" for key in self.commands} | {
+            f"field {owner}.{name}" if owner else f"field {name}"
+            for owner, names in self.fields.items()
+            for name in names
+        }
+
+
+NO_SCHEMA: Final = Schema(0, {}, {})
+
+
+def command_name(key: str) -> str:
+    return key.partition(":")[0]
+
+
+class Definition:
+    """The fields, commands, queries and migrations of the class `kind`.
+
+    Raises:
+        ConfigError: the class cannot be replicated.
+        NameError: a type hint contains a name that is not defined.
+    """
+
+    def __init__(self, kind: type) -> None:
+        self.kind = kind
+        self.name = kind.__name__
+        self.commands: dict[str, Method] = {}
+        self.queries: dict[str, Method] = {}
+        self.migrations: dict[int, Callable[[Any], object]] = {}
+        checker = HintChecker()
+        checker.describe(kind, self.name)
+        in_state, checker.is_state = {*checker.classes.values()}, False
+        attributes = {n: v for base in reversed(kind.__mro__) for n, v in vars(base).items()}
+        for name, value in attributes.items():
+            if isinstance(marker := getattr(value, "_raftify_marker", None), Marker):
+                if value._raftify_function is not value:
+                    raise ConfigError(
+                        f"@{marker.kind} must be the first decorator of {self.name}.{name}"
+                    )
+                self._add(name, marker, checker)
+        #: The user's classes by name.
+        self.classes = {ROOT if c is kind else name: c for name, c in checker.classes.items()}
+        self.schema = Schema(
+            max(self.migrations, default=1),
+            {
+                name: sorted(names)
+                for name, found in self.classes.items()
+                if found in in_state and (names := field_names(found)) is not None
+            },
+            {method.key: [*method.parameters] for method in self.commands.values()},
+        )
+
+    def _add(self, name: str, marker: Marker, checker: HintChecker) -> None:
+        if marker.kind != "migration":
+            methods = self.commands if marker.kind == "command" else self.queries
+            methods[name] = Method(self.name, name, marker, checker)
+        elif self.migrations.setdefault(marker.version, marker.function) is not marker.function:
+            raise ConfigError(f"{self.name} has two migrations to version {marker.version}")
+
+    def by_function(self, methods: dict[str, Method]) -> dict[object, Method]:
+        """Return `methods` by the functions that callers pass, also those of base classes."""
+        return {
+            vars(base)[name]: method
+            for base in self.kind.__mro__
+            for name, method in methods.items()
+            if name in vars(base)
+        }
+
+    def check_supports(self, schema: Schema) -> None:
+        """Raise ConfigError if this class would lose data of a cluster that uses `schema`."""
+        own = self.schema
+        if own.version < schema.version:
+            raise ConfigError(
+                f"the cluster uses version {schema.version} of {self.name}, but this program has "
+                f"version {own.version}: install the newer program"
+            )
+        if own.version == schema.version and (missing := schema.names() - own.names()):
+            raise ConfigError(
+                f"{self.name} lacks names that the cluster uses: {', '.join(sorted(missing))}. "
+                "Install the newer program. To remove or rename them, see docs/guide/versions.md"
+            )

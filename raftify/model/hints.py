@@ -1,0 +1,134 @@
+"""Checks the type hints of a `State` class, and finds the user's classes in them."""
+
+from __future__ import annotations
+
+from collections import Counter, OrderedDict, abc, defaultdict, deque
+from dataclasses import fields, is_dataclass
+from datetime import date, datetime, time, timedelta
+from decimal import Decimal
+from enum import Enum
+from types import NoneType, UnionType
+from typing import (
+    Any,
+    Final,
+    Literal,
+    TypeVar,
+    Union,
+    get_args,
+    get_origin,
+    get_type_hints,
+    is_typeddict,
+)
+from uuid import UUID
+
+from raftify.errors import ConfigError
+
+SCALARS: Final = (
+    NoneType,
+    bool,
+    int,
+    float,
+    str,
+    bytes,
+    bytearray,
+    datetime,
+    date,
+    time,
+    timedelta,
+    UUID,
+    Decimal,
+)
+CONTAINERS: Final = (list, tuple, dict, set, frozenset)
+#: Containers that the state can have, but arguments and results cannot.
+STATE_CONTAINERS: Final = (deque, defaultdict, OrderedDict, Counter)
+_ABSTRACT: Final = (abc.Sequence, abc.Mapping, abc.Set, abc.Collection)
+
+
+def field_names(kind: type) -> tuple[str, ...] | None:
+    """Return the fields of a dataclass or a named tuple, and None for other classes."""
+    if is_dataclass(kind):
+        return tuple(field.name for field in fields(kind))
+    return getattr(kind, "_fields", None) if issubclass(kind, tuple) else None
+
+
+class HintChecker:
+    """Collects the dataclasses, named tuples and enums of hints in `classes`, by their names.
+
+    The names have no module, because a script has the module `__main__` only when it is run.
+    """
+
+    def __init__(self) -> None:
+        self.classes: dict[str, type] = {}
+        #: True while the fields of the state are checked.
+        self.is_state = True
+        self._path: list[object] = []
+
+    def describe(self, hint: Any, place: str) -> str:
+        """Return a text that changes if `hint` accepts other values, but not with its spelling.
+
+        Args:
+            place: names the field or the parameter in error messages.
+
+        Raises:
+            ConfigError: the type is not supported.
+            NameError: a name in the hint is not defined.
+        """
+        if hint in self._path:
+            return "recursion"
+        self._path.append(hint)
+        try:
+            return self._describe(NoneType if hint is None else hint, place)
+        finally:
+            self._path.pop()
+
+    def _describe(self, hint: Any, place: str) -> str:
+        kind = get_origin(hint) or hint
+        if kind is Literal:
+            return "|".join(sorted(map(ascii, get_args(hint))))
+        if kind is Any or kind is ... or isinstance(kind, TypeVar):
+            return "..." if kind is ... else "any"
+        if kind in (Union, UnionType):
+            return "|".join(sorted(self.describe(item, place) for item in get_args(hint)))
+        # `NewType` has the first attribute, and the `type` statement of Python 3.12 the second.
+        if alias := getattr(kind, "__supertype__", None) or getattr(kind, "__value__", None):
+            name = self.describe(alias, place)
+        else:
+            name = self._describe_class(kind, place)
+        items = ",".join(self.describe(item, place) for item in get_args(hint))
+        return f"{name}[{items}]" if items else name
+
+    def _describe_class(self, kind: Any, place: str) -> str:
+        if kind in (*SCALARS, *CONTAINERS, *_ABSTRACT):
+            return str(kind.__name__)
+        if kind in STATE_CONTAINERS:
+            if not self.is_state:
+                raise ConfigError(
+                    f"{place} has the type {kind.__name__}, which only the fields of the state "
+                    "can have: use a list or a dict"
+                )
+            return str(kind.__name__)
+        if isinstance(kind, type) and issubclass(kind, Enum):
+            self._add(kind)
+            return "|".join(sorted(ascii(member.value) for member in kind))
+        names = field_names(kind) if isinstance(kind, type) else None
+        if names is not None:
+            self._add(kind)
+        elif not is_typeddict(kind):
+            raise ConfigError(
+                f"{place} has the type {getattr(kind, '__name__', kind)}, which cannot be "
+                "replicated. Use numbers, strings, bytes, dates and times, UUID, Decimal, enums, "
+                "dataclasses and the standard containers"
+            )
+        hints = get_type_hints(kind)
+        parts = [
+            f"{name}:{self.describe(hints.get(name, Any), f'{kind.__name__}.{name}')}"
+            for name in (hints if names is None else names)
+        ]
+        return f"({','.join(parts)})"
+
+    def _add(self, kind: type) -> None:
+        if (other := self.classes.setdefault(kind.__name__, kind)) is not kind:
+            raise ConfigError(
+                f"the modules {other.__module__} and {kind.__module__} both have a class "
+                f"{kind.__name__}. Snapshots identify a class by its name: rename one of them"
+            )

@@ -1,0 +1,142 @@
+"""LocalCaller: reads and watches in the process of a member."""
+
+from __future__ import annotations
+
+import asyncio
+import copy
+import itertools
+import logging
+import secrets
+from collections.abc import AsyncGenerator, Callable
+from functools import partial
+from typing import cast
+
+from raftify.client.arguments import check_int
+from raftify.config import Config
+from raftify.errors import ConfigError, DeadlineExceeded, NodeStopped
+from raftify.model.caller import R, StateCaller
+from raftify.model.changes import Change
+from raftify.model.replica import Replica
+from raftify.model.state import S
+from raftify.model.upgrades import upgrade_cluster
+from raftify.raft import Raft
+
+
+class LocalCaller(StateCaller[S]):
+    """`Node` without its start and stop, so that the simulation can use it, too."""
+
+    def __init__(self, state: type[S], config: Config | None = None) -> None:
+        super().__init__(state, config)
+        # Other processes can send queries, too, and must not run the functions of this one.
+        self._secret = secrets.token_bytes(16)
+        self._numbers = itertools.count()
+        self._watches = _Watches()
+
+    def _attach(self, raft: Raft[Replica[S]], logger: logging.Logger) -> None:
+        """Use `raft` from now on. Call this on its event loop."""
+        self._connect(raft)
+        self._origin._watches = _Watches()
+        raft.on_leader_change(partial(upgrade_cluster, raft, logger))
+
+    @property
+    def raft(self) -> Raft[Replica[S]]:
+        """The framework's node, for metrics, membership changes and `on_leader_change`.
+
+        Raises:
+            NodeStopped: the node was not started.
+        """
+        return cast("Raft[Replica[S]]", self._connected()[0])
+
+    async def _read_function(self, function: Callable[[S], R]) -> R:
+        def read(replica: Replica[S]) -> R:
+            value = function(replica.state)
+            try:
+                return copy.deepcopy(value)
+            except TypeError as error:
+                raise ConfigError(
+                    "the result of a read must be copied, because commands continue: return a "
+                    f"list instead of a view or a generator ({error})"
+                ) from None
+
+        return await self._on_replica(read, stale=self._is_stale)
+
+    async def _on_replica(self, function: Callable[[Replica[S]], R], *, stale: bool) -> R:
+        """Run `function` between two commands, on the state machine's thread."""
+        raft = self.raft
+        replica, values, errors = raft.state_machine(), list[R](), list[BaseException]()
+
+        def run() -> None:
+            try:
+                values.append(function(replica))
+            except BaseException as error:  # noqa: BLE001 - raised below
+                errors.append(error)
+
+        key = self._secret + next(self._numbers).to_bytes(8)
+        replica.local_reads[key] = run
+        try:
+            await raft.query(key, stale=stale, timeout=self._timeout)
+        finally:
+            del replica.local_reads[key]
+        if errors:
+            raise errors.pop()
+        return values[0]
+
+    def watch(self, *, after: int | None = None) -> AsyncGenerator[Change, None]:
+        """Iterate over the commands that this node applies, in their order and without gaps.
+
+            async for change in node.watch():
+                print(change.index, change.command, change.arguments)
+
+        The iteration ends when the node stops. A slow reader does not delay the node, which keeps
+        8 to 16 MiB of recent changes in memory: about 30,000 small ones or more.
+
+        Args:
+            after: the index of a `Change` from any member, or `context().index` of a read. By
+                default, the watch begins after the last change that this node has at the call.
+
+        Raises:
+            ChangesLost: during the iteration, if the node no longer has the next change, or has
+                received it in a snapshot.
+            ConfigError: `after` is not an index.
+            NodeStopped: the node was not started.
+        """
+        last_index = self.raft.state_machine().changes.last_index
+        return self._changes(
+            last_index if after is None else check_int("after", after), self._origin._watches
+        )
+
+    async def _changes(self, index: int, watches: _Watches) -> AsyncGenerator[Change, None]:
+        loop = asyncio.get_running_loop()
+
+        def read(replica: Replica[S]) -> list[Change]:
+            replica.changes.on_change = partial(loop.call_soon_threadsafe, watches.wake)
+            return replica.changes_after(index)
+
+        while not watches.have_ended:
+            changed = watches.changed
+            try:
+                changes = await self._on_replica(read, stale=True)
+            except DeadlineExceeded:
+                continue  # for example, during a long snapshot
+            except NodeStopped:
+                return
+            for change in changes:
+                index = change.index
+                yield change
+            if not changes:
+                await changed.wait()
+
+    def _end_watches(self) -> None:
+        """End all current watches, and further ones until the next start."""
+        self._origin._watches.have_ended = True
+        self._origin._watches.wake()
+
+
+class _Watches:
+    def __init__(self) -> None:
+        self.have_ended = False
+        self.changed = asyncio.Event()
+
+    def wake(self) -> None:
+        self.changed.set()
+        self.changed = asyncio.Event()

@@ -1,0 +1,112 @@
+"""`Node`: runs a member of a cluster that replicates a `State` class."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import os
+from collections.abc import AsyncIterator, Iterable
+from contextlib import AbstractAsyncContextManager, asynccontextmanager, suppress
+from functools import partial
+from types import TracebackType
+from typing import Literal, Self
+
+from raftify.config import Config
+from raftify.errors import ConfigError
+from raftify.model.local import LocalCaller
+from raftify.model.replica import Replica
+from raftify.model.state import S
+from raftify.raft import Raft
+from raftify.text import line_logger
+
+
+class Node(LocalCaller[S]):
+    """A member of a cluster, with its own replica of the class `state`.
+
+        async with Node(Bank, address=ME, cluster=CLUSTER, data_dir="data") as node:
+            await node.call(Bank.transfer, "ann", "bob", 5)
+
+    All members use the same code at every start; `Raft.open` describes the arguments and the
+    errors. The block is entered immediately, and calls wait for a leader until their timeout. If
+    the node fails, the block is cancelled and raises the error of the node.
+
+    Raises:
+        ConfigError: `state` cannot be replicated.
+    """
+
+    def __init__(
+        self,
+        state: type[S],
+        /,
+        *,
+        address: str,
+        cluster: str | Iterable[str],
+        data_dir: str | os.PathLike[str],
+        backend: Literal["lmdb", "rocksdb"] = "lmdb",
+        initial_size: int | None = None,
+        name: str | None = None,
+        create: bool = True,
+        rejoin: bool = False,
+        listen_address: str | None = None,
+        peer_address: str | None = None,
+        config: Config | None = None,
+    ) -> None:
+        super().__init__(state, config)
+        self._state = state
+        self._open = partial(
+            Raft.open, address=address, cluster=cluster, data_dir=data_dir, backend=backend,
+            initial_size=initial_size, name=name, create=create, rejoin=rejoin,
+            listen_address=listen_address, peer_address=peer_address, config=self._config,
+        )  # fmt: skip
+        self._block: AbstractAsyncContextManager[None] | None = None
+
+    async def __aenter__(self) -> Self:
+        if self._origin._block is not None:
+            raise ConfigError("this node is running already: enter its `with` block only once")
+        block = self._origin._block = self._run()
+        try:
+            await block.__aenter__()
+        except BaseException:
+            self._origin._block = None
+            raise
+        return self
+
+    async def __aexit__(
+        self,
+        kind: type[BaseException] | None,
+        error: BaseException | None,
+        traceback: TracebackType | None,
+    ) -> None:
+        block, self._origin._block = self._origin._block, None
+        assert block is not None
+        await block.__aexit__(kind, error, traceback)
+
+    @asynccontextmanager
+    async def _run(self) -> AsyncIterator[None]:
+        logger = line_logger(logging.getLogger("raftify"))
+        async with self._open(Replica(self._state, logger)) as raft:
+            self._attach(raft, logger)
+            watching = asyncio.create_task(self._end_watches_at_stop())
+            try:
+                yield
+            finally:
+                watching.cancel()
+                self._end_watches()
+
+    async def _end_watches_at_stop(self) -> None:
+        """The node can stop inside the block, for example with `raft.leave`."""
+        with suppress(Exception):  # the block raises it
+            await self.raft.wait_until_stopped()
+        self._end_watches()
+
+    async def ready(self, *, timeout: float | None = None) -> None:
+        """Wait until this node belongs to a cluster with a leader and has caught up.
+
+        Args:
+            timeout: seconds; by default `Config.snapshot_timeout`.
+
+        Raises:
+            DeadlineExceeded: not within `timeout`. The message says what the node waits for.
+            NodeStopped: the node is not running.
+        """
+        await self.raft.ready(timeout=timeout)

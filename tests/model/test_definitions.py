@@ -1,0 +1,209 @@
+"""Types of `State` classes, their snapshots and their checksums, without a cluster."""
+
+import os
+import pickle
+import subprocess
+import sys
+from collections import Counter, defaultdict, deque
+from collections.abc import Callable
+from dataclasses import dataclass, field
+from datetime import UTC, date, datetime, timedelta
+from decimal import Decimal
+from enum import Enum, Flag
+from pathlib import Path
+from typing import Any, Literal, NamedTuple, NewType, TypedDict
+from uuid import UUID
+from zoneinfo import ZoneInfo
+
+import pytest
+
+from examples.children import TOP
+from raftify import CommandFailed, State, command, context
+from raftify.errors import ConfigError
+from raftify.model import pickling
+from raftify.model.digest import digest_of, sample_digest
+from raftify.model.replica import Replica
+from raftify.model.results import decode_result
+from tests.model.states import Bank, started
+
+Colour = Enum("Colour", ["RED", "GREEN"])
+Access = Flag("Access", ["READ", "WRITE"])
+UserId = NewType("UserId", int)
+
+
+class Point(NamedTuple):
+    x: int
+    y: int
+
+
+class Options(TypedDict):
+    size: int
+
+
+@dataclass(frozen=True, slots=True)
+class Key:
+    name: str
+
+
+@dataclass
+class Tree:
+    children: "list[Tree]"
+
+
+def call(replica: Replica[Any], name: str, *args: object) -> Any:
+    method = replica.definition.commands[name]
+    return decode_result(replica.apply(method.encode_call(args, {})), method, replica.definition)
+
+
+def restored(replica: Replica[Any]) -> Any:
+    other: Replica[Any] = Replica(replica.definition.kind)
+    other.restore(replica.snapshot())
+    assert digest_of(other.state) == digest_of(replica.state)
+    return other.state
+
+
+def box_of(hint: Any) -> type[State]:
+    class Box(State):
+        items: list[hint] = field(default_factory=list)
+
+        @command
+        def put(self, item: hint) -> hint:
+            self.items.append(item)
+            return item
+
+    return Box
+
+
+@pytest.mark.parametrize(
+    ("hint", "value"),
+    [
+        (bytes, b"\x00\xff"),
+        (float, 1.5),
+        (int | None, None),
+        (Literal["a"], "a"),
+        (UserId, 7),
+        (datetime, datetime(2030, 1, 2, 3, 4, 5, 6, UTC)),
+        (date, date(2030, 1, 2)),
+        (timedelta, timedelta(days=-1, microseconds=1)),
+        (UUID, UUID(int=7)),
+        (Decimal, Decimal("1.10")),
+        (Colour, Colour.RED),
+        (Access, Access.READ | Access.WRITE),
+        (Point, Point(1, 2)),
+        (Options, {"size": 1}),
+        (set[Key], {Key("a"), Key("b")}),
+        (Tree, Tree([Tree([])])),
+        (dict[tuple[int, ...], Any], {(1, 2): {"a": [None]}}),
+    ],
+)
+def test_values_survive_a_call_and_a_snapshot(hint: Any, value: object) -> None:
+    replica = started(box_of(hint))
+    for copy in (call(replica, "put", value), restored(replica).items[0]):
+        assert (type(copy), copy) == (type(value), value)
+
+
+@pytest.mark.parametrize(
+    "hint", [Path, object, Callable[[], int], list[complex], Key | Tree, deque[int]]
+)
+def test_unsupported_types_fail_when_the_class_is_defined(hint: Any) -> None:
+    with pytest.raises(ConfigError, match=r"Box\.(items|put) has (the|a) type"):
+        box_of(hint)
+
+
+@pytest.mark.parametrize(
+    ("body", "message"),
+    [
+        ("x: int", "needs a default"),
+        ("x: list[int] = []", "default_factory"),
+        ("x = {}", "no type hint"),
+        ("@command\n def f(self, x): ...", "`x` of A.f has no type hint"),
+        ("@command\n def f(self, *x: int): ...", "use a list"),
+        ("@command\n async def f(self): ...", "without `async`"),
+        ("@command(raises=KeyError)\n def f(self): ...", "tuple of exception"),
+        ("@command(raises=(TimeoutError,))\n def f(self): ...", "differ between machines"),
+        ("@functools.cache\n @command\n def f(self): ...", "first decorator"),
+        ("@migration(version=1)\n def f(self): ...", "2 or higher"),
+    ],
+)
+def test_mistakes_in_a_class(body: str, message: str) -> None:
+    with pytest.raises(ConfigError, match=message):
+        exec(f"import functools\nfrom raftify import *\nclass A(State):\n {body}", {})
+
+
+@dataclass(slots=True)
+class Mixed(State):
+    queue: deque[Tree] = field(default_factory=lambda: deque(maxlen=5))
+    by_name: defaultdict[str, list[Tree]] = field(default_factory=lambda: defaultdict(list))
+    counts: Counter[str] = field(default_factory=Counter)
+    price: float = 0
+    other: Any = None
+
+    @command
+    def add(self, name: str) -> int:
+        tree = Tree([])
+        tree.children.append(tree)
+        self.queue.append(tree)
+        self.by_name[name].append(tree)
+        self.counts[name] = 1 << 100
+        self.other = context().now.astimezone(ZoneInfo("UTC"))
+        return self.counts[name]
+
+    @command
+    def leave(self) -> None:
+        sys.exit(3)
+
+
+def test_a_snapshot_keeps_shared_objects_and_exact_types() -> None:
+    replica = started(Mixed)
+    with pytest.raises(CommandFailed, match="has run, but its result cannot be encoded"):
+        call(replica, "add", "a")
+    with pytest.raises(CommandFailed, match="SystemExit"):
+        call(replica, "leave")
+    state = restored(replica)
+    assert state.queue[0] is state.by_name["a"][0] is state.queue[0].children[0]
+    assert (state.queue.maxlen, state.by_name["b"], type(state.price)) == (5, [], int)
+    assert state.counts == {"a": 1 << 100}
+    replica.state.other = Path()
+    with pytest.raises(ConfigError, match="Path, which cannot be replicated"):
+        replica.snapshot()
+
+
+@pytest.mark.parametrize("function", [os.system, eval, getattr, type])
+def test_a_snapshot_cannot_name_a_function(function: object) -> None:
+    with pytest.raises(ConfigError, match="not allowed"):
+        pickling.loads(pickle.dumps(function), started(Bank).definition)
+
+
+def test_a_large_state_is_written_in_small_parts() -> None:
+    class File(list[int]):
+        def write(self, data: bytes) -> int:
+            self.append(len(data))
+            return len(data)
+
+    replica, sizes = started(Bank), File()
+    replica.state.accounts = {str(i): i for i in range(200_000)}
+    replica.write_snapshot(sizes)
+    assert max(sizes) < 100_000 < sum(sizes) / 10
+
+
+def test_samples_cover_different_parts_of_a_large_state() -> None:
+    first = Bank({str(i): i for i in range(30_000)})
+    second = Bank({**first.accounts, "20000": 0})
+    assert {sample_digest(first, i) == sample_digest(second, i) for i in range(10)} == {True, False}
+
+
+def test_an_instance_is_an_ordinary_object() -> None:
+    bank = Bank({"ann": 3})
+    assert (bank.transfer("ann", "bob", 1), bank.balance("bob"), bank.lottery()[1]) == (2, 1, 0)
+    with pytest.raises(ConfigError, match="only available in a command"):
+        context()
+
+
+def test_the_codec_is_loaded_on_use_and_checksums_ignore_the_hash_seed() -> None:
+    program = (
+        "import sys, raftify; assert 'msgspec' not in sys.modules\n"
+        "from raftify.model.digest import digest_of; print(digest_of([set('abcdefgh')]).hex())"
+    )
+    environment = {**os.environ, "PYTHONHASHSEED": "12345"}
+    output = subprocess.check_output([sys.executable, "-c", program], cwd=TOP, env=environment)
+    assert output.decode().strip() == digest_of([set("abcdefgh")]).hex()

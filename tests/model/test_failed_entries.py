@@ -1,0 +1,164 @@
+"""The members agree on a command that fails only on some machines (decision 29)."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Iterator
+from dataclasses import field
+from typing import Any
+
+import pytest
+
+from raftify import CommandFailed, State, command
+from raftify.errors import DeadlineExceeded, StateMachineError
+from raftify.testing.simulation import SimulatedNode
+from raftify.testing.simulation.callers import SimulatedClient
+from tests.model.states import Members, replicated
+
+#: The machines on which `risky` fails.
+WEAK: list[SimulatedNode[Any]] = []
+
+
+@pytest.fixture(autouse=True)
+def _no_weak_machines() -> Iterator[None]:
+    yield
+    WEAK.clear()
+
+
+class Journal(State):
+    lines: list[str] = field(default_factory=list)
+
+    @command
+    def add(self, line: str) -> int:
+        self.lines.append(line)
+        return len(self.lines)
+
+    @command
+    def risky(self, error: str = "MemoryError") -> int:
+        self.add("begin")
+        if any(node.machine.state is self for node in WEAK):
+            raise {e.__name__: e for e in (MemoryError, RecursionError, OSError)}[error]
+        return self.add("end")
+
+
+@pytest.mark.parametrize("error", ["MemoryError", "RecursionError", "OSError"])
+@pytest.mark.parametrize("has_snapshot", [False, True])
+@replicated(Journal)
+async def test_a_command_that_fails_everywhere_has_no_effect(
+    members: Members, error: str, has_snapshot: bool
+) -> None:
+    WEAK[:] = leader, follower, _ = await members.roles()
+    await members.call(leader, Journal.add, "a")
+    for node in WEAK if has_snapshot else ():
+        await node.raft.make_snapshot()
+    results: Any = await asyncio.gather(
+        members.call(leader, Journal.add, "b"),
+        members.call(leader, Journal.risky, error),
+        members.call(leader, Journal.add, "c"),
+        return_exceptions=True,
+    )
+    before, failed, after = results
+    assert (before, type(failed), after) == (2, CommandFailed, 3)
+    assert str(failed) == f"Journal.risky raised {error}; the request had no effect"
+    await follower.raft.block_machines(["later than the skipped entry"])
+    WEAK.clear()
+    for node in members.callers:
+        await members.restart(node)
+    assert await members.state() == Journal(["a", "b", "c"])
+
+
+@pytest.mark.parametrize("weak", [[0], [1], [0, 1], [1, 2]])
+@replicated(Journal)
+async def test_a_command_that_succeeds_on_one_voter_takes_effect(
+    members: Members, weak: list[int]
+) -> None:
+    nodes = await members.roles()
+    WEAK[:] = [nodes[i] for i in weak]
+    for count in (2, 4):
+        assert await members.call(nodes[1], Journal.risky) == count
+    assert await members.state() == Journal(["begin", "end"] * 2)
+
+
+@replicated(Journal)
+async def test_reads_wait_for_the_decision(members: Members) -> None:
+    leader, follower, _ = await members.roles()
+    WEAK[:] = [follower]
+    await members.call(leader, Journal.risky)
+    await members.cluster.until(lambda: follower.machine.state.lines == ["begin"])
+    lines = await members.callers[follower].run(
+        lambda caller: caller.with_options(stale=True).read(lambda journal: journal.lines)
+    )
+    assert lines == ["begin", "end"]
+
+
+@pytest.mark.parametrize("has_snapshot", [False, True])
+@replicated(Journal, invariants=False)  # one member computes another result
+async def test_an_absent_member_undoes_a_skipped_command(
+    members: Members, has_snapshot: bool
+) -> None:
+    leader, weak, absent = await members.roles()
+    await members.call(leader, Journal.add, "a")
+    WEAK[:], leader.apply_latency = [leader, weak], 0.5
+    call = asyncio.create_task(members.call(leader, Journal.risky))
+    await members.cluster.until(lambda: "end" in absent.machine.state.lines)
+    members.cluster.network.isolate(absent.name)
+    if has_snapshot:
+        await absent.raft.make_snapshot()
+    with pytest.raises(CommandFailed, match="no effect"):
+        await call
+    members.cluster.heal()
+    assert await members.state() == Journal(["a"])
+
+
+@replicated(Journal)
+async def test_a_command_that_a_lost_leader_acknowledged_is_not_skipped(
+    members: Members, caplog: pytest.LogCaptureFixture
+) -> None:
+    leader, *others = await members.roles()
+    WEAK[:] = others
+    assert await members.call(leader, Journal.risky) == 2
+    leader.crash()
+    with pytest.raises(DeadlineExceeded):
+        await members.read(others[0], lambda journal: journal.lines)
+    assert f"the nodes [{leader.id}] may have applied and acknowledged it" in caplog.text
+    await members.restart(leader)
+    assert await members.state() == Journal(["begin", "end"])
+
+
+@replicated(Journal, 1)
+async def test_a_command_that_fails_only_in_a_replay_is_not_skipped(members: Members) -> None:
+    (node,) = await members.roles()
+    await members.call(node, Journal.risky)
+    WEAK[:] = [node]
+    await members.restart(node)
+    with pytest.raises(StateMachineError, match="may have been acknowledged"):
+        await node.outcome()
+    WEAK.clear()
+    await members.restart(node)
+    assert await members.state() == Journal(["begin", "end"])
+
+
+@pytest.mark.parametrize("seed", [0, 1, 63, 88])
+@replicated(Journal, invariants=False, snapshot_entries=7, snapshot_keep_entries=2)
+async def test_results_match_the_state_during_partitions(members: Members, seed: int) -> None:
+    cluster, nodes = members.cluster, await members.roles()
+    client, random, applied = (
+        SimulatedClient(Journal, cluster).with_options(timeout=100),
+        cluster.random,
+        0,
+    )
+    for _ in range(8):
+        WEAK[:] = random.sample(nodes, random.choice([1, 2, 3, 3]))
+        calls = asyncio.gather(
+            *(client.call(Journal.risky) for _ in range(3)), return_exceptions=True
+        )
+        await asyncio.sleep(random.random() * 0.02)
+        cluster.network.isolate(random.choice(nodes).name)
+        await asyncio.sleep(random.random() * 5)
+        cluster.heal()
+        results = [type(result) for result in await calls]
+        assert {*results} <= {int, CommandFailed}
+        applied += results.count(int)
+        assert await members.state() == Journal(["begin", "end"] * applied)
+        for node in nodes:  # the next round has other weak machines, which must not replay this one
+            await node.raft.make_snapshot()

@@ -1,0 +1,157 @@
+"""Several versions of a class in one simulated cluster."""
+
+from __future__ import annotations
+
+import asyncio
+from dataclasses import dataclass, field
+from uuid import UUID, uuid4
+
+import pytest
+
+from raftify import State, command, context, migration
+from raftify.errors import RejectEntry, StateMachineError, UnsupportedCommand
+from raftify.sessions import LEADER_HEADER
+from raftify.testing.simulation.callers import SimulatedClient
+from tests.model.states import Members, replicated
+
+
+class Old:
+    @dataclass
+    class User:
+        name: str
+
+
+@dataclass(slots=True)
+class User:
+    name: str
+    tags: list[str] = field(default_factory=list)
+
+
+class First(State):
+    users: list[Old.User] = field(default_factory=list)
+    origin: UUID = field(default_factory=uuid4)
+
+    @command
+    def add(self, name: str) -> int:
+        self.users.append(Old.User(name))
+        return context().version
+
+
+class Second(State):
+    users: list[User] = field(default_factory=list)
+    origin: UUID = field(default_factory=uuid4)
+    added: int = 0
+
+    @command
+    def add(self, name: str) -> int:
+        self.users.append(User(name, ["new"]))
+        self.added += 1
+        return context().version
+
+    @command
+    def pop(self) -> str:
+        return self.users.pop().name
+
+    @migration(version=2)
+    def mark_names(self) -> None:
+        for user in self.users:
+            user.name += "!"
+
+
+class WithTitle(First):
+    @command
+    def add(self, name: str, title: str = "Mx ") -> int:
+        return super().add(title + name)
+
+
+class WithField(First):
+    count: int = 0
+
+
+class Broken(First):
+    @migration(version=2)
+    def fail(self) -> None:
+        self.users.clear()
+        raise ValueError("a mistake")
+
+
+@replicated(First, state_check_interval=1, snapshot_keep_entries=0)
+async def test_a_rolling_upgrade(members: Members, caplog: pytest.LogCaptureFixture) -> None:
+    a, b, c = await members.roles()
+    await members.call(a, First.add, "a")
+    await a.raft.make_snapshot()
+    for node in (a, b):
+        await members.restart(node, Second)
+        assert await members.call(node, Second.add, "b") == 1
+    await c.stop()
+    with pytest.raises(UnsupportedCommand, match=r"Second\.pop .* All members must run"):
+        await members.call(a, Second.pop)
+    for node in (a, b):
+        await node.raft.purge_log(await node.raft.make_snapshot())
+    await members.restart(c)  # the old version reads a snapshot of the new one
+    assert await members.call(c, First.add, "c") == 1
+    await asyncio.sleep(3)
+    assert f"node {c.id} has another version" in caplog.text
+    await members.restart(c, Second)
+    assert await members.call(c, Second.pop) == "c!"
+    assert await SimulatedClient(First, members.cluster).call(First.add, "d") == 2
+    await asyncio.sleep(3)
+    state = await members.state()
+    assert (state.users, state.added) == (
+        [User("a!"), User("b!"), User("b!"), User("d", ["new"])],
+        1,
+    )
+    assert "differ" not in caplog.text
+    await members.restart(c, First)
+    with pytest.raises(StateMachineError, match=r"uses version 2 .* install the newer program"):
+        await c.outcome()
+
+
+@replicated(Second, 1)
+async def test_a_new_cluster_starts_at_the_last_version(members: Members) -> None:
+    assert await members.call(members.cluster.nodes[1], Second.add, "a") == 2
+
+
+@replicated(First, 1)
+async def test_old_callers_get_the_default_of_a_new_parameter(members: Members) -> None:
+    (node,) = await members.roles()
+    await members.cluster.until(lambda: node.machine.schema.version == 1)
+    await members.restart(node, WithTitle)
+    await members.call(node, WithTitle.add, "a", "Dr ")
+    await SimulatedClient(First, members.cluster).call(First.add, "b")
+    assert [user.name for user in (await members.state()).users] == ["Dr a", "Mx b"]
+
+
+@pytest.mark.parametrize("has_snapshot", [False, True])
+@replicated(WithField, 1)
+async def test_a_removed_field_stops_the_node(members: Members, has_snapshot: bool) -> None:
+    (node,) = await members.roles()
+    await members.call(node, First.add, "a")
+    if has_snapshot:
+        await node.raft.make_snapshot()
+    await members.restart(node, First)
+    with pytest.raises(StateMachineError, match="lacks names that the cluster uses: field count"):
+        await node.outcome()
+
+
+@replicated(First)
+async def test_a_failed_migration_is_undone(
+    members: Members, caplog: pytest.LogCaptureFixture
+) -> None:
+    nodes = await members.roles()
+    await members.call(nodes[0], First.add, "a")
+    for kind in (Broken, First):
+        for node in nodes:
+            await members.restart(node, kind)
+            await asyncio.sleep(3)
+        assert await members.call(nodes[0], First.add, "a") == 1
+    assert "a mistake; the request had no effect. Install a corrected" in caplog.text
+    assert len((await members.state()).users) == 3
+
+
+@replicated(First, 1)
+async def test_a_client_cannot_change_the_schema(members: Members) -> None:
+    (node,) = await members.roles()
+    forged = LEADER_HEADER[:8] + b"\x01" + LEADER_HEADER[9:] + node.machine.upgrade_entry()
+    results = await members.cluster.client().propose_many([forged] * 3)
+    assert [type(result) for result in results] == [RejectEntry] * 3
