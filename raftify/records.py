@@ -81,6 +81,25 @@ class SnapshotDescriptor:
 
 
 @dataclass(frozen=True, slots=True)
+class EntryStatus:
+    """Whether a member's state machine could apply an entry.
+
+    Attributes:
+        is_applied: it has applied or skipped the entry.
+        is_blocked: it waits for a decision about this or another entry that it cannot apply.
+        is_replay: an earlier process of the member may have applied the entry.
+        is_final: the member leads, and no further `SkipEntry` can concern entries up to this one.
+        last_skip: the index of the last `SkipEntry` that the member knows, or 0.
+    """
+
+    is_applied: bool = False
+    is_blocked: bool = False
+    is_replay: bool = False
+    is_final: bool = False
+    last_skip: int = 0
+
+
+@dataclass(frozen=True, slots=True)
 class ReserveId:
     """Internal command: reserve a node id for the joining node that sent `identity`."""
 

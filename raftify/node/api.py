@@ -31,6 +31,7 @@ from raftify.node.conf_change import (
     silent_learners,
 )
 from raftify.node.context import NodeContext
+from raftify.node.failed_entries import FailedEntries
 from raftify.node.leader_client import LeaderClient
 from raftify.node.leader_transfer import LeaderTransfer
 from raftify.node.loop_queue import RaftLoopExecutor
@@ -55,6 +56,7 @@ from raftify.peers import (
 )
 from raftify.records import (
     BlockMachines,
+    EntryStatus,
     InternalCommand,
     ReserveId,
     SetAddresses,
@@ -101,12 +103,10 @@ class NodeService:
         self.leader_transfer = LeaderTransfer(context, self._executor)
         self.voter_removal = VoterRemoval(context, self.leader_transfer, self.leader)
         self.state_comparison = StateComparison(
-            context,
-            runner,
-            self._executor,
-            self.leader,
-            loop.applier.is_complete,
-            self.request_snapshot,
+            context, runner, self._executor, self.leader, self.request_snapshot
+        )
+        self.failed_entries = FailedEntries(
+            context, runner, loop.applier, self.leader, self.leader_transfer
         )
         self.snapshot_turns = SnapshotTurns(context, runner, self.leader, self.leader_transfer)
 
@@ -507,6 +507,9 @@ class NodeService:
         if not self._state.is_leader:
             raise self._raft_loop.not_leader()
         return self.snapshot_turns.answer(node_id, pause)
+
+    async def entry_status(self, index: int, *, timeout: float) -> EntryStatus:
+        return await self.failed_entries.status(index, timeout=timeout)
 
     async def state_digest(self, index: int, *, timeout: float) -> bytes:
         return await self.state_comparison.digest_at(index, timeout=timeout)

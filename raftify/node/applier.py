@@ -106,11 +106,6 @@ class Applier:
         """True if a received snapshot is about to replace the state."""
         return self.applied < self._pending_snapshot_index
 
-    def is_complete(self, index: int) -> bool:
-        """Return True if entry `index` is applied, and `on_command` cannot be running for it."""
-        is_command = bool(self._commands) and self._commands[0][0] == index
-        return self.applied > index or (self.applied == index and not is_command)
-
     def advance_to(self, index: int) -> None:
         """Allow entries up to `index` to be applied. They are committed, and durable here."""
         if index > self._target:
@@ -172,27 +167,23 @@ class Applier:
 
     async def _advance(self) -> None:
         """Apply the next entries, or repair a state that contains a failed or skipped entry."""
-        runner = self._runner
-        index = runner.failed_index
+        runner, missed = self._runner, 0
         if runner.skips:
             oldest = min(self.applied, self._storage.latest_snapshot().metadata.index)
-            for skipped, (at, _) in list(runner.skips.items()):
-                if at <= oldest:
-                    del runner.skips[skipped]
-                elif skipped <= self.applied < at and skipped not in runner.sessions.skipped:
-                    index = min(skipped, index or skipped)
-        if not index:
+            for skipped in [i for i, (at, _) in runner.skips.items() if at <= oldest]:
+                del runner.skips[skipped]
+            missed = runner.first_missed_skip(self.applied, runner.sessions.skipped)
+        if not (index := missed or runner.failed_index):
             await self._apply_batch()
             return
         await runner.suspend()
-        runner.needs_repair = True
+        runner.is_blocked = True
+        while index not in runner.skips and not self.expects_snapshot:
+            await self._on_failed(index)
+        runner.is_blocked = False
         while not self.expects_snapshot:
-            snapshot = self._storage.latest_snapshot()
-            if index not in runner.skips or snapshot.metadata.index >= index:
-                await self._on_failed(index)
-                continue
             try:
-                await self._rebuild(snapshot)
+                await self._rebuild(self._storage.latest_snapshot())
             except (Compacted, SnapshotOutOfDate, LogTemporarilyUnavailable):
                 await asyncio.sleep(_FETCH_RETRY_INTERVAL)  # usually, there is a newer snapshot
             else:

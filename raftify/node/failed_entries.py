@@ -3,16 +3,23 @@
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Collection
 from contextlib import suppress
 from typing import Final
 
-from raftify.errors import DeadlineExceeded, Rejected, StateMachineError
-from raftify.node.api import NodeService
+from raftify.core.types import Entry, Role
+from raftify.errors import (
+    DeadlineExceeded,
+    RaftifyError,
+    SnapshotTemporarilyUnavailable,
+    StateMachineError,
+)
 from raftify.node.applier import Applier
 from raftify.node.context import NodeContext
-from raftify.node.state_comparison import FAILED, FAILED_IN_REPLAY
+from raftify.node.leader_client import LeaderClient
+from raftify.node.leader_transfer import LeaderTransfer
 from raftify.node.state_machine_runner import StateMachineRunner
-from raftify.records import SkipEntry
+from raftify.records import EntryStatus, SkipEntry, encode_command
 
 #: Seconds for the answer of a member, and between two attempts.
 _TIMEOUT: Final = 2.0
@@ -28,20 +35,65 @@ class FailedEntries:
     install its snapshot. Otherwise the leader appends `SkipEntry`, and each member builds its state
     again without the entry.
 
-    Invariant: an entry is skipped only if no member has returned its result to a caller.
+    Invariants: an entry is skipped only if no leader has applied it, so no caller has its result.
+    A saved snapshot never contains the effect of an entry that is skipped.
     """
 
     def __init__(
-        self, context: NodeContext, runner: StateMachineRunner, applier: Applier, api: NodeService
+        self,
+        context: NodeContext,
+        runner: StateMachineRunner,
+        applier: Applier,
+        members: LeaderClient,
+        transfer: LeaderTransfer,
     ) -> None:
         self._context = context
         self._state = context.state
+        self._raw = context.raw
         self._runner = runner
         self._applier = applier
-        self._api = api
+        self._members = members
+        self._transfer = transfer
         #: The term and the entry of the last `SkipEntry` that this node has proposed.
         self._proposed = (0, 0)
         self._next_log = 0.0
+
+    async def status(self, index: int, *, timeout: float) -> EntryStatus:
+        """See `NodeApi.entry_status`."""
+        state, runner = self._state, self._runner
+        await state.wait_until(
+            # A leader that an earlier entry blocks can still apply and acknowledge this one.
+            lambda: (
+                state.applied >= index
+                or (runner.is_blocked and (runner.failed_index == index or not state.is_leader))
+            ),
+            timeout=timeout,
+            what=f"applying entry {index}",
+        )
+        is_applied = state.applied >= index
+        skips = [*runner.sessions.skipped.values(), *(at for at, _ in runner.skips.values())]
+        return EntryStatus(
+            is_applied=is_applied,
+            is_blocked=runner.is_blocked,
+            is_replay=index <= runner.start_index,
+            is_final=is_applied and self._knows_all_skips(),
+            last_skip=max(skips, default=0),
+        )
+
+    async def confirm_snapshot(self, index: int, skipped: Collection[int]) -> bool:
+        """Return True if the state at `index`, which lacks the entries `skipped`, stays valid.
+
+        Raises:
+            SnapshotTemporarilyUnavailable: no leader has applied the entries in time.
+        """
+        state, loop = self._state, asyncio.get_running_loop()
+        deadline = loop.time() + self._context.config.proposal_timeout
+        while loop.time() < deadline:
+            status = await self._ask(state.leader_id, index)
+            if status and status.is_final and state.conf_applied_index >= status.last_skip:
+                return not self._runner.first_missed_skip(index, skipped)
+            await asyncio.sleep(_INTERVAL)
+        raise SnapshotTemporarilyUnavailable(f"no leader has confirmed the state at index {index}")
 
     async def resolve(self, index: int) -> None:
         """Make one attempt to get a `SkipEntry` for entry `index`, or a later snapshot.
@@ -49,53 +101,67 @@ class FailedEntries:
         Raises:
             StateMachineError: this node leads, and the entry can be neither applied nor skipped.
         """
-        state, api = self._state, self._api
-        with suppress(Rejected, DeadlineExceeded):
-            if index in self._runner.skips:
-                # This node's own snapshot contains the effect of the entry.
-                await asyncio.sleep(_INTERVAL)
-                await api.leader_transfer.transfer_to_best()
-                await self._request_snapshot()
-            elif state.is_leader:
-                await self._decide(index)
-                await self._wait_for_skip(index)
-            else:
-                has_passed = await self._ask(state.leader_id, index) == b""
-                # The leader may have skipped the entry, and not have sent its commit index yet.
-                if not await self._wait_for_skip(index) and has_passed:
-                    await self._request_snapshot()
+        state, skips, put_call = self._state, self._runner.skips, self._context.queue.put_call
+        state.notify()  # other members may be waiting for the status
+        if state.is_leader:
+            # Requests for snapshots stop the replication, which a `SkipEntry` needs.
+            put_call(self._raw.cancel_snapshot_requests)
+            await self._decide(index)
+        elif status := await self._ask(state.leader_id, index):
+            if status.is_blocked:
+                put_call(self._raw.cancel_snapshot_requests)
+            elif status.is_final and state.conf_applied_index >= status.last_skip:
+                put_call(lambda: self._request_snapshot(index))
+        with suppress(DeadlineExceeded):
+            await state.wait_until(
+                lambda: index in skips or self._applier.expects_snapshot,
+                timeout=_INTERVAL,
+                what="a decision",
+            )
 
-    async def _request_snapshot(self) -> None:
-        if not self._applier.expects_snapshot:
-            await self._api.request_snapshot(timeout=_TIMEOUT)
+    def _request_snapshot(self, index: int) -> None:
+        runner = self._runner
+        if runner.is_blocked and index not in runner.skips and not self._applier.expects_snapshot:
+            self._raw.request_snapshot()
+
+    async def _ask(self, node_id: int, index: int) -> EntryStatus | None:
+        with suppress(RaftifyError):
+            async with self._members.connect(node_id) as member:
+                return await member.entry_status(index, timeout=_TIMEOUT)
+        return None
+
+    # -- on the leader ----------------------------------------------------------------------
+
+    def _knows_all_skips(self) -> bool:
+        """Return True if this node leads, and has processed the entries of earlier leaders."""
+        raft = self._raw.raft
+        return raft.role is Role.LEADER and raft.raft_log.match_term(
+            self._state.conf_applied_index, raft.term
+        )
 
     async def _decide(self, index: int) -> None:
-        state, raft = self._state, self._context.raw.raft
-        term, conf = raft.term, state.membership.conf_state
-        # This leader must first know each `SkipEntry` of earlier leaders.
-        is_current = raft.raft_log.match_term(state.conf_applied_index, term)
-        if not is_current or self._proposed == (term, index):
+        raft, conf = self._raw.raft, self._state.membership.conf_state
+        term = raft.term
+        if not self._knows_all_skips() or self._proposed == (term, index):
             return
         is_own = raft.raft_log.match_term(index, term)
         voters = sorted({*conf.voters, *conf.voters_outgoing})
         answers = await asyncio.gather(*(self._ask(i, index) for i in voters))
-        if passed := {i for i, answer in zip(voters, answers, strict=True) if answer == b""}:
-            await self._api.leader_transfer.transfer_to_best(among=passed)
+        found = {i: status for i, status in zip(voters, answers, strict=True) if status}
+        if applied := {i for i, status in found.items() if status.is_applied}:
+            await self._transfer.transfer_to_best(among=applied)
             return
-        failed = answers.count(FAILED) + answers.count(FAILED_IN_REPLAY)
-        # Only leaders return results. An entry of this term has had no other leader. An older one
-        # may have succeeded on a voter that is absent now, or that was restarted since.
-        if 2 * failed > len(voters) if is_own else answers.count(FAILED) == len(voters):
-            with suppress(Rejected):
-                await self._api.state_comparison.append(
-                    SkipEntry(index, self._runner.failure_reason), term=term
-                )
-                self._proposed = (term, index)
-        elif failed == len(voters):
+        # An entry of this term has had no other leader. An older one may have succeeded on a voter
+        # that is absent now, or that was restarted since.
+        unclear = [i for i in voters if i not in found or found[i].is_replay]
+        reason = self._runner.failure_reason
+        if 2 * len(found) > len(voters) if is_own else not unclear:
+            self._context.queue.put_call(lambda: self._propose(SkipEntry(index, reason), term))
+        elif len(found) == len(voters):
             raise StateMachineError(
-                f"no voter can apply entry {index}: {self._runner.failure_reason}. It is not "
-                "skipped, because it may have been acknowledged before a restart. Correct the "
-                "cause, and start this node again with its data",
+                f"no voter can apply entry {index}: {reason}. It is not skipped, because it may "
+                "have been acknowledged before a restart. Correct the cause, and start this node "
+                "again with its data",
                 index=index,
             )
         elif (now := asyncio.get_running_loop().time()) >= self._next_log:
@@ -103,18 +169,10 @@ class FailedEntries:
             self._context.logger.error(
                 "no reachable voter can apply entry %d (%s). It is not skipped, because the nodes "
                 "%s may have applied and acknowledged it. Start or remove the absent nodes",
-                index,
-                self._runner.failure_reason,
-                [i for i, answer in zip(voters, answers, strict=True) if answer != FAILED],
-            )
+                index, reason, unclear,
+            )  # fmt: skip
 
-    async def _ask(self, node_id: int, index: int) -> bytes | None:
-        return await self._api.state_comparison.ask(node_id, index, timeout=_TIMEOUT)
-
-    async def _wait_for_skip(self, index: int) -> bool:
-        skips = self._runner.skips
-        with suppress(DeadlineExceeded):
-            await self._state.wait_until(
-                lambda: index in skips, timeout=_INTERVAL, what="a decision"
-            )
-        return index in skips
+    def _propose(self, skip: SkipEntry, term: int) -> None:
+        if self._raw.raft.term == term and self._knows_all_skips():
+            self._raw.propose_batch([Entry(context=encode_command(skip))])
+            self._proposed = (term, skip.index)

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import time
-from collections.abc import Callable, Coroutine, Iterable, Sequence
+from collections.abc import Callable, Collection, Coroutine, Iterable, Sequence
 from contextlib import suppress
 from dataclasses import replace
 from random import Random
@@ -30,7 +30,6 @@ from raftify.node.cluster_finder import ClusterFinder
 from raftify.node.context import NodeContext, PeerAddresses
 from raftify.node.debug import describe_node, last_entries
 from raftify.node.discovery import ClusterSettings
-from raftify.node.failed_entries import FailedEntries
 from raftify.node.health import HealthMonitor
 from raftify.node.log_writer import WriteBehindLog
 from raftify.node.loop_queue import RaftLoopQueue
@@ -108,6 +107,7 @@ class RaftNode(Generic[Machine_co]):
             self._runner,
             self.raft_loop.quota,
             lambda is_urgent: self.api.snapshot_turns.turn(is_urgent=is_urgent),
+            self._confirm_snapshot,
             self._on_snapshot_saved,
         )
         self.metrics = MetricsCollector(self.context)
@@ -121,7 +121,6 @@ class RaftNode(Generic[Machine_co]):
             self.context, cluster, self.raft_loop, self._monitor, random, self._on_rejected
         )
         self._joining = JoiningMembers(self.context, self.api)
-        self._failed = FailedEntries(self.context, self._runner, loop.applier, self.api)
         self._health = HealthMonitor(
             self.context, self._runner, loop.writer.stalled_for, loop.quota.problem
         )
@@ -435,7 +434,10 @@ class RaftNode(Generic[Machine_co]):
         await self.api.state_comparison.apply(index, command)
 
     async def _on_failed(self, index: int) -> None:
-        await self._failed.resolve(index)
+        await self.api.failed_entries.resolve(index)
+
+    async def _confirm_snapshot(self, index: int, skipped: Collection[int]) -> bool:
+        return await self.api.failed_entries.confirm_snapshot(index, skipped)
 
     def _on_restored(self, snapshot: Snapshot) -> None:
         self.state.applied = snapshot.metadata.index

@@ -190,14 +190,14 @@ class SnapshotTurns:
             with suppress(TimeoutError):
                 await asyncio.wait_for(is_finished.wait(), _ASK_INTERVAL)
                 break
-            if runner.needs_repair:  # it may wait for the leader's snapshot
+            if runner.is_blocked:  # it may wait for the leader's snapshot
                 await self._ask(runner.snapshot_pause or 0.0)
                 return
             await self._ask()
         committed = state.committed
         with suppress(DeadlineExceeded):
             await state.wait_until(
-                lambda: state.applied >= committed or runner.needs_repair,
+                lambda: state.applied >= committed or runner.is_blocked,
                 timeout=_TURN_SECONDS,
                 what="catching up",
             )

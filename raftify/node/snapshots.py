@@ -6,7 +6,7 @@ import asyncio
 import contextlib
 import logging
 from collections import deque
-from collections.abc import Callable, Sequence
+from collections.abc import Awaitable, Callable, Collection, Sequence
 from contextlib import AbstractAsyncContextManager
 from pathlib import Path
 from typing import Final
@@ -44,7 +44,7 @@ class SnapshotManager:
     """Takes a snapshot when the policy in `Config`, the quota, a follower or a caller requires one.
 
     Only one snapshot is taken at a time, and only in this node's `turn` (see `SnapshotTurns`).
-    `on_saved` is called with each new snapshot.
+    `confirm` is `FailedEntries.confirm_snapshot`. `on_saved` is called with each new snapshot.
     """
 
     def __init__(
@@ -53,6 +53,7 @@ class SnapshotManager:
         runner: StateMachineRunner,
         quota: StorageQuota,
         take_turn: Callable[[bool], AbstractAsyncContextManager[None]],
+        confirm: Callable[[int, Collection[int]], Awaitable[bool]],
         on_saved: Callable[[Snapshot], None],
     ) -> None:
         self._config = context.config
@@ -68,6 +69,9 @@ class SnapshotManager:
         self._storage_worker = context.executors.storage
         self._writer = context.executors.writer
         self._take_turn = take_turn
+        self._confirm = confirm
+        #: The recently skipped entries that the current snapshot lacks.
+        self._skipped: set[int] = set()
         self._on_saved = on_saved
         self._logger = context.logger
         self._archiver = Archiver(context.config, context.storage, self._writer, context.logger)
@@ -140,7 +144,7 @@ class SnapshotManager:
         config, applied = self._config, self._state.applied
         snapshot = self._storage.latest_snapshot()
         latest = snapshot.metadata.index
-        if self._state.membership.index > applied or self._may_be_undone():
+        if self._state.membership.index > applied:
             return False
         now = asyncio.get_running_loop().time()
         if now < self._retry_time:
@@ -154,13 +158,6 @@ class SnapshotManager:
         by_bytes = 0 < config.snapshot_bytes <= new_bytes
         by_time = 0 < config.snapshot_interval <= now - self._last_snapshot_time
         return by_entries or by_bytes or by_time or self._frees_space(latest)
-
-    def _may_be_undone(self) -> bool:
-        """Return True during a replay of the log, whose end can have an unknown `SkipEntry`."""
-        runner = self._runner
-        return runner.can_skip and self._state.applied < min(
-            runner.start_index, self._storage.last_index()
-        )
 
     def _frees_space(self, latest: int) -> bool:
         """Return True if space is short, and a new snapshot would free most of the log."""
@@ -289,6 +286,8 @@ class SnapshotManager:
             metadata = await self._runner.snapshot(lambda: self._get_metadata(memberships), sink)
             if metadata is None:
                 return None
+            if self._runner.can_skip and not await self._confirm(metadata.index, self._skipped):
+                return None
             pause_ms = max(int((self._runner.snapshot_pause or 0) * 1000), 1)
             descriptor = SnapshotDescriptor(
                 *await self._writer.run(sink.finish), memberships[0], pause_ms
@@ -304,13 +303,14 @@ class SnapshotManager:
         index = self._state.applied
         # The snapshot must contain the membership at its index. With a newer one, a follower would
         # apply the changes in between a second time.
-        if membership.index > index or self._may_be_undone():
+        if membership.index > index:
             return None
         try:
             term = self._storage.term(index)
         except Compacted:
             return None  # a received snapshot has replaced the log and is to be restored
         memberships.append(membership)
+        self._skipped = {*self._runner.sessions.skipped}
         self._bytes_at_snapshot = self._sizes.total
         return SnapshotMetadata(membership.conf_state, index, term)
 

@@ -10,7 +10,6 @@ from typing import Final
 from raftify.core.types import Entry
 from raftify.errors import (
     DeadlineExceeded,
-    NotLeader,
     QueryFailed,
     RaftifyError,
     Rejected,
@@ -26,10 +25,6 @@ from raftify.records import CompareStates, StateCommand, StateDifference, encode
 _MAX_DIGESTS: Final = 4
 #: Seconds until the leader's snapshot is requested again.
 _REQUEST_INTERVAL: Final = 1.0
-#: Replace the digest if the node cannot apply the entry. The second value says that an earlier
-#: process of the node had the entry, too, and may have applied it.
-FAILED: Final = b"failed"
-FAILED_IN_REPLAY: Final = b"failed replay"
 _CAUSES: Final = (
     "`apply` is not deterministic: typical causes are the order of a set, clocks, random numbers "
     "and different versions of the program. StateMachineSuite finds most of them"
@@ -44,7 +39,7 @@ class StateComparison:
     `StateDifference` with the correct one, so that members that are down at the moment learn it,
     too.
 
-    `is_complete` is that of `Applier`. `request_snapshot` is that of `NodeService`.
+    `request_snapshot` is that of `NodeService`.
     """
 
     def __init__(
@@ -53,13 +48,11 @@ class StateComparison:
         runner: StateMachineRunner,
         executor: RaftLoopExecutor,
         members: LeaderClient,
-        is_complete: Callable[[int], bool],
         request_snapshot: Callable[..., Awaitable[None]],
     ) -> None:
         self._state = context.state
         self._raw = context.raw
         self._members = members
-        self._is_complete = is_complete
         self._background = context.background
         self._logger = context.logger
         self._feature_levels = context.activity.feature_levels
@@ -96,32 +89,31 @@ class StateComparison:
                 )
 
     async def _compare(self) -> None:
-        index = await self.append(CompareStates())
+        index = await self._append(CompareStates())
         peers = self._state.membership.peers
-        found = await asyncio.gather(*(self.ask(i, index, timeout=self._timeout) for i in peers))
+        found = await asyncio.gather(*(self._ask(i, index) for i in peers))
         digests = {i: digest for i, digest in zip(peers, found, strict=True) if digest}
-        if len(set(digests.values())) > 1:
+        # Before a `SkipEntry`, a member's state can still contain the skipped entry.
+        skips = self._runner.sessions.skipped.values()
+        is_final = not self._runner.can_skip or max(skips, default=0) < index <= self._state.applied
+        if len(set(digests.values())) > 1 and is_final:
             await self._report(index, digests)
 
-    async def append(self, command: StateCommand, *, term: int = 0) -> int:
-        """Append `command`, if given only in `term`. Return its index."""
-
+    async def _append(self, command: StateCommand) -> int:
         def propose(future: asyncio.Future[int], _deadline: float) -> None:
-            if term not in (0, self._raw.raft.term):
-                raise NotLeader(f"the term is no longer {term}")
             _, index = self._raw.propose_batch([Entry(context=encode_command(command))])
             future.set_result(index)
 
         return await self._executor.submit(propose, self._timeout)
 
-    async def ask(self, node_id: int, index: int, *, timeout: float) -> bytes | None:
-        """Return the result of `digest_at` on a member, or None if it does not answer."""
+    async def _ask(self, node_id: int, index: int) -> bytes:
+        """Return the digest of a member, or b"" if it does not answer."""
         try:
             async with self._members.connect(node_id) as member:
-                return await member.state_digest(index, timeout=timeout)
+                return await member.state_digest(index, timeout=self._timeout)
         except RaftifyError as error:
             self._logger.debug("node %d sent no digest of its state: %s", node_id, error)
-            return None
+            return b""
 
     async def _report(self, index: int, digests: Mapping[int, bytes]) -> None:
         voters = self._state.membership.conf_state.voters
@@ -150,22 +142,17 @@ class StateComparison:
             _CAUSES,
         )
         if correct and is_decided:
-            await self.append(StateDifference(index, correct, install_snapshot=not has_majority))
+            await self._append(StateDifference(index, correct, install_snapshot=not has_majority))
 
     # -- on each member ---------------------------------------------------------------------
 
     async def digest_at(self, index: int, *, timeout: float) -> bytes:
         """Return the digest after the comparison at `index`; see `NodeApi.state_digest`."""
-        runner = self._runner
         await self._state.wait_until(
-            lambda: (
-                index in self._digests or runner.failed_index == index or self._is_complete(index)
-            ),
+            lambda: index in self._digests or self._state.applied > index,
             timeout=timeout,
             what=f"the comparison at index {index}",
         )
-        if runner.failed_index == index:
-            return FAILED if index > runner.start_index else FAILED_IN_REPLAY
         return self._digests.get(index, b"")
 
     async def apply(self, index: int, command: StateCommand) -> None:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import inspect
 import traceback
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable, Collection, Sequence
 from functools import partial
 from hashlib import blake2b
 from pathlib import Path
@@ -78,8 +78,8 @@ class StateMachineRunner:
         self.failure_reason = ""
         #: For each entry that must not be applied: the index of its `SkipEntry`, and the reason.
         self.skips: dict[int, tuple[int, str]] = {}
-        #: The runner is suspended because the state contains a failed or skipped entry.
-        self.needs_repair = False
+        #: The applier waits for the members' decision about `failed_index`.
+        self.is_blocked = False
         self._is_suspended = False
         self._worker = executors.machine
         self._writer = executors.writer
@@ -134,6 +134,11 @@ class StateMachineRunner:
             results.append(sessions.omit(payload or b"", result))
         return results
 
+    def first_missed_skip(self, index: int, skipped: Collection[int]) -> int:
+        """Return an entry that the state at `index` must lack but is not in `skipped`, or 0."""
+        missed = [i for i, (at, _) in self.skips.items() if i <= index < at and i not in skipped]
+        return min(missed, default=0)
+
     async def suspend(self) -> bool:
         """Let reads and snapshots wait until `resume`. Return True if they do so already."""
         if self._is_suspended:
@@ -145,7 +150,7 @@ class StateMachineRunner:
     def resume(self, *, is_consistent: bool = True) -> None:
         """End `suspend`. If the state is not consistent, the waiting calls fail."""
         if self._is_suspended:
-            self._is_suspended = self.needs_repair = False
+            self._is_suspended = False
             self._is_inconsistent |= not is_consistent
             self._lock.release()
 

@@ -24,7 +24,7 @@ from raftify.peers import (
     Peer,
     Peers,
 )
-from raftify.records import SnapshotSink
+from raftify.records import EntryStatus, SnapshotSink
 from raftify.transport.roles import Caller
 
 T = TypeVar("T")
@@ -185,6 +185,10 @@ class NodeApi(Protocol):
             pause: None to ask, or to ask for more time. At the end, the seconds for which the
                 snapshot stopped `apply`.
         """
+        ...
+
+    async def entry_status(self, index: int, *, timeout: float) -> EntryStatus:
+        """Wait until this node has applied entry `index` or is blocked; return its status."""
         ...
 
     async def state_digest(self, index: int, *, timeout: float) -> bytes:

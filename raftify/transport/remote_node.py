@@ -31,6 +31,7 @@ from raftify.peers import (
     ReservedId,
 )
 from raftify.records import (
+    EntryStatus,
     initial_peers_to_wire,
     membership_from_wire,
     peer_from_wire,
@@ -192,6 +193,14 @@ class RpcClient(ABC):
             node_id=node_id, is_finished=pause is not None, pause_ms=int((pause or 0) * 1000)
         )
         return (await self._call(rpcs.SNAPSHOT_TURN, request, timeout=timeout)).is_granted
+
+    async def entry_status(self, index: int, *, timeout: float) -> EntryStatus:
+        wire = await self._call(
+            rpcs.ENTRY_STATUS, pb.EntryStatusRequest(index=index), timeout=timeout
+        )
+        return EntryStatus(
+            wire.is_applied, wire.is_blocked, wire.is_replay, wire.is_final, wire.last_skip
+        )
 
     async def state_digest(self, index: int, *, timeout: float) -> bytes:
         request = pb.StateDigestRequest(index=index)

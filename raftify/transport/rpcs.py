@@ -19,7 +19,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Awaitable, Callable, Mapping
-from dataclasses import dataclass
+from dataclasses import asdict, dataclass
 from types import MappingProxyType
 from typing import Any, Final, Generic, TypeVar
 
@@ -239,6 +239,12 @@ async def _state_digest(
     return pb.StateDigestResponse(digest=await node.state_digest(request.index, timeout=timeout))
 
 
+async def _entry_status(
+    node: NodeApi, request: pb.EntryStatusRequest, timeout: float
+) -> pb.EntryStatusResponse:
+    return pb.EntryStatusResponse(**asdict(await node.entry_status(request.index, timeout=timeout)))
+
+
 async def _debug_node(node: NodeApi, _request: pb.Empty, timeout: float) -> pb.DebugNodeResponse:
     return pb.DebugNodeResponse(json=await node.debug_node(timeout=timeout))
 
@@ -419,6 +425,15 @@ STATE_DIGEST = Rpc(
     pb.StateDigestRequest,
     pb.StateDigestResponse,
     _state_digest,
+    "proposal_timeout",
+    _MEMBER,
+    is_mutation=False,
+)
+ENTRY_STATUS = Rpc(
+    "EntryStatus",
+    pb.EntryStatusRequest,
+    pb.EntryStatusResponse,
+    _entry_status,
     "proposal_timeout",
     _MEMBER,
     is_mutation=False,

@@ -529,3 +529,25 @@ class StateDigestResponse(_message.Message):
     DIGEST_FIELD_NUMBER: _ClassVar[int]
     digest: bytes
     def __init__(self, digest: _Optional[bytes] = ...) -> None: ...
+
+class EntryStatusRequest(_message.Message):
+    __slots__ = ("index", "timeout_ms")
+    INDEX_FIELD_NUMBER: _ClassVar[int]
+    TIMEOUT_MS_FIELD_NUMBER: _ClassVar[int]
+    index: int
+    timeout_ms: int
+    def __init__(self, index: _Optional[int] = ..., timeout_ms: _Optional[int] = ...) -> None: ...
+
+class EntryStatusResponse(_message.Message):
+    __slots__ = ("is_applied", "is_blocked", "is_replay", "is_final", "last_skip")
+    IS_APPLIED_FIELD_NUMBER: _ClassVar[int]
+    IS_BLOCKED_FIELD_NUMBER: _ClassVar[int]
+    IS_REPLAY_FIELD_NUMBER: _ClassVar[int]
+    IS_FINAL_FIELD_NUMBER: _ClassVar[int]
+    LAST_SKIP_FIELD_NUMBER: _ClassVar[int]
+    is_applied: bool
+    is_blocked: bool
+    is_replay: bool
+    is_final: bool
+    last_skip: int
+    def __init__(self, is_applied: bool = ..., is_blocked: bool = ..., is_replay: bool = ..., is_final: bool = ..., last_skip: _Optional[int] = ...) -> None: ...

@@ -129,6 +129,11 @@ class RaftServiceStub(object):
                 request_serializer=raft__service__pb2.StateDigestRequest.SerializeToString,
                 response_deserializer=raft__service__pb2.StateDigestResponse.FromString,
                 )
+        self.EntryStatus = channel.unary_unary(
+                '/raftify.RaftService/EntryStatus',
+                request_serializer=raft__service__pb2.EntryStatusRequest.SerializeToString,
+                response_deserializer=raft__service__pb2.EntryStatusResponse.FromString,
+                )
 
 
 class RaftServiceServicer(object):
@@ -287,6 +292,13 @@ class RaftServiceServicer(object):
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def EntryStatus(self, request, context):
+        """Members: ask whether the state machine could apply an entry. Since release 0.2.0.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
 
 def add_RaftServiceServicer_to_server(servicer, server):
     rpc_method_handlers = {
@@ -404,6 +416,11 @@ def add_RaftServiceServicer_to_server(servicer, server):
                     servicer.StateDigest,
                     request_deserializer=raft__service__pb2.StateDigestRequest.FromString,
                     response_serializer=raft__service__pb2.StateDigestResponse.SerializeToString,
+            ),
+            'EntryStatus': grpc.unary_unary_rpc_method_handler(
+                    servicer.EntryStatus,
+                    request_deserializer=raft__service__pb2.EntryStatusRequest.FromString,
+                    response_serializer=raft__service__pb2.EntryStatusResponse.SerializeToString,
             ),
     }
     generic_handler = grpc.method_handlers_generic_handler(
@@ -803,5 +820,22 @@ class RaftService(object):
         return grpc.experimental.unary_unary(request, target, '/raftify.RaftService/StateDigest',
             raft__service__pb2.StateDigestRequest.SerializeToString,
             raft__service__pb2.StateDigestResponse.FromString,
+            options, channel_credentials,
+            insecure, call_credentials, compression, wait_for_ready, timeout, metadata)
+
+    @staticmethod
+    def EntryStatus(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(request, target, '/raftify.RaftService/EntryStatus',
+            raft__service__pb2.EntryStatusRequest.SerializeToString,
+            raft__service__pb2.EntryStatusResponse.FromString,
             options, channel_credentials,
             insecure, call_credentials, compression, wait_for_ready, timeout, metadata)

@@ -20,6 +20,7 @@ from raftify.peers import (
     Peers,
     ReservedId,
 )
+from raftify.records import EntryStatus
 from raftify.transport.interface import Handshake
 
 Script = deque[RaftifyError | Callable[[], None]]
@@ -183,6 +184,9 @@ class FakeRemote:
     async def snapshot_turn(
         self, node_id: int, *, timeout: float, pause: float | None = None
     ) -> bool:
+        raise NotImplementedError
+
+    async def entry_status(self, index: int, *, timeout: float) -> EntryStatus:
         raise NotImplementedError
 
     async def state_digest(self, index: int, *, timeout: float) -> bytes:

@@ -4,13 +4,14 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Iterator
+from contextlib import suppress
 from dataclasses import field
 from typing import Any
 
 import pytest
 
 from raftify import CommandFailed, State, command
-from raftify.errors import DeadlineExceeded, StateMachineError
+from raftify.errors import DeadlineExceeded, SnapshotTemporarilyUnavailable, StateMachineError
 from raftify.testing.simulation import SimulatedNode
 from raftify.testing.simulation.callers import SimulatedClient
 from tests.model.states import Members, replicated
@@ -103,7 +104,8 @@ async def test_an_absent_member_undoes_a_skipped_command(
     await members.cluster.until(lambda: "end" in absent.machine.state.lines)
     members.cluster.network.isolate(absent.name)
     if has_snapshot:
-        await absent.raft.make_snapshot()
+        with pytest.raises(SnapshotTemporarilyUnavailable, match="no leader has confirmed"):
+            await absent.raft.make_snapshot()
     with pytest.raises(CommandFailed, match="no effect"):
         await call
     members.cluster.heal()
@@ -138,27 +140,39 @@ async def test_a_command_that_fails_only_in_a_replay_is_not_skipped(members: Mem
     assert await members.state() == Journal(["begin", "end"])
 
 
-@pytest.mark.parametrize("seed", [0, 1, 63, 88])
-@replicated(Journal, invariants=False, snapshot_entries=7, snapshot_keep_entries=2)
+class Numbers(State):
+    steps: list[int] = field(default_factory=list)
+
+    @command
+    def add(self, number: int, weak: list[int]) -> None:
+        self.steps.append(number)
+        if any(node.machine.state is self and node.id in weak for node in WEAK):
+            raise MemoryError
+        self.steps.append(number)
+
+
+@pytest.mark.parametrize(
+    "seed", [0, *(pytest.param(i, marks=pytest.mark.long) for i in range(1, 70))]
+)
+@replicated(
+    Numbers, invariants=False, snapshot_entries=7, snapshot_keep_entries=2, state_check_interval=2
+)
 async def test_results_match_the_state_during_partitions(members: Members, seed: int) -> None:
-    cluster, nodes = members.cluster, await members.roles()
-    client, random, applied = (
-        SimulatedClient(Journal, cluster).with_options(timeout=100),
-        cluster.random,
-        0,
-    )
-    for _ in range(8):
-        WEAK[:] = random.sample(nodes, random.choice([1, 2, 3, 3]))
-        calls = asyncio.gather(
-            *(client.call(Journal.risky) for _ in range(3)), return_exceptions=True
-        )
-        await asyncio.sleep(random.random() * 0.02)
-        cluster.network.isolate(random.choice(nodes).name)
+    cluster, random = members.cluster, members.cluster.random
+    WEAK[:] = await members.roles()
+    client, applied = SimulatedClient(Numbers, cluster).with_options(timeout=100), []
+
+    async def add(number: int) -> None:
+        with suppress(CommandFailed):
+            await client.call(Numbers.add, number, random.sample([1, 2, 3], random.randrange(4)))
+            applied.append(number)
+
+    for first in range(0, 24, 4):
+        calls = asyncio.gather(*map(add, range(first, first + 4)))
+        await asyncio.sleep(random.random() * random.choice([0.02, 2]))
+        cluster.network.isolate(random.choice(WEAK).name)
         await asyncio.sleep(random.random() * 5)
         cluster.heal()
-        results = [type(result) for result in await calls]
-        assert {*results} <= {int, CommandFailed}
-        applied += results.count(int)
-        assert await members.state() == Journal(["begin", "end"] * applied)
-        for node in nodes:  # the next round has other weak machines, which must not replay this one
-            await node.raft.make_snapshot()
+        await calls
+        assert sorted((await members.state()).steps) == sorted(applied * 2)
+        await members.restart(random.choice(WEAK))

@@ -46,11 +46,16 @@ async def test_a_lost_response_leads_to_the_first_result(
     leader, other = await cluster.leader(), await follower(cluster)
     session = cluster.client().session() if caller == "client" else other.raft.session()
     assert await other.call(lambda _: session.propose(b"a")) == b"a:1"
-    leader.stall(disk=False)
+    index = leader.raft.metrics().last_index + 5
+    for node in cluster.running():
+        node.disk_latency = 0.1
     calls = asyncio.gather(*(other.call(lambda _: session.propose(b"a")) for _ in range(5)))
-    await cluster.until(lambda: tally(other).counts.total() == 6)
+    await cluster.until(
+        lambda: all(n.raft.metrics().last_index == index for n in cluster.running())
+    )
     leader.crash()
     assert sorted(await calls) == [b"a:%d" % i for i in range(2, 7)]
+    assert other.raft.metrics().last_index > index + 5  # the log has each request twice
     assert await other.call(lambda _: session.propose(b"a")) == b"a:7"
     assert [len(s.results) for s in table(await cluster.leader())._sessions.values()] == [1]
     other.crash()  # the client runs in its process
@@ -77,12 +82,10 @@ async def test_a_retry_after_the_expiry_is_not_applied(cluster: SimulatedCluster
     node = await cluster.leader()
     session = cluster.client(name="caller").session()
     await session.propose(b"a")
-    node.apply_latency = 1
+    node.disk_latency, index = 0.1, node.raft.metrics().last_index
     call = asyncio.create_task(session.propose(b"a", timeout=2000))
-    await cluster.until(lambda: tally(node).counts.total() == 2)
+    await cluster.until(lambda: node.raft.metrics().last_index > index)
     cluster.network.isolate("caller")
-    node.crash()
-    node.start()
     vars(node.runtime)["wall_clock_offset"] = 86_400
     await asyncio.sleep(595)
     assert len(table(node)) == 1

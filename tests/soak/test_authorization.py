@@ -215,7 +215,7 @@ async def test_each_role_can_make_only_its_calls(cluster: Cluster) -> None:
         "removed": join,
         "read-only": read,
         "client": read | {"Propose", "ProposeStream"},
-        "admin": CALLS - {"SendMessage", "SnapshotTurn", "StateDigest"},
+        "admin": CALLS - {"SendMessage", "SnapshotTurn", "StateDigest", "EntryStatus"},
         "member": CALLS,
     }
     follower = (await cluster.targets())[1]

@@ -30,7 +30,7 @@ from raftify.peers import (
     Peers,
     ReservedId,
 )
-from raftify.records import SnapshotDescriptor, SnapshotSink
+from raftify.records import EntryStatus, SnapshotDescriptor, SnapshotSink
 from raftify.transport.grpc_transport import GrpcTransport
 from raftify.transport.interface import Handshake, LeaderApi, NodeApi
 from raftify.transport.roles import Caller, CallerRole
@@ -309,6 +309,10 @@ class FakeNode:
     ) -> bool:
         self._called("snapshot_turn", node_id, pause, timeout=timeout)
         return pause is None
+
+    async def entry_status(self, index: int, *, timeout: float) -> EntryStatus:
+        self._called("entry_status", index, timeout=timeout)
+        return EntryStatus(is_replay=True, last_skip=9)
 
     async def state_digest(self, index: int, *, timeout: float) -> bytes:
         self._called("state_digest", index, timeout=timeout)

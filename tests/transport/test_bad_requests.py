@@ -183,6 +183,7 @@ REQUESTS: Final[Mapping[str, Mapping[str, tuple[bytes, str]]]] = {
         ),
     },
     "SnapshotTurn": {"empty": (b"", "PermissionDenied")},
+    "EntryStatus": {"empty": (b"", "OK")},
     "StateDigest": {
         "empty": (b"", "OK"),
         "no comparison": (pb.StateDigestRequest(index=1).SerializeToString(), "OK"),
