@@ -27,7 +27,7 @@ RUN += compile
 DEV += compile
 BENCH += compile
 endif
-COMPILED_TESTS := $(addprefix tests/,client config core node storage testkit wire) \
+COMPILED_TESTS := $(addprefix tests/,client config core model node storage testkit wire) \
   $(patsubst %,tests/simulation/test_%.py,core_run found_bugs membership_changes) tests/regressions/test_invalid_*.py \
   $(patsubst %,tests/integration/test_%.py,any_bytes bad_calls cluster compiled kill large_entries rolling_upgrade) \
   tests/soak/test_arguments.py tests/soak/test_decoders.py tests/transport/test_garbage.py
@@ -40,7 +40,7 @@ PARALLEL := -n $(WORKERS) --dist loadfile --no-loadscope-reorder
 # time is spent on compiling this package. Therefore the bytecode is written to a separate folder.
 CACHED := PYTHONDONTWRITEBYTECODE= PYTHONPYCACHEPREFIX="$(CURDIR)/$(VENV)/bytecode"
 
-.PHONY: help setup demo test test-long test-unit test-compiled compile wheels golden lint check fix mutants sim sim-core sim-start sim-mutants protos bench bench-peers bench-scale bench-snapshots bench-core bench-sim bench-engine soak chaos cli release-check clean
+.PHONY: help setup demo test test-long test-unit test-compiled compile wheels golden lint check fix mutants sim sim-core sim-start sim-mutants protos bench bench-peers bench-scale bench-model bench-snapshots bench-core bench-sim bench-engine soak chaos cli release-check clean
 .DEFAULT_GOAL := help
 
 help: ## show this list
@@ -113,6 +113,9 @@ bench-peers: $(BENCH) ## build other Raft systems and compare them with raftify;
 
 bench-scale: $(BENCH) ## measure entry sizes, members, failover, restart, catch-up and memory; ARGS="--only failover" selects some
 	@$(BIN)/python -m benchmarks.scale $(ARGS)
+
+bench-model: $(BENCH) ## compare a State class with hand-written state machines, and measure its snapshots
+	@$(BIN)/python -m benchmarks.model $(ARGS)
 
 bench-snapshots: $(RUN) ## measure the longest time without a write while the nodes take snapshots of 1 GB
 	@$(BIN)/python -m benchmarks.snapshots $(ARGS)

@@ -49,6 +49,7 @@ class Cluster:
         self.nodes: dict[int, Child] = {}
         self.leader_index = 0
         self.acknowledged = 0
+        self.allows_elections = False
 
     @classmethod
     @asynccontextmanager
@@ -136,7 +137,7 @@ class Cluster:
             f"{self.acknowledged:,} applied writes on each node",
             lambda states: all(s["writes"] >= self.acknowledged for s in states),
         )
-        if any(s["term"] != self._term for s in states):
+        if not self.allows_elections and any(s["term"] != self._term for s in states):
             raise InvalidRun(f"the leader of term {self._term} was replaced: {states}")
         if any(s["writes"] != self.acknowledged for s in states):
             raise InvalidRun(f"only {self.acknowledged:,} writes were acknowledged: {states}")

@@ -36,7 +36,7 @@ def create_parser(
     parser.set_defaults(name=name)
     add = parser.add_argument
     add("--only", nargs="+", choices=list(parts), default=list(parts), help="measure only these")
-    add("--rounds", type=int, default=3, help="number of rounds (default: 3)")
+    add("--rounds", type=int, default=3, help="number of rounds (default: %(default)s)")
     add("--seconds", type=float, default=seconds, help=f"for each measurement (default: {seconds})")
     add("--quick", action="store_true", help="one very short round, to test the program")
     # The default temporary directory is not used for the data, because it may be in memory.
