@@ -11,8 +11,10 @@ from functools import partial
 from types import TracebackType
 from typing import Literal, Self
 
+from raftify.client.arguments import check_bool
 from raftify.config import Config
 from raftify.errors import ConfigError
+from raftify.model.lifespan import on_stop_signal, run_in_background
 from raftify.model.local import LocalCaller
 from raftify.model.replica import Replica
 from raftify.model.state import S
@@ -29,6 +31,9 @@ class Node(LocalCaller[S]):
     All members use the same code at every start; `Raft.open` describes the arguments and the
     errors. The block is entered immediately, and calls wait for a leader until their timeout. If
     the node fails, the block is cancelled and raises the error of the node.
+
+    Args:
+        exit_on_failure: applies only to `lifespan`.
 
     Raises:
         ConfigError: `state` cannot be replicated.
@@ -50,9 +55,11 @@ class Node(LocalCaller[S]):
         listen_address: str | None = None,
         peer_address: str | None = None,
         config: Config | None = None,
+        exit_on_failure: bool = True,
     ) -> None:
         super().__init__(state, config)
         self._state = state
+        self._exit_on_failure = check_bool("exit_on_failure", exit_on_failure)
         self._open = partial(
             Raft.open, address=address, cluster=cluster, data_dir=data_dir, backend=backend,
             initial_size=initial_size, name=name, create=create, rejoin=rejoin,
@@ -80,6 +87,27 @@ class Node(LocalCaller[S]):
         block, self._origin._block = self._origin._block, None
         assert block is not None
         await block.__aexit__(kind, error, traceback)
+
+    @asynccontextmanager
+    async def lifespan(self, app: object, /) -> AsyncIterator[None]:
+        """Run the node as long as an ASGI application: `FastAPI(lifespan=node.lifespan)`.
+
+        If the node fails, the cause is logged, and the process exits immediately with code 1. With
+        `exit_on_failure=False`, the application continues, and calls raise NodeStopped.
+
+        On the main thread, SIGTERM and SIGINT end all watches, because a server waits for open
+        responses before it ends the lifespan. The server's signal handlers still run. Cancelling
+        the block stops the node.
+
+        Args:
+            app: is not used.
+
+        Raises:
+            RaftifyError: the node cannot start; see `Raft.open`.
+        """
+        async with run_in_background(self, exit_on_failure=self._exit_on_failure):
+            with on_stop_signal(self._end_watches):
+                yield
 
     @asynccontextmanager
     async def _run(self) -> AsyncIterator[None]:

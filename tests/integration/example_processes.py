@@ -78,3 +78,12 @@ async def wait_for_exit(pids: list[int], *, timeout: float) -> None:
             finally:
                 loop.remove_reader(descriptor)
                 os.close(descriptor)
+
+
+async def read_until(process: asyncio.subprocess.Process, text: str) -> str:
+    """Return the output of a `program` up to `text`. Fail if the program exits before."""
+    assert process.stdout is not None
+    try:
+        return (await process.stdout.readuntil(text.encode())).decode()
+    except asyncio.IncompleteReadError as error:
+        pytest.fail(f"the program exited without {text!r}:\n{error.partial.decode()}")

@@ -1,0 +1,80 @@
+"""The parts of `Node.lifespan`: the node's task, and the signals of a web server."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import os
+import signal
+import sys
+from collections.abc import AsyncIterator, Callable, Iterator
+from contextlib import AbstractAsyncContextManager, asynccontextmanager, contextmanager, suppress
+from threading import current_thread, main_thread
+from types import FrameType
+from typing import NoReturn
+
+
+@asynccontextmanager
+async def run_in_background(
+    node: AbstractAsyncContextManager[object], *, exit_on_failure: bool
+) -> AsyncIterator[None]:
+    """Enter `node` in its own task, so that its failure does not cancel the caller's block."""
+    started = asyncio.get_running_loop().create_future()
+
+    async def run() -> None:
+        try:
+            async with node:
+                started.set_result(None)
+                await asyncio.Event().wait()
+        except Exception:
+            if not started.done():
+                raise
+            action = "exits" if exit_on_failure else "continues without it"
+            logging.getLogger("raftify").exception("the node failed; the process %s", action)
+            if exit_on_failure:
+                _exit_process()
+
+    task = asyncio.create_task(run(), name="raftify-lifespan")
+    try:
+        await asyncio.wait([task, started], return_when=asyncio.FIRST_COMPLETED)
+        if task.done():
+            task.result()
+        yield
+    finally:
+        task.cancel()
+        await asyncio.wait([task])
+
+
+def _exit_process() -> NoReturn:
+    # uvicorn catches SystemExit in a lifespan and continues. After SIGTERM it waits for all
+    # connections, and systemd does not count the exit as a failure.
+    try:
+        logging.shutdown()
+        sys.stdout.flush()
+    finally:
+        os._exit(1)
+
+
+@contextmanager
+def on_stop_signal(callback: Callable[[], None]) -> Iterator[None]:
+    """Call `callback` on the event loop after SIGINT and SIGTERM, in addition to their handlers.
+
+    It has no effect outside of the main thread, and for a signal without a handler.
+    """
+    loop = asyncio.get_running_loop()
+    numbers = [signal.SIGINT, signal.SIGTERM] if current_thread() is main_thread() else []
+    previous = {int(n): handler for n in numbers if callable(handler := signal.getsignal(n))}
+
+    def handle(number: int, frame: FrameType | None) -> None:
+        with suppress(RuntimeError):  # the event loop is closed
+            loop.call_soon_threadsafe(callback)
+        previous[number](number, frame)
+
+    for number in previous:
+        signal.signal(number, handle)
+    try:
+        yield
+    finally:
+        for number, handler in previous.items():
+            if signal.getsignal(number) is handle:
+                signal.signal(number, handler)
