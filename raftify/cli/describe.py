@@ -18,7 +18,7 @@ from raftify.cli.describe_directory import (
     describe_logs,
     describe_metadata,
 )
-from raftify.cli.format import Decoders, find_decoder, preview
+from raftify.cli.format import Decoders, import_callable, preview
 from raftify.cli.options import (
     Commands,
     add_address,
@@ -168,9 +168,9 @@ def _decoders(arguments: argparse.Namespace, defaults: Decoders) -> Decoders:
     """Return the decoders that the arguments name, and `defaults` for the others."""
     decoder, machine = defaults.decoder, defaults.machine
     if getattr(arguments, "decoder", None) is not None:
-        decoder = find_decoder(arguments.decoder)
+        decoder = import_callable(arguments.decoder)
     if getattr(arguments, "machine", None) is not None:
-        machine = find_decoder(arguments.machine)
+        machine = import_callable(arguments.machine)
     return Decoders(decoder, machine)
 
 

@@ -99,7 +99,7 @@ class Decoders:
         return None if machine is None else format_safely(lambda: _decode_state(machine, data))
 
 
-def find_decoder(name: str) -> Callable[[bytes], object]:
+def import_callable(name: str) -> Callable[[bytes], object]:
     """Import the class or function `name`, in the form `package.module:Name`.
 
     The current directory is also searched for modules.
@@ -109,7 +109,7 @@ def find_decoder(name: str) -> Callable[[bytes], object]:
     """
     module_name, _, attribute = name.partition(":")
     if not module_name or not attribute:
-        raise ConfigError(f"invalid decoder {name!r}: write package.module:Name")
+        raise ConfigError(f"invalid name {name!r}: write package.module:Name")
     current_directory = str(Path.cwd())
     if current_directory not in sys.path and "" not in sys.path:
         sys.path.insert(0, current_directory)

@@ -16,6 +16,8 @@ from raftify.cli.describe import add_describe
 from raftify.cli.format import Decoders, MachineDecoder
 from raftify.cli.options import EPILOG
 from raftify.cli.recover import add_recover
+from raftify.cli.replay import add_replay
+from raftify.cli.serve import add_serve
 from raftify.compiled import is_compiled
 from raftify.errors import ConfigError, OutcomeUnknown, RaftifyError, StorageError
 from raftify.event_loop import tune_interpreter
@@ -87,8 +89,8 @@ def main(
 def make_parser(prog: str = PROGRAM) -> argparse.ArgumentParser:
     parser = argparse.ArgumentParser(
         prog=prog,
-        description="Inspect the nodes and log directories of a raftify cluster, change its "
-        "members and\ntransfer leadership. `describe` and `member list` change nothing.",
+        description="Run and inspect the nodes of a raftify cluster, change its members and "
+        "transfer\nleadership. `describe`, `replay` and `member list` change nothing.",
         epilog=f"`{prog} COMMAND --help` shows the options of a command.\n\n{EPILOG}",
         formatter_class=argparse.RawDescriptionHelpFormatter,
     )
@@ -100,6 +102,8 @@ def make_parser(prog: str = PROGRAM) -> argparse.ArgumentParser:
     add_cluster(commands)
     add_recover(commands)
     add_certs(commands)
+    add_serve(commands)
+    add_replay(commands)
     return parser
 
 

@@ -20,9 +20,12 @@ _VALUE_BYTES: Final = 512
 _END: Final = object()
 
 
-def digest_of(value: object) -> bytes:
-    """Return a checksum of the complete value. Dicts are ordered; sets are not."""
-    return _Hasher(0).digest(value, sys.maxsize)[0]
+def digest_of(value: object, fields: dict[type, list[str]] | None = None) -> bytes:
+    """Return a checksum of the complete value. Dicts are ordered; sets are not.
+
+    For the classes in `fields`, only the listed fields count.
+    """
+    return _Hasher(0, fields).digest(value, sys.maxsize)[0]
 
 
 def sample_digest(state: object, seed: int) -> bytes:
@@ -36,9 +39,9 @@ def sample_digest(state: object, seed: int) -> bytes:
 class _Hasher:
     """Visits each container from a position that depends on `offset`."""
 
-    def __init__(self, offset: int) -> None:
+    def __init__(self, offset: int, fields: dict[type, list[str]] | None = None) -> None:
         self._offset = offset
-        self._fields: dict[type, list[str]] = {}
+        self._fields = dict(fields or {})
 
     def digest(self, root: object, limit: int) -> tuple[bytes, int]:
         """Return the checksum of the first `limit` values, and their number."""

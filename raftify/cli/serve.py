@@ -1,0 +1,103 @@
+"""`raftify-cli serve`: runs a node that replicates a `State` class."""
+
+from __future__ import annotations
+
+import argparse
+import asyncio
+import logging
+import os
+import signal
+import sys
+from contextlib import suppress
+from typing import Any
+
+from raftify.cli.format import Decoders, import_callable
+from raftify.cli.options import Commands, add_command
+from raftify.cli.output import print_result
+from raftify.config import Config
+from raftify.errors import ConfigError, DeadlineExceeded
+from raftify.event_loop import new_event_loop
+
+_EPILOG = """\
+exit codes:
+  0  stopped by SIGTERM or Ctrl-C, or removed from the cluster while it was running
+  1  the node failed
+  2  invalid arguments or settings, or the data directory cannot be used
+"""
+
+
+def add_serve(commands: Commands) -> None:
+    serve = add_command(
+        commands,
+        "serve",
+        "run a node that replicates a State class",
+        _serve,
+        details="Use the same command at every start. Programs call the class with raftify.Client.",
+    )
+    serve.epilog = _EPILOG
+    add = serve.add_argument
+    add("state", metavar="MODULE:CLASS", help="the class, for example bank:Bank")
+    add("--address", required=True, metavar="HOST:PORT", help="of this node, for nodes and clients")
+    add(
+        "--cluster",
+        required=True,
+        metavar="HOST:PORT,...",
+        help="addresses of all nodes, or one DNS name with a record for each node",
+    )
+    add("--data-dir", required=True, metavar="DIR", help="for the data of this node")
+    add("--config", metavar="FILE", help="TOML settings; RAFTIFY_* variables take precedence")
+    add("--certs", metavar="DIR", help="use TLS, with a directory that `certs issue` has created")
+    add("--backend", choices=("lmdb", "rocksdb"), default="lmdb", help="default: lmdb")
+    add("--initial-size", type=int, metavar="N", help="number of nodes that create the cluster")
+    add("--name", help="of this machine (default: the name in its certificate, or the address)")
+    add("--no-create", action="store_true", help="only join; never create a cluster")
+    add("--rejoin", action="store_true", help="join with a new id if this node was removed")
+    add("--listen-address", metavar="HOST:PORT", help="if it differs from --address")
+    add("--peer-address", metavar="HOST:PORT", help="a second port that serves only the members")
+    levels = ("debug", "info", "warning", "error")
+    add("--log-level", choices=levels, default="info", help="default: info")
+
+
+def _serve(arguments: argparse.Namespace, _decoders: Decoders) -> None:
+    if arguments.certs == "":  # for example, from a shell variable that is not set
+        raise ConfigError("--certs is empty: pass a directory, or omit the option for no TLS")
+    certs = {"RAFTIFY_TLS__DIRECTORY": arguments.certs} if arguments.certs else {}
+    config = Config.load(arguments.config, environment=os.environ | certs)
+    state = import_callable(arguments.state)  # first, because the module may configure logging
+    logging.basicConfig(format="%(asctime)s %(levelname)s %(name)s: %(message)s")
+    logging.getLogger().setLevel(arguments.log_level.upper())
+    with suppress(asyncio.CancelledError), asyncio.Runner(loop_factory=new_event_loop) as runner:
+        runner.run(_run_node(state, config, arguments))
+
+
+async def _run_node(state: Any, config: Config, arguments: argparse.Namespace) -> None:
+    from raftify.model.node import Node  # noqa: PLC0415 - other commands start faster without it
+
+    task = asyncio.current_task()
+    assert task is not None
+    for number in (signal.SIGINT, signal.SIGTERM):
+        asyncio.get_running_loop().add_signal_handler(number, task.cancel)
+    async with Node(
+        state,
+        address=arguments.address,
+        cluster=arguments.cluster.split(",") if "," in arguments.cluster else arguments.cluster,
+        data_dir=arguments.data_dir,
+        backend=arguments.backend,
+        initial_size=arguments.initial_size,
+        name=arguments.name,
+        create=not arguments.no_create,
+        rejoin=arguments.rejoin,
+        listen_address=arguments.listen_address,
+        peer_address=arguments.peer_address,
+        config=config,
+    ) as node:
+        while True:
+            with suppress(DeadlineExceeded):  # the node logs the reason
+                await node.ready()
+                break
+        values = {"node_id": node.raft.get_id(), "address": arguments.address}
+        text = f"node {values['node_id']} serves {arguments.state} at {arguments.address}"
+        with suppress(BrokenPipeError):  # the node does not depend on a reader
+            print_result(values, text, raw=arguments.raw)
+            sys.stdout.flush()
+        await node.raft.wait_until_stopped()
