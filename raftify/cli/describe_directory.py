@@ -29,7 +29,6 @@ from raftify.core.types import Entry, Snapshot
 from raftify.errors import Compacted, ConfigError
 from raftify.node.debug import FormatResult, describe_membership
 from raftify.records import SnapshotDescriptor
-from raftify.sessions import split_snapshot
 from raftify.storage.log_archive import ArchiveReader
 from raftify.storage.log_reader import LogReader
 from raftify.text import printable
@@ -262,7 +261,7 @@ def _decode_snapshot(reader: LogReader, decoders: Decoders) -> FormatResult | No
     if not SnapshotDescriptor.decode(snapshot.data).file_id:
         return None
     with reader.open_snapshot() as file:
-        return decoders.snapshot(split_snapshot(file)[1])
+        return decoders.snapshot(file)
 
 
 def _disk_usage(directory: Path) -> dict[str, int]:

@@ -39,7 +39,7 @@ from raftify.records import (
     decode_command,
     decode_peers,
 )
-from raftify.sessions import without_header
+from raftify.sessions import split_snapshot, without_header
 from raftify.state_machine import AbstractStateMachine, StreamingStateMachine
 
 #: A state machine class, a function without parameters that returns an empty state machine, or a
@@ -128,6 +128,7 @@ def import_callable(name: str) -> Callable[[bytes], object]:
 
 
 def _restore(machine: MachineDecoder, file: BinaryIO) -> object:
+    _, file = split_snapshot(file)
     if _takes_bytes(machine):
         return cast("Callable[[bytes], object]", machine)(file.read())
     state_machine = _create_empty(machine)
