@@ -39,7 +39,7 @@ from raftify.records import (
     decode_command,
     decode_peers,
 )
-from raftify.sessions import without_header
+from raftify.sessions import split_snapshot, without_header
 from raftify.state_machine import AbstractStateMachine, StreamingStateMachine
 
 #: A state machine class, a function without parameters that returns an empty state machine, or a
@@ -99,7 +99,7 @@ class Decoders:
         return None if machine is None else format_safely(lambda: _decode_state(machine, data))
 
 
-def find_decoder(name: str) -> Callable[[bytes], object]:
+def import_callable(name: str) -> Callable[[bytes], object]:
     """Import the class or function `name`, in the form `package.module:Name`.
 
     The current directory is also searched for modules.
@@ -109,7 +109,7 @@ def find_decoder(name: str) -> Callable[[bytes], object]:
     """
     module_name, _, attribute = name.partition(":")
     if not module_name or not attribute:
-        raise ConfigError(f"invalid decoder {name!r}: write package.module:Name")
+        raise ConfigError(f"invalid name {name!r}: write package.module:Name")
     current_directory = str(Path.cwd())
     if current_directory not in sys.path and "" not in sys.path:
         sys.path.insert(0, current_directory)
@@ -128,6 +128,7 @@ def find_decoder(name: str) -> Callable[[bytes], object]:
 
 
 def _restore(machine: MachineDecoder, file: BinaryIO) -> object:
+    _, file = split_snapshot(file)
     if _takes_bytes(machine):
         return cast("Callable[[bytes], object]", machine)(file.read())
     state_machine = _create_empty(machine)
