@@ -12,13 +12,14 @@ from dataclasses import dataclass
 from functools import partial
 from queue import SimpleQueue
 from threading import Thread
-from typing import Any, ParamSpec, Protocol, Self, TypeAlias, TypeVar
+from typing import Any, Final, ParamSpec, Protocol, Self, TypeAlias, TypeVar
 
 from raftify.errors import NodeStopped
 
 P = ParamSpec("P")
 T = TypeVar("T")
 _Call: TypeAlias = tuple[asyncio.Future[Any], Callable[[], object]]
+MACHINE_THREAD: Final = "raftify-state-machine"
 
 
 class BackgroundTasks:
@@ -147,8 +148,8 @@ class ThreadWorker:
         self._calls: SimpleQueue[_Call | None] = SimpleQueue()
         self._thread = Thread(target=_run_calls, args=(self._calls,), name=name, daemon=True)
         self._is_closed = False
-        # Also runs if the worker is freed without `close`, and when the interpreter exits.
-        self._stop = weakref.finalize(self, self._calls.put, None)
+        # For a worker that is freed without `close`. An exit handler may still need the thread.
+        weakref.finalize(self, self._calls.put, None).atexit = False
 
     def run(self, call: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> asyncio.Future[T]:
         if self._is_closed:
@@ -163,10 +164,13 @@ class ThreadWorker:
         return time.monotonic()
 
     async def close(self) -> None:
+        if self._thread.ident is None:  # Python 3.12 cannot start a thread in an exit handler
+            self._is_closed = True
+            return
         # This call runs after all others. `join` then returns without blocking.
         last = self.run(lambda: None)
         self._is_closed = True
-        self._stop()
+        self._calls.put(None)
         await last
         self._thread.join()
 
@@ -209,7 +213,7 @@ class Executors:
         """Return executors that use a new thread each."""
         return cls(
             ThreadWorker("raftify-storage"),
-            ThreadWorker("raftify-state-machine"),
+            ThreadWorker(MACHINE_THREAD),
             ThreadWorker("raftify-snapshot"),
         )
 

@@ -95,7 +95,10 @@ class SnapshotReceiver:
         if self._closed:
             return
         self._closed = True
-        idle = asyncio.wrap_future(self._thread.submit(lambda: None))
+        try:
+            idle = asyncio.wrap_future(self._thread.submit(lambda: None))
+        except RuntimeError:
+            return  # the interpreter is exiting, and has already joined the thread
         self._thread.shutdown(wait=False)
         grace = max(grace, _THREAD_GRACE)
         done, _ = await asyncio.wait((idle,), timeout=grace)
