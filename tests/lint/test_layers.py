@@ -27,6 +27,7 @@ LAYERS: list[set[str]] = [
     {"join_leave", "leader_tasks", "wait"},
     {"raft"},
     {"model"},
+    {"blocking"},
     {"cli", "testing"},
 ]
 #: The packages that may import each third-party library.
@@ -126,6 +127,8 @@ def test_class_names_in_the_package_are_unique() -> None:
     """Exceptions: an interface and its implementation, and aliases with one meaning."""
     files: dict[str, list[str]] = {}
     for path in modules():
+        if path == PACKAGE / "blocking/__init__.py":
+            continue  # it repeats the names of the asyncio API
         for name in defined_types(path):
             if not name.startswith("_"):
                 files.setdefault(name, []).append(str(path.relative_to(PACKAGE)))

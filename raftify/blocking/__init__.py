@@ -1,0 +1,70 @@
+"""The API of raftify without `async` and `await`, with the same names and arguments.
+
+    with blocking.Node(Bank, address=ME, cluster=CLUSTER, data_dir="data") as node:
+        left = node.call(Bank.transfer, "ann", "bob", 5)
+
+All objects run on one event loop in a background thread, and any number of threads can share them.
+Ctrl-C cancels a call. Blocks that are still open end when the interpreter exits. See
+docs/guide/blocking.md.
+
+Raises:
+    ConfigError: a call was made inside a command, a read or a state machine, or in a process that
+        was forked while its parent had a node or connections.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+
+from raftify import client, leader_tasks, raft, wait
+from raftify.blocking.loop_thread import in_thread
+from raftify.blocking.wrappers import blocking_class, blocking_function, blocking_method
+from raftify.client import session
+from raftify.model import client as model_client
+from raftify.model import node
+from raftify.node.tasks import ThreadWorker
+
+__all__ = [
+    "Client",
+    "LeaderTask",
+    "Node",
+    "Raft",
+    "RaftServiceClient",
+    "Session",
+    "Wait",
+    "create_client",
+]
+
+
+@blocking_method
+def on_leader_change(
+    self, start: Callable[[int], object], stop: Callable[[int], object] | None = None
+) -> LeaderTask:
+    """Run something on the leader only, for example a scheduler.
+
+    `start(term)` is called when this node leads in `term` and has applied all earlier entries. When
+    leadership is lost, its current or next blocking call raises `asyncio.CancelledError`.
+    `stop(term)` is called after `start` has ended, so `start` must not wait for it. Both run in a
+    separate thread and can make blocking calls, but `stop` must not close its own task.
+
+    The work ends with `close()` of the returned object, or when the node stops.
+    `raftify.Raft.on_leader_change` describes exceptions of the functions, and the use of the term.
+
+    Raises:
+        ConfigError: an argument is not a plain function.
+    """
+    worker = ThreadWorker("raftify-leader-task")
+    return self.on_leader_change(
+        in_thread(start, worker), None if stop is None else in_thread(stop, worker)
+    )
+
+
+# After a change here or in one of these classes, run `python -m scripts.blocking_stub`.
+Client = blocking_class(model_client.Client)
+LeaderTask = blocking_class(leader_tasks.LeaderTask)
+Node = blocking_class(node.Node)
+Raft = blocking_class(raft.Raft, on_leader_change=on_leader_change)
+RaftServiceClient = blocking_class(client.RaftServiceClient)
+Session = blocking_class(session.Session)
+Wait = blocking_class(wait.Wait)
+create_client = blocking_function(client.create_client)

@@ -1,0 +1,160 @@
+"""Creates the blocking form of a class or a function of the asyncio API."""
+
+from __future__ import annotations
+
+import asyncio
+import functools
+import inspect
+import re
+from collections.abc import AsyncIterator, Callable, Generator
+from contextlib import AbstractAsyncContextManager
+from types import GenericAlias
+from typing import Any, Final
+
+from raftify.blocking.loop_thread import OpenBlock, run
+from raftify.state_machine import AbstractStateMachine
+
+#: The blocking form of each asyncio class.
+FORMS: Final[dict[type, type[Wrapper]]] = {}
+#: Methods that only create an object. They start no thread, so a program can fork after them.
+_WITHOUT_LOOP: Final = {"session", "with_options"}
+#: Replacements in return types. They describe the results of `_convert`.
+_TYPES: Final = {
+    r"^AsyncGenerator\[(.*), None\]": r"Generator[\1]",
+    r"^AsyncIterator": "Generator",
+    r"^Watch$": "Generator[Metrics]",
+    r"^AbstractAsync": "Abstract",
+    r"^asyncio\.Future": "Future",
+}
+#: Replacements in docstrings. A space also matches a line break.
+_PHRASES: Final = {
+    r"await(?= `)": "call",
+    r"\b(await|async) ": "",
+    r"an (?=context manager)": "a ",
+    r"`run` in a task": "`run`",
+    r"the (`with` )?block is cancelled,? and": "calls fail. The block's end",
+    r"end the error of the node is raised": "end raises the error of the node",
+    r"Use (it in one|the object on the) event loop[^.]*\.": "Threads can share it.",
+    r" In the next event loop,.*?connects again\.": "",
+    r", or another thread uses the client": "",
+    r"Call this method on the node's event loop, and.*": "Its callbacks must not block.",
+}
+
+
+class Wrapper:
+    """Holds an object of the asyncio API."""
+
+    _target: Any
+    _blocks: list[OpenBlock]
+
+    def __class_getitem__(cls, arguments: Any) -> GenericAlias:
+        return GenericAlias(cls, arguments)
+
+
+class ContextWrapper(Wrapper):
+    """Holds an asynchronous context manager."""
+
+    def __enter__(self) -> Any:
+        block = OpenBlock(self._target)
+        value = block.enter()
+        self._blocks.append(block)
+        return self if value is self._target else _convert(value)
+
+    def __exit__(self, *error: object) -> Any:
+        return self._blocks.pop().exit(*error)
+
+
+def blocking_class(kind: Any, **own_methods: Callable[..., object]) -> type[Wrapper]:
+    """Return a class with the public methods and properties of `kind`, in their blocking form.
+
+    From now on, blocking calls return this form instead of an object of `kind`.
+    """
+
+    def initialize(self: Wrapper, /, *args: object, **kwargs: object) -> None:
+        self._target, self._blocks = kind(*args, **kwargs), []
+
+    members: dict[str, object] = {
+        "__module__": __package__,
+        "__doc__": _replace(_PHRASES, kind.__doc__ or ""),
+        "__init__": _describe(initialize, kind.__init__),
+    }
+    for name, member in inspect.getmembers(kind):
+        if name.startswith("_"):
+            continue
+        if isinstance(member, property):
+            members[name] = property(blocking_method(member.fget))
+        elif isinstance(inspect.getattr_static(kind, name), staticmethod | classmethod):
+            members[name] = staticmethod(blocking_function(member))
+        else:
+            members[name] = blocking_method(member)
+    base = ContextWrapper if issubclass(kind, AbstractAsyncContextManager) else Wrapper
+    FORMS[kind] = type(kind.__name__, (base,), members | own_methods)
+    return FORMS[kind]
+
+
+def blocking_method(method: Any) -> Callable[..., Any]:
+    """Return the blocking form of `method`. A plain method also runs on the event loop."""
+
+    async def on_loop(*args: object, **kwargs: object) -> object:
+        return method(*args, **kwargs)
+
+    is_direct = inspect.iscoroutinefunction(method) or method.__name__ in _WITHOUT_LOOP
+    function = blocking_function(method if is_direct else on_loop)
+
+    def call(self: Wrapper, /, *args: object, **kwargs: object) -> object:
+        return function(self._target, *args, **kwargs)
+
+    return _describe(call, method)
+
+
+def blocking_function(function: Callable[..., Any]) -> Callable[..., Any]:
+    """Return the blocking form of `function`. A plain function runs in the calling thread."""
+    is_coroutine = inspect.iscoroutinefunction(function)
+
+    def call(*args: object, **kwargs: object) -> object:
+        work = functools.partial(function, *args, **kwargs)
+        return _convert(run(work) if is_coroutine else work())
+
+    return _describe(call, function)
+
+
+def _convert(value: object) -> object:
+    """Return the blocking form of a result."""
+    if isinstance(value, AbstractStateMachine):
+        return value  # the user's class can have any methods
+    if type(value) in FORMS or isinstance(value, AbstractAsyncContextManager):
+        wrapper = object.__new__(FORMS.get(type(value), ContextWrapper))
+        wrapper._target, wrapper._blocks = value, []
+        return wrapper
+    if isinstance(value, AsyncIterator):
+        return _iterate(value)
+    if isinstance(value, asyncio.Future):
+        return asyncio.run_coroutine_threadsafe(asyncio.wait_for(value, None), value.get_loop())
+    return value
+
+
+def _iterate(values: AsyncIterator[object]) -> Generator[object]:
+    """The event loop closes an asynchronous generator when this one releases it."""
+    while True:
+        try:
+            yield _convert(run(values.__anext__))
+        except StopAsyncIteration:
+            return
+
+
+def _describe(wrapper: Callable[..., Any], original: Callable[..., Any]) -> Callable[..., Any]:
+    """Give `wrapper` the name, the docstring and the signature for `help` and for the stub."""
+    signature = inspect.signature(original)
+    result = signature.return_annotation
+    if inspect.isasyncgenfunction(getattr(original, "__wrapped__", None)):  # @asynccontextmanager
+        result = result.replace("AsyncIterator", "AbstractContextManager")
+    functools.update_wrapper(wrapper, original, assigned=("__name__", "__qualname__"))
+    wrapper.__doc__ = _replace(_PHRASES, original.__doc__ or "")
+    vars(wrapper)["__signature__"] = signature.replace(return_annotation=_replace(_TYPES, result))
+    return wrapper
+
+
+def _replace(replacements: dict[str, str], text: str) -> str:
+    for pattern, replacement in replacements.items():
+        text = re.sub(pattern.replace(" ", r"\s+"), replacement, text, flags=re.DOTALL)
+    return text
