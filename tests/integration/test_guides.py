@@ -29,6 +29,7 @@ TESTED_ELSEWHERE = {
     "security.md",
     "linearizability.md",
     "chaos.md",
+    "blocking.md",
     "storage.md",
 }
 SNIPPET = re.compile(r"^(<!-- shape -->\n)?```python\n(.*?)^```$", re.MULTILINE | re.DOTALL)
