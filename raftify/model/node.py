@@ -6,13 +6,15 @@ import asyncio
 import logging
 import os
 from collections.abc import AsyncIterator, Iterable
-from contextlib import AbstractAsyncContextManager, asynccontextmanager, suppress
+from contextlib import AbstractAsyncContextManager, asynccontextmanager, nullcontext, suppress
 from functools import partial
 from types import TracebackType
 from typing import Literal, Self
 
+from raftify.client.arguments import check_bool
 from raftify.config import Config
 from raftify.errors import ConfigError
+from raftify.model.debug import debug_replica
 from raftify.model.local import LocalCaller
 from raftify.model.replica import Replica
 from raftify.model.state import S
@@ -30,8 +32,12 @@ class Node(LocalCaller[S]):
     errors. The block is entered immediately, and calls wait for a leader until their timeout. If
     the node fails, the block is cancelled and raises the error of the node.
 
+    Args:
+        debug: apply each command a second time in a process with another hash seed and clock. If
+            the result or the state differs, the node fails with StateMachineError. This is slow.
+
     Raises:
-        ConfigError: `state` cannot be replicated.
+        ConfigError: `state` cannot be replicated, or the process of `debug` cannot load it.
     """
 
     def __init__(
@@ -50,9 +56,11 @@ class Node(LocalCaller[S]):
         listen_address: str | None = None,
         peer_address: str | None = None,
         config: Config | None = None,
+        debug: bool = False,
     ) -> None:
         super().__init__(state, config)
         self._state = state
+        self._debug = check_bool("debug", debug)
         self._open = partial(
             Raft.open, address=address, cluster=cluster, data_dir=data_dir, backend=backend,
             initial_size=initial_size, name=name, create=create, rejoin=rejoin,
@@ -84,7 +92,12 @@ class Node(LocalCaller[S]):
     @asynccontextmanager
     async def _run(self) -> AsyncIterator[None]:
         logger = line_logger(logging.getLogger("raftify"))
-        async with self._open(Replica(self._state, logger)) as raft:
+        opening = (
+            debug_replica(self._state, logger)
+            if self._debug
+            else nullcontext(Replica(self._state, logger))
+        )
+        async with opening as replica, self._open(replica) as raft:
             self._attach(raft, logger)
             watching = asyncio.create_task(self._end_watches_at_stop())
             try:

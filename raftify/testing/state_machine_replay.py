@@ -12,8 +12,8 @@ import json
 import sys
 from base64 import b64decode, b64encode
 
+from raftify.subprocess_env import load_class
 from raftify.testing.state_machine_suite import StateMachineSuite, apply_all, digest_of
-from raftify.testing.subprocess_env import load_class
 
 
 def main(argument: str) -> None:

@@ -15,7 +15,7 @@ from typing import cast
 from raftify.errors import RejectEntry
 from raftify.sessions import Rejection
 from raftify.state_machine import AbstractStateMachine, StreamingStateMachine
-from raftify.testing.subprocess_env import class_reference, subprocess_environment
+from raftify.subprocess_env import class_reference, subprocess_environment
 
 try:
     import pytest

@@ -16,7 +16,7 @@ PACKAGE = ROOT / "raftify"
 
 #: The layers, lowest first. Packages in the same layer must not import each other.
 LAYERS: list[set[str]] = [
-    {"compiled", "text"},
+    {"compiled", "subprocess_env", "text"},
     {"errors", "event_loop", "fork"},
     {"core"},
     {"wire"},
@@ -35,7 +35,8 @@ USERS = {
     "google": {"wire"},
     "cryptography": {"transport"},
     "lmdb": {"storage"},
-    "msgspec": {"model"},
+    "msgspec": {"model", "testing"},
+    "hypothesis": {"testing"},
     "rocksdict": {"storage"},
     "pytest": {"testing"},
     "uvloop": {"event_loop"},

@@ -19,6 +19,7 @@ from raftify.core.types import HardState
 from raftify.errors import StorageIdentityMismatch
 from raftify.records import SnapshotDescriptor
 from raftify.storage import MemStorage, StableStorage, StoreIdentity, WriteBatch
+from raftify.subprocess_env import class_reference, subprocess_environment
 from raftify.testing.storage_suite.log_cases import (
     IDENTITY,
     MEMBERS,
@@ -28,7 +29,6 @@ from raftify.testing.storage_suite.log_cases import (
     make_entries,
     make_snapshot,
 )
-from raftify.testing.subprocess_env import class_reference, subprocess_environment
 
 #: A writer is killed at a random time within the next steps, but after this many seconds at most.
 _MAX_STEPS_UNTIL_KILL: Final = 4

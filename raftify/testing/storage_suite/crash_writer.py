@@ -15,9 +15,9 @@ import os
 import sys
 from pathlib import Path
 
+from raftify.subprocess_env import load_class
 from raftify.testing.storage_suite.crash_cases import take_step
 from raftify.testing.storage_suite.log_cases import Cases
-from raftify.testing.subprocess_env import load_class
 
 
 def main(argument: str) -> None:
