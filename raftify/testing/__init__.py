@@ -1,12 +1,14 @@
 """Test tools for programs that use raftify.
 
+- `check`, which tests a `State` class in a simulated cluster
 - Conformance suites for state machines and storage backends, as base classes for pytest classes
 - `MemoryNetwork`, a transport for clusters in one process
 - `raftify.testing.simulation`: deterministic simulation of a cluster in virtual time
 - `raftify.testing.invariants`: checks of Raft's guarantees for simulations
 - `raftify.testing.history`: linearizability checks
 
-The names of this module are imported on first use, because the suites need pytest.
+The names of this module are imported on first use, because the suites need pytest and `check`
+needs hypothesis.
 """
 
 from __future__ import annotations
@@ -17,6 +19,7 @@ from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
     from raftify.testing.memory_network import MemoryNetwork
+    from raftify.testing.objects.runner import check
     from raftify.testing.state_machine_suite import StateMachineSuite
     from raftify.testing.storage_suite import (
         CrashSafeStorageSuite,
@@ -30,6 +33,7 @@ _MODULES = {
     "MemoryNetwork": "memory_network",
     "StateMachineSuite": "state_machine_suite",
     "StorageSuite": "storage_suite",
+    "check": "objects.runner",
 }
 __all__ = [
     "CrashSafeStorageSuite",
@@ -37,6 +41,7 @@ __all__ = [
     "MemoryNetwork",
     "StateMachineSuite",
     "StorageSuite",
+    "check",
 ]
 
 # pytest explains a failed `assert` only in modules that were registered before their import.

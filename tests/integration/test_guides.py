@@ -30,6 +30,7 @@ TESTED_ELSEWHERE = {
     "linearizability.md",
     "chaos.md",
     "storage.md",
+    "testing-objects.md",
 }
 SNIPPET = re.compile(r"^(<!-- shape -->\n)?```python\n(.*?)^```$", re.MULTILINE | re.DOTALL)
 MAX_SHAPES = 2

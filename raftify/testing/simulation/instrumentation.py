@@ -34,7 +34,7 @@ _MAX_READS: Final = 12
 #: enough. This is about the time between two steps.
 _MAX_READ_WAIT: Final = 0.0005
 #: The Unix time at which each simulation begins: 2030-01-01.
-_WALL_CLOCK_START: Final = 1_893_456_000
+WALL_CLOCK_START: Final = 1_893_456_000
 
 
 class Hooks(Protocol):
@@ -73,7 +73,7 @@ class InstrumentedNode(RaftNode[Machine_co]):
         )
 
     def _wall_clock(self) -> float:
-        return _WALL_CLOCK_START + self.wall_clock_offset + asyncio.get_running_loop().time()
+        return WALL_CLOCK_START + self.wall_clock_offset + asyncio.get_running_loop().time()
 
     def _create_raw_node(self, log: WriteBehindLog) -> RawNode:
         return _InstrumentedRawNode(self._hooks, self._raft_config(), log, self.random)

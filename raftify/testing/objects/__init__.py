@@ -1,0 +1,1 @@
+"""The parts of `raftify.testing.check`, which tests a `State` class."""
