@@ -77,6 +77,7 @@ class Node(Generic[S]):
         peer_address: str | None = None,
         config: Config | None = None,
         exit_on_failure: bool = True,
+        debug: bool = False,
     ) -> None: ...
     def call(
         self, command: Callable[Concatenate[S, P], R], /, *args: P.args, **kwargs: P.kwargs

@@ -12,7 +12,7 @@ from textwrap import dedent
 import pytest
 
 from examples.children import TOP
-from raftify.testing.subprocess_env import subprocess_environment
+from raftify.subprocess_env import subprocess_environment
 from tests.integration.test_guides import DOCS, SNIPPET
 from tests.ports import free_address
 

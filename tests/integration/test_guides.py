@@ -31,6 +31,7 @@ TESTED_ELSEWHERE = {
     "chaos.md",
     "blocking.md",
     "storage.md",
+    "testing-objects.md",
 }
 SNIPPET = re.compile(r"^(<!-- shape -->\n)?```python\n(.*?)^```$", re.MULTILINE | re.DOTALL)
 MAX_SHAPES = 2
