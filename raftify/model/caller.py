@@ -5,7 +5,8 @@ from __future__ import annotations
 import asyncio
 import copy
 import inspect
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
+from functools import partial
 from typing import Any, Concatenate, Final, Generic, ParamSpec, Self, TypeVar, cast
 
 from msgspec import msgpack
@@ -19,6 +20,7 @@ from raftify.errors import (
     ConfigError,
     LocalApplyPending,
     NodeStopped,
+    NoLeader,
     RejectEntry,
 )
 from raftify.model.results import NOT_ENABLED, NOT_STARTED, decode_result
@@ -109,7 +111,7 @@ class StateCaller(Generic[S]):
         try:
             result = await session.propose(data, timeout=self._timeout)
             if result in (NOT_STARTED, NOT_ENABLED):
-                result = await self._repeat(session, data, result, start)
+                result = await self._repeat(partial(session.propose, data), result, start)
         except RejectEntry as error:
             raise CommandFailed(str(error)) from None
         except LocalApplyPending as error:
@@ -118,8 +120,10 @@ class StateCaller(Generic[S]):
         value: R = decode_result(result, method, self._definition)
         return value
 
-    async def _repeat(self, session: Session, data: bytes, result: bytes, start: float) -> bytes:
-        """Propose a command again that the cluster's schema did not contain."""
+    async def _repeat(
+        self, send: Callable[..., Awaitable[bytes]], result: bytes, start: float
+    ) -> bytes:
+        """Send a request again that the cluster's schema did not contain."""
         loop, attempt = asyncio.get_running_loop(), 0
         deadline = start + (self._timeout or self._config.proposal_timeout)
         while result == NOT_STARTED or (result == NOT_ENABLED and attempt < len(_DELAYS)):
@@ -127,8 +131,10 @@ class StateCaller(Generic[S]):
             if loop.time() + 2 * delay > deadline:
                 break
             await asyncio.sleep(delay)
-            result = await session.propose(data, timeout=max(deadline - loop.time(), 0.001))
+            result = await send(timeout=max(deadline - loop.time(), 0.001))
             attempt += 1
+        if result == NOT_STARTED:
+            raise NoLeader("the state is not available, because the cluster had no leader yet")
         return result
 
     async def read(
@@ -159,11 +165,15 @@ class StateCaller(Generic[S]):
         if method is None:
             return await self._read_function(lambda state: query(state, *args, **kwargs))
         data = msgpack.encode((method.name, method.encode_each(args, kwargs)))
-        response = await self._connected()[0].query(
-            data, stale=self._is_stale, timeout=self._timeout
-        )
+        response = await self._query(data, stale=self._is_stale)
         value: R = decode_result(response, method, self._definition)
         return value
+
+    async def _query(self, data: bytes, *, stale: bool) -> bytes:
+        send = partial(self._connected()[0].query, data, stale=stale)
+        start = asyncio.get_running_loop().time()
+        response = await send(timeout=self._timeout)
+        return await self._repeat(send, response, start) if response == NOT_STARTED else response
 
     async def _read_function(self, function: Callable[[S], R]) -> R:
         raise ConfigError(

@@ -13,13 +13,16 @@ from typing import cast
 
 from raftify.client.arguments import check_int
 from raftify.config import Config
-from raftify.errors import ConfigError, DeadlineExceeded, NodeStopped
+from raftify.errors import ConfigError, DeadlineExceeded, NodeStopped, NoLeader
 from raftify.model.caller import R, StateCaller
 from raftify.model.changes import Change
 from raftify.model.replica import Replica
 from raftify.model.state import S
 from raftify.model.upgrades import upgrade_cluster
 from raftify.raft import Raft
+
+#: Seconds until a watch reads again after a timeout.
+_RETRY_INTERVAL = 0.1
 
 
 class LocalCaller(StateCaller[S]):
@@ -74,7 +77,7 @@ class LocalCaller(StateCaller[S]):
         key = self._secret + next(self._numbers).to_bytes(8)
         replica.local_reads[key] = run
         try:
-            await raft.query(key, stale=stale, timeout=self._timeout)
+            await self._query(key, stale=stale)
         finally:
             del replica.local_reads[key]
         if errors:
@@ -116,8 +119,9 @@ class LocalCaller(StateCaller[S]):
             changed = watches.changed
             try:
                 changes = await self._on_replica(read, stale=True)
-            except DeadlineExceeded:
-                continue  # for example, during a long snapshot
+            except (DeadlineExceeded, NoLeader):
+                await asyncio.sleep(_RETRY_INTERVAL)
+                continue  # for example, during a long snapshot, or in a new cluster
             except NodeStopped:
                 return
             for change in changes:

@@ -113,12 +113,6 @@ class _Player:
                 runner.resume()
         except StateMachineError as error:
             self._fail("restore the snapshot at index", error.index, error.__cause__)
-        for index in log.skips.keys() - runner.sessions.skipped.keys():
-            if index <= log.start_index:
-                raise ConfigError(
-                    f"the snapshot contains entry {index}, which the cluster has skipped: use the "
-                    "data of another node"
-                )
 
     async def apply(self, first: int, payloads: Sequence[bytes | None]) -> list[bytes]:
         runner, results = self._runner, list[bytes]()

@@ -220,6 +220,8 @@ class Replica(StreamingStateMachine, Generic[S]):
     def query(self, data: bytes) -> bytes:
         if data == SCHEMA_QUERY:
             return msgpack.encode(self.definition.schema)
+        if not self.schema.version:
+            return NOT_STARTED  # the leader's defaults can differ from those of this member
         context = Context(self.changes.last_index, self.entry_time, self.schema.version)
         with using(context, is_reading=True):
             if (read := self.local_reads.get(data)) is not None:

@@ -12,6 +12,7 @@ from typing import BinaryIO, Final
 from raftify.core.types import INVALID_INDEX, Entry, EntryType, Snapshot
 from raftify.errors import (
     Compacted,
+    ConfigError,
     InvariantViolation,
     LogTemporarilyUnavailable,
     SnapshotOutOfDate,
@@ -236,6 +237,8 @@ class Applier:
         try:
             results = await self._runner.apply(low, payloads)
         except StateMachineError as error:
+            if self._runner.can_skip and isinstance(error.__cause__, ConfigError):
+                raise  # a deliberate stop, whose message has the remedy
             raise StateMachineError(
                 f"{error}. This entry of term {entries[error.index - low].term} is committed and "
                 "cannot be skipped. If it fails on all nodes, make `apply` raise RejectEntry for "

@@ -309,8 +309,8 @@ class SnapshotManager:
             term = self._storage.term(index)
         except Compacted:
             return None  # a received snapshot has replaced the log and is to be restored
-        memberships.append(membership)
         self._skipped = {*self._runner.sessions.skipped}
+        memberships.append(membership)
         self._bytes_at_snapshot = self._sizes.total
         return SnapshotMetadata(membership.conf_state, index, term)
 

@@ -136,3 +136,9 @@ def test_the_counter_example_survives_kills_and_restarts(tmp_path: Path) -> None
         for node in nodes:
             node.communicate()
             assert node.returncode == 0
+
+
+@pytest.mark.long
+def test_the_counter_of_the_migration_page_runs(tmp_path: Path) -> None:
+    _, (_, code) = SNIPPET.findall((DOCS / "guide/pysyncobj.md").read_text())
+    assert output_of(tmp_path, code) == ["5"]

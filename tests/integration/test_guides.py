@@ -30,6 +30,7 @@ TESTED_ELSEWHERE = {
     "linearizability.md",
     "chaos.md",
     "blocking.md",
+    "pysyncobj.md",
     "storage.md",
     "testing-objects.md",
 }

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from dataclasses import dataclass, field
+from typing import Any
 from uuid import UUID, uuid4
 
 import pytest
@@ -155,3 +156,11 @@ async def test_a_client_cannot_change_the_schema(members: Members) -> None:
     forged = LEADER_HEADER[:8] + b"\x01" + LEADER_HEADER[9:] + node.machine.upgrade_entry()
     results = await members.cluster.client().propose_many([forged] * 3)
     assert [type(result) for result in results] == [RejectEntry] * 3
+
+
+@replicated(First)
+async def test_the_first_reads_see_the_defaults_of_the_leader(members: Members) -> None:
+    def origin(caller: Any) -> Any:
+        return caller.with_options(stale=True).read(lambda state: state.origin)
+
+    assert len({*await asyncio.gather(*(c.run(origin) for c in members.callers.values()))}) == 1

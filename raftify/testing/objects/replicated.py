@@ -91,7 +91,6 @@ class ClusterRun(KeyValueWorkload):
         config = draw_run_config(seed, size=_NODES, seconds=_SECONDS)
         self._config = replace(config, fault_interval=min(config.fault_interval, 1.0))
         self._recorder = Recorder()
-        self.has_schema = False
         #: By log index: the command, and its result and effects on the first replica.
         self.log: dict[int, tuple[PlannedCall, TimedCall, bytes, dict[str, bytes]]] = {}
         #: The values of the replicated clock in reads, by the index of the preceding command.
@@ -154,7 +153,6 @@ class _RecordingReplica(QuietReplica):
     def apply(self, data: bytes) -> bytes:
         owner, index = self._owner, self.entry_index
         if not data.startswith(_TAG):
-            owner.has_schema = True
             return super().apply(data)
         _, number, data = data.split(_TAG, 2)
         planned, result = owner.plan[int(number)], b""
@@ -197,7 +195,6 @@ class _Callers(Actor, Observer):
 
     async def check(self, members: list[SimulatedNode]) -> None:
         """Add the final state of each member to the history."""
-        await self.context.cluster.until(lambda: self._owner.has_schema)
         for node in members:
             for _ in range(5):
                 if await self._execute(PlannedCall(None, node.id)):
@@ -209,9 +206,7 @@ class _Callers(Actor, Observer):
         """Make a call and record it. Return True if it has a result."""
         await asyncio.sleep(planned.delay)
         context, node = self.context, self.context.cluster.nodes.get(planned.caller)
-        is_read = planned.call is None or planned.call.is_query
-        # Until the cluster has a schema, each member has its own defaults.
-        if (node and not node.running) or (is_read and not self._owner.has_schema):
+        if node and not node.running:
             return False
         name = f"node {node.id}" if node else f"client {planned.caller - _NODES}"
         try:
