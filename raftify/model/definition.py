@@ -22,16 +22,28 @@ class Schema(Struct, frozen=True):
         version: that of the last migration, or 1. It is 0 until a new cluster has a schema.
         fields: by the name of each class in the state.
         commands: the parameters by `Method.key`. A cluster also keeps earlier keys of a command.
+        replaced: those earlier keys.
     """
 
     version: int
     fields: dict[str, list[str]]
     commands: dict[str, list[str]]
+    replaced: tuple[str, ...] = ()
 
     def includes(self, other: Schema) -> bool:
         """Return True if the cluster with this schema uses everything in `other`."""
         is_equal = self.version == other.version and self.fields == other.fields
         return is_equal and other.commands.keys() <= self.commands.keys()
+
+    def followed_by(self, new: Schema) -> Schema:
+        """Return the schema of the cluster after an upgrade to the class with the schema `new`."""
+        names = {*map(command_name, new.commands)}
+        earlier = {
+            k: v
+            for k, v in self.commands.items()
+            if command_name(k) in names and k not in new.commands
+        }
+        return Schema(new.version, new.fields, earlier | new.commands, (*earlier,))
 
     def names(self) -> set[str]:
         """Return the fields and commands, for messages."""
@@ -114,4 +126,9 @@ class Definition:
             raise ConfigError(
                 f"{self.name} lacks names that the cluster uses: {', '.join(sorted(missing))}. "
                 "Install the newer program. To remove or rename them, see docs/guide/versions.md"
+            )
+        if own.version == schema.version and (old := own.commands.keys() & schema.replaced):
+            raise ConfigError(
+                f"the cluster uses newer parameters of {self.name}.{command_name(min(old))}: "
+                "install the newer program. To return to the old parameters, add a migration"
             )

@@ -17,6 +17,8 @@ from raftify.model.hints import SCALARS, field_names
 _SAMPLE_VALUES: Final = 20_000
 #: A string counts as one further value for each of these numbers of characters.
 _VALUE_BYTES: Final = 512
+#: Sets inside of more sets have only their size, because they can form a cycle.
+_MAX_SET_DEPTH: Final = 3
 _END: Final = object()
 
 
@@ -33,7 +35,7 @@ def sample_digest(state: object, seed: int) -> bytes:
     names = sorted(field_names(type(state)) or ())
     hasher = _Hasher(int.from_bytes(blake2b(str(seed).encode(), digest_size=16).digest()))
     limit = _SAMPLE_VALUES // max(len(names), 1)
-    return b"".join(hasher.digest(getattr(state, name), limit)[0] for name in names)
+    return b"".join(hasher.digest(getattr(state, name, None), limit)[0] for name in names)
 
 
 class _Hasher:
@@ -41,6 +43,7 @@ class _Hasher:
 
     def __init__(self, offset: int, fields: dict[type, list[str]] | None = None) -> None:
         self._offset = offset
+        self._set_depth = 0
         self._fields = dict(fields or {})
 
     def digest(self, root: object, limit: int) -> tuple[bytes, int]:
@@ -60,7 +63,10 @@ class _Hasher:
             elif isinstance(value, set | frozenset):
                 # A part of a set would depend on the hash seed, so a large one has only its size.
                 each = (limit - count) // max(len(value), 1)
-                items = sorted(self.digest(item, each) for item in value) if each else []
+                self._set_depth += 1
+                is_visited = each and self._set_depth <= _MAX_SET_DEPTH
+                items = sorted(self.digest(item, each) for item in value) if is_visited else []
+                self._set_depth -= 1
                 data = b"set %d" % len(value) + b"".join(digest for digest, _ in items)
                 count += sum(used for _, used in items)
             else:
@@ -77,7 +83,9 @@ class _Hasher:
             return b"dict %d" % len(value), chain.from_iterable(self._rotated(value.items(), depth))
         if isinstance(value, list | tuple | deque) and not self._fields[kind]:
             return b"list %d" % len(value), self._rotated(value, depth)
-        return b"object", self._rotated([getattr(value, n) for n in self._fields[kind]], depth)
+        return b"object", self._rotated(
+            [getattr(value, n, None) for n in self._fields[kind]], depth
+        )
 
     def _rotated(self, items: Collection[Any], depth: int) -> Iterator[Any]:
         start = (self._offset >> (7 * depth % 64)) % max(len(items), 1)

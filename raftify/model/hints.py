@@ -41,6 +41,10 @@ SCALARS: Final = (
 CONTAINERS: Final = (list, tuple, dict, set, frozenset)
 #: Containers that the state can have, but arguments and results cannot.
 STATE_CONTAINERS: Final = (deque, defaultdict, OrderedDict, Counter)
+DEFAULTDICT_ERROR: Final = (
+    "is a defaultdict, in which a read would add keys on one member only: use a dict with "
+    "`setdefault` and `get`, or a Counter"
+)
 _ABSTRACT: Final = (abc.Sequence, abc.Mapping, abc.Set, abc.Collection)
 
 
@@ -49,6 +53,15 @@ def field_names(kind: type) -> tuple[str, ...] | None:
     if is_dataclass(kind):
         return tuple(field.name for field in fields(kind))
     return getattr(kind, "_fields", None) if issubclass(kind, tuple) else None
+
+
+def is_immutable(value: Any) -> bool:
+    """Return True for scalars and enums, and for tuples and frozen dataclasses of them."""
+    if getattr(getattr(value, "__dataclass_params__", None), "frozen", False):
+        value = tuple(getattr(value, field.name, None) for field in fields(value))
+    if isinstance(value, tuple):
+        return all(map(is_immutable, value))
+    return type(value) in SCALARS or isinstance(value, Enum)
 
 
 class HintChecker:
@@ -100,6 +113,8 @@ class HintChecker:
     def _describe_class(self, kind: Any, place: str) -> str:
         if kind in (*SCALARS, *CONTAINERS, *_ABSTRACT):
             return str(kind.__name__)
+        if kind is defaultdict:
+            raise ConfigError(f"{place} {DEFAULTDICT_ERROR}")
         if kind in STATE_CONTAINERS:
             if not self.is_state:
                 raise ConfigError(
@@ -108,10 +123,15 @@ class HintChecker:
                 )
             return str(kind.__name__)
         if isinstance(kind, type) and issubclass(kind, Enum):
+            if not all(is_immutable(member.value) for member in kind):
+                raise ConfigError(f"the values of {kind.__name__} must be numbers or strings")
             self._add(kind)
             return "|".join(sorted(ascii(member.value) for member in kind))
         names = field_names(kind) if isinstance(kind, type) else None
-        if names is not None:
+        has_builtin_base = is_dataclass(kind) and any(
+            base.__module__ == "builtins" for base in getattr(kind, "__mro__", ())[1:-1]
+        )
+        if names is not None and not has_builtin_base:
             self._add(kind)
         elif not is_typeddict(kind):
             raise ConfigError(

@@ -5,17 +5,21 @@ from __future__ import annotations
 import inspect
 import zlib
 from collections.abc import Callable, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, fields, is_dataclass
 from types import GenericAlias
 from typing import Any, Final, Literal, NoReturn, get_type_hints
 
-from msgspec import Raw, msgpack
+from msgspec import DecodeError, Raw, msgpack
 
 from raftify.errors import ConfigError
-from raftify.model.hints import HintChecker
+from raftify.model.hints import SCALARS, HintChecker
 
 #: Exceptions that can depend on the machine, so that only some members raise them.
 MACHINE_ERRORS: Final = (MemoryError, RecursionError, OSError)
+#: Deeper arguments could cause a RecursionError in the decoder, or later in a snapshot.
+MAX_DEPTH: Final = 100
+#: All bytes with which no MessagePack array or map begins.
+_OTHER_BYTES: Final = bytes({*range(256)} - {*range(0x80, 0xA0), *range(0xDC, 0xE0)})
 
 
 @dataclass(frozen=True, slots=True)
@@ -62,6 +66,7 @@ class Method:
         #: The type of each parameter.
         self.parameters: dict[str, Any] = {name: hints[name] for name in self._decoders}
         self.key = f"{name}:{zlib.crc32(description.encode()):08x}"
+        self._has_classes = "(" in description
         self._prefix = f"{self.key} ".encode()
         self.decode_arguments = _decoder(GenericAlias(tuple, (*self.parameters.values(),)), name)
         place = f"the result of {self.label}"
@@ -74,8 +79,10 @@ class Method:
         """Return the request for a command. Raise ConfigError if an argument is invalid."""
         if not kwargs and len(args) == self._count:
             try:
-                data = msgpack.encode(args)
-                self.decode_arguments(data)
+                data = encode_value(args)
+                decoded = self.decode_arguments(data)
+                if self._has_classes:
+                    _check_unchanged(args, decoded)
             except Exception:  # noqa: BLE001, S110 - `encode_each` finds the argument
                 pass
             else:
@@ -92,8 +99,10 @@ class Method:
         encoded = {}
         for name, value in bound.arguments.items():
             try:
-                encoded[name] = Raw(msgpack.encode(value))
-                self._decoders[name](encoded[name])
+                encoded[name] = Raw(encode_value(value))
+                decoded = self._decoders[name](encoded[name])
+                if self._has_classes:
+                    _check_unchanged(value, decoded)
             except Exception as error:  # noqa: BLE001 - `__post_init__` can raise any
                 raise ConfigError(f"invalid argument `{name}` of {self.label}: {error}") from None
         return encoded
@@ -107,7 +116,7 @@ class Method:
             if name not in encoded and parameter.default is parameter.empty:
                 raise ConfigError(f"the new parameter `{name}` of {self.label} needs a default")
             values.append(
-                self._decoders[name](encoded.get(name) or msgpack.encode(parameter.default))
+                self._decoders[name](encoded.get(name) or encode_value(parameter.default))
             )
         return values
 
@@ -115,6 +124,58 @@ class Method:
         count = self._positional
         keywords = [*zip(self.parameters, values, strict=True)][count:]
         return self.function(state, *values[:count], **dict(keywords))
+
+
+def is_too_deep(encoded: bytes) -> bool:
+    """Return True if a MessagePack value has more than `MAX_DEPTH` levels."""
+    if len(encoded.translate(None, _OTHER_BYTES)) <= MAX_DEPTH:
+        return False
+    try:
+        level = [msgpack.decode(encoded)]
+    except RecursionError:
+        return True
+    except (DecodeError, TypeError, ValueError):
+        return False  # the decoder with the type hints decides
+    for _ in range(MAX_DEPTH):
+        level = [
+            item
+            for value in level
+            if isinstance(value, list | tuple | dict)
+            for item in ((*value, *value.values()) if isinstance(value, dict) else value)
+        ]
+    return bool(level)
+
+
+def _check_unchanged(sent: Any, received: Any) -> None:
+    """Raise ValueError if decoding has changed a dataclass in `sent`."""
+    kind = type(sent)
+    if is_dataclass(received) and is_dataclass(sent):
+        if type(received) is not kind:
+            raise ValueError(f"a {kind.__name__} would arrive as a {type(received).__name__}")
+        for field in fields(sent):
+            _check_unchanged(getattr(sent, field.name, None), getattr(received, field.name, None))
+    elif isinstance(sent, dict) and isinstance(received, dict):
+        for key in sent.keys() & received.keys():
+            _check_unchanged(sent[key], received[key])
+    elif isinstance(sent, list | tuple) and isinstance(received, list | tuple):
+        for pair in zip(sent, received, strict=True):
+            _check_unchanged(*pair)
+    elif (
+        kind in SCALARS and type(received) is kind and encode_value(sent) != encode_value(received)
+    ):
+        raise ValueError("`__post_init__` runs again on each member, and would change a value")
+
+
+def _base_value(value: object) -> object:
+    for base in (int, float, str):
+        if isinstance(value, base):
+            return base(value)
+    raise TypeError(f"the type {type(value).__name__} cannot be replicated")
+
+
+def encode_value(value: object) -> bytes:
+    """Encode an argument or a result. A subclass of a number or a string loses its class."""
+    return msgpack.encode(value, enc_hook=_base_value)
 
 
 def _decoder(hint: Any, place: str) -> Callable[[Any], Any]:

@@ -9,6 +9,8 @@ from __future__ import annotations
 
 import io
 import pickle
+from collections.abc import Hashable
+from contextlib import suppress
 from dataclasses import MISSING, fields
 from datetime import timezone
 from enum import Enum
@@ -17,7 +19,7 @@ from zoneinfo import ZoneInfo
 
 from raftify.errors import ConfigError
 from raftify.model.definition import NO_SCHEMA, Definition, Schema
-from raftify.model.hints import CONTAINERS, SCALARS, STATE_CONTAINERS, field_names
+from raftify.model.hints import CONTAINERS, SCALARS, STATE_CONTAINERS, field_names, is_immutable
 from raftify.state_machine import BinaryWriter
 
 _STANDARD: Final = frozenset((*SCALARS, *CONTAINERS, *STATE_CONTAINERS, timezone, ZoneInfo))
@@ -48,13 +50,14 @@ def loads(data: bytes, definition: Definition, schema: Schema = NO_SCHEMA) -> An
     return load(io.BytesIO(data), definition, schema)
 
 
-def set_default(item: Any, name: str) -> None:
-    """Set a field of a dataclass to its default. Raise ConfigError if it has none."""
+def set_default(item: Any, name: str, *, is_new: bool = True) -> None:
+    """Set a field of a dataclass to its default. Raise ConfigError if a new field needs one."""
     field = next(field for field in fields(item) if field.name == name)
     value = field.default if field.default_factory is MISSING else field.default_factory()
-    if value is MISSING:
+    if value is not MISSING:
+        object.__setattr__(item, name, value)
+    elif is_new and field.init:
         raise ConfigError(f"the new field {type(item).__name__}.{name} needs a default")
-    object.__setattr__(item, name, value)
 
 
 # The names of these functions are part of the format. `_Reader` has their implementations.
@@ -66,8 +69,12 @@ def _fill(item: object, values: object) -> NoReturn:
     raise NotImplementedError(item, values)
 
 
-def _new(kind: type) -> object:
-    return object.__new__(kind)
+def _new(kind: type, *values: tuple[str, object]) -> object:
+    item: object = object.__new__(kind)
+    for name, value in values:
+        with suppress(AttributeError):  # a removed slot
+            object.__setattr__(item, name, value)
+    return item
 
 
 def _new_tuple(kind: Any, values: dict[str, object]) -> object:
@@ -102,10 +109,20 @@ class _Writer(pickle.Pickler):
             return kind, (item.value,)
         values = getattr(item, "__dict__", {})
         if omitted or hasattr(kind, "__slots__"):
-            values = {n: getattr(item, n) for n in (*names, *values) if n not in omitted}
+            values = {
+                n: getattr(item, n)
+                for n in (*names, *values)
+                if n not in omitted and hasattr(item, n)
+            }
         if isinstance(item, tuple):
             return _new_tuple, (kind, values)
-        return _new, (kind,), values, None, None, _fill
+        # In a cycle, an object is added to a set before `_fill`, and needs its hash then.
+        early = (
+            [pair for pair in values.items() if is_immutable(pair[1])]
+            if isinstance(item, Hashable)
+            else ()
+        )
+        return _new, (kind, *early), values, None, None, _fill
 
 
 class _Reader(pickle.Unpickler):
@@ -133,11 +150,11 @@ class _Classes:
 
     def __init__(self, definition: Definition, schema: Schema) -> None:
         self._definition = definition
-        #: For each class: its fields, and those that only the writer had.
+        #: For each class: its fields, and those of the writer.
         self._fields: dict[type, tuple[tuple[str, ...], set[str]]] = {}
         for name, kind in definition.classes.items():
             names = field_names(kind) or ()
-            self._fields[kind] = (names, {*schema.fields.get(name, ())} - {*names})
+            self._fields[kind] = (names, {*schema.fields.get(name, ())})
 
     def find(self, name: str) -> type:
         if name not in self._definition.classes:
@@ -148,10 +165,10 @@ class _Classes:
         return self._definition.classes[name]
 
     def fill(self, item: object, values: dict[str, object]) -> None:
-        names, removed = self._fields[type(item)]
+        names, written = self._fields[type(item)]
         for name, value in values.items():
-            if name not in removed:
+            if name in names or name not in written:
                 object.__setattr__(item, name, value)
         for name in names:
             if name not in values:
-                set_default(item, name)
+                set_default(item, name, is_new=name not in written)

@@ -3,18 +3,20 @@
 from __future__ import annotations
 
 import logging
+from collections import defaultdict
 from collections.abc import Callable, Sequence
 from threading import current_thread, main_thread
 from typing import Any, BinaryIO, Final, Generic, Self
 
-from msgspec import Raw, msgpack
+from msgspec import DecodeError, Raw, msgpack
 
 from raftify.errors import ConfigError, RejectEntry, ReplicaFailure
 from raftify.model import pickling
 from raftify.model.changes import Change, ChangeBuffer
 from raftify.model.definition import NO_SCHEMA, ROOT, Schema, command_name
 from raftify.model.digest import sample_digest
-from raftify.model.methods import MACHINE_ERRORS, Method
+from raftify.model.hints import DEFAULTDICT_ERROR
+from raftify.model.methods import MACHINE_ERRORS, MAX_DEPTH, Method, encode_value, is_too_deep
 from raftify.model.results import (
     NOT_ENABLED,
     NOT_STARTED,
@@ -30,7 +32,7 @@ from raftify.state_machine import BinaryWriter, StreamingStateMachine
 SCHEMA_QUERY: Final = b"schema"
 #: Begins the entry with which the leader changes the cluster's schema.
 _UPGRADE: Final = b"schema "
-#: The first such entry contains the initial state, unless that is larger.
+#: It contains the leader's initial values of the new fields, unless they are larger.
 _MAX_INITIAL_BYTES: Final = 1 << 20
 #: Begins a snapshot. The number is the version of the format.
 _MAGIC: Final = b"raftify state 1\n"
@@ -53,9 +55,10 @@ class Replica(StreamingStateMachine, Generic[S]):
         self._logged: set[tuple[str, type]] = set()
         self._context: Context | None = None
         self.restore_initial_state()
-        self._initial = pickling.dumps(self.state, self.definition)  # also checks the defaults
-        if len(self._initial) > _MAX_INITIAL_BYTES:
-            self._initial = b""
+        pickling.dumps(self.state, self.definition)  # checks the types of the defaults
+        for name in self.definition.schema.fields[ROOT]:
+            if isinstance(getattr(self.state, name, None), defaultdict):
+                raise ConfigError(f"{self.definition.name}.{name} {DEFAULTDICT_ERROR}")
 
     def restore_initial_state(self) -> None:
         self._replace(self.definition.kind(), NO_SCHEMA)
@@ -85,6 +88,8 @@ class Replica(StreamingStateMachine, Generic[S]):
             return NOT_ENABLED if self.schema.version else NOT_STARTED
         CURRENT.scope = self
         try:
+            if len(encoded) > MAX_DEPTH and is_too_deep(encoded):
+                raise RejectEntry(f"the arguments have more than {MAX_DEPTH} levels of nesting")
             if method is None:
                 method, arguments = self._decode_other_version(key.decode(), encoded)
             else:
@@ -119,7 +124,7 @@ class Replica(StreamingStateMachine, Generic[S]):
                 self._log_once(method.label, error)
             return encode_exception(error, method, self.definition)
         try:
-            return msgpack.encode(value)
+            return encode_value(value)
         except Exception as error:  # noqa: BLE001 - passed to the caller
             return encode_failure(
                 f"{method.label} has run, but its result cannot be encoded: {describe_error(error)}"
@@ -140,9 +145,11 @@ class Replica(StreamingStateMachine, Generic[S]):
             raise ReplicaFailure(f"{self.definition.name} has no command {command_name(key)}")
         try:
             values = msgpack.decode(encoded, type=list[Raw])
-            return method, method.decode_each(
-                dict(zip(self.schema.commands[key], values, strict=True))
-            )
+            named = dict(zip(self.schema.commands[key], values, strict=True))
+        except (DecodeError, ValueError) as error:  # invalid in each version
+            raise RejectEntry(f"invalid arguments of {method.label}: {error}") from None
+        try:
+            return method, method.decode_each(named)
         except Exception as error:
             # A rejection would lose a write that a member with the other version has applied.
             raise ReplicaFailure(
@@ -170,8 +177,13 @@ class Replica(StreamingStateMachine, Generic[S]):
 
     def upgrade_entry(self) -> bytes:
         """Return the entry that makes the cluster use this member's class."""
-        initial = b"" if self.schema.version else self._initial
-        return _UPGRADE + msgpack.encode((self.definition.schema, initial))
+        # The leader's defaults count: they can be random, or differ in a later version.
+        initial, own = self.definition.kind(), self.definition.schema
+        if self.schema.version:
+            added = {*own.fields[ROOT]} - {*self.schema.fields[ROOT]}
+            initial = {n: getattr(initial, n) for n in sorted(added) if hasattr(initial, n)}
+        data = pickling.dumps(initial, self.definition)
+        return _UPGRADE + msgpack.encode((own, data if len(data) <= _MAX_INITIAL_BYTES else b""))
 
     def _upgrade(self, new: Schema, initial: bytes) -> bytes:
         old, definition = self.schema, self.definition
@@ -179,25 +191,23 @@ class Replica(StreamingStateMachine, Generic[S]):
             return b""
         if not old.version:
             definition.check_supports(new)
-            # The leader's defaults count: they can be random, or differ in a later version.
             self._replace(pickling.loads(initial, definition, new) if initial else self.state, new)
             return b""
+        new = old.followed_by(new)
         try:
             definition.check_supports(new)  # does not stop the node: the entry may be skipped
             with using(Context(self.entry_index, self.entry_time, new.version)):
-                state = self._migrate(old, new)
+                state = self._migrate(old, new, initial)
         except Exception as error:
             self._log_once(f"the upgrade of {definition.name}", error)
             raise ReplicaFailure(
                 f"the upgrade of {definition.name} raised {describe_error(error)}"
             ) from error
-        names = {*map(command_name, new.commands)}
-        earlier = {key: old.commands[key] for key in old.commands if command_name(key) in names}
-        self._replace(state, Schema(new.version, new.fields, earlier | new.commands))
+        self._replace(state, new)
         self.changes.add(self.entry_index, b"", b"")
         return b""
 
-    def _migrate(self, old: Schema, new: Schema) -> S:
+    def _migrate(self, old: Schema, new: Schema, initial: bytes) -> S:
         # New fields start with their defaults. Their values differ until now, because the members
         # got the new class at different times.
         state, definition = self.state, self.definition
@@ -205,10 +215,15 @@ class Replica(StreamingStateMachine, Generic[S]):
             owner: sorted({*names} - {*old.fields.get(owner, names)})
             for owner, names in definition.schema.fields.items()
         }
-        for name in added.pop(ROOT):
-            pickling.set_default(state, name)
+        in_root = added.pop(ROOT)
         if any(added.values()):
             state = pickling.loads(pickling.dumps(state, definition, old), definition, old)
+        values = pickling.loads(initial, definition, new) if initial else {}
+        for name in in_root:
+            if name in values:
+                setattr(state, name, values[name])
+            else:
+                pickling.set_default(state, name)
         for version in range(old.version + 1, new.version + 1):
             if version not in definition.migrations:
                 raise ConfigError(f"the class has no migration to version {version}")

@@ -29,6 +29,7 @@ from raftify.node.conf_change import (
     next_feature_level,
     normalize_conf_change,
     silent_learners,
+    voters_after,
 )
 from raftify.node.context import NodeContext
 from raftify.node.failed_entries import FailedEntries
@@ -211,6 +212,9 @@ class NodeService:
         await self._wait_for_commit_in_term(timeout)
         if not force and self._state.is_leader:
             await self._wait_for_learners(change, timeout)
+            await self.failed_entries.check_removal(
+                voters_after(change, self._state.membership), deadline
+            )
         before = self._raft_loop.conf_changes.membership
         if self.voter_removal.removes_leader(change, before):
             if not force:

@@ -9,6 +9,7 @@ from typing import Final
 
 from raftify.core.types import Entry, Role
 from raftify.errors import (
+    ConfChangeRejected,
     DeadlineExceeded,
     RaftifyError,
     SnapshotTemporarilyUnavailable,
@@ -18,6 +19,7 @@ from raftify.node.applier import Applier
 from raftify.node.context import NodeContext
 from raftify.node.leader_client import LeaderClient
 from raftify.node.leader_transfer import LeaderTransfer
+from raftify.node.proposals import RequestQueue
 from raftify.node.state_machine_runner import StateMachineRunner
 from raftify.records import EntryStatus, SkipEntry, encode_command
 
@@ -132,6 +134,47 @@ class FailedEntries:
 
     # -- on the leader ----------------------------------------------------------------------
 
+    async def check_removal(self, remaining: set[int], deadline: float) -> None:
+        """Wait until one of the `remaining` voters has applied the entries that are committed.
+
+        Raises:
+            ConfChangeRejected: not before `deadline`. Only a removed voter may have their effect.
+        """
+        state, index = self._state, self._state.committed
+        if (
+            not self._runner.can_skip
+            or not remaining
+            or remaining >= {*state.membership.conf_state.voters}
+        ):
+            return
+        while state.is_leader and not (state.node_id in remaining and state.applied >= index):
+            if any(
+                s.is_applied for s in (await self._ask_active(sorted(remaining), index)).values()
+            ):
+                return
+            if asyncio.get_running_loop().time() + _INTERVAL > deadline:
+                raise ConfChangeRejected(
+                    f"none of the remaining voters has applied entry {index}: see their logs"
+                )
+            await asyncio.sleep(_INTERVAL)
+
+    async def decide_before_shutdown(self, requests: RequestQueue) -> None:
+        """Apply or skip the whole log. After a restart, this leader could not skip its entries."""
+        state, log = self._state, self._raw.raft.raft_log
+        if self._runner.can_skip:
+            requests.is_stopping = True
+            with suppress(RaftifyError):
+                await state.wait_until(
+                    lambda: not state.is_leader or state.applied >= log.last_index(),
+                    timeout=self._context.config.shutdown_timeout,
+                    what="applying the log",
+                )
+
+    async def _ask_active(self, voters: list[int], index: int) -> dict[int, EntryStatus]:
+        active = [i for i in voters if not self._context.activity.is_inactive(i)]
+        answers = await asyncio.gather(*(self._ask(i, index) for i in active))
+        return {i: status for i, status in zip(active, answers, strict=True) if status}
+
     def _knows_all_skips(self) -> bool:
         """Return True if this node leads, and has processed the entries of earlier leaders."""
         raft = self._raw.raft
@@ -146,30 +189,38 @@ class FailedEntries:
             return
         is_own = raft.raft_log.match_term(index, term)
         voters = sorted({*conf.voters, *conf.voters_outgoing})
-        answers = await asyncio.gather(*(self._ask(i, index) for i in voters))
-        found = {i: status for i, status in zip(voters, answers, strict=True) if status}
+        found = await self._ask_active(voters, index)
         if applied := {i for i, status in found.items() if status.is_applied}:
             await self._transfer.transfer_to_best(among=applied)
             return
         # An entry of this term has had no other leader. An older one may have succeeded on a voter
-        # that is absent now, or that was restarted since.
-        unclear = [i for i in voters if i not in found or found[i].is_replay]
+        # that is absent now, or that was restarted or removed since.
+        absent = [i for i in voters if i not in found]
+        was_changed = self._state.membership.index > index or any(
+            s.is_replay for s in found.values()
+        )
+        is_allowed = is_own or index <= self._context.config.skip_failed_entries_until
         reason = self._runner.failure_reason
-        if 2 * len(found) > len(voters) if is_own else not unclear:
+        if len(found) > len(absent) if is_allowed else not (absent or was_changed):
             self._context.queue.put_call(lambda: self._propose(SkipEntry(index, reason), term))
-        elif len(found) == len(voters):
+            return
+        remedy = (
+            "To skip such entries and accept their loss, start the nodes once with "
+            f"Config(skip_failed_entries_until={raft.raft_log.last_index()})"
+        )
+        if not absent:
             raise StateMachineError(
                 f"no voter can apply entry {index}: {reason}. It is not skipped, because it may "
-                "have been acknowledged before a restart. Correct the cause, and start this node "
-                "again with its data",
+                "have been acknowledged before a restart or a membership change. Correct the "
+                f"cause, and start this node again with its data. {remedy}",
                 index=index,
             )
-        elif (now := asyncio.get_running_loop().time()) >= self._next_log:
+        if (now := asyncio.get_running_loop().time()) >= self._next_log:
             self._next_log = now + _LOG_INTERVAL
             self._context.logger.error(
                 "no reachable voter can apply entry %d (%s). It is not skipped, because the nodes "
-                "%s may have applied and acknowledged it. Start or remove the absent nodes",
-                index, reason, unclear,
+                "%s may have applied and acknowledged it: start them. %s",
+                index, reason, absent, remedy,
             )  # fmt: skip
 
     def _propose(self, skip: SkipEntry, term: int) -> None:

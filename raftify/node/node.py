@@ -227,6 +227,7 @@ class RaftNode(Generic[Machine_co]):
             await run_shielded(self._shut_down())
         try:
             if handover and self.state.running is RunningState.RUNNING:
+                await self.api.failed_entries.decide_before_shutdown(self.raft_loop.requests)
                 await self.api.leader_transfer.transfer_before_shutdown()
         finally:
             self._stop.set()

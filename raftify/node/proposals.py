@@ -15,6 +15,7 @@ from typing import Final, Generic, TypeVar
 from raftify.core.types import Entry, EntryType, Role
 from raftify.errors import (
     DeadlineExceeded,
+    LeaderTransferring,
     NodeStopped,
     NotLeader,
     Overloaded,
@@ -63,6 +64,8 @@ class RequestQueue:
         self._new_reads: list[tuple[asyncio.Future[int], float]] = []
         self.proposals: EntryWaiters[bytes] = EntryWaiters("proposal")
         self.reads = ReadWaiters()
+        #: The leader accepts no further proposals.
+        self.is_stopping = False
 
     def read(self, future: asyncio.Future[int], deadline: float) -> None:
         """Request a read index for `future`. All reads of one iteration share one round.
@@ -118,6 +121,11 @@ class RequestQueue:
         if self._raw.raft.role is not Role.LEADER:
             for _, future, _, _ in queued:
                 _fail(future, self._not_leader())
+            queued.clear()
+            return
+        if self.is_stopping:
+            for _, future, _, _ in queued:
+                _fail(future, LeaderTransferring("the leader is stopping; nothing was appended"))
             queued.clear()
             return
         batch = queued[:_MAX_PROPOSALS_PER_ITERATION]

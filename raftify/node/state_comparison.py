@@ -27,7 +27,8 @@ _MAX_DIGESTS: Final = 4
 _REQUEST_INTERVAL: Final = 1.0
 _CAUSES: Final = (
     "`apply` is not deterministic: typical causes are the order of a set, clocks, random numbers "
-    "and different versions of the program. StateMachineSuite finds most of them"
+    "and different versions of the program, or a read that changes the state. StateMachineSuite "
+    "and raftify.testing.check find most of them"
 )
 
 

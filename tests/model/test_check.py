@@ -10,7 +10,6 @@ import subprocess
 import sys
 import tempfile
 import time
-from collections import defaultdict
 from dataclasses import dataclass, field
 from datetime import datetime, timedelta
 from decimal import Decimal
@@ -113,7 +112,7 @@ class Faulty(State):
     """Each mistake needs an earlier `prepare`."""
 
     value: Any = None
-    counts: defaultdict[str, int] = field(default_factory=lambda: defaultdict(int))
+    counts: dict[str, int] = field(default_factory=dict)
 
     @command
     def prepare(self) -> None:
@@ -140,7 +139,7 @@ class Faulty(State):
 
     @query
     def count(self, mistake: str) -> int:
-        return self.counts[mistake] if self.counts and mistake == "query" else 0
+        return self.counts.setdefault(mistake, 0) if self.counts and mistake == "query" else 0
 
 
 def failure(kind: type[State], **arguments: Any) -> str:

@@ -4,7 +4,7 @@ import os
 import pickle
 import subprocess
 import sys
-from collections import Counter, defaultdict, deque
+from collections import Counter, deque
 from collections.abc import Callable
 from dataclasses import dataclass, field
 from datetime import UTC, date, datetime, timedelta
@@ -18,8 +18,8 @@ from zoneinfo import ZoneInfo
 import pytest
 
 from examples.children import TOP
-from raftify import CommandFailed, State, command, context
-from raftify.errors import ConfigError
+from raftify import CommandFailed, ReservedId, State, command, context
+from raftify.errors import ConfigError, RejectEntry
 from raftify.model import pickling
 from raftify.model.digest import digest_of, sample_digest
 from raftify.model.replica import Replica
@@ -114,6 +114,9 @@ def test_unsupported_types_fail_when_the_class_is_defined(hint: Any) -> None:
     ("body", "message"),
     [
         ("x: int", "needs a default"),
+        ("x: collections.defaultdict[str, int] | None = None", "a read would add keys"),
+        ("x: enum.Enum('E', {'A': frozenset('a')}) | None = None", "numbers or strings"),
+        ("x: dataclasses.make_dataclass('E', [], bases=(Exception,)) = None", "cannot be repl"),
         ("x: list[int] = []", "default_factory"),
         ("x = {}", "no type hint"),
         ("@command\n def f(self, x): ...", "`x` of A.f has no type hint"),
@@ -126,14 +129,15 @@ def test_unsupported_types_fail_when_the_class_is_defined(hint: Any) -> None:
     ],
 )
 def test_mistakes_in_a_class(body: str, message: str) -> None:
+    modules = "collections, dataclasses, enum, functools"
     with pytest.raises(ConfigError, match=message):
-        exec(f"import functools\nfrom raftify import *\nclass A(State):\n {body}", {})
+        exec(f"import {modules}\nfrom raftify import *\nclass A(State):\n {body}", {})
 
 
 @dataclass(slots=True)
 class Mixed(State):
     queue: deque[Tree] = field(default_factory=lambda: deque(maxlen=5))
-    by_name: defaultdict[str, list[Tree]] = field(default_factory=lambda: defaultdict(list))
+    by_name: dict[str, list[Tree]] = field(default_factory=dict)
     counts: Counter[str] = field(default_factory=Counter)
     price: float = 0
     other: Any = None
@@ -143,7 +147,7 @@ class Mixed(State):
         tree = Tree([])
         tree.children.append(tree)
         self.queue.append(tree)
-        self.by_name[name].append(tree)
+        self.by_name[name] = [tree]
         self.counts[name] = 1 << 100
         self.other = context().now.astimezone(ZoneInfo("UTC"))
         return self.counts[name]
@@ -161,7 +165,7 @@ def test_a_snapshot_keeps_shared_objects_and_exact_types() -> None:
         call(replica, "leave")
     state = restored(replica)
     assert state.queue[0] is state.by_name["a"][0] is state.queue[0].children[0]
-    assert (state.queue.maxlen, state.by_name["b"], type(state.price)) == (5, [], int)
+    assert (state.queue.maxlen, type(state.price)) == (5, int)
     assert state.counts == {"a": 1 << 100}
     replica.state.other = Path()
     with pytest.raises(ConfigError, match="Path, which cannot be replicated"):
@@ -207,3 +211,45 @@ def test_the_codec_is_loaded_on_use_and_checksums_ignore_the_hash_seed() -> None
     environment = {**os.environ, "PYTHONHASHSEED": "12345"}
     output = subprocess.check_output([sys.executable, "-c", program], cwd=TOP, env=environment)
     assert output.decode().strip() == digest_of([set("abcdefgh")]).hex()
+
+
+@dataclass(unsafe_hash=True, slots=True)
+class Person:
+    key: Key
+    friends: "set[Person]" = field(default_factory=set, compare=False)
+    not_set: str = field(init=False, compare=False)
+
+
+def test_a_snapshot_with_a_cycle_of_sets_and_an_unset_field() -> None:
+    replica, ann = started(box_of(Person)), Person(Key("ann"))
+    ann.friends.add(Person(Key("bob"), {ann}))
+    replica.state.items.append(ann)
+    assert replica.digest()
+    (copy,) = restored(replica).items
+    assert ann in copy.friends.pop().friends
+    assert not hasattr(copy, "not_set")
+
+
+@dataclass
+class Price:
+    cents: int
+
+    def __post_init__(self) -> None:
+        self.cents *= 100
+
+
+@pytest.mark.parametrize(
+    ("hint", "value"), [(Price, Price(1)), (Tree, type("Oak", (Tree,), {})([]))]
+)
+def test_an_argument_that_would_change_is_invalid(hint: Any, value: object) -> None:
+    with pytest.raises(ConfigError, match=r"argument `item` .* would"):
+        call(started(box_of(list[hint])), "put", [value])
+
+
+@pytest.mark.parametrize("depth", [101, 100_000])
+def test_deep_arguments_are_rejected(depth: int) -> None:
+    replica = started(box_of(Any))
+    assert call(replica, "put", [[ReservedId(1)]] * 500) == [[1]] * 500
+    key = replica.definition.commands["put"].key.encode()
+    with pytest.raises(RejectEntry, match="levels of nesting"):
+        replica.apply(key + b" " + b"\x91" * depth + b"\x01")

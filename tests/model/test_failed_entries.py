@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import re
 from collections.abc import Iterator
 from contextlib import suppress
 from dataclasses import field
@@ -104,11 +105,15 @@ async def test_an_absent_member_undoes_a_skipped_command(
     await members.cluster.until(lambda: "end" in absent.machine.state.lines)
     members.cluster.network.isolate(absent.name)
     if has_snapshot:
-        with pytest.raises(SnapshotTemporarilyUnavailable, match="no leader has confirmed"):
-            await absent.raft.make_snapshot()
+        snapshot = asyncio.create_task(absent.raft.make_snapshot())
     with pytest.raises(CommandFailed, match="no effect"):
         await call
+    if has_snapshot:  # the leader answers before this node has stored the decision
+        absent.disk_latency = 2
     members.cluster.heal()
+    if has_snapshot:
+        with pytest.raises(SnapshotTemporarilyUnavailable):
+            await snapshot
     assert await members.state() == Journal(["a"])
 
 
@@ -138,6 +143,65 @@ async def test_a_command_that_fails_only_in_a_replay_is_not_skipped(members: Mem
     WEAK.clear()
     await members.restart(node)
     assert await members.state() == Journal(["begin", "end"])
+
+
+@replicated(Journal)
+async def test_the_only_voter_with_a_write_leaves_after_it_was_copied(members: Members) -> None:
+    leader, *others = await members.roles()
+    WEAK[:] = others
+    assert await members.call(leader, Journal.risky) == 2
+    await leader.leave()
+    del members.callers[leader]
+    assert await members.state() == Journal(["begin", "end"])
+
+
+@replicated(Journal, invariants=False)
+async def test_only_an_operator_skips_what_a_removed_voter_acknowledged(members: Members) -> None:
+    leader, *others = await members.roles()
+    WEAK[:] = others
+    await members.call(leader, Journal.risky)
+    leader.crash()
+    del members.callers[leader]
+    await others[0].raft.change_config(remove=[leader.id], force=True)
+    await members.cluster.until(lambda: any(node.failure for node in others))
+    (index,) = re.findall(r"skip_failed_entries_until=(\d+)", str([n.failure for n in others]))
+    members.cluster.config.skip_failed_entries_until = int(index)
+    for node in others:
+        await members.restart(node)
+    assert await members.state() == Journal([])
+
+
+@pytest.mark.parametrize("size", [1, 3])
+@replicated(Journal)
+async def test_a_leader_decides_on_pending_commands_before_it_stops(
+    members: Members, size: int
+) -> None:
+    WEAK[:] = leader, *others = await members.roles()
+    for node in others[size - 1 :]:
+        await node.leave()
+        del members.callers[node]
+    client = SimulatedClient(Journal, members.cluster)
+    await client.call(Journal.add, "a")
+    calls = asyncio.gather(*(client.call(Journal.risky) for _ in range(20)), return_exceptions=True)
+    await members.cluster.until(lambda: "begin" in leader.machine.state.lines)
+    await members.restart(leader)
+    assert {type(result) for result in await calls} == {CommandFailed}
+    assert await members.state() == Journal(["a"])
+
+
+@replicated(Journal)
+async def test_the_leader_does_not_decide_alone(members: Members) -> None:
+    leader, *others = await members.roles()
+    await members.call(leader, Journal.add, "a")
+    WEAK[:] = [leader]
+    for node in others:
+        node.stall(disk=False)
+    call = asyncio.create_task(members.call(leader, Journal.risky))
+    later = leader.raft.metrics().last_index + 2
+    with pytest.raises(DeadlineExceeded):  # it could still acknowledge that entry
+        await leader.call(lambda _: leader.runtime.api.entry_status(later, timeout=4))
+    members.cluster.heal()
+    assert await call == 3
 
 
 class Numbers(State):
@@ -176,3 +240,20 @@ async def test_results_match_the_state_during_partitions(members: Members, seed:
         await calls
         assert sorted((await members.state()).steps) == sorted(applied * 2)
         await members.restart(random.choice(WEAK))
+
+
+@replicated(Numbers)
+async def test_the_leader_fails_while_the_others_wait_for_its_snapshot(members: Members) -> None:
+    leader, *others = await members.roles()
+    await members.call(leader, Numbers.add, 0, [])
+    WEAK[:], leader.disk_latency = [leader, *others], 0.3
+    await members.call(leader, Numbers.add, 1, [node.id for node in others])
+    leader.stall(disk=False)
+    call = asyncio.create_task(members.call(leader, Numbers.add, 2, [1, 2, 3]))
+    await members.cluster.until(
+        lambda: all(n.runtime.context.raw.raft.pending_request_snapshot for n in others)
+    )
+    leader.unstall()
+    with pytest.raises(CommandFailed, match="no effect"):
+        await call
+    assert await members.state() == Numbers([0, 0, 1, 1])

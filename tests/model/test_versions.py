@@ -42,6 +42,7 @@ class Second(State):
     users: list[User] = field(default_factory=list)
     origin: UUID = field(default_factory=uuid4)
     added: int = 0
+    salt: UUID = field(default_factory=uuid4)
 
     @command
     def add(self, name: str) -> int:
@@ -121,6 +122,11 @@ async def test_old_callers_get_the_default_of_a_new_parameter(members: Members) 
     await members.call(node, WithTitle.add, "a", "Dr ")
     await SimulatedClient(First, members.cluster).call(First.add, "b")
     assert [user.name for user in (await members.state()).users] == ["Dr a", "Mx b"]
+    with pytest.raises(RejectEntry, match="invalid arguments"):
+        await node.raft.propose(node.machine.schema.replaced[0].encode() + b" x")
+    await members.restart(node, First)
+    with pytest.raises(StateMachineError, match=r"newer parameters of First\.add"):
+        await node.outcome()
 
 
 @pytest.mark.parametrize("has_snapshot", [False, True])
