@@ -30,7 +30,8 @@ async def commands(run: Run) -> None:
             table = run.results.table(
                 f"A local transfer, {count:,} in flight", "The entries are shorter than 100 bytes."
             )
-            for kind in [*clusters] * run.rounds:
+            kinds = [*clusters]
+            for kind in (kinds[(i + j) % 3] for i in range(run.rounds) for j in range(3)):
                 cluster = clusters[kind]
                 table.record(
                     kind, await cluster.measure(cluster.leader, "write", count, run.seconds)

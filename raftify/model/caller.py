@@ -101,10 +101,7 @@ class StateCaller(Generic[S]):
         try:
             method = self._commands[command]
         except (KeyError, TypeError):
-            raise ConfigError(
-                f"`call` needs a method of {self._definition.name} with @command, not "
-                f"{command!r:.60}. Pass it as {self._definition.name}.method, without parentheses"
-            ) from None
+            raise self._not_a_command(command) from None
         data = method.encode_call(args, kwargs)
         _, session = self._origin._connection or self._connected()
         start = asyncio.get_running_loop().time()
@@ -119,6 +116,16 @@ class StateCaller(Generic[S]):
             raise
         value: R = decode_result(result, method, self._definition)
         return value
+
+    def _not_a_command(self, value: object) -> ConfigError:
+        name = self._definition.name
+        if not inspect.isfunction(value):
+            return ConfigError(
+                f"`call` needs {name}.method, without parentheses, not {value!r:.60}"
+            )
+        if value in self._queries:
+            return ConfigError(f"{value.__qualname__} is a query: use `read`")
+        return ConfigError(f"{value.__qualname__} is not a method of {name} with @command")
 
     async def _repeat(
         self, send: Callable[..., Awaitable[bytes]], result: bytes, start: float

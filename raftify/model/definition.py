@@ -46,9 +46,9 @@ class Schema(Struct, frozen=True):
         return Schema(new.version, new.fields, earlier | new.commands, (*earlier,))
 
     def names(self) -> set[str]:
-        """Return the fields and commands, for messages."""
-        return {f"command {command_name(key)}" for key in self.commands} | {
-            f"field {owner}.{name}" if owner else f"field {name}"
+        """Return the fields and commands, as `migration(removes=)` names them."""
+        return {*map(command_name, self.commands)} | {
+            f"{owner}.{name}" if owner else name
             for owner, names in self.fields.items()
             for name in names
         }
@@ -75,6 +75,8 @@ class Definition:
         self.commands: dict[str, Method] = {}
         self.queries: dict[str, Method] = {}
         self.migrations: dict[int, Callable[[Any], object]] = {}
+        #: The version that removes each name.
+        self._removed: dict[str, int] = {}
         checker = HintChecker()
         checker.describe(kind, self.name)
         in_state, checker.is_state = {*checker.classes.values()}, False
@@ -99,6 +101,7 @@ class Definition:
         )
 
     def _add(self, name: str, marker: Marker, checker: HintChecker) -> None:
+        self._removed.update(dict.fromkeys(marker.removes, marker.version))
         if marker.kind != "migration":
             methods = self.commands if marker.kind == "command" else self.queries
             methods[name] = Method(self.name, name, marker, checker)
@@ -122,10 +125,15 @@ class Definition:
                 f"the cluster uses version {schema.version} of {self.name}, but this program has "
                 f"version {own.version}: install the newer program"
             )
-        if own.version == schema.version and (missing := schema.names() - own.names()):
+        missing = [
+            n for n in schema.names() - own.names() if self._removed.get(n, 0) <= schema.version
+        ]
+        if missing:
             raise ConfigError(
-                f"{self.name} lacks names that the cluster uses: {', '.join(sorted(missing))}. "
-                "Install the newer program. To remove or rename them, see docs/guide/versions.md"
+                f"{self.name} lacks fields or commands that the cluster uses: "
+                f"{', '.join(sorted(missing))}. If this program is old, install the newer one. To "
+                "delete them with their data, list them in `removes` of a new @migration; see "
+                "docs/guide/versions.md"
             )
         if own.version == schema.version and (old := own.commands.keys() & schema.replaced):
             raise ConfigError(

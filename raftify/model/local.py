@@ -33,11 +33,13 @@ class LocalCaller(StateCaller[S]):
         # Other processes can send queries, too, and must not run the functions of this one.
         self._secret = secrets.token_bytes(16)
         self._numbers = itertools.count()
+        self._commit_at_start = 0
         self._watches = _Watches()
 
     def _attach(self, raft: Raft[Replica[S]], logger: logging.Logger) -> None:
         """Use `raft` from now on. Call this on its event loop."""
         self._connect(raft)
+        self._origin._commit_at_start = raft.storage().initial_state().hard_state.commit
         self._origin._watches = _Watches()
         raft.on_leader_change(partial(upgrade_cluster, raft, logger))
 
@@ -95,7 +97,8 @@ class LocalCaller(StateCaller[S]):
 
         Args:
             after: the index of a `Change` from any member, or `context().index` of a read. By
-                default, the watch begins after the last change that this node has at the call.
+                default, the watch begins after the commands that this node knows at the call.
+                Call `ready` first to omit those that it has missed while it was stopped.
 
         Raises:
             ChangesLost: during the iteration, if the node no longer has the next change, or has
@@ -103,7 +106,7 @@ class LocalCaller(StateCaller[S]):
             ConfigError: `after` is not an index.
             NodeStopped: the node was not started.
         """
-        last_index = self.raft.state_machine().changes.last_index
+        last_index = max(self.raft.metrics().committed, self._origin._commit_at_start)
         return self._changes(
             last_index if after is None else check_int("after", after), self._origin._watches
         )

@@ -30,6 +30,7 @@ class Marker:
     function: Callable[..., Any]
     raises: tuple[type[Exception], ...] = ()
     version: int = 0
+    removes: tuple[str, ...] = ()
 
 
 class Method:

@@ -226,7 +226,10 @@ class Replica(StreamingStateMachine, Generic[S]):
                 pickling.set_default(state, name)
         for version in range(old.version + 1, new.version + 1):
             if version not in definition.migrations:
-                raise ConfigError(f"the class has no migration to version {version}")
+                raise ConfigError(
+                    f"the class has no migration to version {version}: take a snapshot with the "
+                    "previous program before you delete a migration"
+                )
             definition.migrations[version](state)
         return state
 

@@ -36,7 +36,7 @@ def encode_failure(message: str) -> bytes:
 def encode_exception(error: BaseException, method: Method, definition: Definition) -> bytes:
     message = f"{method.label} raised {describe_error(error)}"
     if not isinstance(error, method.raises):
-        return encode_failure(message)
+        return encode_failure(f"{message} (not in its `raises`)")
     content = b""
     with suppress(Exception):  # with unsupported arguments, the caller gets only the message
         content = pickling.dumps((error.args, vars(error)), definition)

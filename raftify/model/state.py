@@ -128,7 +128,7 @@ def query(method: Any = None, /, *, raises: tuple[type[Exception], ...] = ()) ->
     return _mark(Marker("query", method, raises))
 
 
-def migration(*, version: int) -> Callable[[F], F]:
+def migration(*, version: int, removes: tuple[str, ...] = ()) -> Callable[[F], F]:
     """Mark a method without parameters that converts the state of the previous version.
 
     It runs once on each member, at the same log index, when all members have this version of the
@@ -136,10 +136,14 @@ def migration(*, version: int) -> Callable[[F], F]:
 
     Args:
         version: the first migration has version 2, and each further one the next number.
+        removes: the fields and commands of the previous version that this class no longer has,
+            such as "balance" or "Job.owner". Their data is lost, and this method cannot read it.
     """
     if type(version) is not int or version < 2:
         raise ConfigError(f"the version of a migration must be 2 or higher, not {version!r:.60}")
-    return lambda method: _mark(Marker("migration", method, version=version))
+    if type(removes) is not tuple or not all(isinstance(name, str) for name in removes):
+        raise ConfigError(f"removes must be a tuple of names, not {removes!r:.60}")
+    return lambda method: _mark(Marker("migration", method, version=version, removes=removes))
 
 
 def _mark(marker: Marker) -> Any:
@@ -181,6 +185,8 @@ def _check_marker(marker: Marker) -> None:
     ):
         raise ConfigError(f"raises must be a tuple of exception classes, not {raises!r:.60}")
     for kind in marker.raises:
+        if issubclass(kind, StopIteration):
+            raise ConfigError("a coroutine cannot raise StopIteration: use another exception")
         if marker.kind == "command" and issubclass(kind, MACHINE_ERRORS):
             raise ConfigError(
                 f"{function.__qualname__} lists {kind.__name__} in `raises`, but this error can "
@@ -207,6 +213,7 @@ class Context:
         """The leader's clock in UTC when it received the command. It never goes back.
 
         Use it for timestamps only: a leader with a wrong clock moves it forward for all members.
+        In a read, it is the time of a recent command, so it can be hours old.
         """
         return datetime.fromtimestamp(self._timestamp, UTC)
 

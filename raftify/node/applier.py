@@ -290,8 +290,11 @@ class Applier:
                 if self._pending_snapshot_index > index:
                     return  # a newer snapshot has replaced this one and is restored next
                 raise
+            failed = self._runner.failed_index
             with file:
                 await self._runner.restore(index, file)
+            if failed:
+                self._logger.warning("entry %d took effect: installed the leader's state", failed)
             self._runner.resume()
         self._finish_restore(snapshot)
 

@@ -116,7 +116,7 @@ class Faulty(State):
 
     @command
     def prepare(self) -> None:
-        self.counts["prepared"] += 1
+        self.counts["prepared"] = self.counts.get("prepared", 0) + 1
 
     @command(raises=(ValueError,))
     def act(self, mistake: str) -> list[str]:

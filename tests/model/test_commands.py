@@ -53,7 +53,7 @@ async def test_mistakes_change_nothing(members: Members) -> None:
         (members.call(node, Bank.deposit, "ann", "5"), "argument `amount` of Bank.deposit"),
         (members.call(node, Bank.deposit, "ann", 1 << 64), "argument `amount`"),
         (members.call(node, Bank.deposit), "missing a required argument: 'account'"),
-        (members.call(node, Bank.balance, "ann"), "with @command"),
+        (members.call(node, Bank.balance, "ann"), "use `read`"),
         (members.read(node, Bank.deposit, "ann"), "use `call`"),
         (members.read(node, lambda bank: bank.deposit("ann")), "directly on a replica"),
         (members.read(node, lambda bank: bank.accounts.keys()), "return a list"),
@@ -95,7 +95,9 @@ async def test_a_member_with_another_state_stops(members: Members) -> None:
         await asyncio.wait_for(node.outcome(), 5)
 
 
-async def take(members: Members, node: SimulatedNode[Any], count: int, after: int) -> list[Change]:
+async def take(
+    members: Members, node: SimulatedNode[Any], count: int, after: int | None
+) -> list[Change]:
     async def read(caller: Any) -> list[Change]:
         watch = caller.watch(after=after)
         try:
@@ -139,3 +141,14 @@ async def test_a_watch_reports_lost_changes(
         await take(members, node, 1, 0)
     await members.call(node, Bank.deposit, "ann")
     assert (await take(members, node, 1, index))[0].result == 11
+
+
+@replicated(Bank, 1)
+async def test_a_new_watch_omits_the_replay_after_a_restart(members: Members) -> None:
+    (node,) = await members.roles()
+    for _ in range(3):
+        await members.call(node, Bank.deposit, "ann")
+    await members.restart(node)
+    watching = asyncio.create_task(take(members, node, 1, None))
+    await members.call(node, Bank.deposit, "ann")
+    assert (await watching)[0].result == 4

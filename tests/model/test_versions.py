@@ -70,6 +70,12 @@ class WithField(First):
     count: int = 0
 
 
+class WithoutField(First):
+    @migration(version=2, removes=("count",))
+    def remove_count(self) -> None:
+        pass
+
+
 class Broken(First):
     @migration(version=2)
     def fail(self) -> None:
@@ -136,9 +142,13 @@ async def test_a_removed_field_stops_the_node(members: Members, has_snapshot: bo
     await members.call(node, First.add, "a")
     if has_snapshot:
         await node.raft.make_snapshot()
-    await members.restart(node, First)
-    with pytest.raises(StateMachineError, match="lacks names that the cluster uses: field count"):
-        await node.outcome()
+    for kind in (First, Second):  # an unrelated migration is not sufficient
+        await members.restart(node, kind)
+        with pytest.raises(StateMachineError, match="that the cluster uses: count"):
+            await node.outcome()
+    await members.restart(node, WithoutField)
+    await members.cluster.until(lambda: node.machine.schema.version == 2)
+    assert {*vars(node.machine.state)} == {"users", "origin"}
 
 
 @replicated(First)
