@@ -174,9 +174,8 @@ def _base_value(value: object) -> object:
     raise TypeError(f"the type {type(value).__name__} cannot be replicated")
 
 
-def encode_value(value: object) -> bytes:
-    """Encode an argument or a result. A subclass of a number or a string loses its class."""
-    return msgpack.encode(value, enc_hook=_base_value)
+#: Encodes an argument or a result. A subclass of a number or a string loses its class.
+encode_value: Final = msgpack.Encoder(enc_hook=_base_value).encode
 
 
 def _decoder(hint: Any, place: str) -> Callable[[Any], Any]:
