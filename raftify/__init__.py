@@ -16,6 +16,7 @@ Layers, lowest first. A module imports only from lower layers:
     join_leave, leader_tasks, wait
     raft
     model
+    coordination
     blocking
     cli, testing
 """

@@ -34,11 +34,12 @@ if TYPE_CHECKING:
 #: No UTF-8 text and no MessagePack value begins with these bytes.
 SESSION_PREFIX: Final = b"\xc1raftify"
 #: The prefix; whether the leader proposed the entry; its wall clock, and the time since its
-#: previous stamp, in microseconds. The times are 0 in all but the first entry of a batch.
-STAMP: Final = Struct("<8s?QQ")
+#: previous stamp, in microseconds; a checksum of its cluster's UID. The numbers are 0 in all but
+#: the first entry of a batch.
+STAMP: Final = Struct("<8s?QQI")
 #: An empty stamp; the session id; the number of the request; the session's lowest pending number.
-REQUEST: Final = Struct("<8s17xQQQ")
-_HEADER: Final = Struct("<8x?QQQQQ")
+REQUEST: Final = Struct("<8s21xQQQ")
+_HEADER: Final = Struct("<8x?QQIQQQ")
 _HEADER_BYTES: Final = _HEADER.size
 #: Values of the session id for entries that belong to no session.
 _OPEN, _TICK, _LEADER = range(3)
@@ -112,7 +113,7 @@ class SessionTable:
 
     def __init__(self, machine: AbstractStateMachine) -> None:
         self._machine = machine
-        self._time = self._elapsed = 0
+        self._time = self._elapsed = self._cluster = self._recoveries = 0
         self._sessions: dict[int, _Session] = {}
         #: Where `finish` stores the result.
         self._results: dict[int, bytes] | None = None
@@ -134,12 +135,12 @@ class SessionTable:
         if len(entry) < _HEADER_BYTES:
             self.result = _INVALID
             return None
-        is_from_leader, time, delta, session_id, number, lowest = _HEADER.unpack_from(entry)
+        by_leader, time, delta, cluster, session_id, number, lowest = _HEADER.unpack_from(entry)
         if time:
-            self._advance(time, delta)
+            self._advance(time, delta, cluster)
         session = self._sessions.get(session_id)
         if session is None:
-            if session_id == _LEADER and is_from_leader:
+            if session_id == _LEADER and by_leader:
                 self._results, self._machine.entry_is_from_leader = None, True
                 return entry[_HEADER_BYTES:]
             self.result = self._without_session(session_id)
@@ -188,7 +189,10 @@ class SessionTable:
         self._sessions[int.from_bytes(new_id)] = _Session(self._elapsed)
         return new_id
 
-    def _advance(self, time: int, delta: int) -> None:
+    def _advance(self, time: int, delta: int, cluster: int) -> None:
+        if self._time and cluster != self._cluster:
+            self._recoveries += 1
+        self._cluster = cluster
         before, interval = self._elapsed, EXPIRY_INTERVAL * MICROSECONDS
         self._set_clocks(max(self._time, time), before + delta)
         if self._elapsed // interval > before // interval:
@@ -198,12 +202,20 @@ class SessionTable:
     def _set_clocks(self, time: int, elapsed: int) -> None:
         self._time, self._elapsed = time, elapsed
         self._machine.entry_time = time / MICROSECONDS
+        self._machine.entry_elapsed = elapsed / MICROSECONDS
+        self._machine.entry_recoveries = self._recoveries
 
     # -- snapshots --------------------------------------------------------------------------
 
     def encode(self) -> bytes:
         """Return the beginning of a snapshot file. It is empty if the table was never used."""
-        wire = pb.SessionTable(time=self._time, elapsed=self._elapsed, skipped=self.skipped)
+        wire = pb.SessionTable(
+            time=self._time,
+            elapsed=self._elapsed,
+            skipped=self.skipped,
+            cluster=self._cluster,
+            recoveries=self._recoveries,
+        )
         for session_id, session in self._sessions.items():
             results = wire.sessions.add(
                 id=session_id, last_used=session.last_used, lowest_pending=session.lowest_pending
@@ -216,6 +228,7 @@ class SessionTable:
     def restore(self, data: bytes) -> None:
         """Replace the table by the one that `split_snapshot` returned."""
         wire = codec.parse(pb.SessionTable, data)
+        self._cluster, self._recoveries = wire.cluster, wire.recoveries
         self._set_clocks(wire.time, wire.elapsed)
         self._machine.entry_is_from_leader = False
         self.skipped = dict(wire.skipped)

@@ -70,6 +70,10 @@ class AbstractStateMachine(ABC):
     #: The leader's wall clock when it appended the latest entry of a `Session`, in seconds since
     #: the Unix epoch. It is equal on all members and never goes back. Use it for timestamps only.
     entry_time: float = 0.0
+    #: The seconds that leaders have measured until then. This clock is never fast.
+    entry_elapsed: float = 0.0
+    #: How often the data was recovered or restored into a new cluster until then.
+    entry_recoveries: int = 0
     #: True if the leader's own program proposed the entry that `apply` receives, with
     #: `raft.propose(raftify.sessions.LEADER_HEADER + data, term=term)`. Clients cannot do this.
     entry_is_from_leader: bool = False

@@ -82,6 +82,6 @@ class ChangeBuffer:
         del self._records[:count]
 
     def _notify(self) -> None:
-        notify, self.on_change = self.on_change, None
-        if notify is not None:
+        if (notify := self.on_change) is not None:
+            self.on_change = None
             notify()

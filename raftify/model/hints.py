@@ -144,7 +144,7 @@ class HintChecker:
             f"{name}:{self.describe(hints.get(name, Any), f'{kind.__name__}.{name}')}"
             for name in (hints if names is None else names)
         ]
-        return f"({','.join(parts)})"
+        return ("{%s}" if is_dataclass(kind) else "(%s)") % ",".join(parts)
 
     def _add(self, kind: type) -> None:
         if (other := self.classes.setdefault(kind.__name__, kind)) is not kind:

@@ -86,6 +86,27 @@ class LocalCaller(StateCaller[S]):
             raise errors.pop()
         return values[0]
 
+    async def wait_for_change(self, *, after: int) -> None:
+        """Wait until this node has applied a command after the index `after`, without a timeout.
+
+        It costs less than `watch` if the program only reads the state again. It can be cancelled.
+
+        Raises:
+            ConfigError: `after` is not an index.
+            NodeStopped: the node is stopping.
+        """
+        buffer, watches = self.raft.state_machine().changes, self._origin._watches
+        check_int("after", after)
+        while not watches.have_ended:
+            # Set before the check, because another thread adds the changes.
+            buffer.on_change = partial(
+                asyncio.get_running_loop().call_soon_threadsafe, watches.wake
+            )
+            if buffer.last_index > after:
+                return
+            await watches.changed.wait()
+        raise NodeStopped("the node is stopping")
+
     def watch(self, *, after: int | None = None) -> AsyncGenerator[Change, None]:
         """Iterate over the commands that this node applies, in their order and without gaps.
 
@@ -112,15 +133,12 @@ class LocalCaller(StateCaller[S]):
         )
 
     async def _changes(self, index: int, watches: _Watches) -> AsyncGenerator[Change, None]:
-        loop = asyncio.get_running_loop()
-
         def read(replica: Replica[S]) -> list[Change]:
-            replica.changes.on_change = partial(loop.call_soon_threadsafe, watches.wake)
             return replica.changes_after(index)
 
         while not watches.have_ended:
-            changed = watches.changed
             try:
+                await self.wait_for_change(after=index)
                 changes = await self._on_replica(read, stale=True)
             except (DeadlineExceeded, NoLeader):
                 await asyncio.sleep(_RETRY_INTERVAL)
@@ -130,8 +148,6 @@ class LocalCaller(StateCaller[S]):
             for change in changes:
                 index = change.index
                 yield change
-            if not changes:
-                await changed.wait()
 
     def _end_watches(self) -> None:
         """End all current watches, and further ones until the next start."""

@@ -67,7 +67,7 @@ class Method:
         #: The type of each parameter.
         self.parameters: dict[str, Any] = {name: hints[name] for name in self._decoders}
         self.key = f"{name}:{zlib.crc32(description.encode()):08x}"
-        self._has_classes = "(" in description
+        self._has_classes = "{" in description
         self._prefix = f"{self.key} ".encode()
         self.decode_arguments = _decoder(GenericAlias(tuple, (*self.parameters.values(),)), name)
         place = f"the result of {self.label}"

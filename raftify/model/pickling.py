@@ -77,8 +77,10 @@ def _new(kind: type, *values: tuple[str, object]) -> object:
     return item
 
 
-def _new_tuple(kind: Any, values: dict[str, object]) -> object:
-    return kind(**{name: values[name] for name in kind._fields if name in values})
+def _new_tuple(kind: Any, names: tuple[str, ...], *values: object) -> object:
+    if names == kind._fields:
+        return kind._make(values)
+    return kind(**{n: v for n, v in zip(names, values, strict=True) if n in kind._fields})
 
 
 class _Writer(pickle.Pickler):
@@ -105,6 +107,8 @@ class _Writer(pickle.Pickler):
         name, names, omitted = self._classes[kind]
         if item is kind:
             return _class, (name,)
+        if isinstance(item, tuple) and not omitted:
+            return _new_tuple, (kind, names, *item)
         if isinstance(item, Enum):
             return kind, (item.value,)
         values = getattr(item, "__dict__", {})
@@ -115,7 +119,7 @@ class _Writer(pickle.Pickler):
                 if n not in omitted and hasattr(item, n)
             }
         if isinstance(item, tuple):
-            return _new_tuple, (kind, values)
+            return _new_tuple, (kind, (*values,), *values.values())
         # In a cycle, an object is added to a set before `_fill`, and needs its hash then.
         early = (
             [pair for pair in values.items() if is_immutable(pair[1])]

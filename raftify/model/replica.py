@@ -74,8 +74,11 @@ class Replica(StreamingStateMachine, Generic[S]):
 
     def context(self) -> Context:
         if self._context is None or self._context.index != self.entry_index:
-            self._context = Context(self.entry_index, self.entry_time, self.schema.version)
+            self._context = self._context_at(self.entry_index, self.schema.version)
         return self._context
+
+    def _context_at(self, index: int, version: int) -> Context:
+        return Context(index, self.entry_time, version, self.entry_elapsed, self.entry_recoveries)
 
     # -- commands ---------------------------------------------------------------------------
 
@@ -196,7 +199,7 @@ class Replica(StreamingStateMachine, Generic[S]):
         new = old.followed_by(new)
         try:
             definition.check_supports(new)  # does not stop the node: the entry may be skipped
-            with using(Context(self.entry_index, self.entry_time, new.version)):
+            with using(self._context_at(self.entry_index, new.version)):
                 state = self._migrate(old, new, initial)
         except Exception as error:
             self._log_once(f"the upgrade of {definition.name}", error)
@@ -240,7 +243,7 @@ class Replica(StreamingStateMachine, Generic[S]):
             return msgpack.encode(self.definition.schema)
         if not self.schema.version:
             return NOT_STARTED  # the leader's defaults can differ from those of this member
-        context = Context(self.changes.last_index, self.entry_time, self.schema.version)
+        context = self._context_at(self.changes.last_index, self.schema.version)
         with using(context, is_reading=True):
             if (read := self.local_reads.get(data)) is not None:
                 read()
@@ -280,7 +283,7 @@ class Replica(StreamingStateMachine, Generic[S]):
             self.restore_initial_state()
             return
         self.definition.check_supports(schema)
-        with using(Context(last_index, self.entry_time, schema.version)):
+        with using(self._context_at(last_index, schema.version)):
             self._replace(pickling.load(file, self.definition, schema), schema)
         self.changes.reset(last_index)
 

@@ -161,7 +161,9 @@ def _mark(marker: Marker) -> Any:
             )
         if scope is not None:
             return function(self, *args, **kwargs)
-        with using(Context(0, time.time(), definition_of(type(self)).schema.version)):
+        with using(
+            Context(0, time.time(), definition_of(type(self)).schema.version, time.monotonic())
+        ):
             return function(self, *args, **kwargs)
 
     vars(method).update(_raftify_marker=marker, _raftify_function=method)
@@ -201,10 +203,18 @@ class Context:
         index: the log index of the command. It is unique and grows, with gaps. In a read, it is
             the index of the last change, from which `watch` can continue.
         version: the version of the class that the cluster uses; see `migration`.
+        elapsed: seconds for deadlines. Only leaders advance this clock, by their monotonic time
+            and with each command. A leader that fails loses the time since its last command.
+        recoveries: how often the data was recovered or restored into a new cluster. Commands can
+            have been lost then, so raise counters that other systems use as fencing tokens.
     """
 
-    def __init__(self, index: int, timestamp: float, version: int) -> None:
+    def __init__(
+        self, index: int, timestamp: float, version: int, elapsed: float = 0.0, recoveries: int = 0
+    ) -> None:
         self.index = index
+        self.elapsed = elapsed
+        self.recoveries = recoveries
         self.version = version
         self._timestamp = timestamp
 

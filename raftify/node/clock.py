@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import zlib
 from collections.abc import Sequence
 from typing import Final
 
@@ -18,7 +19,7 @@ from raftify.sessions import (
     check_sessions_supported,
 )
 
-_EMPTY_STAMP: Final = STAMP.pack(SESSION_PREFIX, 0, 0, 0)
+_EMPTY_STAMP: Final = STAMP.pack(SESSION_PREFIX, 0, 0, 0, 0)
 
 
 class LeaderClock:
@@ -54,14 +55,17 @@ class LeaderClock:
         start = max(self._last_stamp, context.activity.leader_since) if is_known else now
         time = max(int(context.wall_clock() * MICROSECONDS), 1)
         delta = max(int((now - start) * MICROSECONDS), 0)
+        cluster = zlib.crc32(state.cluster_uid.encode())
         stamped = list(payloads)
         for i in positions:
             data = stamped[i]
             if (time or terms[i] or not data.startswith(_EMPTY_STAMP)) and len(
                 data
             ) >= REQUEST.size:
-                stamped[i] = STAMP.pack(SESSION_PREFIX, terms[i], time, delta) + data[STAMP.size :]
-                time = delta = 0
+                stamped[i] = (
+                    STAMP.pack(SESSION_PREFIX, terms[i], time, delta, cluster) + data[STAMP.size :]
+                )
+                time = delta = cluster = 0
         if time:  # all headers were incomplete
             self._new_stamp = self._last_stamp
         return stamped

@@ -172,7 +172,7 @@ class SkipEntry(_message.Message):
     def __init__(self, index: _Optional[int] = ..., reason: _Optional[str] = ...) -> None: ...
 
 class SessionTable(_message.Message):
-    __slots__ = ("time", "elapsed", "sessions", "skipped")
+    __slots__ = ("time", "elapsed", "sessions", "skipped", "cluster", "recoveries")
     class Result(_message.Message):
         __slots__ = ("number", "data", "is_error")
         NUMBER_FIELD_NUMBER: _ClassVar[int]
@@ -204,11 +204,15 @@ class SessionTable(_message.Message):
     ELAPSED_FIELD_NUMBER: _ClassVar[int]
     SESSIONS_FIELD_NUMBER: _ClassVar[int]
     SKIPPED_FIELD_NUMBER: _ClassVar[int]
+    CLUSTER_FIELD_NUMBER: _ClassVar[int]
+    RECOVERIES_FIELD_NUMBER: _ClassVar[int]
     time: int
     elapsed: int
     sessions: _containers.RepeatedCompositeFieldContainer[SessionTable.Session]
     skipped: _containers.ScalarMap[int, int]
-    def __init__(self, time: _Optional[int] = ..., elapsed: _Optional[int] = ..., sessions: _Optional[_Iterable[_Union[SessionTable.Session, _Mapping]]] = ..., skipped: _Optional[_Mapping[int, int]] = ...) -> None: ...
+    cluster: int
+    recoveries: int
+    def __init__(self, time: _Optional[int] = ..., elapsed: _Optional[int] = ..., sessions: _Optional[_Iterable[_Union[SessionTable.Session, _Mapping]]] = ..., skipped: _Optional[_Mapping[int, int]] = ..., cluster: _Optional[int] = ..., recoveries: _Optional[int] = ...) -> None: ...
 
 class MachineNames(_message.Message):
     __slots__ = ("names", "unblock")

@@ -27,6 +27,7 @@ LAYERS: list[set[str]] = [
     {"join_leave", "leader_tasks", "wait"},
     {"raft"},
     {"model"},
+    {"coordination"},
     {"blocking"},
     {"cli", "testing"},
 ]
