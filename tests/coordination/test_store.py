@@ -1,0 +1,128 @@
+"""Leases, watches and recovery of `KeyValueStore`. The tests of the etcd API cover the rest."""
+
+from __future__ import annotations
+
+import asyncio
+from itertools import pairwise
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from raftify import Node
+from raftify.coordination import store
+from raftify.coordination.operations import (
+    ALL,
+    DeleteRange,
+    Put,
+    Range,
+    RevisionCompacted,
+    in_range,
+)
+from raftify.coordination.store import KeyValueStore
+from tests.coordination.members import start_service
+from tests.integration.example_processes import program
+from tests.model.states import Members, replicated
+from tests.ports import free_address
+
+
+@pytest.mark.parametrize("schedule", ["idle before", "wrong wall clock", "lost leader", "renewed"])
+@replicated(KeyValueStore)
+async def test_a_lease_ends_within_a_second_after_its_ttl(members: Members, schedule: str) -> None:
+    cluster, (leader, node, _) = members.cluster, await members.roles()
+    for caller in members.callers.values():
+        await start_service(caller)
+    await asyncio.sleep(50 if schedule == "idle before" else 0.1)
+    start, without_leader = cluster.now, 0.0
+    lease = await members.call(node, KeyValueStore.grant, 10)
+    await members.call(node, KeyValueStore.put, Put(b"key", lease=lease.id))
+    await asyncio.sleep(4.3)
+    if schedule == "wrong wall clock":
+        vars(leader.runtime)["wall_clock_offset"] = 86_400
+    elif schedule == "renewed":
+        start = cluster.now
+        await members.call(node, KeyValueStore.renew, lease.id)
+    elif schedule == "lost leader":
+        leader.crash()
+        lost = cluster.now
+        await cluster.leader()
+        without_leader = cluster.now - lost
+    await cluster.until(lambda: not node.machine.state.values)
+    assert 10 <= cluster.now - start <= 11 + without_leader
+    index = await cluster.converge()
+    await asyncio.sleep(2)
+    assert node.machine.changes.last_index <= index
+
+
+@pytest.mark.parametrize("seed", range(3))
+@replicated(KeyValueStore, 1)
+async def test_fast_slow_and_late_watches_get_all_their_events(
+    members: Members, seed: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(store, "_PAGE_EVENTS", 5)
+    (node,), random = await members.roles(), members.cluster.random
+    hub, keys = await start_service(members.callers[node]), [b"a", b"ab", b"abc", b"b", b"\xff"]
+    seen: dict[tuple[bytes, bytes, int], list[Any]] = {
+        (random.choice(keys), random.choice([b"", b"", ALL, *keys]), random.randrange(1, 60)): []
+        for _ in range(30)
+    }
+
+    async def follow(request: tuple[bytes, bytes, int], pause: float) -> None:
+        await asyncio.sleep(random.random() * 0.2)
+        with hub.watch(*request) as watch:
+            while True:
+                seen[request].append(await watch.next())
+                await asyncio.sleep(pause)
+
+    following = asyncio.create_task(
+        node.call(lambda _: asyncio.gather(*(follow(r, random.choice([0, 0.1])) for r in seen)))
+    )
+    for _ in range(40):
+        await asyncio.gather(
+            *(members.call(node, KeyValueStore.put, Put(k)) for k in random.sample(keys, 3))
+        )
+        await members.call(node, KeyValueStore.delete, DeleteRange(random.choice(keys), ALL))
+    await asyncio.sleep(10)
+    for (key, end, start), pages in seen.items():
+        wanted = [
+            e
+            for e in node.machine.state.history
+            if in_range(e.current.key, key, end) and e.current.mod_revision >= start
+        ]
+        assert [event for page in pages for event in page] == wanted
+        assert all(
+            a[-1].current.mod_revision < b[0].current.mod_revision for a, b in pairwise(pages)
+        )
+    assert following.cancel()
+    await asyncio.sleep(1)
+    assert not hub._current
+
+
+def test_the_history_is_bounded_and_a_missing_part_is_reported(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr(store, "_HISTORY_BYTES", 100_000)
+    state = KeyValueStore()
+    for number in range(2, 500):
+        state.put(Put(b"a", b"%d" % number))
+    assert 30 < len(state.history) < 50
+    assert int(state.range(Range(b"a", revision=state.compacted)).kvs[0].value) == state.compacted
+    with pytest.raises(RevisionCompacted):
+        state.events(b"a", b"", state.compacted - 1, is_new=False)
+
+
+@pytest.mark.long
+async def test_each_recovery_raises_the_revisions(tmp_path: Path) -> None:
+    address = free_address()
+    for count in range(3):
+        async with Node(
+            KeyValueStore, address=address, cluster=[address], data_dir=tmp_path
+        ) as node:
+            assert (
+                await node.call(KeyValueStore.put, Put(b"a"))
+            ).revision == count * 10**9 + count + 2
+            if count:
+                await node.raft.make_snapshot()
+        async with program("-m", "raftify.cli.main", "recover", str(tmp_path), "--yes") as recover:
+            await recover.communicate()
+        assert recover.returncode == 0
