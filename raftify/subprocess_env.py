@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import ast
+import builtins
 import dis
 import importlib
 import importlib.util
@@ -84,8 +85,9 @@ def _load_script(reference: ClassReference) -> ModuleType:
     body = ast.parse(Path(file).read_bytes(), file).body
     assignments = (s for s in body if isinstance(s, ast.Assign | ast.AnnAssign))
     variables = {name for statement in assignments for name in _set_names(statement, set())}
-    unused = {statement: {*_set_names(statement, variables)} for statement in body}
-    needed = {"*", reference["name"].partition(".")[0]}
+    class_name = reference["name"].partition(".")[0]
+    unused = dict(_definitions(body, variables, class_name))
+    body, needed = [*unused], {"*", class_name}
     while found := [statement for statement, names in unused.items() if names & needed]:
         for statement in found:
             del unused[statement]
@@ -94,6 +96,27 @@ def _load_script(reference: ClassReference) -> ModuleType:
     module.__file__, module.__package__ = file, reference["package"]
     exec(_compile([s for s in body if s not in unused], file), vars(module))  # noqa: S102 - an import
     return module
+
+
+def _definitions(
+    body: list[ast.stmt], variables: set[str], class_name: str
+) -> Iterator[tuple[ast.stmt, set[str]]]:
+    """Yield each statement with its names, except those after the class that can be the program."""
+    bound: set[str] = set()
+    for statement in body:
+        names = {*_set_names(statement, variables)}
+        if class_name not in bound or isinstance(statement, ast.Import | ast.ImportFrom):
+            is_safe = True
+        elif isinstance(statement, ast.ClassDef | ast.FunctionDef | ast.AsyncFunctionDef):
+            is_safe = statement.name == class_name or statement.name not in bound
+        else:
+            is_safe = names.isdisjoint({*bound, *vars(builtins)}) and (
+                isinstance(statement, ast.Assign | ast.AnnAssign)
+                or not any(isinstance(n, ast.Call | ast.With) for n in ast.walk(statement))
+            )
+        if is_safe:
+            bound |= names
+            yield statement, names
 
 
 def _compile(statements: list[ast.stmt], file: str) -> CodeType:

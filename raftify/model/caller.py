@@ -170,7 +170,8 @@ class StateCaller(Generic[S]):
             raise ConfigError(f"{self._commands[key].label} is a command: use `call`")
         method = self._queries.get(key)
         if method is None:
-            return await self._read_function(lambda state: query(state, *args, **kwargs))
+            name = getattr(query, "__qualname__", "function")
+            return await self._read_function(lambda state: query(state, *args, **kwargs), name)
         data = msgpack.encode((method.name, method.encode_each(args, kwargs)))
         response = await self._query(data, stale=self._is_stale)
         value: R = decode_result(response, method, self._definition)
@@ -182,7 +183,7 @@ class StateCaller(Generic[S]):
         response = await send(timeout=self._timeout)
         return await self._repeat(send, response, start) if response == NOT_STARTED else response
 
-    async def _read_function(self, function: Callable[[S], R]) -> R:
+    async def _read_function(self, function: Callable[[S], R], name: str) -> R:
         raise ConfigError(
             f"a client cannot send a function: add a method with @query to {self._definition.name}"
         )

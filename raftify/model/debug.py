@@ -10,23 +10,25 @@ import socket
 import subprocess
 import sys
 import threading
-import time
-from collections.abc import AsyncIterator, Callable
+from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager, closing
-from typing import Any, BinaryIO, Final, NamedTuple
+from typing import Any, BinaryIO, Final, NamedTuple, NoReturn
 
+from msgspec import msgpack
+
+from raftify.client.cluster_directory import EndpointTracker
 from raftify.errors import CommandFailed, ConfigError, QueryFailed
+from raftify.model.clocks import clock_calls, replace_clocks
 from raftify.model.definition import ROOT, command_name
 from raftify.model.digest import digest_of
 from raftify.model.replica import Replica
 from raftify.model.results import decode_result, describe_error
 from raftify.model.state import S, State
+from raftify.raft import Raft
 from raftify.subprocess_env import class_reference, load_class, subprocess_environment
 
 #: Seconds for each response of the second process.
 _TIMEOUT: Final = 60.0
-#: Seconds by which `time.time` is ahead there, so that rounded times differ, too.
-_CLOCK_OFFSET: Final = 40_000_000
 #: This environment variable is set in the second process.
 _MARKER: Final = "_RAFTIFY_SECOND_PROCESS"
 DETERMINISM_ADVICE: Final = (
@@ -96,10 +98,10 @@ class SecondProcess:
         ConfigError: in all methods, if the process cannot load the class, or does not respond.
     """
 
-    def __init__(self, kind: type[State]) -> None:
+    def __init__(self, kind: type[State], *, has_timeout: bool = True) -> None:
         self._name = kind.__name__
         if _MARKER in os.environ:
-            raise ConfigError("loading the class starts a node or a check")
+            _refuse()
         if "<locals>" in kind.__qualname__:
             raise self._cannot_load("it is defined in a function")
         try:
@@ -118,7 +120,7 @@ class SecondProcess:
                 pass_fds=[other.fileno()],
                 start_new_session=True,  # after Ctrl-C, the node still applies commands
             )
-        self._socket.settimeout(_TIMEOUT)
+        self._socket.settimeout(_TIMEOUT if has_timeout else None)
 
     def _cannot_load(self, reason: str) -> ConfigError:
         return ConfigError(
@@ -141,6 +143,8 @@ class SecondProcess:
         found = self._request((_repeat, request), label)
         if found == expected:
             return ""
+        if isinstance(found, _Mistake):
+            return f"{label} {found.text}"
         problem = (
             f"only a second process failed with {found}"
             if isinstance(found, str)
@@ -164,8 +168,27 @@ class SecondProcess:
             self._process.kill()
 
 
-def _repeat(replica: Replica[Any], request: ReplicaInput) -> dict[str, bytes]:
-    return effects(replica, request.name, request.run(replica))
+class _Mistake(NamedTuple):
+    text: str
+
+
+def _repeat(replica: Replica[Any], request: ReplicaInput) -> dict[str, bytes] | _Mistake:
+    def attributes() -> set[tuple[str, bytes]]:
+        fields = replica.definition.schema.fields[ROOT]
+        return {(n, digest_of(v)) for n, v in vars(replica.state).items() if n not in fields}
+
+    before, has_started = attributes(), replica.schema.version
+    with clock_calls() as clocks:
+        result = request.run(replica)
+    if clocks and not request.is_query:
+        return _Mistake(f"is not deterministic: it reads {clocks[0]}(). Use context().now")
+    if has_started and (changed := attributes() - before):
+        return _Mistake(f"sets `{min(changed)[0]}`, which is not a field: declare it in the class")
+    return effects(replica, request.name, result)
+
+
+def _refuse(*_args: object, **_kwargs: object) -> NoReturn:
+    raise ConfigError("loading the class starts a node or a check, or calls a cluster")
 
 
 def _serve(descriptor: int) -> None:
@@ -175,11 +198,11 @@ def _serve(descriptor: int) -> None:
         os.read(0, 1)
         os._exit(0)
 
-    def shift(clock: Callable[[], float], unit: int) -> Callable[[], Any]:
-        return lambda: clock() + _CLOCK_OFFSET * unit
-
     threading.Thread(target=end_with_parent, daemon=True).start()
-    time.time, time.time_ns = shift(time.time, 1), shift(time.time_ns, 10**9)
+    replace_clocks()
+    # The user's code must not change real data from here. It may create a client without a call.
+    for owner, name in ((Raft, "open"), (Raft, "bootstrap"), (EndpointTracker, "enter")):
+        setattr(owner, name, staticmethod(_refuse))
     replica = None
     with socket.socket(fileno=descriptor) as connection, connection.makefile("rb") as file:
         connection.settimeout(None)
@@ -201,6 +224,7 @@ class DebugReplica(Replica[S]):
 
     def __init__(self, kind: type[S], logger: logging.Logger, second: SecondProcess) -> None:
         self._second = second
+        self._read_problem = ""
         super().__init__(kind, logger)
 
     def restore_initial_state(self) -> None:
@@ -212,7 +236,17 @@ class DebugReplica(Replica[S]):
         file.seek(0)
         self._second.restore(file.read())
 
+    def query(self, data: bytes) -> bytes:
+        before, result = field_digests(self), super().query(data)
+        if changed := differences(before, field_digests(self)):
+            name, _ = msgpack.decode(data)
+            self._read_problem = f"the read {name} changed {changed}: only a command may do that"
+            raise ConfigError(self._read_problem)
+        return result
+
     def apply(self, data: bytes) -> bytes:
+        if self._read_problem:
+            raise ConfigError(self._read_problem)
         # After an exception, the state is unchanged or the node restores it.
         result = super().apply(data)
         name = command_name(data.partition(b" ")[0].decode(errors="replace"))

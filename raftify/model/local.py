@@ -11,6 +11,8 @@ from collections.abc import AsyncGenerator, Callable
 from functools import partial
 from typing import cast
 
+from msgspec import msgpack
+
 from raftify.client.arguments import check_int
 from raftify.config import Config
 from raftify.errors import ConfigError, DeadlineExceeded, NodeStopped, NoLeader
@@ -52,7 +54,7 @@ class LocalCaller(StateCaller[S]):
         """
         return cast("Raft[Replica[S]]", self._connected()[0])
 
-    async def _read_function(self, function: Callable[[S], R]) -> R:
+    async def _read_function(self, function: Callable[[S], R], name: str) -> R:
         def read(replica: Replica[S]) -> R:
             value = function(replica.state)
             try:
@@ -63,9 +65,11 @@ class LocalCaller(StateCaller[S]):
                     f"list instead of a view or a generator ({error})"
                 ) from None
 
-        return await self._on_replica(read, stale=self._is_stale)
+        return await self._on_replica(read, name, stale=self._is_stale)
 
-    async def _on_replica(self, function: Callable[[Replica[S]], R], *, stale: bool) -> R:
+    async def _on_replica(
+        self, function: Callable[[Replica[S]], R], name: str, *, stale: bool
+    ) -> R:
         """Run `function` between two commands, on the state machine's thread."""
         raft = self.raft
         replica, values, errors = raft.state_machine(), list[R](), list[BaseException]()
@@ -76,7 +80,7 @@ class LocalCaller(StateCaller[S]):
             except BaseException as error:  # noqa: BLE001 - raised below
                 errors.append(error)
 
-        key = self._secret + next(self._numbers).to_bytes(8)
+        key = msgpack.encode((name, (self._secret, next(self._numbers))))  # named like a query
         replica.local_reads[key] = run
         try:
             await self._query(key, stale=stale)
@@ -121,7 +125,7 @@ class LocalCaller(StateCaller[S]):
         while not watches.have_ended:
             changed = watches.changed
             try:
-                changes = await self._on_replica(read, stale=True)
+                changes = await self._on_replica(read, "watch", stale=True)
             except (DeadlineExceeded, NoLeader):
                 await asyncio.sleep(_RETRY_INTERVAL)
                 continue  # for example, during a long snapshot, or in a new cluster

@@ -124,6 +124,7 @@ class Faulty(State):
             return []
         sources: dict[str, Any] = {
             "time": lambda: time.time() // 3600,
+            "attribute": lambda: setattr(self, "valeu", 1),
             "uuid": uuid4,
             "random": random.random,
             "global": NUMBERS.__next__,
@@ -164,7 +165,9 @@ def test_a_correct_class_passes(seeds: Any) -> None:
     [
         ("order", "not deterministic: a second process got another value for the result"),
         long("partial", "Faulty.act changed the field `value` and then raised ValueError"),
-        *(long(m, "another value for the field `value`") for m in ("time", "uuid", "random")),
+        *(long(m, "another value for the field `value`") for m in ("uuid", "random")),
+        long("time", "it reads time.time()"),
+        long("attribute", "sets `valeu`, which is not a field"),
         long("global", "is not deterministic"),
         long("undeclared", "Faulty.act raised KeyError, which is not in its `raises`"),
         long("machine", "Faulty.act raised FileNotFoundError"),

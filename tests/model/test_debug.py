@@ -8,16 +8,18 @@ import os
 import subprocess
 import sys
 import threading
+import time
 from collections.abc import Iterator
 from dataclasses import field
+from datetime import UTC, date, datetime
 from pathlib import Path
 from typing import Any
 from uuid import UUID, uuid4
 
 import pytest
 
-from raftify import Node, State, command, context, migration
-from raftify.errors import CommandFailed, ConfigError, StateMachineError
+from raftify import Node, State, command, context, migration, query
+from raftify.errors import CommandFailed, ConfigError, QueryFailed, StateMachineError
 from raftify.model import debug
 from raftify.subprocess_env import subprocess_environment
 from tests.model.states import started
@@ -52,6 +54,30 @@ class Tags(State):
         if os.getpid() != parent:
             threading.Event().wait(None if how == "took over" else 0)
             os._exit(1)
+
+
+ACTIONS: dict[str, Any] = {
+    "log": lambda _: logging.getLogger().error("%s", (time.perf_counter(), time.gmtime(0))),
+    "time.time": lambda _: time.strftime("%Y"),
+    "time.monotonic": lambda _: time.monotonic(),
+    "datetime.now": lambda _: datetime.now(UTC),
+    "date.today": lambda _: date.today(),  # noqa: DTZ011 - the mistake
+    "`txet`": lambda state: setattr(state, "txet", ""),
+}
+
+
+class Careless(Tags):
+    @command
+    def act(self, name: str) -> None:
+        ACTIONS[name](self)
+
+    @query
+    def peek(self) -> None:
+        self.text += "read"
+
+
+def poke(state: Tags) -> None:
+    state.text += "read"
 
 
 class NewTags(Tags):
@@ -138,6 +164,32 @@ async def test_a_class_that_cannot_be_loaded(attributes: Any, message: str, tmp_
         await node_of(type("Other", (Tags,), attributes), tmp_path).__aenter__()
 
 
+@pytest.mark.long
+async def test_clocks_and_attributes_are_reported_but_logging_is_not() -> None:
+    async with debug.debug_replica(Careless, logging.getLogger()) as replica:
+        replica.restore(started(Careless).snapshot())
+        encode = replica.definition.commands["act"].encode_call
+        replica.apply(encode(["log"], {}))
+        for name in [*ACTIONS][1:]:
+            with pytest.raises(ConfigError, match=f"Careless.act .*(reads|sets) {name}"):
+                replica.apply(encode([name], {}))
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("read", [Careless.peek, poke])
+async def test_a_read_that_changes_the_state_is_named(read: Any, tmp_path: Path) -> None:
+    message = f"the read {read.__name__} changed the field `text`"
+
+    async def program() -> None:
+        async with node_of(Careless, tmp_path) as node:
+            with pytest.raises(QueryFailed, match=message):
+                await node.read(read)
+            await node.call(Tags.add, set())
+
+    with pytest.raises(StateMachineError, match=message):
+        await program()
+
+
 SCRIPT = """
 from __future__ import annotations
 import asyncio, os, sys
@@ -166,11 +218,18 @@ async def main(me):
 
 result = asyncio.run(main(sys.argv[1]))
 print(result)
+for command in ["price"]:
+    os.mkdir("loop")
+with open("block", "x") as sum:
+    pass
+PRICES = os.mkdir("assignment")
 """
 
 
-def run_shop(directory: Path, *arguments: str) -> subprocess.CompletedProcess[str]:
-    (directory / "shop.py").write_text(SCRIPT)
+def run_shop(
+    directory: Path, *arguments: str, script: str = SCRIPT
+) -> subprocess.CompletedProcess[str]:
+    (directory / "shop.py").write_text(script)
     return subprocess.run(
         [sys.executable, *arguments, f"127.0.0.1:{free_ports(1)[0]}", "1"],
         cwd=directory, env=subprocess_environment(), capture_output=True, text=True, check=False,
@@ -186,3 +245,23 @@ def test_a_script_needs_no_main_guard(tmp_path: Path) -> None:
 def test_a_module_whose_import_starts_the_node(tmp_path: Path) -> None:
     result = run_shop(tmp_path, "-c", "import shop")
     assert "cannot load Shop: ConfigError: loading the class starts a node" in result.stderr
+
+
+@pytest.mark.long
+@pytest.mark.parametrize(
+    "action",
+    [
+        "Node(Shop, address=ME, cluster=ME, data_dir='real').__enter__()",
+        "Raft.bootstrap(1, ME, None, None)",
+        "Client(Shop, cluster=ME).call(Shop.price, [])",
+        "create_client(ME).propose(b'a')",
+    ],
+)
+def test_the_second_process_cannot_use_a_cluster(action: str, tmp_path: Path) -> None:
+    line = (
+        "from raftify import blocking as b\nME = sys.argv[1]\nZERO = __name__ != '__main__' and b"
+    )
+    script = SCRIPT.replace("def total(names", f"{line}.{action}\ndef total(names, _=ZERO")
+    result = run_shop(tmp_path, "shop.py", script=script)
+    assert "loading the class starts a node or a check, or calls a cluster" in result.stderr
+    assert not (tmp_path / "real").exists()
