@@ -15,11 +15,13 @@ Raises:
 from __future__ import annotations
 
 from collections.abc import Callable
+from typing import NoReturn
 
 from raftify import client, leader_tasks, raft, wait
 from raftify.blocking.loop_thread import in_thread
 from raftify.blocking.wrappers import blocking_class, blocking_function, blocking_method
 from raftify.client import session
+from raftify.errors import ConfigError
 from raftify.model import client as model_client
 from raftify.model import node
 from raftify.node.tasks import ThreadWorker
@@ -54,15 +56,25 @@ def on_leader_change(
         ConfigError: an argument is not a plain function.
     """
     worker = ThreadWorker("raftify-leader-task")
-    return self.on_leader_change(
+    task = self.on_leader_change(
         in_thread(start, worker), None if stop is None else in_thread(stop, worker)
+    )
+    task._task.add_done_callback(lambda _: worker.end_thread())
+    return task
+
+
+def lifespan(self, app: object, /) -> NoReturn:  # noqa: ARG001 - as in `raftify.Node`
+    """Raise ConfigError: only `raftify.Node` can be the lifespan of an ASGI application."""
+    raise ConfigError(
+        "a blocking.Node has no lifespan: use raftify.Node in an ASGI application, or run the "
+        "server inside `with node:`"
     )
 
 
 # After a change here or in one of these classes, run `python -m scripts.blocking_stub`.
 Client = blocking_class(model_client.Client)
 LeaderTask = blocking_class(leader_tasks.LeaderTask)
-Node = blocking_class(node.Node)
+Node = blocking_class(node.Node, lifespan=lifespan)
 Raft = blocking_class(raft.Raft, on_leader_change=on_leader_change)
 RaftServiceClient = blocking_class(client.RaftServiceClient)
 Session = blocking_class(session.Session)

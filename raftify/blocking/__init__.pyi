@@ -6,7 +6,7 @@ from collections.abc import Awaitable, Callable, Generator, Iterable, Mapping, S
 from concurrent.futures import Future
 from contextlib import AbstractContextManager
 from random import Random
-from typing import Concatenate, Generic, Literal, Self
+from typing import Concatenate, Generic, Literal, NoReturn, Self
 
 from raftify.client.cluster_directory import Connect, EndpointTracker
 from raftify.client.membership import Members
@@ -82,7 +82,7 @@ class Node(Generic[S]):
     def call(
         self, command: Callable[Concatenate[S, P], R], /, *args: P.args, **kwargs: P.kwargs
     ) -> R: ...
-    def lifespan(self, app: object, /) -> AbstractContextManager[None]: ...
+    def lifespan(self, app: object, /) -> NoReturn: ...
     @property
     def raft(self) -> Raft[Replica[S]]: ...
     def read(

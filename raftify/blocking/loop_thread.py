@@ -9,11 +9,13 @@ import logging
 import os
 import sys
 import threading
+import weakref
 from collections.abc import Awaitable, Callable, Sized
 from contextlib import AbstractAsyncContextManager, suppress
 from queue import Empty, SimpleQueue
 from typing import Any, Final
 
+from raftify.client import RaftServiceClient
 from raftify.errors import ConfigError, NodeStopped
 from raftify.event_loop import new_event_loop
 from raftify.node.tasks import MACHINE_THREAD, ThreadWorker
@@ -148,6 +150,17 @@ class _Job:
 def run(work: Callable[[], Awaitable[object]]) -> Any:
     """Await `work()` on the event loop, and return its result. An interruption cancels it."""
     return _Job().run(work)
+
+
+def close_when_freed(client: RaftServiceClient) -> None:
+    """Close the connections when `client` is freed. Tasks on the event loop would keep them."""
+    endpoints = client._endpoints
+
+    def close() -> None:
+        if (loop := _PROCESS._loop) and loop is endpoints._loop:  # it was used in this process
+            asyncio.run_coroutine_threadsafe(endpoints.close(), loop)
+
+    weakref.finalize(client, close).atexit = False
 
 
 class OpenBlock(_Job):

@@ -11,7 +11,9 @@ from contextlib import AbstractAsyncContextManager
 from types import GenericAlias
 from typing import Any, Final
 
-from raftify.blocking.loop_thread import OpenBlock, run
+from raftify.blocking.loop_thread import OpenBlock, close_when_freed, run
+from raftify.client import RaftServiceClient
+from raftify.model.client import Client
 from raftify.state_machine import AbstractStateMachine
 
 #: The blocking form of each asyncio class.
@@ -72,6 +74,8 @@ def blocking_class(kind: Any, **own_methods: Callable[..., object]) -> type[Wrap
 
     def initialize(self: Wrapper, /, *args: object, **kwargs: object) -> None:
         self._target, self._blocks = kind(*args, **kwargs), []
+        if kind is Client:
+            close_when_freed(self._target._client)
 
     members: dict[str, object] = {
         "__module__": __package__,
@@ -122,6 +126,8 @@ def _convert(value: object) -> object:
     """Return the blocking form of a result."""
     if isinstance(value, AbstractStateMachine):
         return value  # the user's class can have any methods
+    if isinstance(value, RaftServiceClient):
+        close_when_freed(value)
     if type(value) in FORMS or isinstance(value, AbstractAsyncContextManager):
         wrapper = object.__new__(FORMS.get(type(value), ContextWrapper))
         wrapper._target, wrapper._blocks = value, []

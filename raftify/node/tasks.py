@@ -149,7 +149,8 @@ class ThreadWorker:
         self._thread = Thread(target=_run_calls, args=(self._calls,), name=name, daemon=True)
         self._is_closed = False
         # For a worker that is freed without `close`. An exit handler may still need the thread.
-        weakref.finalize(self, self._calls.put, None).atexit = False
+        self.end_thread = weakref.finalize(self, self._calls.put, None)
+        self.end_thread.atexit = False
 
     def run(self, call: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> asyncio.Future[T]:
         if self._is_closed:

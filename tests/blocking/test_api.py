@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import gc
 import inspect
 import pydoc
 import re
@@ -23,6 +24,7 @@ from raftify import AbstractStateMachine, Change, Config, MemStorage, State, blo
 from raftify.blocking import loop_thread
 from raftify.blocking.wrappers import FORMS, blocking_function
 from raftify.errors import CommandFailed, ConfigError, NodeStopped, StateMachineError, StorageLocked
+from raftify.transport.channel import Dialer
 from scripts import blocking_stub
 from tests.model.states import Bank, NotEnoughMoney
 from tests.ports import free_address
@@ -149,6 +151,34 @@ def test_threads_share_a_node_and_a_client(node: blocking.Node[Bank], options: A
         assert sorted(results) == list(range(1, 81))
 
 
+@pytest.mark.long
+@pytest.mark.usefixtures("node")
+def test_a_freed_client_is_closed(options: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+    closed, original = threading.Semaphore(0), Dialer.close
+
+    async def close(dialer: Dialer) -> None:
+        await original(dialer)
+        closed.release()
+
+    def is_closed() -> bool:
+        gc.collect()
+        return closed.acquire(timeout=0.1)
+
+    monkeypatch.setattr(Dialer, "close", close)
+    view = blocking.Client(Bank, cluster=options["cluster"]).with_options(timeout=30)
+    view.call(Bank.deposit, "ann")
+    assert not is_closed()
+    del view
+    assert any(is_closed() for _ in range(100))
+    blocking.create_client(options["cluster"]).propose(b"a")
+    assert any(is_closed() for _ in range(100))
+
+
+def test_lifespan_names_the_alternative(options: Any) -> None:
+    with pytest.raises(ConfigError, match=r"use raftify\.Node"):
+        blocking.Node(Bank, **options).lifespan(None)
+
+
 def test_the_framework_returns_blocking_objects() -> None:
     address, machine = free_address(), Inverse()
     with blocking.Raft.bootstrap(1, address, MemStorage(), machine, CONFIG) as raft:
@@ -193,8 +223,10 @@ def test_calls_that_would_wait_for_themselves_raise(options: Any) -> None:
 
 def test_leader_work_makes_calls_and_is_cancelled(node: blocking.Node[Bank]) -> None:
     events: SimpleQueue[tuple[str, int]] = SimpleQueue()
+    threads: list[threading.Thread] = []
 
     def record(name: str) -> None:
+        threads.append(threading.current_thread())
         events.put((name, node.with_options(stale=True).read(Bank.balance, "ann")))
 
     def start(term: int) -> None:
@@ -209,6 +241,8 @@ def test_leader_work_makes_calls_and_is_cancelled(node: blocking.Node[Bank]) -> 
         assert events.get() == ("start", 10)
         end()
         assert [events.get(), events.get()] == [("end", 10), ("stop", 10)]
+    threads[0].join(30)
+    assert not threads[0].is_alive()
     with pytest.raises(ConfigError, match="without `async`"):
         node.raft.on_leader_change(asyncio.sleep)
 
