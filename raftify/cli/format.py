@@ -10,6 +10,7 @@ import asyncio
 import codecs
 import importlib
 import inspect
+import re
 import sys
 from collections.abc import Callable
 from dataclasses import dataclass
@@ -49,6 +50,8 @@ MachineDecoder: TypeAlias = (
 )
 Json = dict[str, object]
 
+#: The beginning of an entry of a `State` class.
+_STATE_ENTRY: Final = re.compile(rb"(schema|[\w\x80-\xff]+:[0-9a-f]{8}) [\x90-\x9f\xdc]")
 _CHANGE_TEXTS: Final = {
     ConfChangeType.ADD_NODE: "add voter",
     ConfChangeType.REMOVE_NODE: "remove node",
@@ -217,6 +220,11 @@ def _view_proposal(data: bytes, preview_bytes: int | None, decoders: Decoders) -
         return EntryView("internal", "open a session, or advance the clock", {"command": "session"})
     data = inner
     content, decoded = bytes_content(data), decoders.entry(data)
+    if decoded is None and _STATE_ENTRY.match(data):
+        from raftify.model.replay import entry_text  # noqa: PLC0415 - it delays the start
+
+        if text := entry_text(data):
+            return EntryView("normal", text, {**content, "entry": text})
     if decoded is None:
         return EntryView("normal", preview(data, preview_bytes), content)
     if decoded.error:

@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import argparse
 import asyncio
+import sys
 from collections.abc import Iterator
+from contextlib import redirect_stdout
 from dataclasses import asdict, fields
 from pathlib import Path
 from typing import TYPE_CHECKING
@@ -53,15 +55,16 @@ def _replay(arguments: argparse.Namespace, _decoders: Decoders) -> None:
     from raftify.model.replay import json_value, replay  # noqa: PLC0415
     from raftify.model.stored_log import StoredLog  # noqa: PLC0415
 
-    old = import_callable(arguments.state)
-    new = None if arguments.compare is None else import_callable(arguments.compare)
     with LogReader.open(arguments.path) as reader:
         warn_unregistered_reader(reader)
         log = StoredLog(reader, arguments.archive, from_snapshot=arguments.from_snapshot)
     if arguments.archive and log.snapshot:
         print_warning("the archive and the log do not contain the complete history")
     index = log.last_index if arguments.until is None else arguments.until
-    replica, comparison = asyncio.run(replay(log, index, old, new))
+    with redirect_stdout(sys.stderr):  # the user's code can print
+        old = import_callable(arguments.state)
+        new = None if arguments.compare is None else import_callable(arguments.compare)
+        replica, comparison = asyncio.run(replay(log, index, old, new))
     state = {field.name: getattr(replica.state, field.name) for field in fields(replica.state)}
     start, version = log.start_index if log.snapshot else None, replica.schema.version
     if arguments.raw:
@@ -97,3 +100,5 @@ def _lines(comparison: VersionComparison) -> Iterator[str]:
     names = ", ".join(comparison.different_fields)
     yield f"common fields: {f'different in {names}' if names else 'equal'}"
     yield f"upgrade to version {comparison.version}: {comparison.upgrade_error or 'succeeded'}"
+    if comparison.removed:
+        yield f"the upgrade deletes: {', '.join(comparison.removed)}"

@@ -11,7 +11,7 @@ from hashlib import blake2b
 from itertools import chain, islice
 from typing import Any, Final
 
-from raftify.model.hints import SCALARS, field_names
+from raftify.model.hints import CONTAINERS, SCALARS, STATE_CONTAINERS, field_names
 
 #: Maximum number of values in a sample. All members pause for it at the same time.
 _SAMPLE_VALUES: Final = 20_000
@@ -25,7 +25,8 @@ _END: Final = object()
 def digest_of(value: object, fields: dict[type, list[str]] | None = None) -> bytes:
     """Return a checksum of the complete value. Dicts are ordered; sets are not.
 
-    For the classes in `fields`, only the listed fields count.
+    For the classes in `fields`, only the listed fields count. With `fields`, which compares two
+    versions of a class, the types of containers count, too.
     """
     return _Hasher(0, fields).digest(value, sys.maxsize)[0]
 
@@ -45,6 +46,7 @@ class _Hasher:
         self._offset = offset
         self._set_depth = 0
         self._fields = dict(fields or {})
+        self._typed = () if fields is None else (*CONTAINERS, *STATE_CONTAINERS)
 
     def digest(self, root: object, limit: int) -> tuple[bytes, int]:
         """Return the checksum of the first `limit` values, and their number."""
@@ -71,6 +73,8 @@ class _Hasher:
                 count += sum(used for _, used in items)
             else:
                 data, path[id(value)] = self._items(value, len(path))
+            if type(value) in self._typed:
+                data += type(value).__name__.encode()
             checksum.update(b"%d:%b" % (len(data), data))
             count += 1 + len(data) // _VALUE_BYTES
         return checksum.digest(), count

@@ -7,6 +7,7 @@ from dataclasses import fields, is_dataclass
 from datetime import date, datetime, time, timedelta
 from decimal import Decimal
 from enum import Enum
+from functools import cache
 from types import NoneType, UnionType
 from typing import (
     Any,
@@ -62,6 +63,29 @@ def is_immutable(value: Any) -> bool:
     if isinstance(value, tuple):
         return all(map(is_immutable, value))
     return type(value) in SCALARS or isinstance(value, Enum)
+
+
+def wrong_containers(state: object) -> set[str]:
+    """Describe the containers in `state` whose type hint names another container."""
+    found, seen, hints_of = set[str](), set[int](), cache(get_type_hints)
+    pending: list[tuple[Any, Any, str]] = [(state, Any, "")]
+    while pending:
+        value, hint, name = pending.pop()
+        actual: type = type(value)
+        if actual in SCALARS or id(value) in seen:
+            continue
+        seen.add(id(value))
+        if get_origin(hint) in (Union, UnionType) and get_args(hint)[1:] == (NoneType,):
+            hint = get_args(hint)[0]
+        kind, items = get_origin(hint) or hint, get_args(hint)
+        if names := field_names(actual):
+            pending += [(getattr(value, n, None), hints_of(actual).get(n), n) for n in names]
+        elif kind in (*CONTAINERS, *STATE_CONTAINERS) and not isinstance(value, kind):
+            found.add(f"`{name}` has a {actual.__name__} where its type hint has {kind.__name__}")
+        elif items and kind in (dict, OrderedDict, list, deque):
+            values = value.values() if isinstance(value, dict) else value
+            pending += [(item, items[-1], name) for item in values]
+    return found
 
 
 class HintChecker:

@@ -6,22 +6,28 @@ import io
 import json
 import logging
 from collections.abc import Sequence
+from contextlib import closing
 from dataclasses import dataclass, field
-from typing import Any
+from typing import Any, Final
 
 from msgspec import DecodeError, msgpack, to_builtins
 
 from raftify.errors import ConfigError, ReplicaFailure, StateMachineError
-from raftify.model.definition import ROOT, command_name
+from raftify.model.debug import ReplicaInput, SecondProcess, decoded, effects, result_digest
+from raftify.model.definition import ROOT, Schema, command_name
 from raftify.model.digest import digest_of
-from raftify.model.methods import Method
+from raftify.model.hints import wrong_containers
 from raftify.model.replica import Replica
-from raftify.model.results import decode_result, describe_error
+from raftify.model.results import describe_error
 from raftify.model.stored_log import StoredLog
 from raftify.node.state_machine_runner import StateMachineRunner
 from raftify.node.tasks import Executors
 from raftify.sessions import Rejection, without_header
 from raftify.text import short_line
+
+#: Commands that failed in the history fail again. That needs no warning.
+_QUIET: Final = logging.getLogger("raftify.replay")
+_QUIET.setLevel(logging.ERROR)
 
 
 @dataclass(frozen=True, slots=True)
@@ -43,10 +49,11 @@ class VersionComparison:
     different_fields: list[str] = field(default_factory=list)
     replay_error: str | None = None
     upgrade_error: str | None = None
+    removed: list[str] = field(default_factory=list)
 
     @property
     def has_problems(self) -> bool:
-        return self != VersionComparison(self.version)
+        return self != VersionComparison(self.version, removed=self.removed)
 
 
 async def replay(
@@ -66,11 +73,11 @@ async def replay(
         )
     executors = Executors.threads()
     try:
-        old = _Player(kind, executors)
-        new = None if new_kind is None else _Player(new_kind, executors)
+        old = _Player(kind, log, executors)
+        new = None if new_kind is None else _Player(new_kind, log, executors)
         difference = None
         for player in filter(None, (old, new)):
-            await player.start(log)
+            await player.start()
         for first, payloads in log.batches(until):
             results = await old.apply(first, payloads)
             if old.error:
@@ -78,7 +85,7 @@ async def replay(
             if new:
                 rows = zip(payloads, results, await new.apply(first, payloads), strict=False)
                 for index, row in enumerate(rows, first):
-                    difference = difference or _difference(old.replica, new.replica, index, *row)
+                    difference = difference or _difference(old.replica, index, *row)
     finally:
         await executors.close(timeout=1, logger=logging.getLogger("raftify"))
     if old.error:
@@ -92,20 +99,23 @@ async def replay(
         comparison.replay_error = str(new.error)
     else:
         comparison.different_fields = _different_fields(old.replica, new.replica)
-        comparison.upgrade_error = _try_upgrade(new.replica, until + 1)
+        comparison.upgrade_error = _try_upgrade(old.replica, new_kind, until + 1)
+        kept = new.replica.definition.schema.names()
+        comparison.removed = sorted(old.replica.schema.names() - kept)
     return old.replica, comparison
 
 
 class _Player:
     """Runs one class as a node does. It applies no entry after an `error`."""
 
-    def __init__(self, kind: Any, executors: Executors) -> None:
-        self.replica: Replica[Any] = Replica(kind)
+    def __init__(self, kind: Any, log: StoredLog, executors: Executors) -> None:
+        self.replica: Replica[Any] = Replica(kind, _QUIET)
+        self._log = log
         self.error: StateMachineError | None = None
         self._runner = StateMachineRunner(self.replica, executors)
 
-    async def start(self, log: StoredLog) -> None:
-        runner = self._runner
+    async def start(self) -> None:
+        runner, log = self._runner, self._log
         runner.skips = log.skips
         try:
             if log.snapshot:
@@ -127,35 +137,49 @@ class _Player:
 
     def _fail(self, action: str, index: int, reason: object) -> None:
         name = self.replica.definition.name
+        if self._log.start_index < index <= self._log.snapshot_index:
+            reason = f"{reason}. The node's snapshot includes this entry: try --from-snapshot"
         self.error = StateMachineError(f"{name} cannot {action} {index}: {reason}", index=index)
 
 
 def _difference(
-    old: Replica[Any], new: Replica[Any], index: int, payload: bytes | None, *results: bytes
+    old: Replica[Any], index: int, payload: bytes | None, *results: bytes
 ) -> ResultDifference | None:
     if results[0] == results[1]:
         return None
-    key, _, encoded = (without_header(payload or b"") or b"").partition(b" ")
-    method = old.definition.commands[command_name(key.decode())]
+    data = without_header(payload or b"") or b""
+    name = command_name(data.partition(b" ")[0].decode())
     # A caller with the old class ignores new fields of a result.
-    before, after = (_result_text(old, method, result) for result in results)
-    new_label = f"{new.definition.name}.{method.name}"  # the class can have another name
-    if before in (after, after.replace(new_label, method.label, 1)):
+    values = [r.error() if isinstance(r, Rejection) else decoded(old, name, r) for r in results]
+    are_rejected = all(isinstance(result, Rejection) for result in results)
+    if are_rejected or result_digest(values[0]) == result_digest(values[1]):
         return None
-    try:
-        arguments = ", ".join(map(repr, msgpack.decode(encoded, type=list)))
-    except DecodeError:
-        arguments = repr(encoded)
-    return ResultDifference(index, *map(short_line, (f"{method.name}({arguments})", before, after)))
+    before, after = (short_line(_result_text(value)) for value in values)
+    if before == after:
+        after += " (differs in a part that is not shown)"
+    return ResultDifference(index, short_line(entry_text(data) or repr(data)), before, after)
 
 
-def _result_text(caller: Replica[Any], method: Method, result: bytes) -> str:
-    if isinstance(result, Rejection):
-        return f"raised {result.error()!r}"
+def _result_text(value: object) -> str:
+    if isinstance(value, Exception):
+        return f"raised {value!r} {vars(value) or ''}".rstrip()
+    return f"returned {value!r}"
+
+
+def entry_text(data: bytes) -> str | None:
+    """Describe a command or a schema entry without its class. Return None if it is invalid."""
+    key, _, encoded = data.partition(b" ")
     try:
-        return f"returned {decode_result(result, method, caller.definition)!r}"
-    except Exception as error:  # noqa: BLE001 - the result of the command
-        return f"raised {error!r} {vars(error) or ''}".rstrip()
+        if key != b"schema":
+            arguments = ", ".join(map(repr, msgpack.decode(encoded, type=list)))
+            return f"{command_name(key.decode())}({arguments})"
+        schema, _ = msgpack.decode(encoded, type=tuple[Schema, bytes])
+    except (DecodeError, TypeError, ValueError, OverflowError, RecursionError):
+        return None
+    return (
+        f"schema version {schema.version}; fields: {', '.join(schema.fields.get(ROOT, ()))}; "
+        f"commands: {', '.join(map(command_name, schema.commands))}"
+    )
 
 
 def _different_fields(old: Replica[Any], new: Replica[Any]) -> list[str]:
@@ -172,17 +196,27 @@ def _different_fields(old: Replica[Any], new: Replica[Any]) -> list[str]:
     ]
 
 
-def _try_upgrade(replica: Replica[Any], index: int) -> str | None:
-    """Apply the entry that a leader with this class would propose. Return the problem."""
-    replica.entry_index, replica.entry_is_from_leader = index, True
+def _try_upgrade(old: Replica[Any], kind: Any, index: int) -> str | None:
+    """Start `kind` with a snapshot of `old`, and upgrade it as a leader. Return the problem."""
+    new, step = Replica(kind, _QUIET), "restoring a snapshot of the old class"
     try:
-        replica.apply(replica.upgrade_entry())
-        replica.restore(replica.snapshot())
+        new.restore(snapshot := old.snapshot())
+        step = "the snapshot of the new state"
+        upgrade = ReplicaInput("", new.upgrade_entry(), index, old.entry_time, is_from_leader=True)
+        expected = effects(new, "", upgrade.run(new))
+        new.restore(new.snapshot())
     except ReplicaFailure as error:
         return str(error)
     except Exception as error:  # noqa: BLE001 - reported to the user
-        return f"the snapshot of the new state raised {describe_error(error)}"
-    return None
+        return f"{step} raised {describe_error(error)}"
+    if wrong := wrong_containers(new.state) - wrong_containers(old.state):
+        return f"{min(wrong)}: convert it in a migration"
+    if new.schema == old.schema:
+        return None
+    with closing(SecondProcess(kind, has_timeout=False)) as second:  # the state can be large
+        second.load()
+        second.restore(snapshot)
+        return second.compare(upgrade, expected) or None
 
 
 def json_value(value: object) -> object:

@@ -31,6 +31,7 @@ class StoredLog:
 
     Attributes:
         snapshot: the state at `start_index`; empty for the initial state.
+        snapshot_index: that of the node's snapshot, also if it is not used.
         last_index: the last entry that can be applied.
         undecided: the number of later entries.
         skips: as in `StateMachineRunner`.
@@ -50,7 +51,7 @@ class StoredLog:
                 f"{archive} is not the archive of {reader.path}: pass compacted_log_dir of this "
                 "node, or its subdirectory if the machine had another log before"
             )
-        self.start_index = reader.snapshot.metadata.index
+        self.start_index = self.snapshot_index = reader.snapshot.metadata.index
         self.last_index = commit = max(reader.hard_state.commit, self.start_index)
         if not from_snapshot and self._is_complete():
             self.snapshot, self.start_index = b"", BOOTSTRAP_INDEX

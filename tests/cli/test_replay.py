@@ -8,6 +8,7 @@ import shutil
 from collections import deque
 from collections.abc import Callable
 from dataclasses import dataclass, field, make_dataclass, replace
+from enum import Enum
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -16,13 +17,15 @@ import pytest
 from raftify import CommandFailed, Config, Node, Raft, State, command, context, migration
 from raftify.cli.main import main
 from raftify.errors import Compacted
-from raftify.model.replay import json_value
+from raftify.model.methods import encode_value
+from raftify.model.replay import _difference, _different_fields, _try_upgrade, json_value
 from raftify.model.replica import Replica
 from raftify.model.stored_log import StoredLog
 from raftify.node.bootstrap import open_backend
 from raftify.sessions import OPEN_ENTRY, REQUEST, SESSION_PREFIX
 from raftify.storage import LogReader
 from tests.model.quick_start import quick_start  # noqa: F401 - a fixture
+from tests.model.states import started
 from tests.ports import free_address
 
 
@@ -39,6 +42,7 @@ class Notes(State):
     @command
     def add(self, text: str) -> int:
         self.notes.append(Note(text, f"{context().now} {context().random.random()}"))
+        print("this must not be in the JSON output")  # noqa: T201 - tested
         if text == "skipped":
             raise MemoryError
         if not text:
@@ -95,8 +99,23 @@ class InvalidMigration(Notes):
 
 
 class WithoutCommand(State):
-    @migration(version=2)
+    @migration(version=2, removes=("add", "notes", "title", "Note.text", "Note.stamp"))
     def remove_all(self) -> None:
+        pass
+
+
+class UnorderedMigration(Notes):
+    @migration(version=2)
+    def join(self) -> None:
+        self.title = "".join(set("abcdefghijklmnop"))
+
+
+class WithoutTitle(State):
+    notes: list[Note] = field(default_factory=list)
+    add = Notes.add
+
+    @migration(version=2, removes=("title",))
+    def remove_title(self) -> None:
         pass
 
 
@@ -152,6 +171,7 @@ def replay(node: Recorded, capsys: pytest.CaptureFixture[str]) -> Replay:
 
     def run(*options: str, code: int = 0, state: str = "Notes", data: Path = node.data) -> Any:
         options += () if code else ("--json",)
+        capsys.readouterr()
         actual = main(["replay", str(data), f"{__name__}:{state}", *options])
         out, err = capsys.readouterr()
         assert actual == code, out + err
@@ -232,6 +252,7 @@ def test_a_compaction_during_the_read(
     assert replay()["state"] == node.state
 
 
+@pytest.mark.long
 def test_new_fields_and_a_new_name_are_no_difference(
     node: Recorded, replay: Replay, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -243,6 +264,7 @@ def test_new_fields_and_a_new_name_are_no_difference(
             "different_fields": [],
             "replay_error": None,
             "upgrade_error": None,
+            "removed": [],
         }
 
 
@@ -254,11 +276,70 @@ def test_new_fields_and_a_new_name_are_no_difference(
         ("FailingMigration", "raised KeyError: 'd'"),
         ("InvalidMigration", "the snapshot of the new state raised ConfigError"),
         ("WithoutCommand", "cannot apply entry {a}: WithoutCommand has no command add"),
+        ("WithoutCommand", "try --from-snapshot"),
+        pytest.param("UnorderedMigration", "is not deterministic", marks=pytest.mark.long),
     ],
 )
 def test_compare_finds_problems(node: Recorded, replay: Replay, new: str, expected: str) -> None:
     output = replay(node.archive, f"--compare={__name__}:{new}", code=1)
     assert expected.format(**node.indexes) in output
+
+
+@pytest.mark.long
+def test_removed_names_are_printed_and_old_failures_are_not(
+    node: Recorded, capsys: pytest.CaptureFixture[str], caplog: pytest.LogCaptureFixture
+) -> None:
+    new = f"--compare={__name__}:WithoutTitle"
+    assert main(["replay", str(node.data), f"{__name__}:Notes", new]) == 0
+    assert capsys.readouterr().out.endswith("succeeded\nthe upgrade deletes: title\n")
+    assert not caplog.records
+
+
+class Status(Enum):
+    NEW = 1
+
+
+@dataclass
+class Token:
+    ids: set[int] = field(repr=False)
+
+
+class Tokens(State):
+    @command
+    def token(self) -> Token:
+        return Token(set())
+
+
+class Lists(State):
+    items: dict[str, list[Status]] = field(default_factory=lambda: {"a": [Status.NEW]})
+
+
+class Deques(State):
+    items: dict[str, deque[Status]] = field(default_factory=lambda: {"a": deque([Status.NEW])})
+
+
+class Converted(Deques):
+    @migration(version=2)
+    def convert(self) -> None:
+        self.items = {key: deque(value) for key, value in self.items.items()}
+
+
+class WithoutEnum(State):
+    items: dict[str, list[int]] = field(default_factory=dict)
+
+
+def test_changed_types_need_a_migration() -> None:
+    old = started(Lists)
+    assert _different_fields(old, started(Deques)) == ["items"]
+    assert "objects of the class Status" in str(_try_upgrade(old, WithoutEnum, 9))
+    assert "has a list where its type hint has deque" in str(_try_upgrade(old, Deques, 9))
+    assert _try_upgrade(old, Converted, 9) is None
+
+
+def test_results_are_compared_by_value() -> None:
+    first, equal, other = (encode_value({"ids": ids}) for ids in ([0, 8], [8, 0], [1]))
+    assert not _difference(started(Tokens), 1, b"token \x90", first, equal)
+    assert _difference(started(Tokens), 1, b"token \x90", first, other)
 
 
 def test_a_wrong_class(replay: Replay) -> None:

@@ -47,7 +47,7 @@ async def test_a_start_a_stop_and_the_exit_codes(tmp_path: Path, cli: CliProcess
 
     config.write_text('cluster_id = "bank"')
     code, _, error = await cli.run(*serve, "tests.cli.test_replay:Notes", f"--config={config}")
-    assert (code, "lacks names that the cluster uses" in error) == (1, True), error
+    assert (code, "lacks fields or commands" in error) == (1, True), error
 
 
 async def test_other_commands_do_not_import_the_programming_model() -> None:
