@@ -12,8 +12,8 @@ out=$(mktemp -d)
 trap 'rm -rf "$out"' EXIT
 "$venv/bin/python" -m grpc_tools.protoc -I protos \
   --python_out="$out" --pyi_out="$out" --grpc_python_out="$out" \
-  protos/eraftpb.proto protos/raft_service.proto
-rm -f "$out/eraftpb_pb2_grpc.py"
+  protos/eraftpb.proto protos/etcd.proto protos/raft_service.proto
+rm -f "$out/eraftpb_pb2_grpc.py" "$out/etcd_pb2_grpc.py"
 # protoc writes absolute imports; the stubs live inside a package.
 for file in "$out"/*; do
   sed -i.bak \
