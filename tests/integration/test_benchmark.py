@@ -133,6 +133,7 @@ async def test_a_failed_write_ends_the_round() -> None:
 @pytest.mark.slow
 @pytest.mark.timeout(120)
 @needs_proc
+@pytest.mark.long
 async def test_a_quick_run_writes_the_results(tmp_path: Path) -> None:
     async with program("-m", "benchmarks.cluster", "--quick", "--results", str(tmp_path)) as bench:
         output, _ = await bench.communicate()
@@ -163,6 +164,7 @@ async def test_profiling_the_leader(tmp_path: Path) -> None:
 
 @pytest.mark.slow
 @pytest.mark.timeout(120)
+@pytest.mark.long
 async def test_measuring_a_restart(tmp_path: Path) -> None:
     options = ("--quick", "--only", "restart", "--results", str(tmp_path))
     async with program("-m", "benchmarks.scale", *options) as bench:

@@ -22,6 +22,7 @@ PACKAGES: Final = (
 )
 WITHOUT_ROWS: Final = {
     "raftify.core.*": "called only by the node; tested in tests/core/test_invalid_input.py",
+    "raftify.blocking": "passes its arguments to the asyncio API",
     "raftify.testing*": "used only in tests, where any exception is sufficient",
 }
 ROWS: Final = {
@@ -49,7 +50,13 @@ REASONS: Final = {
     "Raft": "created by its method `bootstrap`",
     "RaftServiceClient": "created by `create_client`",
     "Connect": "a type",
-    "RejectEntry": "an exception",
+    **dict.fromkeys(
+        ["Node*", "Client*", "command", "query", "migration"],
+        "tested in tests/model/test_arguments.py",
+    ),
+    "Session*": "created by `session`; tested in tests/model/test_arguments.py",
+    "Change": "a return value",
+    "Context": "a return value",
     "Address": "created by its method `parse`; otherwise a string, validated where it is used",
     "ClusterJoinTicket": "a value, validated where it is used",
     "ConfChangeSingle": "a value, validated where it is used",
@@ -76,7 +83,7 @@ def public_callables(package: str) -> Iterator[tuple[str, Callable[..., Any]]]:
     for name in module.__all__:
         found = getattr(module, name)
         if inspect.isclass(found):
-            if not issubclass(found, int | str) or name in ("Address", "ReservedId"):
+            if not issubclass(found, int | str | Exception) or name in ("Address", "ReservedId"):
                 yield name, found  # enums have no public constructor
             for method in dir(found):
                 owner = next(c for c in found.__mro__ if method in vars(c) or c is object)

@@ -122,6 +122,7 @@ async def test_a_restarted_node_receives_a_snapshot_with_the_same_state(tmp_path
         await cluster.quit()
 
 
+@pytest.mark.long
 async def test_a_quick_benchmark(tmp_path: Path) -> None:
     async with program(
         "-m", "examples.matchengine.bench", "--quick", "--dir", str(tmp_path)

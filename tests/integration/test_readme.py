@@ -123,6 +123,7 @@ class Counters:
 
 @pytest.mark.slow
 @pytest.mark.timeout(300)
+@pytest.mark.long
 async def test_the_first_program_survives_failures(tmp_path: Path) -> None:
     async with AsyncExitStack() as stack:
         nodes = Counters(tmp_path, stack)

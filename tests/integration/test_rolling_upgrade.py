@@ -90,6 +90,7 @@ async def change_members(cluster: ProcessCluster, leader: NodeProcess) -> None:
         await client.change_config(add=[last])
 
 
+@pytest.mark.long
 async def test_rolling_upgrade_with_a_kill_and_a_rollback(previous: Path, tmp_path: Path) -> None:
     # A node that was down for a moment needs a snapshot.
     async with ProcessCluster(tmp_path, snapshot_entries=100, snapshot_keep_entries=10) as cluster:

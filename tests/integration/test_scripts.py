@@ -22,6 +22,7 @@ SCRIPTS = sorted((TOP / "examples").glob("*/test-cluster.sh"))
     shutil.which("curl") is None or shutil.which("bash") is None, reason="needs bash and curl"
 )
 @pytest.mark.parametrize("script", SCRIPTS, ids=lambda script: script.parent.name)
+@pytest.mark.long
 async def test_a_script_succeeds(script: Path, tmp_path: Path) -> None:
     process = await asyncio.create_subprocess_exec(
         "bash", str(script), cwd=tmp_path,

@@ -29,6 +29,9 @@ EXCEPTIONS = {
     (Raft, "leave"): "SimulatedNode.leave calls it",
     (Raft, "request_id"): "it uses gRPC; SimulatedCluster.ticket sends the same request",
     (Raft, "storage"): "the checks read the storage through the simulator",
+    (Raft, "query_member"): "the simulated upgrades in tests/model/test_versions.py call it",
+    (Raft, "session"): "the fault runs of raftify.testing.check use it",
+    (RaftServiceClient, "session"): "the fault runs of raftify.testing.check use it",
     (RaftServiceClient, "request_id"): "SimulatedCluster.ticket calls it",
 }
 

@@ -262,6 +262,7 @@ def test_summary_without_reports() -> None:
     assert "failed seeds: none" in summary([])
 
 
+@pytest.mark.long
 def test_examples_in_documentation(capsys: pytest.CaptureFixture[str]) -> None:
     text = (ROOT / "docs" / "testing" / "fault-runs.md").read_text(encoding="utf-8")
     examples = re.findall(r"^```python\n(.*?)^```$", text, re.MULTILINE | re.DOTALL)

@@ -39,6 +39,7 @@ def test_examples_of_the_storage_guide(tmp_path: Path, monkeypatch: pytest.Monke
         exec(compile(code, "storage.md", "exec", dont_inherit=True), namespace)
 
 
+@pytest.mark.long
 def test_examples_of_conformance_suites_pass(tmp_path: Path) -> None:
     titled = {title: code for title, code in snippets("conformance-suites.md") if title}
     assert len(titled) == 2

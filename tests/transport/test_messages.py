@@ -173,6 +173,7 @@ async def test_a_message_beyond_the_limit_is_dropped_and_reported(
     assert caplog.text.count("max_grpc_message_bytes") == 1
 
 
+@pytest.mark.long
 async def test_the_largest_append_of_the_core(
     machines: Machines,
 ) -> None:

@@ -36,7 +36,10 @@ def committed(descriptor: FileDescriptor) -> descriptor_pb2.FileDescriptorProto:
 
 def normalized(file: descriptor_pb2.FileDescriptorProto) -> descriptor_pb2.FileDescriptorProto:
     """Remove fields that differ between compiler versions and have no effect."""
-    for message in file.message_type:
+    messages = [*file.message_type]
+    while messages:
+        message = messages.pop()
+        messages += message.nested_type
         for field in message.field:
             field.ClearField("json_name")
     return file

@@ -1,0 +1,54 @@
+"""Invalid arguments of the programming model raise ConfigError."""
+
+from __future__ import annotations
+
+import inspect
+from pathlib import Path
+
+import pytest
+
+import raftify
+from raftify.errors import ConfigError
+from tests.model.states import Bank
+from tests.ports import free_address
+
+CALLS = [
+    "Node(bad, **place)",
+    "Node(Bank, **place, config=bad)",
+    "Node(Bank, **place, debug=bad)",
+    "Node(Bank, **place, exit_on_failure=bad)",
+    "Client(bad, cluster='a:1')",
+    "Client(Bank, cluster=bad)",
+    "node.with_options(timeout=bad)",
+    "node.with_options(stale=bad)",
+    "node.ready(timeout=bad)",
+    "node.call(bad)",
+    "node.read(bad)",
+    "node.watch(after=bad)",
+    "node.call(Bank.deposit, 'a', [bad])",
+    "node.read(Bank.balance, [bad])",
+    "node.raft.session().propose(bad)",
+    "node.raft.session().propose(b'', timeout=bad)",
+    "command(bad)",
+    "query(bad)",
+    "command(raises=bad)(lambda self: 0)",
+    "migration(version=bad)",
+    "migration(version=2, removes=bad)",
+]
+
+
+async def test_invalid_arguments(tmp_path: Path) -> None:
+    address = free_address()
+    names = {name: getattr(raftify, name) for name in raftify.__all__}
+    place = {"address": address, "cluster": [address], "data_dir": tmp_path}
+
+    async def run(call: str, bad: object) -> None:
+        result = eval(call, {**names, "Bank": Bank, "place": place, "node": node, "bad": bad})
+        if inspect.isawaitable(result):
+            await result
+
+    async with names["Node"](Bank, **place) as node:
+        for call in CALLS:
+            for bad in (object(), "text", -1, float("nan"), [None], Bank()):
+                with pytest.raises(ConfigError):
+                    await run(call, bad)
