@@ -57,8 +57,10 @@ from raftify.state_machine import AbstractLogEntry, Machine, Machine_co
 from raftify.storage.base import StableStorage
 from raftify.storage.directory import set_aside_log
 from raftify.text import line_logger
+from raftify.transport.grpc_transport import GrpcTransport
 from raftify.transport.handshake import validate_unary_message
 from raftify.transport.interface import NodeApi, Transport
+from raftify.transport.services import ServiceRouter
 from raftify.wait import Wait, Watch
 
 T = TypeVar("T")
@@ -850,6 +852,17 @@ class Raft(MembershipChanges, Generic[Machine_co]):
     def storage(self) -> StableStorage:
         """Return this node's storage, for reading. Only the node may write to it."""
         return self._node.storage
+
+    def services(self) -> ServiceRouter:
+        """Return the object that serves further gRPC methods on this node's client port.
+
+        Raises:
+            ConfigError: the node was not started, or has another transport than gRPC.
+        """
+        transport = self._node.context.transport
+        if not isinstance(transport, GrpcTransport) or transport.services is None:
+            raise ConfigError("further services need a running node with the gRPC transport")
+        return transport.services
 
     def metrics(self) -> Metrics:
         """Return the current metrics of this node, an immutable value."""

@@ -1,4 +1,4 @@
-"""`raftify-cli serve`: runs a node that replicates a `State` class."""
+"""`raftify-cli serve`: runs a node of the coordination service or of a `State` class."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ import logging
 import os
 import signal
 import sys
-from contextlib import suppress
+from contextlib import AsyncExitStack, suppress
 from typing import Any
 
 from raftify.cli.format import Decoders, import_callable
@@ -30,13 +30,14 @@ def add_serve(commands: Commands) -> None:
     serve = add_command(
         commands,
         "serve",
-        "run a node that replicates a State class",
+        "run a node of the coordination service or of a State class",
         _serve,
-        details="Use the same command at every start. Programs call the class with raftify.Client.",
+        details="Use the same command at every start. The coordination service also accepts "
+        "clients of etcd. Programs call a class with raftify.Client.",
     )
     serve.epilog = _EPILOG
     add = serve.add_argument
-    add("state", metavar="MODULE:CLASS", help="the class, for example bank:Bank")
+    add("state", nargs="?", metavar="MODULE:CLASS", help="default: the coordination service")
     add("--address", required=True, metavar="HOST:PORT", help="of this node, for nodes and clients")
     add(
         "--cluster",
@@ -54,6 +55,7 @@ def add_serve(commands: Commands) -> None:
     add("--rejoin", action="store_true", help="join with a new id if this node was removed")
     add("--listen-address", metavar="HOST:PORT", help="if it differs from --address")
     add("--peer-address", metavar="HOST:PORT", help="a second port that serves only the members")
+    add("--gateway", metavar="HOST:PORT", help="a port for the JSON form of the etcd API")
     levels = ("debug", "info", "warning", "error")
     add("--log-level", choices=levels, default="info", help="default: info")
 
@@ -63,7 +65,10 @@ def _serve(arguments: argparse.Namespace, _decoders: Decoders) -> None:
         raise ConfigError("--certs is empty: pass a directory, or omit the option for no TLS")
     certs = {"RAFTIFY_TLS__DIRECTORY": arguments.certs} if arguments.certs else {}
     config = Config.load(arguments.config, environment=os.environ | certs)
-    state = import_callable(arguments.state)  # first, because the module may configure logging
+    if arguments.state is not None and arguments.gateway is not None:
+        raise ConfigError("--gateway belongs to the coordination service: omit it or the class")
+    name = "raftify.coordination.state:Coordination" if arguments.state is None else arguments.state
+    state = import_callable(name)  # first, because the module may configure logging
     logging.basicConfig(format="%(asctime)s %(levelname)s %(name)s: %(message)s")
     logging.getLogger().setLevel(arguments.log_level.upper())
     with suppress(asyncio.CancelledError), asyncio.Runner(loop_factory=new_event_loop) as runner:
@@ -71,13 +76,16 @@ def _serve(arguments: argparse.Namespace, _decoders: Decoders) -> None:
 
 
 async def _run_node(state: Any, config: Config, arguments: argparse.Namespace) -> None:
-    from raftify.model.node import Node  # noqa: PLC0415 - other commands start faster without it
+    # Other commands start faster without these modules.
+    from raftify.coordination.etcd.server import serve_etcd  # noqa: PLC0415
+    from raftify.coordination.member import run_member  # noqa: PLC0415
+    from raftify.model.node import Node  # noqa: PLC0415
 
     task = asyncio.current_task()
     assert task is not None
     for number in (signal.SIGINT, signal.SIGTERM):
         asyncio.get_running_loop().add_signal_handler(number, task.cancel)
-    async with Node(
+    node = Node(
         state,
         address=arguments.address,
         cluster=arguments.cluster.split(",") if "," in arguments.cluster else arguments.cluster,
@@ -90,13 +98,18 @@ async def _run_node(state: Any, config: Config, arguments: argparse.Namespace) -
         listen_address=arguments.listen_address,
         peer_address=arguments.peer_address,
         config=config,
-    ) as node:
+    )
+    async with node, AsyncExitStack() as stack:
+        if arguments.state is None:
+            hub = await stack.enter_async_context(run_member(node))
+            await stack.enter_async_context(serve_etcd(node, hub, arguments.gateway))
         while True:
             with suppress(DeadlineExceeded):  # the node logs the reason
                 await node.ready()
                 break
         values = {"node_id": node.raft.get_id(), "address": arguments.address}
-        text = f"node {values['node_id']} serves {arguments.state} at {arguments.address}"
+        what = arguments.state or "the coordination service"
+        text = f"node {values['node_id']} serves {what} at {arguments.address}"
         with suppress(BrokenPipeError):  # the node does not depend on a reader
             print_result(values, text, raw=arguments.raw)
             sys.stdout.flush()

@@ -35,6 +35,7 @@ from raftify.coordination.operations import (
     validate_put,
 )
 from raftify.model.state import State, command, context, query
+from raftify.peers import Address
 
 # These limits are not settings, because they must be equal on all members.
 #: Above this size, the oldest quarter of the history is compacted. An event counts with its key,
@@ -74,6 +75,7 @@ class KeyValueStore(State):
         history: all events from the revision `history_start` on.
         compacted: the oldest revision for reads and new watches. It can be above `history_start`.
         deadlines: a heap with an entry for each lease, which is not later than its deadline.
+        gateways: the addresses of the JSON gateways, by node id.
     """
 
     revision: int = 1
@@ -86,6 +88,12 @@ class KeyValueStore(State):
     leases: dict[int, StoredLease] = field(default_factory=dict)
     deadlines: list[tuple[float, int]] = field(default_factory=list)
     recoveries: int = 0
+    gateways: dict[int, str] = field(default_factory=dict)
+
+    @command
+    def set_gateway(self, node_id: int, address: str) -> None:
+        """Record the `host:port` of a member's gateway, or "" if it has none."""
+        self.gateways[node_id] = address and str(Address.parse(address))
 
     # -- keys -------------------------------------------------------------------------------
 

@@ -152,11 +152,11 @@ class DecodeErrorInterceptor(grpc.aio.ServerInterceptor):
         )
         if handler.stream_stream is not None:
             return grpc.stream_stream_rpc_method_handler(
-                _drop_references(handler.stream_stream), read, handler.response_serializer
+                drop_references(handler.stream_stream), read, handler.response_serializer
             )
         if handler.stream_unary is not None:
             return grpc.stream_unary_rpc_method_handler(
-                _drop_references(handler.stream_unary), read, handler.response_serializer
+                drop_references(handler.stream_unary), read, handler.response_serializer
             )
         serve = cast("Callable[[_Q, RpcContext], Awaitable[_A]]", handler.unary_unary)
         assert read is not None
@@ -165,17 +165,17 @@ class DecodeErrorInterceptor(grpc.aio.ServerInterceptor):
         async def read_and_serve(_: AsyncIterator[bytes], context: RpcContext) -> _A:
             try:
                 with self._admit(name, context):
-                    return await serve(parse(await _read_single(context)), context)
+                    return await serve(parse(await read_single(context.read)), context)
             except RaftifyError as error:
                 await abort(context, error)
 
         unary: object = grpc.stream_unary_rpc_method_handler(
-            _drop_references(read_and_serve), response_serializer=handler.response_serializer
+            drop_references(read_and_serve), response_serializer=handler.response_serializer
         )
         return cast("_Handler[_Q, _A]", unary)
 
 
-def _drop_references(serve: Any) -> Callable[[Any, Any], Awaitable[Any]]:
+def drop_references(serve: Any) -> Callable[[Any, Any], Awaitable[Any]]:
     """Wrap the handler `serve` so that an aborted call does not leak its last request.
 
     gRPC keeps the exception of an aborted call where the garbage collector cannot reach it. The
@@ -210,7 +210,7 @@ def _read(parse: Callable[[bytes], _Q], name: str, data: bytes) -> _Q:
     return codec.decode_with(parse, data, what)
 
 
-async def _read_single(context: RpcContext) -> bytes:
+async def read_single(read: Callable[[], Awaitable[object]]) -> bytes:
     """Return the encoded request of a unary call.
 
     Raises:
@@ -220,7 +220,7 @@ async def _read_single(context: RpcContext) -> bytes:
     try:
         async with asyncio.timeout(_REQUEST_TIMEOUT):
             # The iterator would keep the request in memory until the call is collected.
-            request = await context.read()
+            request = await read()
     except TimeoutError:
         raise TransportError(f"the request did not arrive within {_REQUEST_TIMEOUT:g} s") from None
     if not isinstance(request, bytes):

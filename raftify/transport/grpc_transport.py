@@ -27,6 +27,7 @@ from raftify.transport.peer_stream import PeerStream
 from raftify.transport.remote_node import GrpcRemoteNode
 from raftify.transport.rpc_errors import settle
 from raftify.transport.server import RaftServicer
+from raftify.transport.services import ServiceRouter
 from raftify.transport.snapshot_sender import SnapshotSender
 from raftify.transport.tls import CertificateExpiryMonitor, server_credentials
 from raftify.transport.trust import revocations_of
@@ -85,6 +86,12 @@ class GrpcTransport(Transport):
     def port(self) -> int:
         """The port of `listen_address`; 0 before `start`."""
         return self._listeners[0].port
+
+    @property
+    def services(self) -> ServiceRouter | None:
+        """The further methods of the client port; None before `start`."""
+        servicer = self._listeners[0].servicer
+        return servicer.services if servicer else None
 
     async def start(self, service: PeerService) -> None:
         if self.port or self._stopped:
@@ -210,17 +217,18 @@ class _Listener:
         #: gRPC uses this object at each TLS handshake, but does not keep a reference to it.
         self._credentials: grpc.ServerCredentials | None = None
         self._serving: set[asyncio.Task[object]] = set()
-        self._servicer: RaftServicer | None = None
+        self.servicer: RaftServicer | None = None
         self.port = 0
 
     async def start(self, service: PeerService, on_contact: Callable[[int], None]) -> None:
         addresses = await self._wait_for_own_address()
-        self._servicer = RaftServicer(
+        self.servicer = RaftServicer(
             service, self._config, self._logger, on_contact, is_peer_port=self._is_peer_port
         )
-        interceptor = DecodeErrorInterceptor(self._servicer.admission)
+        interceptor = DecodeErrorInterceptor(self.servicer.admission)
         server = create_server(self._config, [interceptor])
-        register(self._servicer, server)
+        register(self.servicer, server)
+        server.add_generic_rpc_handlers([self.servicer.services])
         try:
             self._bind(server, addresses)
         except RuntimeError as error:
@@ -233,12 +241,12 @@ class _Listener:
         self._serving = {t for t in asyncio.all_tasks() - before if _is_server_task(t)}
 
     async def _wait_for_own_address(self) -> list[str]:
-        """Return the result of `_resolve_own_address`. Wait while the host name is unknown."""
+        """Return the result of `resolve_own_address`. Wait while the host name is unknown."""
         loop = asyncio.get_running_loop()
         next_warning = loop.time()
         while True:
             try:
-                return await _resolve_own_address(self._listen_address)
+                return await resolve_own_address(self._listen_address)
             except OSError as error:
                 if loop.time() >= next_warning:
                     self._logger.warning(
@@ -258,8 +266,8 @@ class _Listener:
                 self.port = server.add_secure_port(address, self._credentials)
 
     async def stop(self, *, grace: float) -> None:
-        if self._servicer is not None:
-            await self._servicer.close(grace=grace)
+        if self.servicer is not None:
+            await self.servicer.close(grace=grace)
         if self._server is not None:
             server, self._server = self._server, None
             if any(task.cancelled() for task in self._serving):
@@ -310,7 +318,7 @@ def _check_certificate(config: Config, logger: logging.Logger) -> None:
         logger.warning("tls: %s", warning)
 
 
-async def _resolve_own_address(address: str) -> list[str]:
+async def resolve_own_address(address: str) -> list[str]:
     """Return the addresses of this machine to which `address` refers, as `IP:port`.
 
     The function binds each of them for a moment, because gRPC does not report why binding fails.

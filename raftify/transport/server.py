@@ -33,7 +33,8 @@ from raftify.transport.interface import Handshake, LeaderApi, PeerService
 from raftify.transport.propose_server import ProposeSession
 from raftify.transport.roles import Caller, CallerRole
 from raftify.transport.rpc_errors import RpcContext, abort, settle
-from raftify.transport.rpcs import PROPOSE, RPCS, A, Q, Rpc
+from raftify.transport.rpcs import PROPOSE, QUERY, RPCS, A, Q, Rpc
+from raftify.transport.services import CallContext, ServiceRouter
 from raftify.transport.snapshot_receiver import SnapshotReceiver
 from raftify.transport.trust import identify
 from raftify.wire import raft_service_pb2 as pb
@@ -84,6 +85,7 @@ class RaftServicer(RaftServiceServicer):
         self._peer_calls: set[asyncio.Task[object]] = set()
         self._other_calls: set[asyncio.Task[object]] = set()
         self._closing = False
+        self.services = ServiceRouter(self, config, logger)
 
     def admission(self, name: str, context: RpcContext) -> AbstractContextManager[None]:
         """Check the caller of the RPC `name`, and count the call while it runs.
@@ -94,6 +96,17 @@ class RaftServicer(RaftServiceServicer):
         """
         return self._limiter.call(self._authorize(RPCS[name], context))
 
+    @contextmanager
+    def admit_reader(self, context: CallContext) -> Iterator[None]:
+        """Check and count a call of `services`. End it when its caller may no longer read."""
+        caller = self._authorize(QUERY, context)
+        with self._limiter.call(caller), self._until_revoked(context, QUERY):
+            yield
+
+    def check_writer(self, context: CallContext) -> None:
+        """Raise PermissionDenied unless the caller may propose."""
+        self._authorize(PROPOSE, context)
+
     async def close(self, *, grace: float) -> None:
         """End the calls of peers immediately, and other calls after at most `grace` seconds."""
         self._closing = True
@@ -103,6 +116,7 @@ class RaftServicer(RaftServiceServicer):
             task.cancel()
         for session in self._sessions:
             session.finish()
+        await self.services.close()
         calls = self._peer_calls | self._other_calls
         if calls:
             await asyncio.wait(calls, timeout=grace)
@@ -112,7 +126,7 @@ class RaftServicer(RaftServiceServicer):
     def _own_id(self) -> int:
         return self._service.handshake().from_id
 
-    async def _send_accepted(self, context: RpcContext) -> None:
+    async def send_accepted(self, context: RpcContext) -> None:
         metadata: Metadata = (
             (ACCEPTED_KEY, str(self._own_id())),
             (LIMIT_KEY, str(self._config.max_grpc_message_bytes)),
@@ -127,11 +141,11 @@ class RaftServicer(RaftServiceServicer):
 
     # -- callers ----------------------------------------------------------------------------
 
-    def _certified(self, context: RpcContext) -> Caller:
+    def _certified(self, context: CallContext) -> Caller:
         tls = self._config.tls
         return Caller() if tls is None else identify(context.auth_context(), tls)
 
-    def _authorize(self, rpc: Rpc[Any, Any], context: RpcContext) -> Caller:
+    def _authorize(self, rpc: Rpc[Any, Any], context: CallContext) -> Caller:
         metadata = context.invocation_metadata()
         caller = authorize(self._service, rpc, metadata, self._certified(context))
         if self._is_peer_port and caller.role is not CallerRole.MEMBER and not rpc.any_cluster:
@@ -141,7 +155,9 @@ class RaftServicer(RaftServiceServicer):
         return caller
 
     @contextmanager
-    def _until_revoked(self, context: RpcContext) -> Iterator[None]:
+    def _until_revoked(
+        self, context: CallContext, rpc: Rpc[Any, Any] | None = None
+    ) -> Iterator[None]:
         """End the current stream when its certificate is revoked or blocked, even if it is idle."""
         if self._config.tls is None:
             yield
@@ -155,6 +171,8 @@ class RaftServicer(RaftServiceServicer):
             nonlocal timer
             try:
                 self._service.identify(self._certified(context), None)
+                if rpc is not None:
+                    self._authorize(rpc, context)
             except RaftifyError as error:
                 errors.append(error)
                 task.cancel()
@@ -188,7 +206,7 @@ class RaftServicer(RaftServiceServicer):
         async def receive() -> pb.MessagesClosed:
             with self._accept_peer(context, MESSAGES) as handshake:
                 self._on_contact(handshake.from_id)
-                await self._send_accepted(context)
+                await self.send_accepted(context)
                 pieces = Reassembler(max_reassembled_bytes(self._config))
                 # The iterator would keep the last request in memory until the call is collected.
                 while isinstance(packed := await context.read(), bytes):
@@ -212,7 +230,7 @@ class RaftServicer(RaftServiceServicer):
     ) -> pb.SnapshotReceipt:
         async def receive() -> pb.SnapshotReceipt:
             with self._accept_peer(context, INSTALL_SNAPSHOT) as handshake:
-                await self._send_accepted(context)
+                await self.send_accepted(context)
                 return await self._snapshots.receive(requests, handshake, to_id=self._own_id())
 
         return await self._run_call("InstallSnapshot", context, self._peer_calls, receive)
@@ -261,7 +279,7 @@ class RaftServicer(RaftServiceServicer):
         async def serve() -> None:
             caller = self._authorize(PROPOSE, context)
             with self._limiter.call(caller), self._until_revoked(context):
-                await self._send_accepted(context)
+                await self.send_accepted(context)
                 limit = negotiated_message_bytes(
                     context.invocation_metadata(), self._config.max_grpc_message_bytes
                 )

@@ -255,6 +255,24 @@ def server_credentials(tls: TlsConfig) -> grpc.ServerCredentials:
     )
 
 
+def server_context(tls: TlsConfig) -> ssl.SSLContext:
+    """Return the equivalent of `server_credentials` for one connection without gRPC.
+
+    Raises:
+        OSError: the files are being replaced.
+    """
+    return _server_context(tls, files_of(tls).current())
+
+
+@lru_cache(maxsize=16)
+def _server_context(tls: TlsConfig, pem: Pem) -> ssl.SSLContext:
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+    context.load_verify_locations(cadata=pem.ca_cert.decode("ascii", "ignore"))
+    context.load_cert_chain(tls.cert or "", tls.key, password="")
+    context.verify_mode = ssl.CERT_REQUIRED if tls.require_client_cert else ssl.CERT_NONE
+    return context
+
+
 def _server_configuration(pem: Pem) -> grpc.ServerCertificateConfiguration:
     assert pem.key is not None
     assert pem.cert is not None

@@ -36,6 +36,7 @@ USERS = {
     "grpc": {"transport", "client", "wire"},
     "google": {"wire"},
     "cryptography": {"transport"},
+    "aiohttp": {"coordination"},
     "lmdb": {"storage"},
     "msgspec": {"model", "testing"},
     "hypothesis": {"testing"},

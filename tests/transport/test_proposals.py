@@ -192,7 +192,7 @@ class TestConnectionLoss:
         self, one: Running, remote: RemoteNode
     ) -> None:
         """NodeStopped for the whole stream was once treated as an unknown outcome."""
-        servicer = one.transport._listeners[0]._servicer
+        servicer = one.transport._listeners[0].servicer
         assert servicer is not None
         servicer._closing = True
         with pytest.raises(PeerUnreachable, match=r"failed before this proposal .*stopping"):

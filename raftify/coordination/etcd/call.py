@@ -1,0 +1,113 @@
+"""EtcdCall: one call of a client, with its limits and the conversion of its errors."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from hashlib import sha256
+from typing import Any, Final
+
+from raftify import errors
+from raftify.coordination import operations
+from raftify.coordination.store import KeyValueStore
+from raftify.coordination.watches import WatchHub
+from raftify.model.local import LocalCaller
+from raftify.transport.services import CallContext, StatusCode, StatusError
+from raftify.wire import etcd_pb2 as pb
+from raftify.wire.codec import decode_with
+from raftify.wire.framing import check_all_fields
+
+#: The release of etcd that clients are told. They select features by it.
+VERSION: Final = "3.5.0"
+MAX_FIELDS: Final = 8_192
+#: The metadata of calls through the gateway.
+GATEWAY: Final = ("raftify-gateway", "true")
+
+#: The first matching row applies. Without a text, the error has that of etcd.
+_STATUSES: Final = (
+    (operations.OutOfRange, StatusCode.OUT_OF_RANGE, ""),
+    (operations.LeaseNotFound, StatusCode.NOT_FOUND, ""),
+    (operations.LeaseExists, StatusCode.FAILED_PRECONDITION, ""),
+    (operations.StoreError, StatusCode.INVALID_ARGUMENT, ""),
+    (errors.NoLeader, StatusCode.UNAVAILABLE, "no leader"),
+    (errors.ProposalTooLarge, StatusCode.INVALID_ARGUMENT, "request is too large"),
+    (errors.QuotaExceeded, StatusCode.RESOURCE_EXHAUSTED, "mvcc: database space exceeded"),
+    (errors.Overloaded, StatusCode.RESOURCE_EXHAUSTED, "too many requests"),
+    (errors.ProposalDropped, StatusCode.UNAVAILABLE, "leader changed"),
+    (errors.OutcomeUnknown, StatusCode.UNAVAILABLE, "request timed out"),
+    (errors.LocalApplyPending, StatusCode.UNAVAILABLE, "request timed out"),
+)
+
+
+def etcd_error(error: BaseException) -> BaseException:
+    """Return the status that etcd has for `error`, or else the error. A group has its first one."""
+    while isinstance(error, BaseExceptionGroup):
+        error = error.exceptions[0]
+    for kind, code, text in _STATUSES:
+        if isinstance(error, kind):
+            return StatusError(code, f"etcdserver: {text or error}")
+    return error
+
+
+class EtcdMember:
+    """The objects that all calls share. `local` reads without the leader."""
+
+    def __init__(self, node: LocalCaller[KeyValueStore], hub: WatchHub) -> None:
+        self.node = node.with_options(stale=False)
+        self.local = node.with_options(stale=True)
+        self.hub = hub
+        self.router = node.raft.services()
+        self.config = self.router.config
+        self.watch_count = 0
+
+
+@dataclass(slots=True)
+class EtcdCall:
+    member: EtcdMember
+    context: CallContext
+    request_type: Any
+
+    def writer(self) -> LocalCaller[KeyValueStore]:
+        """Return the node for a command. Raises PermissionDenied for a read-only client."""
+        self.member.router.check_writer(self.context)
+        return self.member.node
+
+    def has_metadata(self, pair: tuple[str, str]) -> bool:
+        return pair in tuple(self.context.invocation_metadata() or ())
+
+    def header(self, revision: int) -> pb.ResponseHeader:
+        """`revision` must come from the same read as the data: clients watch from it."""
+        metrics = self.member.node.raft.metrics()
+        digest = sha256(metrics.membership.cluster_uid.encode()).digest()
+        return pb.ResponseHeader(
+            cluster_id=int.from_bytes(digest[:8]) | 1,
+            member_id=metrics.node_id,
+            revision=revision,
+            raft_term=metrics.term,
+        )
+
+    async def local_header(self) -> pb.ResponseHeader:
+        return self.header(await self.member.local.read(KeyValueStore.current_revision))
+
+    def decode(self, data: bytes) -> Any:
+        if len(data) > operations.MAX_REQUEST_BYTES:
+            raise operations.InvalidRequest("request is too large")
+        check_all_fields(data, MAX_FIELDS, self.request_type.DESCRIPTOR)
+        return decode_with(self.request_type.FromString, data, self.request_type.__name__)
+
+    def encode(self, response: Any) -> bytes:
+        data: bytes = response.SerializeToString()
+        if len(data) > (limit := self.member.config.max_grpc_message_bytes):
+            raise StatusError(
+                StatusCode.RESOURCE_EXHAUSTED,
+                f"the request was executed, but its response of {len(data)} bytes exceeds "
+                f"Config.max_grpc_message_bytes ({limit}): request fewer keys, or set a limit",
+            )
+        return data
+
+    async def receive(self) -> Any:
+        """Return the next request of a stream, or None at its end."""
+        data = await self.context.read()
+        return self.decode(data) if isinstance(data, bytes) else None
+
+    async def send(self, response: Any) -> None:
+        await self.context.write(self.encode(response))

@@ -1,0 +1,192 @@
+"""The JSON gateway. It converts HTTP requests to the calls of gRPC, with the same checks."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import logging
+import socket
+import ssl
+from collections.abc import AsyncIterator
+from contextlib import AsyncExitStack, asynccontextmanager, suppress
+from functools import partial
+from typing import Final
+
+from aiohttp import web
+from aiohttp.http import HttpProcessingError
+
+from raftify.config import Config
+from raftify.coordination.etcd.call import GATEWAY, MAX_FIELDS, VERSION, EtcdMember
+from raftify.coordination.etcd.methods import METHODS, UNSUPPORTED
+from raftify.coordination.operations import MAX_REQUEST_BYTES
+from raftify.errors import ConfigError, MalformedMessage, PermissionDenied, RaftifyError
+from raftify.peers import Address
+from raftify.transport.admission import read_single
+from raftify.transport.channel import max_connections
+from raftify.transport.grpc_transport import resolve_own_address
+from raftify.transport.rpc_errors import settle, status_of
+from raftify.transport.services import StatusCode, StatusError
+from raftify.transport.tls import server_context
+from raftify.wire.json_mapping import from_json, to_json
+
+_METHODS: Final = {f"/v3/{method.url}": method for method in METHODS} | {
+    f"/v3/kv/{method.url}": method for method in METHODS if method.url.startswith("lease/")
+}
+#: By the number of the gRPC status. The default is 500.
+_HTTP_STATUS: Final = {3: 400, 4: 504, 5: 404, 7: 403, 8: 429, 9: 400, 11: 400, 12: 501, 14: 503}
+#: Larger responses are converted on a thread.
+_MAX_INLINE_BYTES: Final = 64 << 10
+#: Seconds, as for gRPC.
+_HANDSHAKE_TIMEOUT: Final = 10.0
+_IDLE_TIMEOUT: Final = 120.0
+_GRACE: Final = 0.5
+
+
+@asynccontextmanager
+async def serve_gateway(member: EtcdMember, address: Address) -> AsyncIterator[None]:
+    """Listen on `address` inside the block. Raises ConfigError or AddressInUse."""
+    # aiohttp logs a traceback for each invalid request. The router logs the errors of calls.
+    logger = logging.getLogger("raftify.gateway.http")
+    logger.setLevel(logger.level or logging.CRITICAL)
+    server = web.Server(
+        partial(_handle, member), handler_cancellation=True, logger=logger, access_log=None,
+        keepalive_timeout=_IDLE_TIMEOUT, auto_decompress=False, max_headers=32, max_field_size=2048,
+    )  # fmt: skip
+    async with AsyncExitStack() as stack:
+        stack.push_async_callback(_close, server)
+        try:
+            for own in map(Address, dict.fromkeys(await resolve_own_address(address))):
+                family = socket.AF_INET6 if ":" in own.host else socket.AF_INET
+                listener = socket.create_server((own.host.strip("[]"), own.port), family=family)
+                stack.enter_context(listener).settimeout(0)
+                accepting = asyncio.create_task(_accept(listener, server, member.config))
+                stack.push_async_callback(settle, accepting)
+        except OSError as error:
+            raise ConfigError(f"the gateway cannot listen on {address}: {error}") from error
+        yield
+
+
+async def _close(server: web.Server) -> None:
+    transports = [each.transport for each in server.connections if each.transport]
+    server.pre_shutdown()
+    await server.shutdown(_GRACE)
+    for transport in transports:
+        transport.abort()  # `close` waits for a client that does not read
+
+
+async def _accept(listener: socket.socket, server: web.Server, config: Config) -> None:
+    """Accept connections. The server of asyncio can neither limit them nor reload certificates."""
+    loop, handshakes = asyncio.get_running_loop(), set[asyncio.Task[None]]()
+
+    async def connect(client: socket.socket) -> None:
+        try:
+            client.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+            context = server_context(config.tls) if config.tls else None
+            timeout = _HANDSHAKE_TIMEOUT if context else None
+            await loop.connect_accepted_socket(
+                server, client, ssl=context, ssl_handshake_timeout=timeout
+            )
+        except OSError:
+            client.close()
+
+    try:
+        while True:
+            try:
+                client, _ = await loop.sock_accept(listener)
+            except OSError:  # for example, too many open files
+                await asyncio.sleep(_GRACE)
+                continue
+            if len(handshakes) + len(server.connections) < max_connections(config):
+                handshakes.add(task := asyncio.create_task(connect(client)))
+                task.add_done_callback(handshakes.discard)
+            else:
+                client.close()
+            await asyncio.sleep(0)  # `sock_accept` does not yield while connections wait
+    finally:
+        await settle(*handshakes)
+
+
+class _HttpCall:
+    """Implements `CallContext`. The body has the only request."""
+
+    def __init__(self, request: web.BaseRequest) -> None:
+        self.request = request
+        self.stream = web.StreamResponse(headers={"Content-Type": "application/json"})
+        self._was_read = False
+        self._auth: dict[str, list[bytes]] = {}
+        if (tls := request.get_extra_info("ssl_object")) and (certificate := tls.getpeercert()):
+            names = certificate.get("subjectAltName", ())
+            pem = ssl.DER_cert_to_PEM_cert(tls.getpeercert(binary_form=True))
+            self._auth["peer_dns"] = [name.encode() for kind, name in names if kind == "DNS"]
+            self._auth["x509_pem_cert"] = [pem.encode()]
+        elif request.transport is None or request.transport.is_closing():
+            # The certificate is no longer known, and a caller without one can have more rights.
+            raise asyncio.CancelledError
+
+    def auth_context(self) -> dict[str, list[bytes]]:
+        return self._auth
+
+    def invocation_metadata(self) -> tuple[tuple[str, str], ...]:
+        return GATEWAY, ("hasleader", self.request.headers.get("Grpc-Metadata-Hasleader", ""))
+
+    async def read(self) -> bytes | None:
+        if self._was_read:
+            return None
+        self._was_read = True
+        try:
+            body = await read_single(self.request.clone(client_max_size=2 * MAX_REQUEST_BYTES).read)
+        except web.HTTPRequestEntityTooLarge:
+            raise MalformedMessage("etcdserver: request is too large") from None
+        except (web.RequestPayloadError, HttpProcessingError):
+            raise MalformedMessage("the body is not valid HTTP") from None
+        return from_json(_METHODS[self.request.path].request, body, MAX_FIELDS)
+
+    async def write(self, message: bytes) -> None:
+        await self.stream.prepare(self.request)
+        await self.stream.write(b'{"result":%s}\n' % await self.to_json(message))
+
+    async def to_json(self, message: bytes) -> bytes:
+        convert = partial(to_json, _METHODS[self.request.path].response, message)
+        return convert() if len(message) <= _MAX_INLINE_BYTES else await asyncio.to_thread(convert)
+
+
+async def _handle(member: EtcdMember, request: web.BaseRequest) -> web.StreamResponse:
+    call = _HttpCall(request)
+    try:
+        with member.router.admit(call):
+            return await _respond(member, call)
+    except RaftifyError as error:
+        code, message = status_of(error).value[0], str(error)
+    except StatusError as error:
+        code, message = error.code.value[0], str(error)
+    status, fields = _HTTP_STATUS.get(code, 500), {"code": code, "message": message}
+    if not call.stream.prepared:
+        return web.json_response({"error": message, **fields}, status=status)
+    line = json.dumps({"error": {"grpc_code": code, "http_code": status, **fields}})
+    await call.stream.write(f"{line}\n".encode())
+    return call.stream
+
+
+async def _respond(member: EtcdMember, call: _HttpCall) -> web.StreamResponse:
+    path = call.request.path
+    if "Origin" in call.request.headers:  # any web page can make a browser send a POST
+        raise PermissionDenied("the gateway does not accept requests of web pages")
+    if path == "/version":
+        return web.json_response({"etcdserver": VERSION, "etcdcluster": VERSION})
+    if path == "/health":
+        with suppress(RaftifyError):
+            await member.node.raft.read_index(timeout=member.config.request_timeout)
+            return web.json_response({"health": "true"})
+        return web.json_response({"health": "false"}, status=503)
+    if path in _METHODS and call.request.method == "POST":
+        response = await member.router.call(_METHODS[path].path, call)
+        if response is None:
+            return call.stream
+        return web.json_response(body=await call.to_json(response))
+    for name, status in UNSUPPORTED.items():
+        if path not in _METHODS and path.startswith(f"/v3/{name.lower()}"):
+            raise StatusError(*status)
+    raise StatusError(
+        StatusCode.UNIMPLEMENTED,
+        "raftify does not support this request: use POST with a path such as /v3/kv/range",
+    )

@@ -1,0 +1,202 @@
+"""The services KV and Lease."""
+
+from __future__ import annotations
+
+import asyncio
+import math
+from collections.abc import Sequence
+from typing import Any, Final
+
+from raftify.coordination.etcd.call import EtcdCall
+from raftify.coordination.operations import (
+    Compare,
+    DeleteRange,
+    InvalidRequest,
+    LeaseNotFound,
+    OpResult,
+    Put,
+    Range,
+    StoredKey,
+    Txn,
+    TxnOp,
+)
+from raftify.coordination.store import KeyValueStore
+from raftify.wire import etcd_pb2 as pb
+
+# In the order of the enums.
+_SORT_TARGETS: Final = ("key", "version", "create_revision", "mod_revision", "value")
+_TARGETS: Final = ("version", "create_revision", "mod_revision", "value", "lease")
+_OPERATORS: Final = ("==", ">", "<", "!=")
+#: Seconds, as in etcd.
+_MIN_TTL: Final = 2
+#: Concurrent renewals of one stream.
+_MAX_RENEWALS: Final = 128
+
+
+def key_value(kv: StoredKey) -> pb.KeyValue:
+    return pb.KeyValue(
+        key=kv.key, value=kv.value, create_revision=kv.create_revision,
+        mod_revision=kv.mod_revision, version=kv.version, lease=kv.lease,
+    )  # fmt: skip
+
+
+def _option(values: Sequence[object], number: int, what: str) -> Any:
+    if not 0 <= number < len(values):
+        raise InvalidRequest(f"invalid {what} option")
+    return values[number]
+
+
+def _range(request: pb.RangeRequest) -> Range:
+    return Range(
+        request.key, request.range_end, request.limit, request.revision,
+        _option(_SORT_TARGETS, request.sort_target, "sort"),
+        _option((False, False, True), request.sort_order, "sort"),
+        request.keys_only, request.count_only, request.min_mod_revision, request.max_mod_revision,
+        request.min_create_revision, request.max_create_revision,
+    )  # fmt: skip
+
+
+def _put(put: pb.PutRequest) -> Put:
+    return Put(put.key, put.value, put.lease, put.prev_kv, put.ignore_value, put.ignore_lease)
+
+
+def _delete(request: pb.DeleteRangeRequest) -> DeleteRange:
+    return DeleteRange(request.key, request.range_end, request.prev_kv)
+
+
+def _compare(compare: pb.Compare) -> Compare:
+    target = _option(_TARGETS, compare.target, "compare")
+    operator = _option(_OPERATORS, compare.result, "compare")
+    return Compare(compare.key, target, operator, getattr(compare, target), compare.range_end)
+
+
+def _txn(request: pb.TxnRequest) -> Txn:
+    branches = (tuple(map(_operation, ops)) for ops in (request.success, request.failure))
+    return Txn(tuple(map(_compare, request.compare)), *branches)
+
+
+def _operation(op: pb.RequestOp) -> TxnOp:
+    match op.WhichOneof("request"):
+        case "request_range":
+            return TxnOp(range=_range(op.request_range))
+        case "request_put":
+            return TxnOp(put=_put(op.request_put))
+        case "request_delete_range":
+            return TxnOp(delete=_delete(op.request_delete_range))
+        case "request_txn":
+            return TxnOp(txn=_txn(op.request_txn))
+    raise InvalidRequest("key not found")
+
+
+def _range_response(result: OpResult, header: pb.ResponseHeader) -> pb.RangeResponse:
+    kvs = map(key_value, result.kvs)
+    return pb.RangeResponse(header=header, kvs=kvs, more=result.has_more, count=result.total)
+
+
+def _put_response(result: OpResult, header: pb.ResponseHeader) -> pb.PutResponse:
+    return pb.PutResponse(header=header, prev_kv=key_value(result.kvs[0]) if result.kvs else None)
+
+
+def _delete_response(result: OpResult, header: pb.ResponseHeader) -> pb.DeleteRangeResponse:
+    kvs = map(key_value, result.kvs)
+    return pb.DeleteRangeResponse(header=header, deleted=result.total, prev_kvs=kvs)
+
+
+def _txn_response(request: Txn, result: OpResult, header: pb.ResponseHeader) -> pb.TxnResponse:
+    branch = request.success if result.succeeded else request.failure
+    responses = map(_op_response, branch, result.results)
+    return pb.TxnResponse(header=header, succeeded=result.succeeded, responses=responses)
+
+
+def _op_response(op: TxnOp, result: OpResult) -> pb.ResponseOp:
+    if op.txn:
+        return pb.ResponseOp(response_txn=_txn_response(op.txn, result, pb.ResponseHeader()))
+    header = pb.ResponseHeader(revision=result.revision)
+    if op.range:
+        return pb.ResponseOp(response_range=_range_response(result, header))
+    if op.put:
+        return pb.ResponseOp(response_put=_put_response(result, header))
+    return pb.ResponseOp(response_delete_range=_delete_response(result, header))
+
+
+async def read_range(call: EtcdCall, request: pb.RangeRequest) -> pb.RangeResponse:
+    node = call.member.local if request.serializable else call.member.node
+    result = await node.read(KeyValueStore.range, _range(request))
+    return _range_response(result, call.header(result.revision))
+
+
+async def put(call: EtcdCall, request: pb.PutRequest) -> pb.PutResponse:
+    result = await call.writer().call(KeyValueStore.put, _put(request))
+    return _put_response(result, call.header(result.revision))
+
+
+async def delete_range(call: EtcdCall, request: pb.DeleteRangeRequest) -> pb.DeleteRangeResponse:
+    result = await call.writer().call(KeyValueStore.delete, _delete(request))
+    return _delete_response(result, call.header(result.revision))
+
+
+async def txn(call: EtcdCall, request: pb.TxnRequest) -> pb.TxnResponse:
+    wanted = _txn(request)
+    if wanted.is_read_only:
+        flags = {op.request_range.serializable for op in (*request.success, *request.failure)}
+        node = call.member.local if flags == {True} else call.member.node
+        result = await node.read(KeyValueStore.read_txn, wanted)
+    else:
+        result = await call.writer().call(KeyValueStore.txn, wanted)
+    return _txn_response(wanted, result, call.header(result.revision))
+
+
+async def compact(call: EtcdCall, request: pb.CompactionRequest) -> pb.CompactionResponse:
+    revision = await call.writer().call(KeyValueStore.compact, request.revision)
+    return pb.CompactionResponse(header=call.header(revision))
+
+
+async def grant(call: EtcdCall, request: pb.LeaseGrantRequest) -> pb.LeaseGrantResponse:
+    ttl = max(request.TTL, _MIN_TTL)
+    lease = await call.writer().call(KeyValueStore.grant, float(ttl), request.ID)
+    return pb.LeaseGrantResponse(header=call.header(lease.revision), ID=lease.id, TTL=ttl)
+
+
+async def revoke(call: EtcdCall, request: pb.LeaseRevokeRequest) -> pb.LeaseRevokeResponse:
+    revision = await call.writer().call(KeyValueStore.revoke, request.ID)
+    return pb.LeaseRevokeResponse(header=call.header(revision))
+
+
+async def keep_alive(call: EtcdCall, _: object) -> None:
+    """Renew leases concurrently, and respond in the order of the requests."""
+    capacity = asyncio.Semaphore(_MAX_RENEWALS)
+
+    async def renew(lease_id: int, previous: asyncio.Task[None] | None) -> None:
+        try:
+            lease = await call.writer().call(KeyValueStore.renew, lease_id)
+            header, ttl = call.header(lease.revision), max(int(lease.ttl), 1)
+        except LeaseNotFound:
+            header, ttl = await call.local_header(), 0
+        if previous:
+            await previous
+        await call.send(pb.LeaseKeepAliveResponse(header=header, ID=lease_id, TTL=ttl))
+        capacity.release()
+
+    async with asyncio.TaskGroup() as tasks:
+        last = None
+        while await capacity.acquire() and (request := await call.receive()):
+            last = tasks.create_task(renew(request.ID, last))
+
+
+async def time_to_live(
+    call: EtcdCall, request: pb.LeaseTimeToLiveRequest
+) -> pb.LeaseTimeToLiveResponse:
+    node = call.member.node
+    try:
+        lease = await node.read(KeyValueStore.lease_info, request.ID, with_keys=request.keys)
+    except LeaseNotFound:
+        return pb.LeaseTimeToLiveResponse(header=await call.local_header(), ID=request.ID, TTL=-1)
+    return pb.LeaseTimeToLiveResponse(
+        header=call.header(lease.revision), ID=lease.id, TTL=int(lease.remaining),
+        grantedTTL=math.ceil(lease.ttl), keys=lease.keys,
+    )  # fmt: skip
+
+
+async def leases(call: EtcdCall, _: object) -> pb.LeaseLeasesResponse:
+    found = [pb.LeaseStatus(ID=i) for i in await call.member.node.read(KeyValueStore.lease_ids)]
+    return pb.LeaseLeasesResponse(header=await call.local_header(), leases=found)

@@ -1,0 +1,121 @@
+"""The table of all methods, and the services Cluster and Maintenance."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable
+from typing import Any, Final, NamedTuple
+
+from raftify.coordination.etcd import election, kv
+from raftify.coordination.etcd.call import GATEWAY, VERSION, EtcdCall
+from raftify.coordination.etcd.watch import watch
+from raftify.coordination.store import KeyValueStore
+from raftify.transport.services import StatusCode, StatusError
+from raftify.wire import etcd_pb2 as pb
+
+
+async def _member_list(call: EtcdCall, request: pb.MemberListRequest) -> pb.MemberListResponse:
+    node = call.member.node if request.linearizable else call.member.local
+    gateways = await node.read(lambda store: store.gateways)
+    membership = node.raft.metrics().membership
+    scheme = "https" if call.member.config.tls else "http"
+    response = pb.MemberListResponse(header=call.header(0))
+    for node_id, peer in sorted(membership.peers.items()):
+        # Clients connect to these addresses with the protocol of this call.
+        address = gateways.get(node_id) if call.has_metadata(GATEWAY) else peer.address
+        response.members.add(
+            ID=node_id,
+            name=peer.machine_name,
+            peerURLs=[f"{scheme}://{peer.address_for_members}"],
+            clientURLs=[f"{scheme}://{address}"] if address else [],
+            isLearner=node_id in membership.conf_state.learners,
+        )
+    return response
+
+
+def _size(store: KeyValueStore) -> int:
+    """Return at least 1, because etcdctl divides by the size."""
+    return sum(len(each.key) + len(each.value) for each in store.values.values()) or 1
+
+
+async def _status(call: EtcdCall, _: object) -> pb.StatusResponse:
+    size, header = await call.member.local.read(_size), await call.local_header()
+    metrics = call.member.node.raft.metrics()
+    return pb.StatusResponse(
+        header=header,
+        version=VERSION,
+        dbSize=size,
+        dbSizeInUse=size,
+        leader=metrics.leader_id,
+        raftIndex=metrics.committed,
+        raftTerm=metrics.term,
+        raftAppliedIndex=metrics.applied,
+        errors=[] if metrics.leader_id else ["etcdserver: no leader"],
+        isLearner=metrics.node_id in metrics.membership.conf_state.learners,
+    )
+
+
+async def _alarm(call: EtcdCall, request: pb.AlarmRequest) -> pb.AlarmResponse:
+    if request.action == pb.AlarmRequest.ACTIVATE:
+        raise StatusError(StatusCode.UNIMPLEMENTED, "raftify does not support alarms")
+    return pb.AlarmResponse(header=await call.local_header())
+
+
+class EtcdMethod(NamedTuple):
+    """`path` is that of gRPC. `url` is that of the gateway, after "/v3/"."""
+
+    path: str
+    url: str
+    handler: Callable[[EtcdCall, Any], Awaitable[object]]
+    request: Any
+    response: Any
+    reads_stream: bool
+    writes_stream: bool
+
+
+def _method(
+    name: str, url: str, handler: Callable[[EtcdCall, Any], Awaitable[object]]
+) -> EtcdMethod:
+    service, method = name.split("/")
+    package = {"Lock": "v3lockpb", "Election": "v3electionpb"}.get(service, "etcdserverpb")
+    found = pb.DESCRIPTOR.services_by_name[service].methods_by_name[method]
+    return EtcdMethod(
+        f"/{package}.{name}", url, handler, getattr(pb, found.input_type.name),
+        getattr(pb, found.output_type.name), found.client_streaming, found.server_streaming,
+    )  # fmt: skip
+
+
+METHODS: Final = (
+    _method("KV/Range", "kv/range", kv.read_range),
+    _method("KV/Put", "kv/put", kv.put),
+    _method("KV/DeleteRange", "kv/deleterange", kv.delete_range),
+    _method("KV/Txn", "kv/txn", kv.txn),
+    _method("KV/Compact", "kv/compaction", kv.compact),
+    _method("Watch/Watch", "watch", watch),
+    _method("Lease/LeaseGrant", "lease/grant", kv.grant),
+    _method("Lease/LeaseRevoke", "lease/revoke", kv.revoke),
+    _method("Lease/LeaseKeepAlive", "lease/keepalive", kv.keep_alive),
+    _method("Lease/LeaseTimeToLive", "lease/timetolive", kv.time_to_live),
+    _method("Lease/LeaseLeases", "lease/leases", kv.leases),
+    _method("Lock/Lock", "lock/lock", election.lock),
+    _method("Lock/Unlock", "lock/unlock", election.unlock),
+    _method("Election/Campaign", "election/campaign", election.campaign),
+    _method("Election/Proclaim", "election/proclaim", election.proclaim),
+    _method("Election/Leader", "election/leader", election.leader),
+    _method("Election/Observe", "election/observe", election.observe),
+    _method("Election/Resign", "election/resign", election.resign),
+    _method("Cluster/MemberList", "cluster/member/list", _member_list),
+    _method("Maintenance/Status", "maintenance/status", _status),
+    _method("Maintenance/Alarm", "maintenance/alarm", _alarm),
+)
+
+_NOT_SUPPORTED: Final = "raftify does not support this call of etcd: "
+#: The statuses of the other methods, by method or by service.
+UNSUPPORTED: Final = {
+    "Auth/Authenticate": (
+        StatusCode.FAILED_PRECONDITION,
+        "etcdserver: authentication is not enabled",
+    ),
+    "Auth": (StatusCode.UNIMPLEMENTED, _NOT_SUPPORTED + "use the roles of `raftify-cli certs`"),
+    "Cluster": (StatusCode.UNIMPLEMENTED, _NOT_SUPPORTED + "use `raftify-cli member`"),
+    "Maintenance": (StatusCode.UNIMPLEMENTED, _NOT_SUPPORTED + "see `raftify-cli --help`"),
+}

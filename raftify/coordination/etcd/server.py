@@ -1,0 +1,113 @@
+"""`serve_etcd`: runs the etcd API on a member."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator
+from contextlib import AsyncExitStack, asynccontextmanager, suppress
+from functools import partial
+from importlib import import_module
+from importlib.util import find_spec
+from typing import Any, Final
+
+from raftify.coordination.etcd.call import EtcdCall, EtcdMember, etcd_error
+from raftify.coordination.etcd.methods import METHODS, UNSUPPORTED, EtcdMethod
+from raftify.coordination.store import KeyValueStore
+from raftify.coordination.watches import WatchHub
+from raftify.errors import ConfigError, DeadlineExceeded, NoLeader, RaftifyError
+from raftify.model.local import LocalCaller
+from raftify.peers import Address
+from raftify.transport.rpc_errors import settle
+from raftify.transport.services import CallContext, ServiceMethod, StatusCode, StatusError
+
+#: Seconds between two checks for a leader, and between two attempts to publish the gateway.
+_INTERVAL: Final = 1.0
+
+
+@asynccontextmanager
+async def serve_etcd(
+    node: LocalCaller[Any], hub: WatchHub, gateway: str | None = None
+) -> AsyncIterator[None]:
+    """Serve the etcd API on the client port of `node`, which replicates a `KeyValueStore`.
+
+    The block is entered without waiting for a leader. At its end, calls fail with UNAVAILABLE.
+
+    Args:
+        hub: from `run_member`.
+        gateway: `host:port` of the JSON gateway. With the host 0.0.0.0 or [::], clients are told
+            the host of the node's address.
+
+    Raises:
+        ConfigError: `gateway` is invalid, or the extra of that name is not installed.
+        AddressInUse: another program uses the port of `gateway`.
+    """
+    member = EtcdMember(node, hub)
+    address = None if gateway is None else Address.parse(gateway)
+    methods = {
+        each.path: ServiceMethod(
+            partial(_serve, member, each), each.reads_stream, each.writes_stream
+        )
+        for each in METHODS
+    }
+    for name, status in UNSUPPORTED.items():
+        methods[f"/etcdserverpb.{name}"] = ServiceMethod(partial(_reject, *status))
+    async with AsyncExitStack() as stack:
+        if address:
+            if find_spec("aiohttp") is None:
+                raise ConfigError("the gateway needs aiohttp: pip install 'raftify-py[gateway]'")
+            await asyncio.to_thread(import_module, "aiohttp.web")  # it would delay heartbeats
+            from raftify.coordination.etcd.gateway import serve_gateway  # noqa: PLC0415
+
+            await stack.enter_async_context(serve_gateway(member, address))
+        await stack.enter_async_context(member.router.serve(methods))
+        stack.push_async_callback(settle, asyncio.create_task(_publish(member.node, address)))
+        yield
+
+
+async def _publish(node: LocalCaller[KeyValueStore], gateway: Address | None) -> None:
+    """Replicate the address of the gateway, so that all members know it without a leader."""
+    while True:
+        with suppress(RaftifyError):
+            await node.raft.ready()
+            node_id, address = node.raft.get_id(), str(gateway or "")
+            if gateway and gateway.host in ("0.0.0.0", "[::]"):  # noqa: S104
+                address = f"{Address(node.raft.get_peers()[node_id].address).host}:{gateway.port}"
+            if (await node.read(lambda store: store.gateways)).get(node_id, "") != address:
+                await node.call(KeyValueStore.set_gateway, node_id, address)
+            return
+        await asyncio.sleep(_INTERVAL)
+
+
+async def _reject(code: StatusCode, message: str, *_: object) -> None:
+    raise StatusError(code, message)
+
+
+async def _serve(
+    member: EtcdMember, method: EtcdMethod, context: CallContext, data: bytes
+) -> bytes | None:
+    try:
+        return await _run(EtcdCall(member, context, method.request), method, data)
+    except (RaftifyError, ExceptionGroup) as error:
+        raise etcd_error(error) from None
+
+
+async def _run(call: EtcdCall, method: EtcdMethod, data: bytes) -> bytes | None:
+    request, needs_leader = call.decode(data), call.has_metadata(("hasleader", "true"))
+    if not method.writes_stream:
+        if needs_leader and not call.member.node.raft.get_leader_id():
+            raise NoLeader("this node has no leader")
+        return call.encode(await method.handler(call, request))
+    async with asyncio.TaskGroup() as tasks:
+        monitor = tasks.create_task(_require_leader(call.member)) if needs_leader else None
+        await method.handler(call, request)
+        if monitor:
+            monitor.cancel()
+    return None
+
+
+async def _require_leader(member: EtcdMember) -> None:
+    """Raise NoLeader, but not during a normal election: Go clients then end their watches."""
+    with suppress(DeadlineExceeded):
+        while await member.node.raft.wait_for_leader(timeout=member.config.request_timeout):  # noqa: ASYNC110
+            await asyncio.sleep(_INTERVAL)
+    raise NoLeader("this node has no leader")

@@ -1,0 +1,202 @@
+"""The service Watch."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Iterator
+from dataclasses import dataclass
+from typing import Any, Final
+
+from raftify.coordination.etcd.call import EtcdCall
+from raftify.coordination.etcd.kv import key_value
+from raftify.coordination.operations import ALL, KeyEvent, RevisionCompacted
+from raftify.coordination.watches import LocalWatch
+from raftify.errors import NoLeader, Overloaded, ProposalDropped
+from raftify.wire import etcd_pb2 as pb
+
+_MAX_STREAM_WATCHES: Final = 20_000
+#: For this limit, a watch counts once more for each KiB of its request.
+_MAX_NODE_WATCHES: Final = 100_000
+_FRAGMENT_BYTES: Final = 1 << 20
+#: Seconds between the responses for `progress_notify`.
+_NOTIFY_INTERVAL: Final = 5.0
+#: Seconds between the checks whether a progress request can be answered: at first, and at most.
+_FIRST_DELAY: Final = 0.005
+_MAX_DELAY: Final = 0.2
+_WHOLE_STREAM: Final = -1
+
+
+async def watch(call: EtcdCall, _: object) -> None:
+    try:
+        async with asyncio.TaskGroup() as tasks:
+            await _Stream(call, tasks).serve()
+    except* (NoLeader, Overloaded):
+        # Go clients would not reconnect after the statuses of these errors.
+        raise ProposalDropped("the state is not available") from None
+
+
+@dataclass(slots=True)
+class _Watch:
+    """`waiting` is set while the task has no events to send."""
+
+    request: pb.WatchCreateRequest
+    task: asyncio.Task[None]
+    waiting: LocalWatch | None = None
+
+    def is_at(self, revision: int) -> bool:
+        """True if a client that resumes after the hub's `revision` misses and repeats nothing."""
+        return bool(self.waiting and self.waiting.is_idle and self.waiting.start <= revision + 1)
+
+
+class _Stream:
+    """Each watch has a task. Only the holder of `_sending` encodes and sends responses.
+
+    If the client does not read, the tasks wait, and later read their events from the history.
+    """
+
+    def __init__(self, call: EtcdCall, tasks: asyncio.TaskGroup) -> None:
+        self._call = call
+        self._member = call.member
+        self._tasks = tasks
+        self._watches: dict[int, _Watch] = {}
+        self._next_id = 0
+        self._sending = asyncio.Lock()
+        self._progress_requests = asyncio.Semaphore(0)
+
+    async def serve(self) -> None:
+        """Process the requests. The tasks continue after the last one."""
+        self._tasks.create_task(self._answer_progress())
+        self._tasks.create_task(self._notify_progress())
+        while request := await self._call.receive():
+            match request.WhichOneof("request_union"):
+                case "create_request":
+                    await self._create(request.create_request)
+                case "cancel_request":
+                    await self._cancel(request.cancel_request.watch_id)
+                case "progress_request":
+                    self._progress_requests.release()
+
+    async def _send(self, watch_id: int, revision: int, **fields: Any) -> None:
+        header = self._call.header(revision)
+        await self._call.send(pb.WatchResponse(header=header, watch_id=watch_id, **fields))
+
+    async def _create(self, received: pb.WatchCreateRequest) -> None:
+        # The received object keeps the memory of the whole request, with unknown fields.
+        request = pb.WatchCreateRequest.FromString(received.SerializeToString())
+        request.key = request.key or ALL
+        weight = 1 + request.ByteSize() // 1024
+        revision = (await self._call.local_header()).revision
+
+        def release(_: object) -> None:
+            self._member.watch_count -= weight
+
+        async with self._sending:
+            if reason := self._problem(request, weight):
+                await self._send(
+                    _WHOLE_STREAM, revision, created=True, canceled=True, cancel_reason=reason
+                )
+                return
+            if not request.watch_id:
+                while self._next_id in self._watches:
+                    self._next_id += 1
+                request.watch_id, self._next_id = self._next_id, self._next_id + 1
+            request.start_revision = request.start_revision or revision + 1
+            task = self._tasks.create_task(self._run(request))
+            self._member.watch_count += weight
+            task.add_done_callback(release)
+            self._watches[request.watch_id] = _Watch(request, task)
+            await self._send(request.watch_id, revision, created=True)
+
+    def _problem(self, request: pb.WatchCreateRequest, weight: int) -> str:
+        if request.range_end not in (b"", ALL) and request.key >= request.range_end:
+            return "mvcc: watcher range is empty"
+        if request.watch_id and request.watch_id in self._watches:
+            return "mvcc: duplicate watch ID provided on the WatchStream"
+        if request.watch_id < 0 or request.start_revision < 0:
+            return "watch_id and start_revision must not be negative"
+        if (
+            len(self._watches) >= _MAX_STREAM_WATCHES
+            or self._member.watch_count + weight > _MAX_NODE_WATCHES
+        ):
+            return (
+                f"too many watches: the limits are {_MAX_STREAM_WATCHES} for a stream and "
+                f"{_MAX_NODE_WATCHES} for a node; cancel some, or watch a prefix"
+            )
+        return ""
+
+    async def _cancel(self, watch_id: int) -> None:
+        revision = (await self._call.local_header()).revision
+        async with self._sending:  # a cancelled write would break the stream
+            if found := self._watches.pop(watch_id, None):
+                found.task.cancel()
+                await self._send(watch_id, revision, canceled=True)
+
+    async def _run(self, request: pb.WatchCreateRequest) -> None:
+        own, hub = self._watches[request.watch_id], self._member.hub
+        reason, compacted = "", 0
+        try:
+            with hub.watch(request.key, request.range_end, request.start_revision) as source:
+                while not reason:
+                    own.waiting = source
+                    events = await source.next()
+                    own.waiting = None
+                    async with self._sending:
+                        reason = await self._send_events(request, events)
+                    del events
+        except RevisionCompacted as error:
+            compacted = error.revision
+        async with self._sending:
+            del self._watches[request.watch_id]
+            await self._send(
+                request.watch_id, 0, canceled=True, compact_revision=compacted, cancel_reason=reason
+            )
+
+    async def _send_events(self, request: pb.WatchCreateRequest, events: list[KeyEvent]) -> str:
+        """Return the reason if the watch cannot continue."""
+        limit = self._member.config.max_grpc_message_bytes - 1024
+        revision, part, size = events[-1].current.mod_revision, list[pb.Event](), 0
+        for event in _selected(request, events):
+            event_size = event.ByteSize() + 5  # with its tag and length
+            if request.fragment and part and size + event_size > _FRAGMENT_BYTES:
+                await self._send(request.watch_id, revision, events=part, fragment=True)
+                part, size = [], 0
+            part.append(event)
+            if (size := size + event_size) > limit:
+                return (
+                    f"the events of revision {event.kv.mod_revision} exceed "
+                    "Config.max_grpc_message_bytes: create the watch with `fragment`"
+                )
+        if part:
+            await self._send(request.watch_id, revision, events=part)
+        return ""
+
+    async def _answer_progress(self) -> None:
+        while await self._progress_requests.acquire():
+            wanted, delay = (await self._call.local_header()).revision, _FIRST_DELAY
+            while True:
+                async with self._sending:
+                    revision = self._member.hub.revision if self._watches else wanted
+                    watches = self._watches.values()
+                    if revision >= wanted and all(each.is_at(revision) for each in watches):
+                        await self._send(_WHOLE_STREAM, revision)
+                        break
+                await asyncio.sleep(delay)
+                delay = min(2 * delay, _MAX_DELAY)
+
+    async def _notify_progress(self) -> None:
+        while True:
+            await asyncio.sleep(_NOTIFY_INTERVAL)
+            for watch_id in [i for i, w in self._watches.items() if w.request.progress_notify]:
+                async with self._sending:
+                    found, revision = self._watches.get(watch_id), self._member.hub.revision
+                    if found and found.is_at(revision):
+                        await self._send(watch_id, revision)
+
+
+def _selected(request: pb.WatchCreateRequest, events: list[KeyEvent]) -> Iterator[pb.Event]:
+    omitted = set[int](request.filters)  # a filter has the number of its type of event
+    for current, previous in events:
+        kind = pb.Event.PUT if current.version else pb.Event.DELETE
+        if kind not in omitted:
+            old = key_value(previous) if previous and request.prev_kv else None
+            yield pb.Event(type=kind, kv=key_value(current), prev_kv=old)
