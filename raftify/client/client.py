@@ -240,6 +240,10 @@ class RaftServiceClient(MembershipChanges):
 
     # -- membership; see also MembershipChanges ---------------------------------------------
 
+    def addresses(self) -> list[str]:
+        """Return the given and the learned addresses of the members, the presumed leader first."""
+        return self._endpoints.addresses()
+
     async def get_peers(self, *, timeout: float | None = None) -> ClusterView:
         """Return the membership and the leader, from the leader if possible, else from any node.
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Self
 
-from raftify.client import create_client
+from raftify.client import RaftServiceClient, create_client
 from raftify.config import Config
 from raftify.model.caller import StateCaller
 from raftify.model.state import S
@@ -33,6 +33,11 @@ class Client(StateCaller[S]):
         super().__init__(state, config)
         self._client = create_client(cluster, timeout=self._config.proposal_timeout, config=config)
         self._connect(self._client)
+
+    @property
+    def raft(self) -> RaftServiceClient:
+        """The framework's client, for metrics and membership changes."""
+        return self._client
 
     async def __aenter__(self) -> Self:
         return self

@@ -286,6 +286,12 @@ class Dialer:
             )
         return attempt.result()
 
+    async def channel(self, *, timeout: float) -> grpc.aio.Channel:
+        """Return the channel of `stub`, for methods of other services."""
+        await self.stub(timeout=timeout)
+        assert self._channel is not None
+        return self._channel
+
     async def close(self) -> None:
         self._closed = True
         if self._attempt is not None:

@@ -32,6 +32,7 @@ EXCEPTIONS = {
     (Raft, "query_member"): "the simulated upgrades in tests/model/test_versions.py call it",
     (Raft, "session"): "the fault runs of raftify.testing.check use it",
     (RaftServiceClient, "session"): "the fault runs of raftify.testing.check use it",
+    (RaftServiceClient, "addresses"): "only the watches of `connect` use it, over gRPC",
     (RaftServiceClient, "request_id"): "SimulatedCluster.ticket calls it",
 }
 
