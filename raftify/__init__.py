@@ -41,7 +41,17 @@ from raftify.core.types import (
     MessageType,
     Role,
 )
-from raftify.errors import CommandFailed, OutcomeUnknown, RaftifyError, Rejected, RejectEntry
+from raftify.errors import (
+    ChangesLost,
+    CommandFailed,
+    LeaseLost,
+    OutcomeUnknown,
+    RaftifyError,
+    Rejected,
+    RejectEntry,
+    VersionConflict,
+    WaitTimeout,
+)
 from raftify.event_loop import new_event_loop, tune_interpreter
 from raftify.node.metrics import Metrics, PeerMetrics
 from raftify.node.state import RunningState
@@ -59,12 +69,29 @@ from raftify.raft import Raft
 from raftify.state_machine import AbstractLogEntry, AbstractStateMachine, StreamingStateMachine
 from raftify.storage import LmdbStorage, MemStorage, StableStorage
 
-#: The modules of the programming model's names. They and their codec are imported on first use.
-_MODEL = {"Change": "changes", "Client": "client", "Node": "node"} | dict.fromkeys(
-    ["Context", "State", "command", "context", "migration", "query"], "state"
-)
+#: The modules of the upper layers' names. They and their codec are imported on first use.
+_LAZY = {
+    name: module
+    for module, names in {
+        "coordination.cluster": ["Cluster"],
+        "coordination.leases": ["Lease"],
+        "coordination.locks": ["Election", "Lock"],
+        "coordination.maps": ["Event", "Item", "Map"],
+        "coordination.queues": ["Job", "Queue"],
+        "model.changes": ["Change"],
+        "model.client": ["Client"],
+        "model.node": ["Node"],
+        "model.state": ["Context", "State", "command", "context", "migration", "query"],
+    }.items()
+    for name in names
+}
 
 if TYPE_CHECKING:
+    from raftify.coordination.cluster import Cluster
+    from raftify.coordination.leases import Lease
+    from raftify.coordination.locks import Election, Lock
+    from raftify.coordination.maps import Event, Item, Map
+    from raftify.coordination.queues import Job, Queue
     from raftify.model.changes import Change
     from raftify.model.client import Client
     from raftify.model.node import Node
@@ -72,9 +99,9 @@ if TYPE_CHECKING:
 else:
 
     def __getattr__(name: str) -> object:
-        if name not in _MODEL:
+        if name not in _LAZY:
             raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
-        globals()[name] = getattr(import_module(f"raftify.model.{_MODEL[name]}"), name)
+        globals()[name] = getattr(import_module(f"raftify.{_LAZY[name]}"), name)
         return globals()[name]
 
 
@@ -85,7 +112,9 @@ __all__ = [
     "AbstractStateMachine",
     "Address",
     "Change",
+    "ChangesLost",
     "Client",
+    "Cluster",
     "ClusterJoinTicket",
     "ClusterView",
     "CommandFailed",
@@ -96,10 +125,18 @@ __all__ = [
     "ConfState",
     "Config",
     "Context",
+    "Election",
     "Entry",
     "EntryType",
+    "Event",
     "InitialRole",
+    "Item",
+    "Job",
+    "Lease",
+    "LeaseLost",
     "LmdbStorage",
+    "Lock",
+    "Map",
     "MemStorage",
     "Membership",
     "Message",
@@ -110,6 +147,7 @@ __all__ = [
     "Peer",
     "PeerMetrics",
     "Peers",
+    "Queue",
     "Raft",
     "RaftConfig",
     "RaftServiceClient",
@@ -125,6 +163,8 @@ __all__ = [
     "State",
     "StreamingStateMachine",
     "TlsConfig",
+    "VersionConflict",
+    "WaitTimeout",
     "command",
     "context",
     "create_client",

@@ -19,6 +19,8 @@
     |   +-- UnsupportedCommand          some members have a class without this command
     |   +-- QueryFailed                 the state machine could not answer the query
     |   +-- PermissionDenied            the caller's role does not allow this call
+    |   +-- VersionConflict             the key of a map does not have the expected version
+    |   +-- WaitTimeout                 no lock or item within `wait`; also a TimeoutError
     |   +-- StepLocalMessage            RawNode.step received a message type of this node only
     |   +-- StepPeerNotFound            RawNode.step received a response from a non-member
     +-- OutcomeUnknown                  the entry may or may not be applied, now or later
@@ -27,6 +29,7 @@
     |   +-- SessionExpired              the session expired before the request was repeated
     +-- CommandFailed                   a command raised an exception that is not in its `raises`
     +-- ChangesLost                     a watch needs changes that the node no longer has
+    +-- LeaseLost                       a lock or a job was lost before the end of its block
     +-- LocalApplyPending               the request took effect, but this node lags; see `result`
     +-- StorageError                    the log or a snapshot cannot be read or written
     |   +-- Compacted                   the entry was deleted after a snapshot
@@ -179,6 +182,14 @@ class PermissionDenied(Rejected):
     """The caller's role does not allow this call, or its machine is blocked; see `TlsConfig`."""
 
 
+class VersionConflict(Rejected):
+    """The key of a map does not have the expected version. Read it again."""
+
+
+class WaitTimeout(Rejected, TimeoutError):
+    """A lock was not free, or a queue had no item, within the seconds of `wait`."""
+
+
 class StepLocalMessage(Rejected):
     """`RawNode.step` received a message type that only the node itself may create."""
 
@@ -219,6 +230,10 @@ class CommandFailed(RaftifyError):
 
 class ChangesLost(RaftifyError):
     """A watch needs changes that the node no longer has. Read the state, and watch from there."""
+
+
+class LeaseLost(RaftifyError):
+    """A lock or a job was lost before the end of its block. Another client may have had it, too."""
 
 
 class LocalApplyPending(RaftifyError):

@@ -8,9 +8,10 @@ import re
 import subprocess
 import sys
 from collections.abc import Iterator
+from dataclasses import is_dataclass
 from functools import cache
 from pathlib import Path
-from typing import Any
+from typing import Any, get_overloads
 
 from raftify import blocking
 from raftify.blocking.wrappers import FORMS, ContextWrapper
@@ -21,7 +22,7 @@ HEADER = """\
 from collections.abc import Generator
 from concurrent.futures import Future
 from contextlib import AbstractContextManager
-from typing import Generic, Self
+from typing import Generic, Self, overload
 """
 
 
@@ -70,13 +71,17 @@ def is_literal(value: object) -> bool:
 def class_stub(kind: Any, imports: set[str]) -> Iterator[str]:
     variables = ", ".join(variable.__name__ for variable in getattr(kind, "__parameters__", ()))
     yield f"class {kind.__name__}({variables and hint(f'Generic[{variables}]', kind, imports)}):"
-    for member in vars(FORMS[kind]).values():
+    for name, member in vars(FORMS[kind]).items():
         if isinstance(member, property | staticmethod):
             yield f"@{type(member).__name__}"
             function = member.fget if isinstance(member, property) else member.__func__
             yield function_stub(function, imports)
-        elif inspect.isfunction(member):
-            yield function_stub(member, imports)
+        elif inspect.isfunction(member) and name not in ("__enter__", "__exit__"):
+            for variant in (variants := get_overloads(inspect.unwrap(member))):
+                yield "@overload"
+                yield function_stub(variant, imports)
+            if not variants:
+                yield function_stub(member, imports)
     if issubclass(FORMS[kind], ContextWrapper):
         result = hint(kind.__aenter__.__annotations__["return"], kind.__aenter__, imports)
         yield f"def __enter__(self) -> {result}: ..."
@@ -89,6 +94,11 @@ def generate() -> str:
     parts = ["\n    ".join(class_stub(kind, imports)) for kind in FORMS]
     public = [getattr(blocking, name) for name in blocking.__all__]
     parts += [function_stub(item, imports) for item in public if inspect.isfunction(item)]
+    imports |= {
+        f"from {c.__module__} import {c.__name__}"
+        for c in public
+        if inspect.isclass(c) and is_dataclass(c)
+    }
     text = "\n".join([HEADER, *sorted(imports), f"__all__ = {blocking.__all__}", *parts])
     for action in (["check", "--fix-only", "--select=I"], ["format"]):
         command = [sys.executable, "-m", "ruff", *action, "--quiet", f"--stdin-filename={STUB}"]

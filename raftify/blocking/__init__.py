@@ -18,9 +18,13 @@ from collections.abc import Callable
 from typing import NoReturn
 
 from raftify import client, leader_tasks, raft, wait
+from raftify.blocking import primitives
 from raftify.blocking.loop_thread import in_thread
 from raftify.blocking.wrappers import blocking_class, blocking_function, blocking_method
 from raftify.client import session
+from raftify.coordination import cluster, leases, locks, maps, queues
+from raftify.coordination.maps import Event, Item
+from raftify.coordination.queues import Job
 from raftify.errors import ConfigError
 from raftify.model import client as model_client
 from raftify.model import node
@@ -28,8 +32,17 @@ from raftify.node.tasks import ThreadWorker
 
 __all__ = [
     "Client",
+    "Cluster",
+    "Election",
+    "Event",
+    "Item",
+    "Job",
     "LeaderTask",
+    "Lease",
+    "Lock",
+    "Map",
     "Node",
+    "Queue",
     "Raft",
     "RaftServiceClient",
     "Session",
@@ -79,4 +92,12 @@ Raft = blocking_class(raft.Raft, on_leader_change=on_leader_change)
 RaftServiceClient = blocking_class(client.RaftServiceClient)
 Session = blocking_class(session.Session)
 Wait = blocking_class(wait.Wait)
+Cluster = blocking_class(cluster.Cluster)
+Election = blocking_class(locks.Election, run=primitives.run)
+Lease = blocking_class(
+    leases.Lease, token=property(primitives.token), lost=property(primitives.lost)
+)
+Lock = blocking_class(locks.Lock, __enter__=primitives.enter_lock, __exit__=primitives.exit_lock)
+Map = blocking_class(maps.Map, update=primitives.update)
+Queue = blocking_class(queues.Queue)
 create_client = blocking_function(client.create_client)

@@ -2,15 +2,21 @@
 import logging
 import os
 import random
+import threading
 from collections.abc import Awaitable, Callable, Generator, Iterable, Mapping, Sequence
 from concurrent.futures import Future
 from contextlib import AbstractContextManager
 from random import Random
-from typing import Concatenate, Generic, Literal, NoReturn, Self
+from typing import Concatenate, Generic, Literal, NoReturn, Self, overload
 
 from raftify.client.cluster_directory import Connect, EndpointTracker
 from raftify.client.membership import Members
 from raftify.config import Config
+from raftify.coordination.connection import Backend, Connection
+from raftify.coordination.leases import LeaseValidity
+from raftify.coordination.maps import D, Event, Item, JsonCodec, V
+from raftify.coordination.operations import StoredKey
+from raftify.coordination.queues import Job
 from raftify.core.types import ConfChangeTransition, ConfChangeV2, Message
 from raftify.errors import RaftifyError
 from raftify.leader_tasks import LeaderCallback
@@ -29,8 +35,17 @@ from raftify.transport.interface import Transport
 
 __all__ = [
     "Client",
+    "Cluster",
+    "Election",
+    "Event",
+    "Item",
+    "Job",
     "LeaderTask",
+    "Lease",
+    "Lock",
+    "Map",
     "Node",
+    "Queue",
     "Raft",
     "RaftServiceClient",
     "Session",
@@ -337,6 +352,71 @@ class Wait:
     def until(
         self, condition: Callable[[Metrics], bool], what: str = "the condition"
     ) -> Metrics: ...
+
+class Cluster:
+    def __init__(self, backend: Backend) -> None: ...
+    def election(self, name: str, /, *, ttl: float = 10.0) -> Election: ...
+    def lock(
+        self, name: str, /, *, ttl: float = 10.0, count: int = 1, wait: float | None = None
+    ) -> Lock: ...
+    def map(self, name: str, value: type[V], /) -> Map[V]: ...
+    def queue(
+        self, name: str, item: type[V], /, *, max_attempts: int = 5, retry_delay: float = 0.0
+    ) -> Queue[V]: ...
+    def __enter__(self) -> Self: ...
+    def __exit__(self, *error: object) -> None: ...
+
+class Election:
+    def __init__(self, connection: Connection, name: str, ttl: float) -> None: ...
+    def leader(self) -> str | None: ...
+    def run(self, work: Callable[[Lease], R], /, *, name: str = "") -> R: ...
+    def watch(self) -> Generator[str | None]: ...
+
+class Lease:
+    def __init__(self, connection: Connection, own: StoredKey, validity: LeaseValidity) -> None: ...
+    @property
+    def lost(self) -> threading.Event: ...
+    @property
+    def token(self) -> int: ...
+
+class Lock:
+    def __init__(
+        self, connection: Connection, name: str, ttl: float, count: int, wait: float | None
+    ) -> None: ...
+    def __enter__(self) -> Lease: ...
+    def __exit__(self, *error: object) -> None: ...
+
+class Map(Generic[V]):
+    def __init__(self, connection: Connection, prefix: bytes, codec: JsonCodec[V]) -> None: ...
+    def delete(self, key: str, /, *, if_version: int | None = None) -> bool: ...
+    @overload
+    def get(self, key: str, /) -> V | None: ...
+    @overload
+    def get(self, key: str, default: D, /) -> V | D: ...
+    def item(self, key: str, /) -> Item[V] | None: ...
+    def items(self, *, prefix: str = "") -> list[Item[V]]: ...
+    def set(
+        self, key: str, value: V, /, *, ttl: float | None = None, if_version: int | None = None
+    ) -> int: ...
+    def snapshot(self, *, prefix: str = "") -> tuple[list[Item[V]], int]: ...
+    def update(self, key: str, change: Callable[[V | None], V], /) -> V: ...
+    def watch(self, *, prefix: str = "", after: int | None = None) -> Generator[Event[V]]: ...
+
+class Queue(Generic[V]):
+    def __init__(
+        self,
+        connection: Connection,
+        name: str,
+        codec: JsonCodec[V],
+        max_attempts: int,
+        retry_delay: float,
+    ) -> None: ...
+    @property
+    def dead_letters(self) -> Map[V]: ...
+    def put(self, item: V, /, *, key: str | None = None, delay: float = 0.0) -> None: ...
+    def take(
+        self, *, ttl: float = 30.0, wait: float | None = None
+    ) -> AbstractContextManager[Job[V]]: ...
 
 def create_client(
     addr: str | Sequence[str],

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import atexit
-import inspect
 import logging
 import os
 import sys
@@ -16,6 +15,7 @@ from queue import Empty, SimpleQueue
 from typing import Any, Final
 
 from raftify.client import RaftServiceClient
+from raftify.client.arguments import check_plain_function
 from raftify.errors import ConfigError, NodeStopped
 from raftify.event_loop import new_event_loop
 from raftify.node.tasks import MACHINE_THREAD, ThreadWorker
@@ -60,7 +60,8 @@ class _Process:
     def end_blocks(self) -> None:
         for block in self.blocks[::-1]:
             with suppress(Exception):  # a node has logged its failure
-                block.exit(None, None, None)
+                # The block is incomplete, so a job of a queue must not be acknowledged.
+                block.exit(SystemExit, SystemExit(), None)
 
 
 def _serve(loop: asyncio.AbstractEventLoop) -> None:
@@ -202,14 +203,13 @@ class OpenBlock(_Job):
             blocks.remove(self)
 
 
-def in_thread(function: object, worker: ThreadWorker) -> Callable[..., Awaitable[object]]:
+def in_thread(function: Any, worker: ThreadWorker) -> Callable[..., Awaitable[object]]:
     """Return a coroutine function that calls the user's `function` in the thread of `worker`.
 
     Cancelling it raises CancelledError in the function's current or next blocking call, and waits
     for the end of the function.
     """
-    if not callable(function) or inspect.iscoroutinefunction(function):
-        raise ConfigError(f"expected a function without `async`, not {function!r:.60}")
+    check_plain_function(function)
 
     def call(cancelled: threading.Event, *args: object) -> object:
         _CALLBACK.cancelled = cancelled

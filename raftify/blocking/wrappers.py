@@ -19,8 +19,8 @@ from raftify.state_machine import AbstractStateMachine
 #: The blocking form of each asyncio class.
 FORMS: Final[dict[type, type[Wrapper]]] = {}
 #: Methods that only create an object. They start no thread, so a program can fork after them.
-_WITHOUT_LOOP: Final = {"session", "with_options"}
-#: Replacements in return types. They describe the results of `_convert`.
+_WITHOUT_LOOP: Final = {"session", "with_options", "lock", "election", "map", "queue"}
+#: Replacements in return types. They describe the results of `convert`.
 _TYPES: Final = {
     r"^AsyncGenerator\[(.*), None\]": r"Generator[\1]",
     r"^AsyncIterator": "Generator",
@@ -60,13 +60,13 @@ class ContextWrapper(Wrapper):
         block = OpenBlock(self._target)
         value = block.enter()
         self._blocks.append(block)
-        return self if value is self._target else _convert(value)
+        return self if value is self._target else convert(value)
 
     def __exit__(self, *error: object) -> Any:
         return self._blocks.pop().exit(*error)
 
 
-def blocking_class(kind: Any, **own_methods: Callable[..., object]) -> type[Wrapper]:
+def blocking_class(kind: Any, **own_methods: object) -> type[Wrapper]:
     """Return a class with the public methods and properties of `kind`, in their blocking form.
 
     From now on, blocking calls return this form instead of an object of `kind`.
@@ -117,12 +117,12 @@ def blocking_function(function: Callable[..., Any]) -> Callable[..., Any]:
 
     def call(*args: object, **kwargs: object) -> object:
         work = functools.partial(function, *args, **kwargs)
-        return _convert(run(work) if is_coroutine else work())
+        return convert(run(work) if is_coroutine else work())
 
     return _describe(call, function)
 
 
-def _convert(value: object) -> object:
+def convert(value: object) -> Any:
     """Return the blocking form of a result."""
     if isinstance(value, AbstractStateMachine):
         return value  # the user's class can have any methods
@@ -143,7 +143,7 @@ def _iterate(values: AsyncIterator[object]) -> Generator[object]:
     """The event loop closes an asynchronous generator when this one releases it."""
     while True:
         try:
-            yield _convert(run(values.__anext__))
+            yield convert(run(values.__anext__))
         except StopAsyncIteration:
             return
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterable
+from inspect import iscoroutinefunction
 from typing import Final
 
 from raftify.core.types import Message, MessageType
@@ -53,6 +54,11 @@ def check_int(name: str, value: object, minimum: int = 0) -> int:
             f"{name} must be a whole number of at least {minimum}, not {short_repr(value)}"
         )
     return value
+
+
+def check_plain_function(function: object) -> None:
+    if not callable(function) or iscoroutinefunction(function):
+        raise ConfigError(f"expected a function without `async`, not {function!r:.60}")
 
 
 def payload(data: object, what: str = "a proposal") -> bytes:

@@ -37,7 +37,7 @@ USERS = {
     "google": {"wire"},
     "cryptography": {"transport"},
     "lmdb": {"storage"},
-    "msgspec": {"model", "testing"},
+    "msgspec": {"model", "coordination", "testing"},
     "hypothesis": {"testing"},
     "rocksdict": {"storage"},
     "pytest": {"testing"},
@@ -135,7 +135,7 @@ def test_class_names_in_the_package_are_unique() -> None:
             if not name.startswith("_"):
                 files.setdefault(name, []).append(str(path.relative_to(PACKAGE)))
     repeated = {name: places for name, places in files.items() if len(places) > 1}
-    assert repeated.keys() <= {"Cursor", "Json", "Value"}, repeated
+    assert repeated.keys() <= {"Cursor", "Event", "Json", "Lock", "Value"}, repeated
 
 
 def test_there_are_no_import_cycles() -> None:

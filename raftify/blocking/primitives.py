@@ -1,0 +1,70 @@
+"""The methods of the coordination primitives that depend on the calling thread."""
+
+from __future__ import annotations
+
+import threading
+from collections.abc import Callable
+from functools import partial
+from typing import Any
+
+from raftify.blocking import loop_thread
+from raftify.blocking.wrappers import blocking_method, convert
+from raftify.client.arguments import check_plain_function
+from raftify.coordination.leases import Lease
+from raftify.coordination.maps import Map, V
+from raftify.model.caller import R
+
+
+def token(self: Any) -> int:
+    return int(self._target.token)
+
+
+def lost(self: Any) -> threading.Event:
+    event: threading.Event = self._target._lost_for_threads
+    return event
+
+
+def enter_lock(self: Any) -> object:
+    lock, thread = self._target, threading.current_thread()
+    block = convert(lock._new_block(thread))
+    lease = block.__enter__()
+    lock._blocks[thread] = block
+    return lease
+
+
+def exit_lock(self: Any, *error: object) -> None:
+    self._target._pop_block(threading.current_thread()).__exit__(*error)
+
+
+def run(self: Any, work: Callable[[Lease], R], /, *, name: str = "") -> R:
+    """Call `work(lease)` each time this worker is elected, until it returns as the leader.
+
+    `work` runs in the calling thread. It must return when `lease.lost` is set; the worker then
+    campaigns again. It keeps trying while the cluster is unavailable, and resigns at the end.
+
+    Args:
+        name: what `leader` returns for this worker; by default its host name and process id.
+
+    Raises:
+        Exception: that of `work`.
+        RaftifyError: a permanent error; see `Cluster`.
+    """
+    check_plain_function(work)
+    while True:
+        with convert(self._target._term(name)) as lease:
+            result = work(lease)
+            if blocking_method(Lease._is_valid)(lease):
+                return result
+
+
+def update(self: Any, key: str, change: Callable[[V | None], V], /) -> V:
+    check_plain_function(change)
+    while True:
+        old = self.item(key)
+        value = change(old.value if old else None)
+        if loop_thread.run(partial(self._target._replace, key, old, value)):
+            return value
+
+
+token.__doc__, lost.__doc__ = Lease.token.__doc__, Lease.lost.__doc__
+update.__doc__ = Map.update.__doc__

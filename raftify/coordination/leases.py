@@ -1,0 +1,125 @@
+"""Lease: renews the lease of a lock or an election, and reports its loss."""
+
+from __future__ import annotations
+
+import asyncio
+import threading
+import time
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager, suppress
+from typing import Final
+
+from raftify.coordination.connection import RETRY_INTERVAL, Connection, call
+from raftify.coordination.operations import LeaseNotFound, Range, StoredKey
+from raftify.coordination.state import Coordination
+from raftify.errors import NodeStopped, RaftifyError
+
+#: The part of the TTL on which a client relies. The leader's clock can be faster than its own.
+_DRIFT_FACTOR: Final = 0.99
+#: Seconds between the checks for a system suspend, during which the loop's timers stand still.
+_CHECK_INTERVAL: Final = 0.25
+#: A smaller difference between the two clocks comes from reading them one after the other.
+_MIN_SUSPEND: Final = 0.1
+#: A lock that is released within these seconds needs no watch.
+_WATCH_DELAY: Final = 0.05
+
+
+def _suspended_seconds() -> float:
+    # On macOS, CLOCK_MONOTONIC includes a suspend, and `time.monotonic` does not.
+    clock = getattr(time, "CLOCK_BOOTTIME", time.CLOCK_MONOTONIC)
+    return time.clock_gettime(clock) - time.monotonic()
+
+
+class LeaseValidity:
+    """The time for which a request that is sent now keeps a lease of `ttl` seconds."""
+
+    def __init__(self, ttl: float) -> None:
+        self.ttl = ttl
+        self._end = asyncio.get_running_loop().time() + ttl * _DRIFT_FACTOR
+        self._suspended = _suspended_seconds()
+
+    def remaining(self) -> float:
+        suspended = _suspended_seconds() - self._suspended
+        seconds = self._end - asyncio.get_running_loop().time()
+        return seconds - suspended if suspended > _MIN_SUSPEND else seconds
+
+
+class Lease:
+    """The ownership of a lock, or the leadership in an election. It is renewed automatically."""
+
+    def __init__(self, connection: Connection, own: StoredKey, validity: LeaseValidity) -> None:
+        self._connection, self._own, self._validity = connection, own, validity
+        self._caller = connection.caller.with_options(timeout=validity.ttl / 3)
+        self._lost, self._lost_for_threads = asyncio.Event(), threading.Event()
+        self._scope: asyncio.Timeout | None = None
+        self._tasks = [connection.spawn(run()) for run in (self._expire, self._renew, self._watch)]
+        connection.on_close[self._end] = None
+
+    @property
+    def token(self) -> int:
+        """The fencing token. A later holder has a higher one."""
+        return self._own.create_revision
+
+    @property
+    def lost(self) -> asyncio.Event:
+        """Is set before the lease expires, soon after its key is deleted, and at the block's end.
+
+        A frozen process sees it too late. Only `token` protects other systems in that case.
+        """
+        return self._lost
+
+    def _is_valid(self) -> bool:
+        return not self._lost.is_set() and self._validity.remaining() > 0
+
+    def _end(self) -> None:
+        self._lost.set()
+        self._lost_for_threads.set()
+        self._connection.on_close.pop(self._end, None)
+        while self._tasks:
+            self._tasks.pop().cancel()
+        if self._scope and not self._scope.expired():
+            self._scope.reschedule(asyncio.get_running_loop().time())
+
+    @asynccontextmanager
+    async def _until_lost(self) -> AsyncIterator[None]:
+        """Cancel the block when the lease is lost, and continue after it."""
+        scope = asyncio.timeout(None if self._is_valid() else 0)
+        try:
+            async with scope as self._scope:
+                yield
+        except TimeoutError:
+            if not scope.expired():
+                raise
+        finally:
+            self._scope = None
+
+    async def _expire(self) -> None:
+        while (seconds := self._validity.remaining()) > 0:  # noqa: ASYNC110 - waits for a time
+            await asyncio.sleep(min(seconds, _CHECK_INTERVAL))
+        self._end()
+
+    async def _renew(self) -> None:
+        ttl = self._validity.ttl
+        while True:
+            await asyncio.sleep(max(self._validity.remaining() - ttl * 2 / 3, 0))
+            validity = LeaseValidity(ttl)
+            try:
+                await call(self._caller, Coordination.renew, self._own.lease)
+                self._validity = validity
+            except (LeaseNotFound, NodeStopped):
+                return self._end()
+            except RaftifyError:
+                await asyncio.sleep(min(RETRY_INTERVAL, ttl / 10))
+
+    async def _watch(self) -> None:
+        await asyncio.sleep(_WATCH_DELAY)
+        connection, key, revision = self._connection, self._own.key, self.token
+        kvs: tuple[StoredKey, ...] = (self._own,)
+        with suppress(RaftifyError):  # without the watch, a deletion would remain unnoticed
+            while kvs and (kvs[0].create_revision, kvs[0].lease) == (self.token, self._own.lease):
+                if events := await connection.next_events(key, b"", revision):
+                    revision, kvs = events[-1].current.mod_revision, (events[-1].current,)
+                else:
+                    found = await connection.read_with_retries(Coordination.range, Range(key))
+                    revision, kvs = found.revision, found.kvs
+        self._end()
