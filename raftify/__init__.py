@@ -78,6 +78,7 @@ _LAZY = {
         "coordination.locks": ["Election", "Lock"],
         "coordination.maps": ["Event", "Item", "Map"],
         "coordination.queues": ["Job", "Queue"],
+        "coordination.start": ["connect", "serve"],
         "model.changes": ["Change"],
         "model.client": ["Client"],
         "model.node": ["Node"],
@@ -92,6 +93,7 @@ if TYPE_CHECKING:
     from raftify.coordination.locks import Election, Lock
     from raftify.coordination.maps import Event, Item, Map
     from raftify.coordination.queues import Job, Queue
+    from raftify.coordination.start import connect, serve
     from raftify.model.changes import Change
     from raftify.model.client import Client
     from raftify.model.node import Node
@@ -166,10 +168,12 @@ __all__ = [
     "VersionConflict",
     "WaitTimeout",
     "command",
+    "connect",
     "context",
     "create_client",
     "migration",
     "new_event_loop",
     "query",
+    "serve",
     "tune_interpreter",
 ]

@@ -23,6 +23,7 @@ from raftify.blocking.loop_thread import in_thread
 from raftify.blocking.wrappers import blocking_class, blocking_function, blocking_method
 from raftify.client import session
 from raftify.coordination import cluster, leases, locks, maps, queues
+from raftify.coordination import start as service
 from raftify.coordination.maps import Event, Item
 from raftify.coordination.queues import Job
 from raftify.errors import ConfigError
@@ -47,7 +48,9 @@ __all__ = [
     "RaftServiceClient",
     "Session",
     "Wait",
+    "connect",
     "create_client",
+    "serve",
 ]
 
 
@@ -101,3 +104,5 @@ Lock = blocking_class(locks.Lock, __enter__=primitives.enter_lock, __exit__=prim
 Map = blocking_class(maps.Map, update=primitives.update)
 Queue = blocking_class(queues.Queue)
 create_client = blocking_function(client.create_client)
+connect = blocking_function(service.connect)
+serve = blocking_function(service.serve)

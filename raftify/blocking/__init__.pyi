@@ -7,7 +7,7 @@ from collections.abc import Awaitable, Callable, Generator, Iterable, Mapping, S
 from concurrent.futures import Future
 from contextlib import AbstractContextManager
 from random import Random
-from typing import Concatenate, Generic, Literal, NoReturn, Self, overload
+from typing import Any, Concatenate, Generic, Literal, NoReturn, Self, overload
 
 from raftify.client.cluster_directory import Connect, EndpointTracker
 from raftify.client.membership import Members
@@ -32,6 +32,7 @@ from raftify.peers import ClusterJoinTicket, ClusterView, InitialRole, Membershi
 from raftify.state_machine import AbstractLogEntry, Machine, Machine_co
 from raftify.storage.base import StableStorage
 from raftify.transport.interface import Transport
+from raftify.transport.services import ServiceRouter
 
 __all__ = [
     "Client",
@@ -50,7 +51,9 @@ __all__ = [
     "RaftServiceClient",
     "Session",
     "Wait",
+    "connect",
     "create_client",
+    "serve",
 ]
 
 class Client(Generic[S]):
@@ -61,6 +64,8 @@ class Client(Generic[S]):
         self, command: Callable[Concatenate[S, P], R], /, *args: P.args, **kwargs: P.kwargs
     ) -> R: ...
     def close(self) -> None: ...
+    @property
+    def raft(self) -> RaftServiceClient: ...
     def read(
         self, query: Callable[Concatenate[S, P], R], /, *args: P.args, **kwargs: P.kwargs
     ) -> R: ...
@@ -236,6 +241,7 @@ class Raft(Generic[Machine_co]):
     @property
     def runtime_config(self) -> RuntimeConfig: ...
     def send_message(self, message: Message, *, timeout: float | None = None) -> None: ...
+    def services(self) -> ServiceRouter: ...
     def session(self) -> Session: ...
     def state_machine(self) -> Machine_co: ...
     def step_down(self, *, timeout: float | None = None) -> None: ...
@@ -276,6 +282,7 @@ class RaftServiceClient:
     def add_peers(
         self, peers: Mapping[int, str] | Peers, *, timeout: float | None = None
     ) -> Membership: ...
+    def addresses(self) -> list[str]: ...
     def block_machines(
         self, names: Iterable[str], *, unblock: bool = False, timeout: float | None = None
     ) -> Membership: ...
@@ -418,6 +425,9 @@ class Queue(Generic[V]):
         self, *, ttl: float = 30.0, wait: float | None = None
     ) -> AbstractContextManager[Job[V]]: ...
 
+def connect(
+    cluster: str | Sequence[str], /, *, timeout: float = 10.0, config: Config | None = None
+) -> Cluster: ...
 def create_client(
     addr: str | Sequence[str],
     *,
@@ -427,3 +437,11 @@ def create_client(
     connect: Connect = ...,
     source: random.Random | None = None,
 ) -> RaftServiceClient: ...
+def serve(
+    *,
+    address: str,
+    cluster: str | Iterable[str],
+    data_dir: str | os.PathLike[str],
+    gateway: str | None = None,
+    **options: Any,
+) -> Cluster: ...
