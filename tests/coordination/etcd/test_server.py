@@ -1,0 +1,315 @@
+"""Roles, limits, slow clients, start and stop of the etcd API."""
+
+from __future__ import annotations
+
+import asyncio
+import io
+import json
+import logging
+import ssl
+import tracemalloc
+from collections.abc import AsyncIterator
+from contextlib import AsyncExitStack
+from pathlib import Path
+from typing import Any
+
+import aiohttp
+import grpc
+import pytest
+from grpc import StatusCode as Code
+
+from raftify import Config, Node, TlsConfig
+from raftify.coordination.etcd import watch
+from raftify.coordination.etcd.methods import METHODS
+from raftify.coordination.etcd.server import serve_etcd
+from raftify.coordination.member import run_member
+from raftify.coordination.operations import DeleteRange, Put
+from raftify.coordination.store import KeyValueStore as Store
+from raftify.errors import AddressInUse
+from raftify.transport.authority import Authority
+from raftify.transport.tls import channel_credentials
+from raftify.wire import etcd_pb2 as pb
+from tests.coordination.etcd.blocking_client import fails, op_get, op_put, stub
+from tests.ports import free_address
+
+MIB = 1 << 20
+PROGRESS = pb.WatchRequest(progress_request={})
+
+
+class Server:
+    """A node with a gRPC client and an HTTP client."""
+
+    def __init__(self, stack: AsyncExitStack, path: Path) -> None:
+        self.stack, self.path = stack, path
+        self.address, self.gateway, self.peer_address = (free_address() for _ in range(3))
+
+    async def start(self, cluster: str = "", **settings: Any) -> None:
+        enter = self.stack.enter_async_context
+        self.node = Node(
+            Store, address=self.address, cluster=[cluster or self.address], data_dir=self.path,
+            peer_address=self.peer_address, config=Config(tick_interval=0.02, **settings),
+        )  # fmt: skip
+        self.hub = await enter(run_member(await enter(self.node)))
+        self.api = await enter(AsyncExitStack())
+        await self.api.enter_async_context(serve_etcd(self.node, self.hub, self.gateway))
+        while self.gateway not in (await self.node.read(lambda store: store.gateways)).values():  # noqa: ASYNC110
+            await asyncio.sleep(0.01)
+        self.channel = await enter(grpc.aio.insecure_channel(self.address))
+        self.http = await enter(aiohttp.ClientSession(f"http://{self.gateway}"))
+
+    async def start_with_tls(self) -> Authority:
+        authority = Authority.create(self.path.with_name("certs"))
+        await self.start(
+            tls=TlsConfig(directory=authority.issue("a", "member", hosts=["127.0.0.1"]))
+        )
+        return authority
+
+    async def use_certificate(self, directory: Path) -> None:
+        tls, enter = TlsConfig(directory=directory), self.stack.enter_async_context
+        context = ssl.create_default_context(cafile=tls.ca_cert)
+        context.load_cert_chain(tls.cert or "", tls.key)
+        connector = aiohttp.TCPConnector(ssl=context)
+        self.channel = await enter(grpc.aio.secure_channel(self.address, channel_credentials(tls)))
+        self.http = await enter(
+            aiohttp.ClientSession(f"https://{self.gateway}", connector=connector)
+        )
+
+    def call(self, name: str, *request: object, **options: Any) -> Any:
+        return stub(self.channel, name)(*request, **options)
+
+    async def post(self, url: str, body: str = "", **options: Any) -> tuple[int, Any]:
+        async with self.http.post(
+            f"/v3/{url}", data=io.BytesIO(body.encode()), **options
+        ) as response:
+            return response.status, json.loads(await response.content.readline())
+
+    async def watch(self, metadata: object = (), **options: Any) -> Any:
+        stream = self.call("Watch", metadata=metadata)
+        assert not (await create(stream, **options)).canceled
+        return stream
+
+    async def put_large(self, count: int) -> None:
+        for number in range(count):
+            await self.node.call(Store.put, Put(b"%02d" % number, bytes(MIB)))
+
+
+async def create(stream: Any, **options: Any) -> Any:
+    await stream.write(pb.WatchRequest(create_request={"range_end": b"\0", **options}))
+    return await stream.read()
+
+
+@pytest.fixture
+async def server(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> AsyncIterator[Server]:
+    async with AsyncExitStack() as stack:
+        yield Server(stack, tmp_path / "data")
+    assert not [each for each in caplog.get_records("call") if each.levelno >= logging.ERROR]
+
+
+async def test_a_read_only_client_of_etcd_cannot_write(server: Server) -> None:
+    authority = await server.start_with_tls()
+    await server.use_certificate(authority.issue("reader", "read-only"))
+    reads = [
+        "Range",
+        "Txn",
+        "LeaseTimeToLive",
+        "LeaseLeases",
+        "Leader",
+        "MemberList",
+        "Status",
+        "Alarm",
+    ]
+    for method in METHODS:
+        name = method.path.rpartition("/")[2]
+        if name not in ("Watch", "Observe"):
+            call = server.call(
+                name, [method.request()] if method.reads_stream else method.request()
+            )
+            assert (await call.code() is Code.PERMISSION_DENIED) == (name not in reads), name
+            assert ((await server.post(method.url))[0] == 403) == (name not in reads), name
+    nested = pb.TxnRequest(success=[op_get(b"a"), {"request_txn": {"failure": [op_put(b"a")]}}])
+    assert await server.call("Txn", nested).code() is Code.PERMISSION_DENIED
+
+    await server.use_certificate(authority.issue("writer", "client"))
+    assert (await server.call("Txn", nested)).succeeded
+    assert (await server.post("kv/put", '{"key": "YQ=="}'))[0] == 200
+    await server.use_certificate(authority.issue("stranger", "member"))
+    assert await server.call("Status", pb.StatusRequest()).code() is Code.PERMISSION_DENIED
+    assert (await server.post("maintenance/status"))[0] == 403
+    for scheme in ("http", "https"):
+        with pytest.raises(aiohttp.ClientError):
+            await server.http.get(
+                f"{scheme}://{server.gateway}/version", ssl=ssl._create_unverified_context()
+            )
+
+
+@pytest.mark.long
+async def test_watches_of_etcd_end_after_a_revocation(server: Server) -> None:
+    authority = await server.start_with_tls()
+    await server.use_certificate(authority.issue("reader", "read-only"))
+    stream = await server.watch()
+    async with server.http.post("/v3/watch", json={"create_request": {}}) as response:
+        authority.revoke("reader")
+        assert "revoked" in await stream.details()
+        assert "revoked" in await response.text()
+
+
+async def test_calls_of_etcd_have_the_limits_of_the_client_port(server: Server) -> None:
+    await server.start(max_client_calls=1)
+    with fails(Code.INVALID_ARGUMENT, "etcdserver: request is too large"):
+        await server.call("Put", pb.PutRequest(key=b"a", value=bytes(2 * MIB)))
+    with fails(Code.INVALID_ARGUMENT, "a request with too many fields"):
+        await server.call("Txn", pb.TxnRequest(success=[{"request_txn": {"compare": [{}] * 9000}}]))
+    with fails(Code.INVALID_ARGUMENT, "etcdserver: invalid sort option"):
+        await server.call("Range", pb.RangeRequest.FromString(b"\x30\x09"))
+    for body in (
+        "[]",
+        "{",
+        "[" * 5000,
+        '{"success": 1}',
+        json.dumps({"a": [0] * 9000}),
+        "{}" + " " * 4 * MIB,
+    ):
+        assert (await server.post("kv/txn", body))[0] == 400
+    assert (await server.post("kv/txn", headers={"Origin": "https://example.org"}))[0] == 403
+    assert "raftify-cli member" in (await server.post("cluster/member/add"))[1]["message"]
+    async with grpc.aio.insecure_channel(server.peer_address) as channel:
+        assert await stub(channel, "Txn")(pb.TxnRequest()).code() is Code.PERMISSION_DENIED
+    stream = await server.watch()
+    assert "max_client_calls" in await server.call("Txn", pb.TxnRequest()).details()
+    assert (await server.post("kv/txn"))[0] == 429
+    stream.cancel()
+
+
+@pytest.mark.long
+async def test_the_gateway_limits_connections_and_needs_its_port(server: Server) -> None:
+    await server.start(max_connections=1)
+    async with server.http.post("/v3/watch", json={"create_request": {}}):
+        with pytest.raises(aiohttp.ClientConnectionError):
+            await server.http.get("/version")
+    with pytest.raises(AddressInUse):
+        await server.stack.enter_async_context(serve_etcd(server.node, server.hub, server.gateway))
+
+
+@pytest.mark.parametrize("whole_node", [False, True])
+async def test_calls_are_unavailable_after_the_stop(server: Server, whole_node: bool) -> None:
+    await server.start()
+    await server.call("Lock", pb.LockRequest(name=b"a"))
+    stream = await server.watch(filters=["NODELETE"])
+    waiting = server.call("Lock", pb.LockRequest(name=b"a"))
+    await stream.read()
+    async with server.http.post("/v3/watch", json={"create_request": {}}) as response:
+        await (server.node.raft.quit() if whole_node else server.api.aclose())
+        assert '"grpc_code": 14' in await response.text()
+    for call in (stream, waiting, server.call("Txn", pb.TxnRequest()), server.call("Watch")):
+        assert await call.code() is Code.UNAVAILABLE
+    assert whole_node or await server.node.read(lambda store: len(store.values)) == 1
+
+
+@pytest.mark.long
+async def test_a_waiting_lock_ends_with_its_lease_or_its_connection(server: Server) -> None:
+    await server.start()
+    await server.call("Lock", pb.LockRequest(name=b"a"))
+    stream = await server.watch()
+    posting = asyncio.create_task(server.post("lock/lock", '{"name": "YQ=="}'))
+    await stream.read()
+    posting.cancel()
+    assert (await stream.read()).events[0].type == pb.Event.DELETE
+    waiting = server.call("Lock", pb.LockRequest(name=b"a"))
+    await server.node.call(Store.revoke, (await stream.read()).events[0].kv.lease)
+    assert await waiting.details() == "mutex: session is expired"
+
+
+@pytest.mark.long
+async def test_a_cancelled_lock_keeps_the_key_of_its_repetition(server: Server) -> None:
+    await server.start()
+    held = await server.call("Lock", pb.LockRequest(name=b"a"))
+    stream = await server.watch()
+    first = server.call("Lock", pb.LockRequest(name=b"a"))
+    own = (await stream.read()).events[0].kv
+    second = server.call("Lock", pb.LockRequest(name=b"a", lease=own.lease))
+    await stream.read()
+    index = server.node.raft.metrics().committed
+    first.cancel()
+    await server.node.wait_for_change(after=index)
+    await server.call("Unlock", pb.UnlockRequest(key=held.key))
+    assert (await second).key == own.key
+
+
+@pytest.mark.long
+async def test_large_responses_fail_unless_they_are_fragments(server: Server) -> None:
+    await server.start()
+    await server.put_large(9)
+    assert (
+        "set a limit"
+        in await server.call("Range", pb.RangeRequest(key=b"0", range_end=b"\0")).details()
+    )
+    whole, split = await server.watch(prev_kv=True), await server.watch(prev_kv=True, fragment=True)
+    await server.node.call(Store.delete, DeleteRange(b"0", b"\0"))
+    assert "`fragment`" in (await whole.read()).cancel_reason
+    assert [(await split.read()).fragment for _ in range(9)] == [True] * 8 + [False]
+
+
+async def test_progress_follows_all_events(server: Server, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(watch, "_NOTIFY_INTERVAL", 0.001)
+    await server.start()
+    await server.put_large(5)
+    stream = await server.watch(start_revision=1, progress_notify=True)
+    await stream.write(PROGRESS)
+    count, informed = 0, set[int]()
+    while informed != {0, -1}:
+        response = await stream.read()
+        count += len(response.events)
+        if not response.events:
+            assert (count, response.header.revision) == (5, 6)
+            informed.add(response.watch_id)
+
+
+@pytest.mark.parametrize("limit", ["_MAX_STREAM_WATCHES", "_MAX_NODE_WATCHES"])
+@pytest.mark.long
+async def test_watches_are_limited(
+    server: Server, monkeypatch: pytest.MonkeyPatch, limit: str
+) -> None:
+    monkeypatch.setattr(watch, limit, 1)
+    await server.start()
+    stream = await server.watch(watch_id=7)
+    assert "duplicate" in (await create(stream, watch_id=7)).cancel_reason
+    assert "empty" in (await create(stream, key=b"b", range_end=b"a")).cancel_reason
+    assert "too many watches" in (await create(stream)).cancel_reason
+    await stream.write(pb.WatchRequest(cancel_request={"watch_id": 7}))
+    assert (await stream.read()).canceled
+    assert not (await create(stream)).canceled
+
+
+@pytest.mark.long
+async def test_a_client_that_does_not_read_uses_no_memory_and_allows_the_stop(
+    server: Server,
+) -> None:
+    await server.start()
+    stream = await server.watch()
+    for _ in range(200):
+        await create(stream)
+    async with server.http.post("/v3/watch", json={"create_request": {"range_end": "AA=="}}):
+        tracemalloc.start()
+        server.stack.callback(tracemalloc.stop)
+        await server.put_large(20)
+        assert tracemalloc.get_traced_memory()[0] < 150 * MIB  # the responses have 4 GiB
+        await server.api.aclose()
+        await server.node.raft.quit()
+
+
+@pytest.mark.long
+async def test_calls_without_a_leader(server: Server) -> None:
+    await server.start(request_timeout=1)
+    other = Server(server.stack, server.path.with_name("other"))
+    await other.start(server.address)
+    patient, strict = await server.watch(), await server.watch((("hasleader", "true"),))
+    await other.node.raft.quit()
+    assert await strict.details() == "etcdserver: no leader"
+    await patient.write(PROGRESS)
+    assert (await patient.read()).header.revision == 1
+    await server.call("Range", pb.RangeRequest(key=b"a", serializable=True))
+    assert (await server.call("Status", pb.StatusRequest())).leader == 0
+    members = (await server.post("cluster/member/list"))[1]["members"]
+    assert [m["clientURLs"] for m in members] == [[f"http://{s.gateway}"] for s in (server, other)]
+    async with server.http.get("/health") as response:
+        assert response.status == 503
