@@ -30,6 +30,7 @@ from raftify.transport.authority import Authority
 from raftify.transport.tls import channel_credentials
 from raftify.wire import etcd_pb2 as pb
 from tests.coordination.etcd.blocking_client import fails, op_get, op_put, stub
+from tests.model.quick_start import quick_start  # noqa: F401 - a fixture
 from tests.ports import free_address
 
 MIB = 1 << 20
@@ -47,7 +48,7 @@ class Server:
         enter = self.stack.enter_async_context
         self.node = Node(
             Store, address=self.address, cluster=[cluster or self.address], data_dir=self.path,
-            peer_address=self.peer_address, config=Config(tick_interval=0.02, **settings),
+            peer_address=self.peer_address, config=Config(**settings),
         )  # fmt: skip
         self.hub = await enter(run_member(await enter(self.node)))
         self.api = await enter(AsyncExitStack())
@@ -132,7 +133,7 @@ async def test_a_read_only_client_of_etcd_cannot_write(server: Server) -> None:
     await server.use_certificate(authority.issue("writer", "client"))
     assert (await server.call("Txn", nested)).succeeded
     assert (await server.post("kv/put", '{"key": "YQ=="}'))[0] == 200
-    await server.use_certificate(authority.issue("stranger", "member"))
+    await server.use_certificate(authority.issue("non-member", "member"))
     assert await server.call("Status", pb.StatusRequest()).code() is Code.PERMISSION_DENIED
     assert (await server.post("maintenance/status"))[0] == 403
     for scheme in ("http", "https"):
