@@ -37,18 +37,31 @@ DETERMINISM_ADVICE: Final = (
 )
 
 
+class EntryClocks(NamedTuple):
+    """The values of `context` that the framework passes to a replica, except the index."""
+
+    time: float = 0.0
+    elapsed: float = 0.0
+    recoveries: int = 0
+
+    @classmethod
+    def of(cls, replica: Replica[Any]) -> EntryClocks:
+        return cls(replica.entry_time, replica.entry_elapsed, replica.entry_recoveries)
+
+
 class ReplicaInput(NamedTuple):
     """A log entry or a query. `name` is that of its method."""
 
     name: str
     data: bytes
     entry_index: int
-    entry_time: float
+    clocks: EntryClocks
     is_from_leader: bool = False
     is_query: bool = False
 
     def run(self, replica: Replica[Any]) -> bytes:
-        replica.entry_index, replica.entry_time = self.entry_index, self.entry_time
+        replica.entry_index = self.entry_index
+        replica.entry_time, replica.entry_elapsed, replica.entry_recoveries = self.clocks
         replica.entry_is_from_leader = self.is_from_leader
         return replica.query(self.data) if self.is_query else replica.apply(self.data)
 
@@ -251,7 +264,7 @@ class DebugReplica(Replica[S]):
         result = super().apply(data)
         name = command_name(data.partition(b" ")[0].decode(errors="replace"))
         request = ReplicaInput(
-            name, data, self.entry_index, self.entry_time, self.entry_is_from_leader
+            name, data, self.entry_index, EntryClocks.of(self), self.entry_is_from_leader
         )
         if problem := self._second.compare(request, effects(self, name, result)):
             raise ConfigError(problem)

@@ -13,7 +13,14 @@ from typing import Any, Final
 from msgspec import DecodeError, msgpack, to_builtins
 
 from raftify.errors import ConfigError, ReplicaFailure, StateMachineError
-from raftify.model.debug import ReplicaInput, SecondProcess, decoded, effects, result_digest
+from raftify.model.debug import (
+    EntryClocks,
+    ReplicaInput,
+    SecondProcess,
+    decoded,
+    effects,
+    result_digest,
+)
 from raftify.model.definition import ROOT, Schema, command_name
 from raftify.model.digest import digest_of
 from raftify.model.hints import wrong_containers
@@ -202,7 +209,9 @@ def _try_upgrade(old: Replica[Any], kind: Any, index: int) -> str | None:
     try:
         new.restore(snapshot := old.snapshot())
         step = "the snapshot of the new state"
-        upgrade = ReplicaInput("", new.upgrade_entry(), index, old.entry_time, is_from_leader=True)
+        upgrade = ReplicaInput(
+            "", new.upgrade_entry(), index, EntryClocks.of(old), is_from_leader=True
+        )
         expected = effects(new, "", upgrade.run(new))
         new.restore(new.snapshot())
     except ReplicaFailure as error:

@@ -13,7 +13,7 @@ from typing import Any, Final
 
 from raftify import errors
 from raftify.model.caller import StateCaller
-from raftify.model.debug import decoded, differences, effects
+from raftify.model.debug import EntryClocks, decoded, differences, effects
 from raftify.model.results import NOT_STARTED, describe_error
 from raftify.testing.fault_injection import Actor, KeyValueWorkload, RunContext, RunReport
 from raftify.testing.fault_injection.actors import Supervisor
@@ -94,7 +94,7 @@ class ClusterRun(KeyValueWorkload):
         #: By log index: the command, and its result and effects on the first replica.
         self.log: dict[int, tuple[PlannedCall, TimedCall, bytes, dict[str, bytes]]] = {}
         #: The values of the replicated clock in reads, by the index of the preceding command.
-        self.read_times: defaultdict[int, set[float]] = defaultdict(set)
+        self.read_times: defaultdict[int, set[EntryClocks]] = defaultdict(set)
         self.problems: list[ClusterFinding] = []
 
     def state_machine(self, random: Random) -> QuietReplica:
@@ -162,7 +162,7 @@ class _RecordingReplica(QuietReplica):
         if result == NOT_STARTED:
             return result
         own = effects(self, planned.call.method.name, result)
-        step = TimedCall(planned.call, index, self.entry_time)
+        step = TimedCall(planned.call, index, EntryClocks.of(self))
         _, _, first_result, first = owner.log.setdefault(index, (planned, step, result, own))
         if parts := differences(first, own):
             message = f"the replicas differ in {parts} after {planned} at index {index}"
@@ -170,7 +170,7 @@ class _RecordingReplica(QuietReplica):
         return first_result  # the invariants compare bytes, which can differ for equal sets
 
     def query(self, data: bytes) -> bytes:
-        self._owner.read_times[self.changes.last_index].add(self.entry_time)
+        self._owner.read_times[self.changes.last_index].add(EntryClocks.of(self))
         return super().query(data)
 
 
@@ -265,7 +265,7 @@ class _LogModel(Model[int]):
         if request.call is None:
             return state, (CallResult.of(self._replica(state).state),)
         if request.call.is_query:
-            index, time = self._steps[state - 1][1:] if state else (0, 0.0)
+            index, time = self._steps[state - 1][1:] if state else (0, EntryClocks())
             times = sorted(self._owner.read_times[index]) or [time]
             reads = [TimedCall(request.call, index, time) for time in times]
             self.reads.update(dict.fromkeys(reads))

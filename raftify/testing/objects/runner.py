@@ -12,7 +12,7 @@ from random import Random
 from typing import Final, TypeVar
 
 from raftify.errors import ConfigError
-from raftify.model.debug import SecondProcess
+from raftify.model.debug import EntryClocks, SecondProcess
 from raftify.model.state import S, definition_of
 from raftify.testing.fault_injection import RunReport
 from raftify.testing.history.diagram import save_html
@@ -89,7 +89,8 @@ def check(
 def _run_seed(specification: Specification, calls: CallGenerator, seed: int) -> RunReport:
     check_class = partial(_run_or_shorten, specification.run, Finding, _SEQUENTIAL_ATTEMPTS)
     times = accumulate(Random(f"{seed}/times").choices(_PAUSES, k=_CALLS))
-    check_class([TimedCall(calls.draw(), i, WALL_CLOCK_START + t) for i, t in enumerate(times, 1)])
+    clocks = [EntryClocks(WALL_CLOCK_START + t, t, 2 * i // _CALLS) for i, t in enumerate(times)]
+    check_class([TimedCall(calls.draw(), i, values) for i, values in enumerate(clocks, 1)])
     return _run_or_shorten(
         lambda plan: ClusterRun(specification, seed, plan).execute(check_class),
         ClusterFinding,

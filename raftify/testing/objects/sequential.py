@@ -12,6 +12,7 @@ from msgspec import msgpack
 from raftify.errors import CommandFailed, QueryFailed, ReplicaFailure
 from raftify.model.debug import (
     DETERMINISM_ADVICE,
+    EntryClocks,
     ReplicaInput,
     SecondProcess,
     decoded,
@@ -81,11 +82,11 @@ class TimedCall(NamedTuple):
 
     call: MethodCall
     entry_index: int
-    entry_time: float
+    clocks: EntryClocks
 
     def request(self) -> ReplicaInput:
-        call, index, time = self
-        return ReplicaInput(call.method.name, call.data, index, time, is_query=call.is_query)
+        call, index, clocks = self
+        return ReplicaInput(call.method.name, call.data, index, clocks, is_query=call.is_query)
 
 
 class QuietReplica(Replica[Any]):
@@ -107,7 +108,7 @@ class Specification:
         replica = Replica(kind)
         #: All runs begin with this entry, because the defaults of the fields can be random.
         self.first_entry = replica.upgrade_entry()
-        ReplicaInput("", self.first_entry, 0, 0, is_from_leader=True).run(replica)
+        ReplicaInput("", self.first_entry, 0, EntryClocks(), is_from_leader=True).run(replica)
         self._initial = replica.snapshot()
 
     def restored(self, snapshot: bytes) -> QuietReplica:
