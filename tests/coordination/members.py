@@ -15,6 +15,9 @@ from raftify.coordination.watches import WatchHub
 from raftify.testing.simulation.callers import SimulatedCaller
 from tests.ports import free_address
 
+#: The guides whose snippets use a variable `cluster`.
+COORDINATION_PAGES = ("elections.md", "locks.md", "maps.md", "queues.md")
+
 
 async def start_service(caller: SimulatedCaller[Any]) -> WatchHub:
     """Run the service until the process of the node ends."""

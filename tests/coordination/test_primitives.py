@@ -7,6 +7,7 @@ import inspect
 from collections import Counter
 from collections.abc import Awaitable, Callable
 from contextlib import nullcontext, suppress
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -27,6 +28,7 @@ from raftify.coordination.state import Coordination
 from raftify.errors import ConfigError, NodeStopped
 from raftify.testing.simulation.callers import SimulatedClient
 from tests.coordination.members import start_service
+from tests.integration.test_guides import DOCS, snippets
 from tests.model.states import Members, replicated
 
 
@@ -277,3 +279,24 @@ async def test_invalid_arguments_and_foreign_keys(cluster: Any, probe: Probe) ->
             await call()
     with pytest.raises(WaitTimeout):
         await use(cluster.queue("q", int).take(wait=0))
+
+
+@pytest.mark.parametrize("repeat", [True, False])
+@connected
+async def test_the_periodic_job_of_the_guide(cluster: Cluster, probe: Probe, repeat: bool) -> None:
+    names: dict[str, Any] = {"cluster": cluster, "Lease": Lease, "asyncio": asyncio}
+    page = snippets(DOCS / "guide" / "elections.md")
+    exec(next(code for _, code in page if "periodically" in code.co_names), names)
+    names["time"], periods = SimpleNamespace(time=lambda: probe.world.now), []
+
+    async def job(period: int, lease: Lease) -> None:
+        periods.append(period)
+        if len(periods) == 2:
+            probe.world.network.isolate("client1")
+            asyncio.get_running_loop().call_later(11, probe.world.heal)
+            await asyncio.Event().wait()
+
+    workers = [names["periodically"]("report", 30, job, repeat=repeat) for _ in range(2)]
+    with pytest.raises(TimeoutError):
+        await asyncio.wait_for(asyncio.gather(*workers), 65)
+    assert periods == ([0, 1, 1, 2] if repeat else [0, 1, 2])

@@ -11,6 +11,7 @@ import ast
 import asyncio
 import inspect
 import re
+from contextlib import AsyncExitStack
 from pathlib import Path
 from types import CodeType
 from typing import Any
@@ -18,8 +19,9 @@ from typing import Any
 import pytest
 
 from examples.children import TOP
-from raftify import Raft
+from raftify import Cluster, Raft
 from raftify.errors import RaftifyError
+from tests.coordination.members import COORDINATION_PAGES, single_node
 from tests.ports import free_ports
 
 DOCS = TOP / "docs"
@@ -73,12 +75,14 @@ async def test_the_snippets_run_in_order(
     first = snippets(DOCS / "getting-started.md")[::2]
     own = snippets(page)
     namespace: dict[str, Any] = {"__name__": "guide"}
-    try:
+    async with AsyncExitStack() as stack:
+        stack.push_async_callback(stop_nodes, namespace)
+        if page.name in COORDINATION_PAGES:
+            cluster = Cluster(lambda: single_node(tmp_path / "service"))
+            namespace["cluster"], first = await stack.enter_async_context(cluster), []
         for is_shape, code in own if page.name == "getting-started.md" else [*first, *own]:
             if not is_shape:
                 await run(code, namespace)
-    finally:
-        await stop_nodes(namespace)
     assert sum(is_shape for is_shape, _ in own) <= MAX_SHAPES
 
 

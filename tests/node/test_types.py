@@ -11,6 +11,7 @@ from textwrap import indent
 import pytest
 
 from examples.children import TOP
+from tests.coordination.members import COORDINATION_PAGES
 
 SNIPPET = re.compile(r"^(<!-- shape -->\n)?```python\n(.*?)^```$", re.MULTILINE | re.DOTALL)
 #: Pages whose code does not continue the first and the last snippet of getting-started.md.
@@ -23,7 +24,7 @@ INDEPENDENT = {
 #: Names that a page uses without a definition.
 DEFINITIONS = {
     "security.md": "Store, ME, CLUSTER = HashStore, 'a:1', ['a:1']\n",
-}
+} | dict.fromkeys(COORDINATION_PAGES, "import raftify\ncluster: raftify.Cluster\n")
 #: Pages with incomplete code, for developers of raftify.
 NOT_CHECKED = {"storage.md"}
 
