@@ -87,10 +87,8 @@ class Lock:
             return True
 
         while not has_run:
-            validity, arguments = (
-                LeaseValidity(self._ttl),
-                (self._name, self._ttl, self._count, value),
-            )
+            validity = LeaseValidity(self._ttl)
+            arguments = self._name, self._ttl, self._count, value
             request = call(connection.caller, Coordination.request_lock, *arguments)
             position = await connection.acquire(request, release)
             lease = Lease(connection, position.own, validity)

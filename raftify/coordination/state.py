@@ -35,6 +35,7 @@ from raftify.model.state import command, context, query
 _LEASE_IDS: Final = range(0x7261 << 48, 0x7262 << 48)
 _TIMERS: Final = b"queue-timers/0"
 _TIMER: Final = re.compile(_TIMERS + rb"(\d{19})/(queues/[^/]*/)(ready|dead)/(.*)", re.DOTALL)
+_MICROSECOND: Final = 1e-6
 _PAGE_KEYS: Final = 1000
 _PAGE_BYTES: Final = 1 << 20
 
@@ -81,6 +82,7 @@ class Coordination(KeyValueStore):
     """The key-value store with the commands of the primitives."""
 
     def _grant_own(self, ttl: float) -> int:
+        _check_seconds(ttl, _MICROSECOND)
         lease_id = _LEASE_IDS[self._next_revision()]
         return self.grant(ttl, 0 if lease_id in self.leases else lease_id).id
 
@@ -181,9 +183,7 @@ class Coordination(KeyValueStore):
     @command(raises=(StoreError,))
     def take(self, name: str, ttl: float, max_attempts: int) -> Delivery:
         """Hide the oldest ready item for `ttl` seconds, and return it."""
-        _check_seconds(ttl)
-        if not ttl:
-            raise InvalidRequest("a job needs a positive TTL")
+        _check_seconds(ttl, _MICROSECOND)
         self._run_timers()
         queue = prefix_of("queues", name)
         while ready := self._first(queue + b"ready/"):
@@ -241,20 +241,20 @@ class Coordination(KeyValueStore):
         return min(_seconds_until(timer), math.inf if seconds is None else seconds)
 
 
-def _check_seconds(seconds: float) -> None:
-    if not 0 <= seconds <= MAX_TTL:
+def _check_seconds(seconds: float, minimum: float = 0) -> None:
+    if not minimum <= seconds <= MAX_TTL:
         raise InvalidRequest("the number of seconds is out of range")
 
 
 def _delayed(target: bytes, seconds: float) -> bytes:
     """Return the key that becomes `target` after `seconds`."""
-    due = math.ceil((context().elapsed + seconds) * 1e6)
+    due = math.ceil((context().elapsed + seconds) / _MICROSECOND)
     return b"%s%019d/%s" % (_TIMERS, due, target) if seconds else target
 
 
 def _seconds_until(timer: StoredKey) -> float:
     match = _TIMER.fullmatch(timer.key)
-    return int(match[1]) / 1e6 - context().elapsed if match else 0
+    return int(match[1]) * _MICROSECOND - context().elapsed if match else 0
 
 
 def _attempts(kv: StoredKey) -> int:

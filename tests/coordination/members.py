@@ -7,6 +7,7 @@ from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from pathlib import Path
 from typing import Any
+from unittest.mock import patch
 
 from raftify import Config, Node
 from raftify.coordination.member import run_member
@@ -40,5 +41,6 @@ async def single_node(directory: Path) -> AsyncIterator[tuple[Node[Coordination]
     """A backend for `Cluster`."""
     me, config = free_address(), Config(tick_interval=0.01)
     node = Node(Coordination, address=me, cluster=[me], data_dir=directory, config=config)
-    async with node, run_member(node) as hub:
-        yield node, hub
+    with patch("raftify.node.cluster_finder._LISTEN", 0):  # it would delay the start by 3 s
+        async with node, run_member(node) as hub:
+            yield node, hub
