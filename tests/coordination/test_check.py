@@ -36,7 +36,7 @@ class WithWorkers(Coordination):
         assert len(gone) == (is_accepted and outcome == "done")
 
     @command
-    def hand_over(self) -> None:
+    def release_first(self) -> None:
         self.request_lock("a", 1, 1, b"")
         assert self.release_lock(self.contenders("a").kvs[0].lease)
         valid = {i for i, lease in self.leases.items() if lease.deadline > context().elapsed}
