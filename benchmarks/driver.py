@@ -79,7 +79,7 @@ class Cluster:
     async def client(self) -> Child:
         """Return the client process. The first call starts it."""
         if self._client is None:
-            self._client = await self._spawn("client", self.leader_index, "")
+            self._client = await self.spawn("client", self.leader_index, "")
         return self._client
 
     async def source(self, name: str) -> Child:
@@ -89,16 +89,19 @@ class Cluster:
     async def start(self, index: int) -> Child:
         data = self._directory / f"node-{index + 1}"
         data.mkdir(mode=0o700, exist_ok=True)
-        self.nodes[index] = await self._spawn(data.name, index, str(data))
+        self.nodes[index] = await self.spawn(data.name, index, str(data))
         return self.nodes[index]
 
     async def kill(self, index: int) -> None:
         await self.nodes.pop(index).kill()
 
-    async def _spawn(self, name: str, index: int, directory: str) -> Child:
+    async def spawn(self, name: str, index: int, directory: str, *command: str) -> Child:
+        """Start a process with a `Setup`. The default command is that of the system."""
         setup = Setup(index, self._addresses, directory, dict(self._program.options))
         return await self._children.execute(
-            *self._program.command, json.dumps(asdict(setup)), log=self._directory / f"{name}.txt"
+            *(command or self._program.command),
+            json.dumps(asdict(setup)),
+            log=self._directory / f"{name}.txt",
         )
 
     def print_logs(self) -> None:

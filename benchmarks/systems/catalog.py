@@ -143,13 +143,14 @@ def prepare(system: System, directory: Path) -> System:
     executable = directory / system.folder
     if not executable.exists():
         try:
-            _build(_SOURCES / system.folder, executable)
+            build(_SOURCES / system.folder, executable)
         except subprocess.CalledProcessError as error:
             raise InvalidRun(f"the build has failed: {error}") from error
     return replace(system, program=replace(system.program, command=[str(executable)]))
 
 
-def _build(source: Path, executable: Path) -> None:
+def build(source: Path, executable: Path) -> None:
+    """Build a Go or Rust program. Raise `Unavailable` if a compiler is missing."""
     is_go = (source / "go.mod").exists()
     for compiler in ["go"] if is_go else ["cargo", "protoc"]:
         if shutil.which(compiler) is None:

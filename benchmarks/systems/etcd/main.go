@@ -45,6 +45,7 @@ func runServer(setup goload.Setup) {
 func runClient(leader string) {
 	client, err := clientv3.New(clientv3.Config{Endpoints: []string{leader}})
 	goload.Check(err)
+	addCoordinationCommands(client)
 	value := string(goload.Payload)
 	var puts atomic.Uint64
 	goload.Serve(nil, func() error {

@@ -1,0 +1,111 @@
+"""Compare the coordination service with etcd, and measure the cost of idle watches."""
+
+from __future__ import annotations
+
+import statistics
+import sys
+
+from benchmarks.driver import RATE, Cluster, Program
+from benchmarks.load import Round
+from benchmarks.run import Run, create_parser
+from benchmarks.systems.catalog import Unavailable, build
+from examples.children import TOP, Child
+
+GO_MODULE = TOP / "benchmarks" / "systems" / "etcd"
+ETCD = TOP / "build" / "peers" / "etcd"
+INSTALL_GO = "install Go from https://go.dev/dl"
+SERVERS = {
+    "raftify": Program((sys.executable, "-m", "benchmarks.coordination_node"), ports_per_node=2),
+    "etcd": Program((str(ETCD),), ports_per_node=2),
+}
+
+#: Title, command, requests in flight, and note.
+_CALLS = (
+    ("Lock and unlock", "lock", 1, "No contention. The Go client uses one lease for all locks."),
+    ("Put, 1 in flight", "write", 1, ""),
+    ("Put, 64 in flight", "write", 64, ""),
+    ("Watch delivery", "write_watched", 1, "From the start of a put to the arrival of its event."),
+)
+
+
+class Service(Cluster):
+    """A cluster with the etcd API. Each revision counts as one write."""
+
+    async def go_client(self) -> Child:
+        return await self.spawn("go-client", self.leader_index, "", str(ETCD))
+
+    async def load(self, source: Child, command: str, *arguments: object) -> Round:
+        result = await super().load(source, command, *arguments)
+        if command == "lock":
+            self.acknowledged += 2 * result["acknowledged"]
+        return result
+
+
+async def calls(run: Run) -> None:
+    async with (
+        Service.open(SERVERS["etcd"], run.directory) as etcd,
+        Service.open(SERVERS["raftify"], run.directory) as own,
+    ):
+        rows = [
+            ("etcd, Go client", etcd, await etcd.go_client()),
+            ("raftify, Go client", own, await own.go_client()),
+            ("raftify, Python client", own, await own.client()),
+        ]
+        for _ in range(run.rounds):
+            for title, command, in_flight, note in _CALLS:
+                print(title)
+                for name, cluster, client in rows:
+                    values = await cluster.measure(client, command, in_flight, run.seconds)
+                    run.results.table(title, note).record(name, values)
+            rows.append(rows.pop(0))
+
+
+async def watches(run: Run) -> None:
+    count = 100 if run.arguments.quick else 10_000
+    table = run.results.table(
+        f"Puts of raftify with {count:,} watches on keys that do not change",
+        "Go client, 64 in flight. The watches use one stream to the leader. The loss is the median "
+        "of pairs of consecutive measurements in one cluster. The order in a pair alternates.",
+    )
+    async with Service.open(SERVERS["raftify"], run.directory) as cluster:
+        writer, watcher = await cluster.go_client(), await cluster.go_client()
+
+        async def rate(row: str) -> float:
+            values = await cluster.measure(writer, "write", 64, run.seconds)
+            table.record(row, values)
+            return values[RATE]
+
+        await cluster.load(writer, "write", 64, 8 * run.seconds)  # creates the keys
+        for kind in ("exact keys", "prefixes"):
+            ratios = []
+            for _ in range(run.rounds):
+                without = await rate("no watches")
+                await watcher.call("add_watches", count, kind)
+                first, second = await rate(kind), await rate(kind)
+                await watcher.call("cancel_watches", count)
+                ratios += [first / without, second / await rate("no watches")]
+            loss = 100 * (1 - statistics.median(ratios))
+            run.results.add_target(f"loss with watches on {kind}, %", loss, 10, at_most=True)
+
+
+PARTS = {"calls": calls, "watches": watches}
+
+
+async def measure(run: Run) -> None:
+    build(GO_MODULE, ETCD)
+    run.results.notes.append(
+        "etcd 3.7 and `raftify-cli serve` have their default settings. The Go client is that of "
+        "etcd. Each client connects to the leader."
+    )
+    for name in run.arguments.only:
+        with run.part(name):
+            await PARTS[name](run)
+
+
+if __name__ == "__main__":
+    parser = create_parser("coordination", __doc__, PARTS, seconds=0.5, storage=False)
+    parser.set_defaults(rounds=9)
+    try:
+        sys.exit(Run(parser).main(measure))
+    except Unavailable as error:
+        sys.exit(f"{error}; {INSTALL_GO}")

@@ -1,0 +1,88 @@
+"""`raftify-cli serve` or raftify's client, with the commands of `benchmarks.process`.
+
+The first half of the addresses is for gRPC, and the second half for the JSON gateway.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import itertools
+import json
+import sys
+import threading
+import time
+from contextlib import closing
+from http.client import HTTPConnection
+
+import raftify
+from benchmarks.load import PAYLOAD, Round, run_round
+from benchmarks.process import Setup, run_process, serve
+from examples.children import serve_commands
+from raftify.cli.main import main
+
+_KEYS = 10_000
+
+
+def read_state(gateway: str) -> dict[str, int]:
+    try:
+        with closing(HTTPConnection(gateway, timeout=30)) as connection:
+            connection.request("POST", "/v3/maintenance/status", "{}")
+            status = json.load(connection.getresponse())
+        return {
+            "leader": status["leader"] == status["header"]["member_id"],
+            "term": int(status["raftTerm"]),
+            "writes": int(status["header"]["revision"]) - 1,
+        }
+    except (OSError, KeyError):  # the member is starting, or knows no leader
+        return {"leader": False, "term": 0, "writes": 0}
+
+
+def run_server(setup: Setup) -> int:
+    size = len(setup.addresses) // 2
+    address, gateway = setup.addresses[setup.index :: size]
+
+    async def cpu() -> float:
+        return time.process_time()
+
+    async def state() -> dict[str, int]:
+        return read_state(gateway)
+
+    commands = serve_commands({"cpu": cpu, "state": state})
+    threading.Thread(target=asyncio.run, args=(commands,), daemon=True).start()
+    return main([
+        "serve", "--address", address, "--cluster", ",".join(setup.addresses[:size]),
+        "--data-dir", setup.directory, "--gateway", gateway,
+    ])  # fmt: skip
+
+
+async def run_client(setup: Setup) -> None:
+    async with raftify.connect(setup.addresses[setup.index]) as cluster:
+        values, watched = cluster.map("values", bytes), cluster.map("watched", bytes)
+        keys = itertools.cycle(f"k{number:07}" for number in range(_KEYS))
+
+        async def lock_and_unlock(name: str) -> None:
+            async with cluster.lock(name):
+                pass
+
+        async def lock(in_flight: int, seconds: float) -> Round:
+            return await run_round(lock_and_unlock, "lock", in_flight, seconds)
+
+        async def write_watched(in_flight: int, seconds: float) -> Round:
+            events = watched.watch(after=await watched.set("key", PAYLOAD))
+            async with asyncio.TaskGroup() as puts:
+
+                async def deliver(value: bytes) -> None:
+                    puts.create_task(watched.set("key", value))
+                    await anext(events)
+
+                result = await run_round(deliver, PAYLOAD, in_flight, seconds)
+            result["acknowledged"] += 1
+            return result
+
+        await serve(lambda value: values.set(next(keys), value), lock, write_watched)
+
+
+if __name__ == "__main__":
+    if (role := Setup(**json.loads(sys.argv[1]))).directory:
+        sys.exit(run_server(role))
+    run_process(run_client)
