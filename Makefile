@@ -40,11 +40,11 @@ PARALLEL := -n $(WORKERS) --dist loadfile --no-loadscope-reorder
 # time is spent on compiling this package. Therefore the bytecode is written to a separate folder.
 CACHED := PYTHONDONTWRITEBYTECODE= PYTHONPYCACHEPREFIX="$(CURDIR)/$(VENV)/bytecode"
 
-.PHONY: help setup demo test test-long test-unit test-compiled compile wheels golden lint check fix mutants sim sim-core sim-start sim-mutants protos bench bench-peers bench-scale bench-model bench-snapshots bench-core bench-sim bench-engine soak chaos cli release-check clean
+.PHONY: help setup demo test test-long test-unit test-compiled test-etcd-clients compile wheels golden lint check fix mutants sim sim-core sim-start sim-mutants protos bench bench-peers bench-scale bench-model bench-coordination bench-snapshots bench-core bench-sim bench-engine soak chaos cli release-check clean
 .DEFAULT_GOAL := help
 
 help: ## show this list
-	@awk -F ':.*## ' '/^[a-z-]+:.*## / {printf "make %-15s %s\n", $$1, $$2}' $(MAKEFILE_LIST)
+	@awk -F ':.*## ' '/^[a-z-]+:.*## / {printf "make %-18s %s\n", $$1, $$2}' $(MAKEFILE_LIST)
 
 setup: $(DEV) ## create .venv with all dependencies for development
 
@@ -62,6 +62,13 @@ test-unit: lint ## lint, and the tests of the core, wire format, storage and con
 
 test-compiled: compile ## run selected tests with the compiled modules, and compare simulation digests; needs a C compiler
 	RAFTIFY_COMPILED_DIR="$(CURDIR)/$(COMPILED_DIR)" $(CACHED) $(BIN)/python -m pytest $(PARALLEL) $(COMPILED_TESTS) $(ARGS)
+
+test-etcd-clients: $(DEV) build/patroni/bin/patroni ## run etcdctl, etcd's Go client and Patroni with faults; ARGS="--with-etcd" compares with etcd
+	$(CACHED) $(BIN)/python -m pytest tests/etcd_clients --timeout 600 $(ARGS)
+
+build/patroni/bin/patroni:
+	$(PYTHON) -m venv build/patroni
+	build/patroni/bin/pip install --quiet --disable-pip-version-check "patroni[etcd3,psycopg2-binary]==4.1.5"
 
 compile: $(VENV)/.installed-dev ## compile the core with mypyc; other targets use the result with COMPILED=1
 	@$(BIN)/python scripts/compile_modules.py $(COMPILED_DIR)
@@ -116,6 +123,9 @@ bench-scale: $(BENCH) ## measure entry sizes, members, failover, restart, catch-
 
 bench-model: $(BENCH) ## compare a State class with hand-written state machines, and measure its snapshots
 	@$(BIN)/python -m benchmarks.model $(ARGS)
+
+bench-coordination: $(BENCH) ## compare locks, puts and watches with etcd; needs Go
+	@$(BIN)/python -m benchmarks.coordination $(ARGS)
 
 bench-snapshots: $(RUN) ## measure the longest time without a write while the nodes take snapshots of 1 GB
 	@$(BIN)/python -m benchmarks.snapshots $(ARGS)
