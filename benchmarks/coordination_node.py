@@ -13,6 +13,7 @@ import threading
 import time
 from contextlib import closing
 from http.client import HTTPConnection
+from unittest.mock import patch
 
 import raftify
 from benchmarks.load import PAYLOAD, Round, run_round
@@ -49,10 +50,12 @@ def run_server(setup: Setup) -> int:
 
     commands = serve_commands({"cpu": cpu, "state": state})
     threading.Thread(target=asyncio.run, args=(commands,), daemon=True).start()
-    return main([
+    patch("raftify.cli.serve.print_result").start()  # the commands use the standard output
+    sys.argv[1:] = [
         "serve", "--address", address, "--cluster", ",".join(setup.addresses[:size]),
         "--data-dir", setup.directory, "--gateway", gateway,
-    ])  # fmt: skip
+    ]  # fmt: skip
+    return main()
 
 
 async def run_client(setup: Setup) -> None:
