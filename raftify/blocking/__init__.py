@@ -15,24 +15,42 @@ Raises:
 from __future__ import annotations
 
 from collections.abc import Callable
+from typing import NoReturn
 
 from raftify import client, leader_tasks, raft, wait
+from raftify.blocking import primitives
 from raftify.blocking.loop_thread import in_thread
 from raftify.blocking.wrappers import blocking_class, blocking_function, blocking_method
 from raftify.client import session
+from raftify.coordination import cluster, leases, locks, maps, queues
+from raftify.coordination import start as service
+from raftify.coordination.maps import Event, Item
+from raftify.coordination.queues import Job
+from raftify.errors import ConfigError
 from raftify.model import client as model_client
 from raftify.model import node
 from raftify.node.tasks import ThreadWorker
 
 __all__ = [
     "Client",
+    "Cluster",
+    "Election",
+    "Event",
+    "Item",
+    "Job",
     "LeaderTask",
+    "Lease",
+    "Lock",
+    "Map",
     "Node",
+    "Queue",
     "Raft",
     "RaftServiceClient",
     "Session",
     "Wait",
+    "connect",
     "create_client",
+    "serve",
 ]
 
 
@@ -54,17 +72,37 @@ def on_leader_change(
         ConfigError: an argument is not a plain function.
     """
     worker = ThreadWorker("raftify-leader-task")
-    return self.on_leader_change(
+    task = self.on_leader_change(
         in_thread(start, worker), None if stop is None else in_thread(stop, worker)
+    )
+    task._task.add_done_callback(lambda _: worker.end_thread())
+    return task
+
+
+def lifespan(self, app: object, /) -> NoReturn:  # noqa: ARG001 - as in `raftify.Node`
+    """Raise ConfigError: only `raftify.Node` can be the lifespan of an ASGI application."""
+    raise ConfigError(
+        "a blocking.Node has no lifespan: use raftify.Node in an ASGI application, or run the "
+        "server inside `with node:`"
     )
 
 
 # After a change here or in one of these classes, run `python -m scripts.blocking_stub`.
 Client = blocking_class(model_client.Client)
 LeaderTask = blocking_class(leader_tasks.LeaderTask)
-Node = blocking_class(node.Node)
+Node = blocking_class(node.Node, lifespan=lifespan)
 Raft = blocking_class(raft.Raft, on_leader_change=on_leader_change)
 RaftServiceClient = blocking_class(client.RaftServiceClient)
 Session = blocking_class(session.Session)
 Wait = blocking_class(wait.Wait)
+Cluster = blocking_class(cluster.Cluster)
+Election = blocking_class(locks.Election, run=primitives.run)
+Lease = blocking_class(
+    leases.Lease, token=property(primitives.token), lost=property(primitives.lost)
+)
+Lock = blocking_class(locks.Lock, __enter__=primitives.enter_lock, __exit__=primitives.exit_lock)
+Map = blocking_class(maps.Map, update=primitives.update)
+Queue = blocking_class(queues.Queue)
 create_client = blocking_function(client.create_client)
+connect = blocking_function(service.connect)
+serve = blocking_function(service.serve)

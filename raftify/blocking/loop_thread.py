@@ -4,16 +4,18 @@ from __future__ import annotations
 
 import asyncio
 import atexit
-import inspect
 import logging
 import os
 import sys
 import threading
+import weakref
 from collections.abc import Awaitable, Callable, Sized
 from contextlib import AbstractAsyncContextManager, suppress
 from queue import Empty, SimpleQueue
 from typing import Any, Final
 
+from raftify.client import RaftServiceClient
+from raftify.client.arguments import check_plain_function
 from raftify.errors import ConfigError, NodeStopped
 from raftify.event_loop import new_event_loop
 from raftify.node.tasks import MACHINE_THREAD, ThreadWorker
@@ -58,7 +60,8 @@ class _Process:
     def end_blocks(self) -> None:
         for block in self.blocks[::-1]:
             with suppress(Exception):  # a node has logged its failure
-                block.exit(None, None, None)
+                # The block is incomplete, so a job of a queue must not be acknowledged.
+                block.exit(SystemExit, SystemExit(), None)
 
 
 def _serve(loop: asyncio.AbstractEventLoop) -> None:
@@ -150,6 +153,17 @@ def run(work: Callable[[], Awaitable[object]]) -> Any:
     return _Job().run(work)
 
 
+def close_when_freed(client: RaftServiceClient) -> None:
+    """Close the connections when `client` is freed. Tasks on the event loop would keep them."""
+    endpoints = client._endpoints
+
+    def close() -> None:
+        if (loop := _PROCESS._loop) and loop is endpoints._loop:  # it was used in this process
+            asyncio.run_coroutine_threadsafe(endpoints.close(), loop)
+
+    weakref.finalize(client, close).atexit = False
+
+
 class OpenBlock(_Job):
     """An `async with` block in one task, because a failed node cancels the task that entered it."""
 
@@ -189,14 +203,13 @@ class OpenBlock(_Job):
             blocks.remove(self)
 
 
-def in_thread(function: object, worker: ThreadWorker) -> Callable[..., Awaitable[object]]:
+def in_thread(function: Any, worker: ThreadWorker) -> Callable[..., Awaitable[object]]:
     """Return a coroutine function that calls the user's `function` in the thread of `worker`.
 
     Cancelling it raises CancelledError in the function's current or next blocking call, and waits
     for the end of the function.
     """
-    if not callable(function) or inspect.iscoroutinefunction(function):
-        raise ConfigError(f"expected a function without `async`, not {function!r:.60}")
+    check_plain_function(function)
 
     def call(cancelled: threading.Event, *args: object) -> object:
         _CALLBACK.cancelled = cancelled
