@@ -191,8 +191,10 @@ async def time_to_live(
         lease = await node.read(KeyValueStore.lease_info, request.ID, with_keys=request.keys)
     except LeaseNotFound:
         return pb.LeaseTimeToLiveResponse(header=await call.local_header(), ID=request.ID, TTL=-1)
+    # Time has passed since the last command. As in etcd, the result is below the granted TTL.
+    remaining = max(math.ceil(min(lease.remaining, lease.ttl)) - 1, 0)
     return pb.LeaseTimeToLiveResponse(
-        header=call.header(lease.revision), ID=lease.id, TTL=int(lease.remaining),
+        header=call.header(lease.revision), ID=lease.id, TTL=remaining,
         grantedTTL=math.ceil(lease.ttl), keys=lease.keys,
     )  # fmt: skip
 

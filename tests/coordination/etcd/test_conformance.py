@@ -427,7 +427,7 @@ def test_lease_time_to_live(etcd: Etcd, p: bytes) -> None:
     etcd.put(p + b"b", lease=lease_id)
     response = etcd.call("LeaseTimeToLive", pb.LeaseTimeToLiveRequest(ID=lease_id, keys=True))
     assert (response.grantedTTL, sorted(response.keys)) == (300, [p + b"a", p + b"b"])
-    assert 0 < response.TTL <= 300
+    assert 0 < response.TTL < 300
     response = etcd.call("LeaseTimeToLive", pb.LeaseTimeToLiveRequest(ID=12345))
     assert (response.ID, response.TTL, response.grantedTTL) == (12345, -1, 0), "unknown lease"
 
