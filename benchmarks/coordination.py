@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import statistics
 import sys
+from collections import defaultdict
+from contextlib import AsyncExitStack
 
 from benchmarks.driver import RATE, Cluster, Program
 from benchmarks.load import Round
@@ -64,28 +66,33 @@ async def watches(run: Run) -> None:
     count = 100 if run.arguments.quick else 10_000
     table = run.results.table(
         f"Puts of raftify with {count:,} watches on keys that do not change",
-        "Go client, 64 in flight. The watches use one stream to the leader. The loss is the median "
-        "of pairs of consecutive measurements in one cluster. The order in a pair alternates.",
+        "64 in flight. Each kind of watch has its own cluster. The watches use one stream to the "
+        "leader. The loss is the median of pairs of consecutive measurements in alternating order.",
     )
-    async with Service.open(SERVERS["raftify"], run.directory) as cluster:
-        writer, watcher = await cluster.go_client(), await cluster.go_client()
-
-        async def rate(row: str) -> float:
-            values = await cluster.measure(writer, "write", 64, run.seconds)
-            table.record(row, values)
-            return values[RATE]
-
-        await cluster.load(writer, "write", 64, 8 * run.seconds)  # creates the keys
-        for kind in ("exact keys", "prefixes"):
-            ratios = []
-            for _ in range(run.rounds):
-                without = await rate("no watches")
-                await watcher.call("add_watches", count, kind)
-                first, second = await rate(kind), await rate(kind)
-                await watcher.call("cancel_watches", count)
-                ratios += [first / without, second / await rate("no watches")]
-            loss = 100 * (1 - statistics.median(ratios))
-            run.results.add_target(f"loss with watches on {kind}, %", loss, 10, at_most=True)
+    rows = []
+    async with AsyncExitStack() as stack:
+        for kind in ("exact keys", "no watches", "prefixes"):
+            cluster = await stack.enter_async_context(
+                Service.open(SERVERS["raftify"], run.directory)
+            )
+            if kind != "no watches":
+                await (await cluster.go_client()).call("add_watches", count, kind)
+            clients = {"Go": await cluster.go_client(), "Python": await cluster.client()}
+            rows.append((kind, cluster, clients))
+        for language in ("Go", "Python"):
+            rates = defaultdict(list)
+            for _ in range(3 * run.rounds):
+                for kind, cluster, clients in rows:
+                    values = await cluster.measure(clients[language], "write", 64, run.seconds)
+                    table.record(f"{language} client, {kind}", values)
+                    rates[kind].append(values[RATE])
+                rows.reverse()
+            for kind in ("exact keys", "prefixes"):
+                pairs = zip(rates[kind], rates["no watches"], strict=True)
+                loss = 100 * statistics.median(1 - rate / without for rate, without in pairs)
+                run.results.add_target(
+                    f"loss in %, {language} client, {kind}", loss, 10, at_most=True
+                )
 
 
 PARTS = {"calls": calls, "watches": watches}
@@ -104,7 +111,7 @@ async def measure(run: Run) -> None:
 
 if __name__ == "__main__":
     parser = create_parser("coordination", __doc__, PARTS, seconds=0.5, storage=False)
-    parser.set_defaults(rounds=9)
+    parser.set_defaults(rounds=7)
     try:
         sys.exit(Run(parser).main(measure))
     except Unavailable as error:

@@ -7,7 +7,6 @@ import (
 	"sync"
 
 	"bench/goload"
-	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	clientv3 "go.etcd.io/etcd/client/v3"
 	"go.etcd.io/etcd/client/v3/concurrency"
 )
@@ -41,44 +40,18 @@ func addCoordinationCommands(client *clientv3.Client) {
 			return nil
 		})
 	}
-	// The plain stream is used because it confirms each cancellation.
-	var stream pb.Watch_WatchClient
-	exchange := func(count int, request func(id int64) *pb.WatchRequest, canceled bool) any {
-		var sender sync.WaitGroup
-		defer sender.Wait()
-		sender.Go(func() {
-			for id := range int64(count) {
-				goload.Check(stream.Send(request(id + 1)))
-			}
-		})
-		for range count {
-			response, err := stream.Recv()
-			goload.Check(err)
-			if response.Canceled != canceled || response.Created == canceled {
-				goload.Check(fmt.Errorf("unexpected response: %v", response))
+	goload.Commands["add_watches"] = func(arguments []any) any {
+		options := []clientv3.OpOption{clientv3.WithCreatedNotify()}
+		if arguments[1] == "prefixes" {
+			options = append(options, clientv3.WithPrefix())
+		}
+		for number := range int(arguments[0].(float64)) {
+			// In key order, the watched keys are between the written keys.
+			response := <-client.Watch(client.Ctx(), fmt.Sprintf("k%07d/", number), options...)
+			if !response.Created || response.Canceled {
+				goload.Check(fmt.Errorf("the watch was not created: %v", response))
 			}
 		}
 		return nil
-	}
-	goload.Commands["add_watches"] = func(arguments []any) any {
-		if stream == nil {
-			var err error
-			stream, err = pb.NewWatchClient(client.ActiveConnection()).Watch(client.Ctx())
-			goload.Check(err)
-		}
-		return exchange(int(arguments[0].(float64)), func(id int64) *pb.WatchRequest {
-			// In key order, the watched keys are between the written keys.
-			create := &pb.WatchCreateRequest{WatchId: id, Key: fmt.Appendf(nil, "k%07d/", id)}
-			if arguments[1] == "prefixes" {
-				create.RangeEnd = []byte(clientv3.GetPrefixRangeEnd(string(create.Key)))
-			}
-			return &pb.WatchRequest{RequestUnion: &pb.WatchRequest_CreateRequest{CreateRequest: create}}
-		}, false)
-	}
-	goload.Commands["cancel_watches"] = func(arguments []any) any {
-		return exchange(int(arguments[0].(float64)), func(id int64) *pb.WatchRequest {
-			cancel := &pb.WatchCancelRequest{WatchId: id}
-			return &pb.WatchRequest{RequestUnion: &pb.WatchRequest_CancelRequest{CancelRequest: cancel}}
-		}, true)
 	}
 }
