@@ -8,6 +8,7 @@ from typing import Any, Final
 
 from raftify import errors
 from raftify.coordination import operations
+from raftify.coordination.etcd.batching import WriteBatcher
 from raftify.coordination.store import KeyValueStore
 from raftify.coordination.watches import WatchHub
 from raftify.model.local import LocalCaller
@@ -55,6 +56,7 @@ class EtcdMember:
         self.node = node.with_options(stale=False)
         self.local = node.with_options(stale=True)
         self.hub = hub
+        self.batcher = WriteBatcher()
         self.router = node.raft.services()
         self.config = self.router.config
         self.watch_count = 0

@@ -126,12 +126,14 @@ async def read_range(call: EtcdCall, request: pb.RangeRequest) -> pb.RangeRespon
 
 
 async def put(call: EtcdCall, request: pb.PutRequest) -> pb.PutResponse:
-    result = await call.writer().call(KeyValueStore.put, _put(request))
+    async with call.member.batcher:
+        result = await call.writer().call(KeyValueStore.put, _put(request))
     return _put_response(result, call.header(result.revision))
 
 
 async def delete_range(call: EtcdCall, request: pb.DeleteRangeRequest) -> pb.DeleteRangeResponse:
-    result = await call.writer().call(KeyValueStore.delete, _delete(request))
+    async with call.member.batcher:
+        result = await call.writer().call(KeyValueStore.delete, _delete(request))
     return _delete_response(result, call.header(result.revision))
 
 
@@ -142,7 +144,8 @@ async def txn(call: EtcdCall, request: pb.TxnRequest) -> pb.TxnResponse:
         node = call.member.local if flags == {True} else call.member.node
         result = await node.read(KeyValueStore.read_txn, wanted)
     else:
-        result = await call.writer().call(KeyValueStore.txn, wanted)
+        async with call.member.batcher:
+            result = await call.writer().call(KeyValueStore.txn, wanted)
     return _txn_response(wanted, result, call.header(result.revision))
 
 

@@ -1,0 +1,26 @@
+"""Concurrent writes start together."""
+
+import asyncio
+
+from raftify.coordination.etcd.batching import WriteBatcher
+
+
+async def test_only_concurrent_writes_wait_and_not_forever() -> None:
+    batcher = WriteBatcher()
+
+    async def write() -> None:
+        async with batcher:
+            pass
+
+    async def start() -> asyncio.Task[None]:
+        task = asyncio.create_task(write())
+        await asyncio.sleep(0)
+        return task
+
+    async with batcher:
+        cancelled, first, second = await start(), await start(), await start()
+        assert cancelled.cancel()
+        assert not first.done()
+        await first
+        assert second.done()
+    assert (await start()).done()
