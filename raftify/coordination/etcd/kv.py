@@ -126,12 +126,14 @@ async def read_range(call: EtcdCall, request: pb.RangeRequest) -> pb.RangeRespon
 
 
 async def put(call: EtcdCall, request: pb.PutRequest) -> pb.PutResponse:
-    result = await call.writer().call(KeyValueStore.put, _put(request))
+    async with call.member.batcher:
+        result = await call.writer().call(KeyValueStore.put, _put(request))
     return _put_response(result, call.header(result.revision))
 
 
 async def delete_range(call: EtcdCall, request: pb.DeleteRangeRequest) -> pb.DeleteRangeResponse:
-    result = await call.writer().call(KeyValueStore.delete, _delete(request))
+    async with call.member.batcher:
+        result = await call.writer().call(KeyValueStore.delete, _delete(request))
     return _delete_response(result, call.header(result.revision))
 
 
@@ -142,7 +144,8 @@ async def txn(call: EtcdCall, request: pb.TxnRequest) -> pb.TxnResponse:
         node = call.member.local if flags == {True} else call.member.node
         result = await node.read(KeyValueStore.read_txn, wanted)
     else:
-        result = await call.writer().call(KeyValueStore.txn, wanted)
+        async with call.member.batcher:
+            result = await call.writer().call(KeyValueStore.txn, wanted)
     return _txn_response(wanted, result, call.header(result.revision))
 
 
@@ -191,8 +194,10 @@ async def time_to_live(
         lease = await node.read(KeyValueStore.lease_info, request.ID, with_keys=request.keys)
     except LeaseNotFound:
         return pb.LeaseTimeToLiveResponse(header=await call.local_header(), ID=request.ID, TTL=-1)
+    # Time has passed since the last command. As in etcd, the result is below the granted TTL.
+    remaining = max(math.ceil(min(lease.remaining, lease.ttl)) - 1, 0)
     return pb.LeaseTimeToLiveResponse(
-        header=call.header(lease.revision), ID=lease.id, TTL=int(lease.remaining),
+        header=call.header(lease.revision), ID=lease.id, TTL=remaining,
         grantedTTL=math.ceil(lease.ttl), keys=lease.keys,
     )  # fmt: skip
 
