@@ -137,7 +137,10 @@ class Applier:
             self._finish_restore(snapshot)
             return
         self._pending_snapshot_index = snapshot.metadata.index
-        await self._restore(snapshot)
+        try:
+            await self._restore(snapshot)
+        finally:
+            self._runner.resume(is_consistent=False)  # no effect after a successful restore
 
     async def run(self) -> None:
         """Apply entries until cancelled.
@@ -294,7 +297,7 @@ class Applier:
             with file:
                 await self._runner.restore(index, file)
             if failed:
-                self._logger.warning("entry %d took effect: installed the leader's state", failed)
+                self._logger.warning("installed the leader's state after entry %d failed", failed)
             self._runner.resume()
         self._finish_restore(snapshot)
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import inspect
+import io
 import traceback
 from collections.abc import Awaitable, Callable, Collection, Sequence
 from functools import partial
@@ -328,7 +329,7 @@ class StateMachineRunner:
         if isinstance(machine, StreamingStateMachine):
             await self._run(lambda: machine.read_snapshot(self._read_sessions(file)))
             return
-        data = await self._worker.run(lambda: self._read_sessions(file).read())
+        data = await self._worker.run(lambda: _read_all(self._read_sessions(file)))
         if inspect.iscoroutinefunction(machine.restore):
             with self._call:
                 await machine.restore(data)
@@ -505,6 +506,13 @@ class StateMachineRunner:
         self._lock.release()
         if not future.cancelled():
             future.exception()  # if the caller was cancelled, asyncio would log the exception
+
+
+def _read_all(file: BinaryIO) -> bytes:
+    # Seeking empties the buffer. Otherwise `read` copies all data to join it with the buffer.
+    file.seek(0, io.SEEK_END)
+    file.seek(0)
+    return file.read()
 
 
 class _SnapshotWriter:

@@ -4,11 +4,13 @@ from __future__ import annotations
 
 import asyncio
 import errno
+import io
 import logging
 import threading
 from collections.abc import Awaitable, Callable, Sequence
 from io import BytesIO
 from typing import Any, BinaryIO, Self
+from unittest.mock import patch
 
 import pytest
 
@@ -16,6 +18,7 @@ from raftify.core.types import Entry, EntryType, Snapshot, SnapshotMetadata
 from raftify.errors import (
     Compacted,
     InvariantViolation,
+    NodeStopped,
     SnapshotOutOfDate,
     StateMachineError,
     StorageError,
@@ -326,3 +329,18 @@ async def test_queued_entries_are_not_applied_beyond_the_target() -> None:
     await running.until(lambda: running.applier.applied == 4)
     await running.close()
     assert machine.applied == [b"1", b"2", b"3", b"4"]
+
+
+async def test_reads_do_not_wait_after_a_failed_first_restore() -> None:
+    log, machine = Log(), Recorder()
+    running = RunningApplier(log, machine)
+    first = Snapshot(SnapshotDescriptor("f").encode(), SnapshotMetadata(index=1, term=1))
+    with (
+        patch.object(log, "open_snapshot", return_value=io.BytesIO()),
+        patch.object(machine, "restore", side_effect=ValueError),
+        pytest.raises(StateMachineError),
+    ):
+        await running.applier.restore_initial_snapshot(first)
+    with pytest.raises(NodeStopped):
+        await asyncio.wait_for(running.applier._runner.query(b""), 5)
+    await running.close()

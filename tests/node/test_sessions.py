@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import asyncio
 import io
+import tracemalloc
+from pathlib import Path
 from typing import Any
 
 import pytest
@@ -17,6 +19,8 @@ from raftify.errors import (
     SessionExpired,
     StorageCorrupted,
 )
+from raftify.node.state_machine_runner import StateMachineRunner
+from raftify.node.tasks import Executors, ThreadWorker
 from raftify.sessions import (
     OPEN_ENTRY,
     REQUEST,
@@ -166,3 +170,31 @@ def test_the_state_machine_sees_only_its_part_of_a_file() -> None:
     assert (rest.seek(199_999), rest.read()) == (199_999, b"\x00end")
     with pytest.raises(StorageCorrupted):
         split_snapshot(io.BytesIO(data.replace(b"table", b"cable")))
+
+
+@pytest.mark.parametrize("header", [b"", file_header(b"")], ids=["plain", "with sessions"])
+async def test_a_restore_holds_the_snapshot_in_memory_once(tmp_path: Path, header: bytes) -> None:
+    path, size, worker = tmp_path / "snapshot", 16 << 20, ThreadWorker("test")
+    path.write_bytes(header + bytes(size))
+    runner = StateMachineRunner(Imitator(), Executors(worker, worker, worker))
+    tracemalloc.start()
+    try:
+        with path.open("rb") as file:
+            await runner.restore(1, file)
+        assert size <= tracemalloc.get_traced_memory()[1] < 1.5 * size
+    finally:
+        tracemalloc.stop()
+        await worker.close()
+
+
+@simulated(1)
+async def test_a_cancelled_registration_does_not_block_other_calls(
+    cluster: SimulatedCluster,
+) -> None:
+    node, session = await cluster.leader(), cluster.client().session()
+    node.disk_latency, index = 0.1, node.raft.metrics().last_index
+    first, second = (asyncio.create_task(session.propose(data)) for data in (b"a", b"b"))
+    await cluster.until(lambda: node.raft.metrics().last_index > index)
+    assert first.cancel()
+    assert await second == b"b:1"
+    assert tally(node).counts.total() == 1
