@@ -25,7 +25,7 @@ class LeaderClock:
     """Writes the time into entries with a session header, directly before they are appended.
 
     The elapsed time counts from this leader's previous stamp or its election. So it is independent
-    of all wall clocks, and stands still while there is no leader.
+    of all wall clocks, and does not advance without a leader.
     """
 
     def __init__(self, context: NodeContext, sessions: SessionTable) -> None:
@@ -57,9 +57,8 @@ class LeaderClock:
         stamped = list(payloads)
         for i in positions:
             data = stamped[i]
-            if (time or terms[i] or not data.startswith(_EMPTY_STAMP)) and len(
-                data
-            ) >= REQUEST.size:
+            needs_stamp = time or terms[i] or not data.startswith(_EMPTY_STAMP)
+            if needs_stamp and len(data) >= REQUEST.size:
                 stamped[i] = STAMP.pack(SESSION_PREFIX, terms[i], time, delta) + data[STAMP.size :]
                 time = delta = 0
         if time:  # all headers were incomplete

@@ -33,7 +33,7 @@ _LOG_INTERVAL: Final = 60.0
 class FailedEntries:
     """Decides whether a failed entry takes effect (decision 29).
 
-    If a voter has applied the entry, it does: that voter becomes leader, and the failed members
+    If a voter has applied the entry, that voter becomes leader, and the failed members
     install its snapshot. Otherwise the leader appends `SkipEntry`, and each member builds its state
     again without the entry.
 
@@ -138,7 +138,7 @@ class FailedEntries:
         """Wait until one of the `remaining` voters has applied the entries that are committed.
 
         Raises:
-            ConfChangeRejected: not before `deadline`. Only a removed voter may have their effect.
+            ConfChangeRejected: not before `deadline`. The removal could lose a write.
         """
         state, index = self._state, self._state.committed
         if (
@@ -199,9 +199,12 @@ class FailedEntries:
         was_changed = self._state.membership.index > index or any(
             s.is_replay for s in found.values()
         )
-        is_allowed = is_own or index <= self._context.config.skip_failed_entries_until
+        if is_own or index <= self._context.config.skip_failed_entries_until:
+            may_skip = len(found) > len(absent)
+        else:
+            may_skip = not absent and not was_changed
         reason = self._runner.failure_reason
-        if len(found) > len(absent) if is_allowed else not (absent or was_changed):
+        if may_skip:
             self._context.queue.put_call(lambda: self._propose(SkipEntry(index, reason), term))
             return
         remedy = (

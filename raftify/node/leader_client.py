@@ -164,7 +164,7 @@ class LeaderClient:
 
     @asynccontextmanager
     async def connect(self, node_id: int) -> AsyncIterator[NodeApi]:
-        """Connect to any member for a rare request. Raise ConfigError if there is no such one."""
+        """Connect to any member for a rare request. Raise ConfigError for an unknown id."""
         if node_id == self._state.node_id:
             yield self._local
             return

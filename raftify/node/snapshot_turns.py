@@ -135,7 +135,7 @@ class SnapshotTurns:
     async def _wait_for_turn(self, *, is_urgent: bool) -> None:
         state, loop = self._state, asyncio.get_running_loop()
         others_first_until = loop.time() + (0 if is_urgent else self._election_timeout)
-        # A member with an invalid state returns the leadership, and needs this snapshot.
+        # Transfer only once: a member with an invalid state would transfer the leadership back.
         may_transfer = True
         while True:
             if not state.is_leader:

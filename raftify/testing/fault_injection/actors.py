@@ -336,7 +336,7 @@ class FinalChecks(Actor):
         index = await context.cluster.converge()
         for node in members:
             if node.leads and (last := node.raft.metrics().last_index) > index:
-                # The leader has just appended an entry of its own, such as a comparison of states.
+                # An internal entry, such as `CompareStates`, is not committed yet.
                 await node.applied(last)
                 index = await context.cluster.converge()
         check_nodes(context, members)
