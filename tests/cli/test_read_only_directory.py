@@ -34,6 +34,14 @@ def directory() -> Iterator[Path]:
         path.chmod(0o755)
 
 
+@pytest.fixture(autouse=True)
+def _import_modules(tmp_path: Path, capsys: Capture) -> None:
+    """Run a command first. It imports modules, and the other user may be unable to read them."""
+    create_sample_log(tmp_path / "first")
+    assert main(["describe", "logs", str(tmp_path / "first")]) == EXIT_OK
+    capsys.readouterr()
+
+
 def make_unwritable(path: Path) -> None:
     for file in (path, *path.rglob("*")):
         file.chmod(0o555 if file.is_dir() else 0o444)
