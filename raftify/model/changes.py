@@ -10,8 +10,9 @@ from typing import Any, Final
 
 from raftify.errors import ChangesLost
 
-#: The buffer drops its older half at this size. A record counts with `_RECORD_BYTES` more.
-_MAX_BYTES: Final = 16 << 20
+#: The buffer has two parts. It drops the older one when the newer one reaches this size. A record
+#: counts with `_RECORD_BYTES` more.
+_PART_BYTES: Final = 8 << 20
 _RECORD_BYTES: Final = 256
 #: Maximum number of changes that a watch decodes at a time.
 _BATCH: Final = 256
@@ -41,7 +42,8 @@ class ChangeBuffer:
 
     def __init__(self) -> None:
         self._records: list[tuple[int, bytes, bytes]] = []
-        self._bytes = 0
+        #: The number of records in the older part, and the size of the newer part.
+        self._older = self._bytes = 0
         #: The buffer has all changes after this index.
         self._start = 0
         self.last_index = 0
@@ -52,14 +54,14 @@ class ChangeBuffer:
         self._records.append((index, request, result))
         self.last_index = index
         self._bytes += len(request) + len(result) + _RECORD_BYTES
-        if self._bytes > _MAX_BYTES:
-            self._drop_oldest()
+        if self._bytes > _PART_BYTES:
+            self._drop_older_part()
         if self.on_change is not None:
             self._notify()
 
     def reset(self, last_index: int) -> None:
         """Record that a snapshot has replaced the state."""
-        self._records, self._bytes = [], 0
+        self._records, self._older, self._bytes = [], 0, 0
         self._start = self.last_index = last_index
         self._notify()
 
@@ -73,13 +75,11 @@ class ChangeBuffer:
         first = bisect_right(self._records, index, key=itemgetter(0))
         return self._records[first : first + _BATCH]
 
-    def _drop_oldest(self) -> None:
-        count = 0
-        while self._bytes > _MAX_BYTES // 2 and count < len(self._records) - 1:
-            self._start, request, result = self._records[count]
-            self._bytes -= len(request) + len(result) + _RECORD_BYTES
-            count += 1
-        del self._records[:count]
+    def _drop_older_part(self) -> None:
+        if self._older:
+            self._start = self._records[self._older - 1][0]
+            del self._records[: self._older]
+        self._older, self._bytes = len(self._records), 0
 
     def _notify(self) -> None:
         if (notify := self.on_change) is not None:

@@ -130,7 +130,7 @@ async def test_a_watch_reports_lost_changes(
 ) -> None:
     (node,) = await members.roles()
     if cause == "full buffer":
-        monkeypatch.setattr(changes, "_MAX_BYTES", 2000)
+        monkeypatch.setattr(changes, "_PART_BYTES", 1000)
     for _ in range(10):
         await members.call(node, Bank.deposit, "ann")
     if cause == "snapshot":
