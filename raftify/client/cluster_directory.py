@@ -238,6 +238,8 @@ class EndpointTracker:
 
     def rejection_by_all(self, since: float) -> RaftifyError | None:
         """Return a rejection if every address has rejected this client: retrying is useless."""
+        if self._successor is not None:
+            return None  # the next search follows the recovery
         rejection = None
         for address in self.addresses():
             answer = self._answers.get(address)
@@ -378,6 +380,7 @@ class EndpointTracker:
             return None
         if reason := self._why_other_cluster(view):
             self.record_answer(address, PeerRejected(reason))
+            self.forget_leader(address)
             return None
         self.learn_membership(view.membership)
         self._node_ids[address] = view.node_id

@@ -16,7 +16,9 @@ from raftify.coordination.operations import KeyEvent, RevisionCompacted, StoredK
 from raftify.errors import (
     CallNotImplemented,
     NodeStopped,
+    NoLeader,
     Overloaded,
+    PeerRejected,
     PermissionDenied,
     RaftifyError,
 )
@@ -102,12 +104,14 @@ class RemoteEvents:
                 await self._stream(failed)
             except Exception as error:  # noqa: BLE001 - passed to the watches
                 logging.getLogger("raftify").info("the watches lost their connection: %s", error)
-                is_final = isinstance(error, CallNotImplemented | PermissionDenied)
+                is_final = isinstance(error, CallNotImplemented | PermissionDenied | PeerRejected)
                 self._reset(error if is_final or not isinstance(error, RaftifyError) else None)
             await asyncio.sleep(_RETRY_INTERVAL)
 
     async def _stream(self, failed: set[str]) -> None:
         view = await self._client.get_peers()
+        if not view.membership.peers:  # without its id, any cluster would accept the stream
+            raise NoLeader("the node belongs to no cluster yet")
         addresses = self._client.addresses()
         if failed >= {*addresses}:
             failed.clear()

@@ -10,10 +10,11 @@ from pathlib import Path
 import pytest
 
 from raftify import ChangesLost, WaitTimeout, connect, create_client, serve
+from raftify.cli.main import main
 from raftify.coordination import remote, store
 from raftify.coordination.operations import DeleteRange
 from raftify.coordination.state import Coordination
-from raftify.errors import ConfigError, NodeStopped
+from raftify.errors import ConfigError, NodeStopped, PeerRejected
 from tests.integration.example_processes import program
 from tests.model.quick_start import quick_start  # noqa: F401
 from tests.ports import free_address
@@ -80,3 +81,21 @@ async def test_a_lock_and_a_watch_survive_the_leader(tmp_path: Path, fault: int)
             assert [(await anext(events)).value for _ in range(99)] == [*range(1, 100)]
         if fault == signal.SIGSTOP:
             leader.kill()
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("error", [ChangesLost, PeerRejected], ids=["recovered", "unrelated"])
+async def test_a_client_that_only_watches_notices_another_cluster(
+    tmp_path: Path, error: type[Exception]
+) -> None:
+    address = free_address()
+    async with connect(address) as client:
+        async with serve(address=address, cluster=[address], data_dir=tmp_path / "a") as member:
+            await member.map("n", int).set("n", 1)
+            events = client.map("n", int).watch(after=0)
+            assert (await anext(events)).value == 1
+        assert await asyncio.to_thread(main, ["recover", "--yes", str(tmp_path / "a")]) == 0
+        directory = tmp_path / ("a" if error is ChangesLost else "b")
+        async with serve(address=address, cluster=[address], data_dir=directory):
+            with pytest.raises(error):
+                await asyncio.wait_for(anext(events), 30)
