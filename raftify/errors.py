@@ -187,7 +187,7 @@ class VersionConflict(Rejected):
 
 
 class WaitTimeout(Rejected, TimeoutError):
-    """A lock was not free, or a queue had no item, within the seconds of `wait`."""
+    """A lock was not free, a queue had no item, or an update had only conflicts, within `wait`."""
 
 
 class StepLocalMessage(Rejected):

@@ -57,12 +57,15 @@ def run(self: Any, work: Callable[[Lease], R], /, *, name: str = "") -> R:
                 return result
 
 
-def update(self: Any, key: str, change: Callable[[V | None], V], /) -> V:
+def update(
+    self: Any, key: str, change: Callable[[V | None], V], /, *, wait: float | None = 60.0
+) -> V:
     check_plain_function(change)
+    replace = loop_thread.run(partial(self._target._begin_update, key, wait))
     while True:
         old = self.item(key)
         value = change(old.value if old else None)
-        if loop_thread.run(partial(self._target._replace, key, old, value)):
+        if loop_thread.run(partial(replace, old, value)):
             return value
 
 

@@ -47,7 +47,7 @@ class Backoff:
 
     def next_delay(self, limit: float = MAX_DELAY) -> float:
         """Return the next delay in seconds. Half of it is random."""
-        delay, self._delay = self._delay, min(2 * self._delay, MAX_DELAY)
+        delay, self._delay = self._delay, min(2 * self._delay, max(limit, MAX_DELAY))
         return min(delay, limit) * (0.5 + 0.5 * self._random.random())
 
 

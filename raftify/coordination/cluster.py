@@ -54,6 +54,7 @@ class Cluster:
         """Return a lock for `with` blocks. It also excludes etcd's locks with this name.
 
         Args:
+            name: its part before the first "/" must not be `maps`, `queues` or `queue-timers`.
             ttl: seconds for which a holder keeps the lock after its last renewal.
             count: the number of holders at a time. All clients must use the same one.
             wait: maximum seconds to wait for other holders; 0 for one try, None for no limit.

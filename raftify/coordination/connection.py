@@ -5,12 +5,14 @@ from __future__ import annotations
 import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine
 from contextlib import AbstractAsyncContextManager, asynccontextmanager, suppress
+from random import Random
 from typing import Any, Concatenate, Final
 
 from raftify.client.arguments import MAX_SECONDS, short_repr
+from raftify.client.leader_call import Backoff
 from raftify.coordination.operations import KeyEvent, RevisionCompacted
 from raftify.coordination.state import Coordination
-from raftify.coordination.watches import EventSource
+from raftify.coordination.watches import EventSource, EventStream
 from raftify.errors import (
     ConfigError,
     LocalApplyPending,
@@ -28,6 +30,8 @@ Backend = Callable[[], AbstractAsyncContextManager[tuple[StateCaller[Coordinatio
 
 RETRY_INTERVAL: Final = 0.1
 MIN_TTL: Final = 0.1
+#: Mean seconds between the reads that replace a refused watch.
+_POLL_INTERVAL: Final = 0.5
 
 
 class Connection:
@@ -37,6 +41,7 @@ class Connection:
         self._backend: tuple[StateCaller[Coordination], EventSource] | None = None
         self._tasks: set[asyncio.Task[Any]] = set()
         self.on_close: dict[Callable[[], None], None] = {}
+        self.random = Random()
 
     @asynccontextmanager
     async def open(self, backend: Backend) -> AsyncIterator[None]:
@@ -92,22 +97,37 @@ class Connection:
             raise
         return task.result()
 
+    @asynccontextmanager
+    async def try_watch(self, key: bytes, end: bytes, after: int) -> AsyncIterator[EventStream]:
+        """Watch after a revision. If the watch fails, end the block: the caller has to read again.
+
+        A refused watch says nothing about its keys. The read reports a permanent error.
+        """
+        try:
+            with suppress(RevisionCompacted), self.events.watch(key, end, after + 1) as stream:
+                yield stream
+        except NodeStopped:
+            raise
+        except RaftifyError:
+            await asyncio.sleep(_POLL_INTERVAL * self.random.uniform(0.5, 1.5))
+
     async def next_events(self, key: bytes, end: bytes, after: int) -> list[KeyEvent]:
         """Wait for events after a revision. Return none if the caller has to read again."""
-        with suppress(RevisionCompacted), self.events.watch(key, end, after + 1) as stream:
+        async with self.try_watch(key, end, after) as stream:
             return await stream.next()
         return []
 
     async def read_with_retries(
         self, query: Callable[Concatenate[Coordination, P], R], *args: P.args, **kwargs: P.kwargs
     ) -> R:
+        backoff = Backoff(self.random)
         while True:
             try:
                 return await self.caller.read(query, *args, **kwargs)
             except RaftifyError as error:
                 if not is_temporary(error):
                     raise
-            await asyncio.sleep(RETRY_INTERVAL)
+            await asyncio.sleep(backoff.next_delay())
 
 
 async def call(
@@ -143,6 +163,12 @@ class WaitLimit:
     def __init__(self, wait: float | None, problem: str) -> None:
         self._deadline = None if wait is None else asyncio.get_running_loop().time() + wait
         self._message = f"{problem} within {wait} s"
+
+    async def sleep(self, seconds: float) -> None:
+        """Sleep at most until the deadline, so that a last attempt can follow."""
+        with suppress(WaitTimeout):
+            async with self.applied():
+                await asyncio.sleep(seconds)
 
     @asynccontextmanager
     async def applied(self) -> AsyncIterator[None]:

@@ -9,7 +9,8 @@ from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager, suppress
 from typing import Final
 
-from raftify.coordination.connection import RETRY_INTERVAL, Connection, call
+from raftify.client.leader_call import MAX_DELAY, Backoff
+from raftify.coordination.connection import Connection, call
 from raftify.coordination.operations import LeaseNotFound, Range, StoredKey
 from raftify.coordination.state import Coordination
 from raftify.errors import NodeStopped, RaftifyError
@@ -57,7 +58,11 @@ class Lease:
 
     @property
     def token(self) -> int:
-        """The fencing token. A later holder has a higher one."""
+        """The fencing token. A later request has a higher one.
+
+        With `count=1`, so does each later holder. The holders of a semaphore can enter in another
+        order, and a lower token can stay valid. Do not use their tokens for fencing.
+        """
         return self._own.create_revision
 
     @property
@@ -99,23 +104,23 @@ class Lease:
         self._end()
 
     async def _renew(self) -> None:
-        ttl = self._validity.ttl
+        ttl, backoff = self._validity.ttl, Backoff(self._connection.random)
         while True:
             await asyncio.sleep(max(self._validity.remaining() - ttl * 2 / 3, 0))
             validity = LeaseValidity(ttl)
             try:
                 await call(self._caller, Coordination.renew, self._own.lease)
-                self._validity = validity
+                self._validity, backoff = validity, Backoff(self._connection.random)
             except (LeaseNotFound, NodeStopped):
                 return self._end()
             except RaftifyError:
-                await asyncio.sleep(min(RETRY_INTERVAL, ttl / 10))
+                await asyncio.sleep(backoff.next_delay(min(MAX_DELAY, ttl / 20)))
 
     async def _watch(self) -> None:
         await asyncio.sleep(_WATCH_DELAY)
         connection, key, revision = self._connection, self._own.key, self.token
         kvs: tuple[StoredKey, ...] = (self._own,)
-        with suppress(RaftifyError):  # without the watch, a deletion would remain unnoticed
+        with suppress(RaftifyError):  # without reads, a deletion would remain unnoticed
             while kvs and (kvs[0].create_revision, kvs[0].lease) == (self.token, self._own.lease):
                 if events := await connection.next_events(key, b"", revision):
                     revision, kvs = events[-1].current.mod_revision, (events[-1].current,)

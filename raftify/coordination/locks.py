@@ -13,6 +13,7 @@ from itertools import groupby
 from typing import Any, Final
 
 from raftify.client.arguments import check_int, text
+from raftify.client.leader_call import Backoff
 from raftify.coordination.connection import (
     MIN_TTL,
     RETRY_INTERVAL,
@@ -23,8 +24,8 @@ from raftify.coordination.connection import (
     is_temporary,
 )
 from raftify.coordination.leases import Lease, LeaseValidity
-from raftify.coordination.operations import RevisionCompacted, StoredKey, prefix_end
-from raftify.coordination.state import Coordination, LockPosition, is_contender
+from raftify.coordination.operations import StoredKey, prefix_end
+from raftify.coordination.state import RESERVED_NAMES, Coordination, LockPosition, lock_of
 from raftify.errors import ConfigError, LeaseLost, RaftifyError
 from raftify.model.caller import R
 
@@ -48,6 +49,11 @@ class Lock:
     def __init__(
         self, connection: Connection, name: str, ttl: float, count: int, wait: float | None
     ) -> None:
+        if (first := name.partition("/")[0]) in RESERVED_NAMES:
+            raise ConfigError(
+                f"the keys below {first + '/'!r} are reserved for maps and queues: "
+                f"use another name, such as {'locks/' + name!r}"
+            )
         self._connection, self._name = connection, name
         self._ttl = check_seconds("ttl", ttl, MIN_TTL)
         self._count = check_int("count", count, 1)
@@ -86,6 +92,7 @@ class Lock:
                 return await call(caller, Coordination.release_lock, position.own.lease)
             return True
 
+        backoff = Backoff(connection.random)
         while not has_run:
             validity = LeaseValidity(self._ttl)
             arguments = self._name, self._ttl, self._count, value
@@ -108,6 +115,8 @@ class Lock:
                     is_kept = not releasing.done() or releasing.result()
                 if not is_kept:
                     _LOGGER.warning("lost the lease of %r with token %d", self._name, lease.token)
+            if not has_run:  # an overload can be the reason for the loss
+                await limit.sleep(backoff.next_delay(self._ttl))
         if raises and not is_kept:
             raise LeaseLost(
                 f"the lease of the lock {self._name!r} with token {lease.token} ended before the "
@@ -178,13 +187,14 @@ class Election:
         Raises:
             RaftifyError: see `Cluster`.
         """
-        found = await self._connection.caller.read(Coordination.contenders, self._name)
+        found = await self._connection.caller.read(Coordination.contenders, self._name, 1)
         return _name_of(next(iter(found.kvs), None))
 
     async def watch(self) -> AsyncGenerator[str | None, None]:
         """Iterate over the current result of `leader`, and each later one.
 
-        A reader that is behind the store's history continues with the current leader.
+        A reader that is behind the store's history, or whose watch is refused, continues with the
+        current leader.
 
         Raises:
             RaftifyError: a permanent error; see `Cluster`.
@@ -194,14 +204,13 @@ class Election:
         while True:
             page = await connection.read_with_retries(Coordination.contenders, self._name)
             contenders = {kv.key: kv for kv in page.kvs}
-            watch = connection.events.watch(prefix, prefix_end(prefix), page.revision + 1)
-            with suppress(RevisionCompacted), watch as stream:
+            async with connection.try_watch(prefix, prefix_end(prefix), page.revision) as stream:
                 revisions: list[list[StoredKey]] = [[]]
                 while True:
                     for writes in revisions:
                         for kv in writes:
                             contenders[kv.key] = kv
-                            if not is_contender(self._name, kv):
+                            if lock_of(kv) != prefix:
                                 del contenders[kv.key]
                         if (leader := next(iter(contenders.values()), None)) != last:
                             yield _name_of(last := leader)

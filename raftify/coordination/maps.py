@@ -2,21 +2,26 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncGenerator, Callable
+import asyncio
+from collections.abc import AsyncGenerator, Awaitable, Callable
 from contextlib import suppress
 from dataclasses import dataclass
-from typing import Generic, Literal, TypeVar, overload
+from typing import Final, Generic, Literal, TypeVar, overload
 
 import msgspec
 
 from raftify.client.arguments import check_int, check_plain_function, text
-from raftify.coordination.connection import MIN_TTL, Connection, call, check_seconds
+from raftify.client.leader_call import Backoff
+from raftify.coordination.connection import MIN_TTL, Connection, WaitLimit, call, check_seconds
 from raftify.coordination.operations import Range, RevisionCompacted, StoredKey, prefix_end
 from raftify.coordination.state import Coordination
 from raftify.errors import ChangesLost, ConfigError, VersionConflict
 
 V = TypeVar("V")
 D = TypeVar("D")
+
+#: Maximum seconds between two attempts of `update`.
+_MAX_UPDATE_DELAY: Final = 2.0
 
 
 @dataclass(frozen=True)
@@ -131,24 +136,45 @@ class Map(Generic[V]):
         problem = f"does not have version {if_version}" if if_version else "already exists"
         raise VersionConflict(f"the key {key!r} {problem}: read it again, or use `update`")
 
-    async def update(self, key: str, change: Callable[[V | None], V], /) -> V:
+    async def update(
+        self, key: str, change: Callable[[V | None], V], /, *, wait: float | None = 60.0
+    ) -> V:
         """Replace a value atomically by `change(value)`, and return the result. A TTL continues.
 
         `change` receives None if the key does not exist. It is called again if another client has
         written the key meanwhile, so it must have no side effects.
 
+        Args:
+            wait: maximum seconds to retry, with growing delays; 0 for one try, None for no limit.
+
         Raises:
+            WaitTimeout: each attempt within `wait` had a conflict. Nothing was written.
             Exception: that of `change`. Nothing was written.
             RaftifyError: see `Cluster`.
         """
         check_plain_function(change)
+        replace = await self._begin_update(key, wait)
         while True:
             old = await self.item(key)
-            if await self._replace(key, old, value := change(old.value if old else None)):
+            if await replace(old, value := change(old.value if old else None)):
                 return value
 
-    async def _replace(self, key: str, old: Item[V] | None, value: V) -> int:
-        return await self._write(key, self._codec.encode(value), "keep", old.version if old else 0)
+    async def _begin_update(
+        self, key: str, wait: float | None
+    ) -> Callable[[Item[V] | None, V], Awaitable[bool]]:
+        """Return a function for one attempt. After a conflict, it sleeps and returns False."""
+        wait = None if wait is None else check_seconds("wait", wait)
+        limit = WaitLimit(wait, f"other writers prevented the update of the key {key!r}")
+        backoff = Backoff(self._connection.random)
+
+        async def replace(old: Item[V] | None, value: V) -> bool:
+            if await self._write(key, self._codec.encode(value), "keep", old.version if old else 0):
+                return True
+            async with limit.applied():
+                await asyncio.sleep(backoff.next_delay(_MAX_UPDATE_DELAY))
+            return False
+
+        return replace
 
     async def delete(self, key: str, /, *, if_version: int | None = None) -> bool:
         """Delete a key. Return False if it does not exist, or does not have `if_version`.
@@ -184,26 +210,33 @@ class Map(Generic[V]):
                 return items, revision
 
     async def watch(
-        self, *, prefix: str = "", after: int | None = None
+        self, *, prefix: str = "", after: Event[V] | int | None = None
     ) -> AsyncGenerator[Event[V], None]:
         """Iterate over the changes of keys with `prefix`, in their order and without gaps.
 
         Args:
-            after: a version from `snapshot`, `set` or an `Event`. By default, the watch begins with
-                the iteration, not with this call.
+            after: the last `Event` of an earlier watch, or a version from `snapshot` or `set`.
+                Do not pass the version of an event: the next events can have the same one.
+                By default, the watch begins with the iteration, not with this call.
 
         Raises:
             ChangesLost: the store no longer has the next change. Continue with `snapshot`.
+            Overloaded: the member has too many watches. Resume later.
             RaftifyError: see `Cluster`.
         """
         connection, key = self._connection, self._key(prefix, "prefix")
         if after is None:
             after = await connection.caller.read(Coordination.current_revision)
-        start = check_int("after", after) + 1
+        if isinstance(after, Event):
+            start, last_key = check_int("after.version", after.version, 1), after.key
+        else:
+            start, last_key = check_int("after", after) + 1, None
         try:
             with connection.events.watch(key, prefix_end(key), start) as stream:
                 while True:
-                    for kv, _ in await stream.next():
+                    kvs = [event.current for event in await stream.next()]
+                    keys = [self._name(kv) for kv in kvs if kv.mod_revision == start]
+                    for kv in kvs[keys.index(last_key) + 1 if last_key in keys else 0 :]:
                         value = self._codec.decode(kv.value, kv.key) if kv.version else None
                         yield Event(self._name(kv), value, kv.mod_revision, not kv.version)
         except RevisionCompacted as error:

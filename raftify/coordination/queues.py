@@ -9,9 +9,10 @@ from dataclasses import dataclass
 from typing import Generic, Literal
 
 from raftify.client.arguments import check_int, text
+from raftify.client.leader_call import Backoff
 from raftify.coordination.connection import MIN_TTL, Connection, WaitLimit, call, check_seconds
 from raftify.coordination.maps import JsonCodec, Map, V
-from raftify.coordination.operations import prefix_end
+from raftify.coordination.operations import Range, prefix_end
 from raftify.coordination.state import Coordination, Delivery, prefix_of
 from raftify.errors import ConfigError, LeaseLost
 
@@ -89,13 +90,13 @@ class Queue(Generic[V]):
                 caller, Coordination.finish, job.timer, job.revision, how, delay
             )
 
+        backoff, max_delay = Backoff(connection.random), 0.0
         while True:
             request = call(connection.caller, Coordination.take, *arguments)
             if (job := await connection.acquire(request, finish)).timer:
                 break
-            async with limit.applied():
-                ready = self._prefix + b"ready/"
-                await connection.next_events(ready, prefix_end(ready), job.revision)
+            await self._wait_for_item(job.revision, limit, max_delay)
+            max_delay = backoff.next_delay()
         outcome: Literal["done", "failed"] = "failed"
         try:
             yield Job(self._codec.decode(job.value, self._prefix), job.attempt, job.revision)
@@ -107,3 +108,18 @@ class Queue(Generic[V]):
                 f"the job of the queue {self._name!r} was not acknowledged within {ttl} s, so its "
                 "attempt counts as failed: use a larger `ttl`"
             )
+
+    async def _wait_for_item(self, revision: int, limit: WaitLimit, max_delay: float) -> None:
+        """Wait without a write. After a random delay, most workers see that the item is taken."""
+        connection, key = self._connection, self._prefix + b"ready/"
+        ready = Range(key, prefix_end(key), count_only=True)
+        while True:
+            async with limit.applied():
+                events = await connection.next_events(key, ready.end, revision)
+            if events and not max_delay:
+                return
+            await limit.sleep(connection.random.uniform(0, max_delay))
+            found = await connection.caller.read(Coordination.range, ready)
+            if found.total:
+                return
+            revision = found.revision

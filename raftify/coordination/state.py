@@ -16,6 +16,8 @@ from __future__ import annotations
 
 import math
 import re
+from bisect import bisect_left, insort
+from dataclasses import field
 from typing import Final, Literal, NamedTuple
 
 from raftify.coordination.operations import (
@@ -31,6 +33,8 @@ from raftify.coordination.operations import (
 from raftify.coordination.store import MAX_TTL, KeyValueStore
 from raftify.model.state import command, context, query
 
+#: The first parts of the keys that do not belong to locks.
+RESERVED_NAMES: Final = ("maps", "queues", "queue-timers")
 #: The ids of the primitives' leases. They grow, so neighbours in a lock have neighbouring keys.
 _LEASE_IDS: Final = range(0x7261 << 48, 0x7262 << 48)
 _TIMERS: Final = b"queue-timers/0"
@@ -74,12 +78,30 @@ def lock_key(name: str, lease_id: int) -> bytes:
     return f"{name}/{lease_id:x}".encode()
 
 
-def is_contender(name: str, kv: StoredKey) -> bool:
-    return bool(kv.lease) and kv.key == lock_key(name, kv.lease)
+def lock_of(kv: StoredKey) -> bytes:
+    """Return `NAME/` if the key is a contender of a lock, and otherwise no bytes."""
+    suffix = b"/%x" % kv.lease
+    return kv.key[: 1 - len(suffix)] if kv.lease and kv.key.endswith(suffix) else b""
 
 
 class Coordination(KeyValueStore):
-    """The key-value store with the commands of the primitives."""
+    """The key-value store with the commands of the primitives.
+
+    Attributes:
+        locks: the sorted tokens and keys of the contenders, by the result of `lock_of`.
+    """
+
+    locks: dict[bytes, list[tuple[int, bytes]]] = field(default_factory=dict)
+
+    def _record(self, new: StoredKey, old: StoredKey | None) -> None:
+        super()._record(new, old)
+        if old and old.lease and (lock := lock_of(old)):
+            order = self.locks[lock]
+            del order[bisect_left(order, (old.create_revision, old.key))]
+            if not order:
+                del self.locks[lock]
+        if new.lease and (lock := lock_of(new)):
+            insort(self.locks.setdefault(lock, []), (new.create_revision, new.key))
 
     def _grant_own(self, ttl: float) -> int:
         _check_seconds(ttl, _MICROSECOND)
@@ -105,21 +127,26 @@ class Coordination(KeyValueStore):
     @query
     def lock_position(self, name: str, token: int, count: int) -> LockPosition | None:
         """Return None if the contender with `token` was deleted."""
-        own = next((kv for kv in self.contenders(name).kvs if kv.create_revision == token), None)
-        return own and self._position_of(name, own, count)
+        order = self._order_of(name)
+        index = bisect_left(order, (token, b""))
+        if index == len(order) or order[index][0] != token:
+            return None
+        return self._position_of(name, self.values[order[index][1]], count)
+
+    def _order_of(self, name: str) -> list[tuple[int, bytes]]:
+        return self.locks.get(f"{name}/".encode(), [])
 
     def _position_of(self, name: str, own: StoredKey, count: int) -> LockPosition:
-        keys, count = [kv.key for kv in self.contenders(name).kvs], max(count, 1)
-        nearest = keys[: keys.index(own.key)][-count:]
-        blockers = (min(nearest), max(nearest) + b"\0") if len(nearest) == count else None
+        order, count = self._order_of(name), max(count, 1)
+        index = bisect_left(order, (own.create_revision, own.key))
+        nearest = [key for _, key in order[index - count : index]] if index >= count else []
+        blockers = (min(nearest), max(nearest) + b"\0") if nearest else None
         return LockPosition(self.revision, own, blockers)
 
     @query
-    def contenders(self, name: str) -> KeyPage:
+    def contenders(self, name: str, limit: int | None = None) -> KeyPage:
         """Return the holders and the waiters in their order."""
-        prefix = f"{name}/".encode()
-        found = self._range(Range(prefix, prefix_end(prefix), sort_by="create_revision"))
-        return KeyPage(self.revision, [kv for kv in found.kvs if is_contender(name, kv)])
+        return KeyPage(self.revision, [self.values[key] for _, key in self._order_of(name)[:limit]])
 
     @command
     def release_lock(self, lease_id: int) -> bool:

@@ -12,7 +12,7 @@ from hypothesis import strategies as st
 
 from raftify import Node, command, context
 from raftify.coordination.operations import StoredKey
-from raftify.coordination.state import Coordination, Delivery
+from raftify.coordination.state import Coordination, Delivery, lock_key
 from raftify.testing import check
 from tests.ports import free_address
 
@@ -49,6 +49,8 @@ def invariant(state: Coordination) -> None:
     assert keys == sorted(state.values)
     for name in ("a", "a/b"):
         tokens = [kv.create_revision for kv in state.contenders(name).kvs]
+        found = [kv for kv in state.values.values() if kv.key == lock_key(name, kv.lease)]
+        assert tokens == sorted(kv.create_revision for kv in found if kv.lease)
         holders = [t for t in tokens if (p := state.lock_position(name, t, 1)) and not p.blockers]
         assert holders == sorted(tokens)[:1]
     attached = {(i, key) for i, lease in state.leases.items() for key in lease.keys}

@@ -7,8 +7,10 @@ import inspect
 from collections import Counter
 from collections.abc import Awaitable, Callable
 from contextlib import nullcontext, suppress
+from random import Random
 from types import SimpleNamespace
 from typing import Any
+from unittest.mock import patch
 
 import pytest
 
@@ -23,9 +25,10 @@ from raftify import (
     WaitTimeout,
 )
 from raftify.coordination import leases, state
-from raftify.coordination.operations import ALL, DeleteRange, Put
+from raftify.coordination.operations import ALL, DeleteRange, Put, Txn, TxnOp
 from raftify.coordination.state import Coordination
-from raftify.errors import ConfigError, NodeStopped
+from raftify.coordination.watches import LocalWatch
+from raftify.errors import ConfigError, NodeStopped, Overloaded
 from raftify.testing.simulation.callers import SimulatedClient
 from tests.coordination.members import start_service
 from tests.integration.test_guides import DOCS, snippets
@@ -58,6 +61,7 @@ def connected(test: Callable[..., Awaitable[None]]) -> Callable[..., None]:
     async def run(members: Members, **kwargs: Any) -> None:
         probe, hub = Probe(members), await start_service(*members.callers.values())
         async with probe.client, Cluster(lambda: nullcontext((probe, hub))) as cluster:
+            cluster._connection.random = Random(0)
             await asyncio.wait_for(test(cluster, probe, **kwargs), 200)
         assert not probe.state.leases
         assert not [key for key in probe.state.values if key.startswith(b"queue-timers/")]
@@ -154,6 +158,76 @@ async def test_a_loss_is_reported(
                 await probe.call(Coordination.delete, DeleteRange(ALL, ALL))
             if cause != "deleted at the end":
                 await asyncio.wait_for(lease.lost.wait(), 0.3)
+
+
+@connected
+async def test_reads_replace_refused_watches(cluster: Cluster, probe: Probe) -> None:
+    queue, leaders = cluster.queue("q", int), cluster.election("a").watch()
+    with patch.object(LocalWatch, "next", side_effect=Overloaded("too many watches")):
+        await asyncio.gather(use(cluster.lock("a"), 2), use(cluster.lock("a")))
+        await asyncio.gather(queue.put(1, delay=2), use(queue.take()))
+        assert probe.requests["take"] == 2
+        assert await anext(leaders) is None
+        with pytest.raises(LeaseLost):  # noqa: PT012 - the end of the block raises it
+            async with cluster.lock("a") as lease:
+                assert await anext(leaders) == ""
+                await probe.call(Coordination.delete, DeleteRange(ALL, ALL))
+                await asyncio.wait_for(lease.lost.wait(), 1)
+    await leaders.aclose()
+    assert probe.requests.total() < 50
+
+
+@connected
+async def test_a_contender_does_not_read_the_others(cluster: Cluster, probe: Probe) -> None:
+    class Counting(dict[bytes, Any]):
+        def __getitem__(self, key: bytes) -> Any:
+            probe.requests["keys"] += 1
+            return super().__getitem__(key)
+
+    await use(cluster.lock("a"))  # the first command replaces the state
+    probe.state.values = Counting()
+    await asyncio.gather(*(use(cluster.lock("a")) for _ in range(30)))
+    assert 30 <= probe.requests["keys"] <= 30 * 3
+    assert not probe.state.locks
+
+
+@connected
+async def test_idle_workers_do_not_write_for_each_item(cluster: Cluster, probe: Probe) -> None:
+    queue, done = cluster.queue("q", int), []
+
+    async def work() -> None:
+        with suppress(WaitTimeout):
+            while True:
+                done.append((await use(queue.take(wait=7))).item)
+
+    workers = asyncio.gather(*(work() for _ in range(15)))
+    for item in range(10):
+        await asyncio.sleep(0.6)
+        await queue.put(item)
+    await workers
+    assert done == [*range(10)]
+    assert probe.requests["take"] < 75
+
+
+@connected
+async def test_updates_back_off_and_end(cluster: Cluster, probe: Probe) -> None:
+    hits = cluster.map("m", int)
+    await asyncio.gather(*(hits.update("k", lambda n: (n or 0) + 1) for _ in range(40)))
+    assert await hits.get("k") == 40
+    assert probe.requests["write_item"] < 40 * 6
+    with patch.object(hits, "item", return_value=None), pytest.raises(WaitTimeout, match="'k'"):
+        await hits.update("k", lambda _: 0, wait=1)
+
+
+@connected
+async def test_a_watch_resumes_within_a_revision(cluster: Cluster, probe: Probe) -> None:
+    puts = tuple(TxnOp(put=Put(b"maps/m/%c" % key, b"1")) for key in b"bca")
+    await probe.call(Coordination.txn, Txn((), puts))
+    await probe.call(Coordination.delete, DeleteRange(ALL, ALL))
+    last: Event[int] | int = 0
+    for key in "bcaabc":
+        last = await anext(cluster.map("m", int).watch(after=last))
+        assert last.key == key
 
 
 @connected
@@ -261,6 +335,10 @@ async def test_invalid_arguments_and_foreign_keys(cluster: Any, probe: Probe) ->
         await probe.call(Coordination.put, Put(key, b"\xff"))
     calls: list[Callable[[], Any]] = [
         lambda: cluster.lock(""),
+        lambda: use(cluster.lock("maps/m")),
+        lambda: cluster.lock("queues"),
+        lambda: cluster.election("queue-timers/0"),
+        lambda: cluster.map("m", int).update("new", lambda _: 1, wait=-1),
         lambda: cluster.lock("a", ttl=float("nan")),
         lambda: cluster.lock("a", count=0),
         lambda: cluster.lock("a", wait=False),
