@@ -4,28 +4,35 @@ from __future__ import annotations
 
 import asyncio
 import itertools
+import math
 from collections import Counter
 from collections.abc import Awaitable, Callable
-from contextlib import nullcontext, suppress
+from contextlib import closing, nullcontext, suppress
 from functools import partial
 from typing import Any
 
 import pytest
 
-from raftify import Cluster, Lease, RaftifyError, WaitTimeout
+from raftify import ChangesLost, Cluster, Lease, RaftifyError, WaitTimeout
 from raftify.coordination import leases, store
 from raftify.coordination.operations import Compare, Put, Txn, TxnOp
 from raftify.coordination.state import Coordination
 from raftify.coordination.watches import WatchHub
+from raftify.storage.record_store import RecordStorage
+from raftify.testing.simulation.callers import SimulatedCaller
 from raftify.testing.simulation.node import SimulatedNode
 from tests.coordination.members import start_service
 from tests.model.states import Members, replicated
 
 TTL = 2.0
+RECOVERY_RULE = "higher tokens after a recovery"
 
 
 class FaultRun:
-    """With `has_wild_clocks`, clocks differ by more than 1 %, and only tokens protect a lock."""
+    """With `has_wild_clocks`, clocks differ by more than 1 % during the first three faults.
+
+    Only tokens protect a lock then. The rules about time apply to the leases after these faults.
+    """
 
     def __init__(self, members: Members, *, has_wild_clocks: bool) -> None:
         self.members, self.world, self.random = members, members.cluster, members.cluster.random
@@ -33,7 +40,12 @@ class FaultRun:
         self.problems, self.counts, self.numbers = set[str](), Counter[str](), itertools.count()
         self.holders: list[tuple[str, Any, Lease]] = []
         self.sent_at: dict[str, float] = {}
-        self.seen: dict[int, list[int]] = {node_id: [] for node_id in self.world.nodes}
+        self.seen: dict[str, list[int]] = {node.name: [] for node in self.world.running()}
+        self.wild_until = -math.inf
+        self.isolated: object = None
+        self.next_holder: asyncio.Future[SimulatedNode[Any]] | None = None
+        #: The highest revision of the cluster before the recovery.
+        self.lost_revision = 0
         self.added, self.processed = set[int](), set[int]()
         #: Items with their tokens.
         self.deliveries: list[tuple[int, int]] = []
@@ -61,6 +73,7 @@ class FaultRun:
                 Cluster(lambda: nullcontext(backend)) as cluster,
                 asyncio.TaskGroup() as group,
             ):
+                cluster._connection.random = self.random
                 for step in steps:
                     group.create_task(repeat(step, cluster))
 
@@ -69,8 +82,13 @@ class FaultRun:
     async def hold(self, name: str, count: int, node: SimulatedNode[Any], lease: Lease) -> None:
         self.holders = [h for h in self.holders if h[1].alive and not h[2].lost.is_set()]
         others = sum(held == name and not process.paused for held, process, _ in self.holders)
-        self.check("lost before the next holder", self.has_wild_clocks or others < count)
+        if self.world.now - TTL > self.wild_until:
+            self.check("lost before the next holder", others < count)
+        if self.lost_revision:
+            self.check(RECOVERY_RULE, lease.token > self.lost_revision)
         self.holders.append((name, node.process, lease))
+        if count == 1 and self.next_holder and not self.next_holder.done():
+            self.next_holder.set_result(node)
         is_holder = Compare(lease._own.key, "create_revision", "==", lease.token)
         write = Txn((is_holder,), (TxnOp(put=Put(name.encode(), b"%d" % lease.token)),))
         for _ in range(2):
@@ -108,41 +126,95 @@ class FaultRun:
             self.acknowledged.append((job.item, job.token))
 
     async def watch(self, cluster: Cluster, node: SimulatedNode[Any]) -> None:
-        seen = self.seen[node.id]
-        async for event in cluster.map("m", int).watch(after=seen[-1] if seen else 0):
-            seen.append(event.version)
-            if event.is_deleted:
-                age = self.world.now - self.sent_at[event.key]
-                self.check("no lease ends early", self.has_wild_clocks or age >= TTL / 1.004)
+        seen = self.seen[node.name]
+        after = seen[-1] if seen else node.machine.state.history_start
+        try:
+            async for event in cluster.map("m", int).watch(after=after):
+                seen.append(event.version)
+                if event.is_deleted and (sent := self.sent_at[event.key]) > self.wild_until:
+                    self.check("no lease ends early", self.world.now - sent >= TTL / 1.004)
+        except ChangesLost:
+            self.check("complete watches", after <= self.lost_revision != 0)
+            seen.clear()
 
-    async def inject(self, fault: str) -> None:
+    async def measure_leases(self) -> None:
+        """Add up the time with a leader since the last renewal of each lease."""
+        ages, step = Counter[tuple[int, float, int]](), 0.02
+        while True:
+            await asyncio.sleep(step)
+            leaders = [n for n in self.world.running() if n.leads and n is not self.isolated]
+            if leaders and self.world.now > self.wild_until:
+                leader = max(leaders, key=lambda node: node.runtime.state.term)
+                for lease_id, lease in leader.machine.state.leases.items():
+                    # A recovery also loses the last entries of the clock.
+                    ages[key := (lease_id, lease.deadline, self.lost_revision)] += 1
+                    self.check("no lease ends late", ages[key] * step <= lease.ttl + 1)
+
+    async def recover(self) -> None:
+        """Lose the majority, and continue with a member that lacks the last writes."""
+        await asyncio.sleep(TTL)
+        *lost, survivor = nodes = await self.members.roles()
+        kept = {*self.added}, [*self.acknowledged]
+        await self.world.wait_applied()
+        self.world.network.isolate(survivor.name)
+        await asyncio.sleep(3 * TTL)
+        for node in nodes:
+            node.crash()
+        self.added, self.acknowledged = kept
+        self.lost_revision = lost[0].machine.state.revision
+        assert survivor.machine.state.revision < self.lost_revision
+        self.world.heal()
+        with closing(survivor.storage.open(self.world.config, self.world.logger)) as storage:
+            assert isinstance(storage, RecordStorage)
+            storage.recover()
+        await self.members.restart(survivor)
+        await self.start(survivor)
+        for node in lost:
+            node.wipe()
+            await self.world.rejoin(node, survivor)
+            self.members.callers[node] = SimulatedCaller(node)
+            await self.start(node)
+
+    async def inject(self, fault: str, *, is_wild: bool) -> None:
         random, nodes = self.random, await self.members.roles()
         for node in nodes:
             vars(node.runtime)["wall_clock_offset"] = random.choice([-86_400, 0, 86_400])
-            if self.has_wild_clocks:
+            if is_wild:
+                self.wild_until = math.inf
                 node.set_clock(rate=random.choice([0.5, 1, 2]), jump=random.choice([0, 3]))
             else:
                 node.set_clock(rate=random.choice([0.996, 1.004]))
         await asyncio.sleep(random.uniform(1, 3))
         node = random.choice([nodes[0], *nodes])
-        if fault == "isolate":
+        if fault == "isolate holder":
+            self.next_holder = asyncio.get_running_loop().create_future()
+            node = await asyncio.wait_for(self.next_holder, 60)
+        if fault.startswith("isolate"):
             self.world.network.isolate(node.name)
+            self.isolated = node
         elif fault == "cut":
             self.world.network.cut(node.name, nodes[nodes.index(node) - 1].name)
         else:
             getattr(node, fault)()
-        await asyncio.sleep(random.uniform(0.5, 3 * TTL))
+        await asyncio.sleep(3 * TTL if fault == "isolate holder" else random.uniform(0.5, 3 * TTL))
         self.world.heal()
+        self.isolated, self.wild_until = None, min(self.wild_until, self.world.now)
         if not node.running:
             await self.members.restart(node)
             await self.start(node)
 
-    async def run(self) -> set[str]:
-        """Return the rules that were violated."""
+    async def run(self, *, recovers: bool, until: str = "") -> set[str]:
+        """Return the rules that were violated. The faults end when the rule `until` is."""
+        self.programs.append(asyncio.create_task(self.measure_leases()))
         for node in self.world.running():
             await self.start(node)
-        for fault in self.random.sample(["crash", "pause", "isolate"] * 2 + ["cut"], 7):
-            await self.inject(fault)
+        if recovers:
+            await self.recover()
+        kinds = ["crash", "pause", "isolate"]
+        faults = self.random.sample(kinds, 3) + self.random.sample([*kinds, "cut"], 4)
+        for number, fault in enumerate([*faults, "isolate holder"]):
+            if until not in self.problems:
+                await self.inject(fault, is_wild=self.has_wild_clocks and number < 3)
         self.is_producing = False
         await asyncio.sleep(15)
         for program in self.programs:
@@ -174,8 +246,8 @@ class FaultRun:
 @replicated(Coordination, invariants=False, snapshot_entries=300, snapshot_keep_entries=20)
 async def test_the_guarantees_hold(members: Members, seed: int) -> None:
     run = FaultRun(members, has_wild_clocks=seed % 3 == 2)
-    assert await run.run() == set()
-    assert run.counts.keys() >= BUGS.keys()
+    assert await run.run(recovers=seed % 3 == 1) == set()
+    assert BUGS.keys() - run.counts.keys() == (set() if run.lost_revision else {RECOVERY_RULE})
 
 
 def ending(changes: dict[str, str]) -> Callable[[Any], Any]:
@@ -187,6 +259,8 @@ BUGS: dict[str, tuple[object, str, Callable[[Any], Any]]] = {
     "one holder": (Coordination, "_position_of", lambda f: lambda *a: f(*a[:-1], 2)),
     "lost before the next holder": (leases.Lease, "_expire", lambda _: lambda _: asyncio.sleep(0)),
     "no lease ends early": (store, "StoredLease", lambda f: lambda ttl, end: f(ttl, end - 0.1)),
+    "no lease ends late": (store, "StoredLease", lambda f: lambda ttl, end: f(ttl, end + 1.1)),
+    RECOVERY_RULE: (store, "_RECOVERY_STEP", lambda _: 0),
     "no item is lost": (Coordination, "_end_timer", ending({"failed": "done"})),
     "no delivery after an ack": (Coordination, "_end_timer", ending({"done": "failed"})),
     "complete watches": (WatchHub, "watch", lambda f: lambda *a: f(*a[:-1], a[-1] + 20)),
@@ -201,4 +275,6 @@ async def test_each_check_can_fail(
 ) -> None:
     owner, name, spoil = BUGS[rule]
     monkeypatch.setattr(owner, name, spoil(getattr(owner, name)))
-    assert rule in await FaultRun(members, has_wild_clocks=False).run()
+    assert rule in await FaultRun(members, has_wild_clocks=True).run(
+        recovers=rule == RECOVERY_RULE, until=rule
+    )
