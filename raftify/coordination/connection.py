@@ -41,6 +41,8 @@ class Connection:
         self._backend: tuple[StateCaller[Coordination], EventSource] | None = None
         self._tasks: set[asyncio.Task[Any]] = set()
         self.on_close: dict[Callable[[], None], None] = {}
+        #: The `Renewal` of the leases with each TTL.
+        self.renewals: dict[float, Any] = {}
         self.random = Random()
 
     @asynccontextmanager
@@ -113,9 +115,10 @@ class Connection:
 
     async def next_events(self, key: bytes, end: bytes, after: int) -> list[KeyEvent]:
         """Wait for events after a revision. Return none if the caller has to read again."""
+        events: list[KeyEvent] = []
         async with self.try_watch(key, end, after) as stream:
-            return await stream.next()
-        return []
+            events += await stream.next()
+        return events
 
     async def read_with_retries(
         self, query: Callable[Concatenate[Coordination, P], R], *args: P.args, **kwargs: P.kwargs

@@ -9,9 +9,8 @@ from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager, suppress
 from typing import Final
 
-from raftify.client.leader_call import MAX_DELAY, Backoff
 from raftify.coordination.connection import Connection, call
-from raftify.coordination.operations import LeaseNotFound, Range, StoredKey
+from raftify.coordination.operations import Range, StoredKey
 from raftify.coordination.state import Coordination
 from raftify.errors import NodeStopped, RaftifyError
 
@@ -45,15 +44,53 @@ class LeaseValidity:
         return seconds - suspended if suspended > _MIN_SUSPEND else seconds
 
 
+class Renewal:
+    """Renews all leases of a connection that have one TTL, with one write. It ends with them."""
+
+    def __init__(self, connection: Connection, ttl: float) -> None:
+        self._connection, self._ttl = connection, ttl
+        self._caller = connection.caller.with_options(timeout=ttl / 3)
+        #: The leases with their ids.
+        self.leases: dict[Lease, int] = {}
+        self._task = connection.spawn(self._run())
+        connection.renewals[ttl] = self
+
+    def discard(self, lease: Lease) -> None:
+        if self.leases.pop(lease, 0) and not self.leases:
+            del self._connection.renewals[self._ttl]
+            self._task.cancel()
+
+    async def _run(self) -> None:
+        while self.leases:
+            if min(lease._validity.remaining() for lease in self.leases) < self._ttl * 0.7:
+                await self._renew()
+            await asyncio.sleep(self._ttl / 20)  # a new lease can be due before the others
+
+    async def _renew(self) -> None:
+        leases, validity = {**self.leases}, LeaseValidity(self._ttl)
+        try:
+            renewed = {*await call(self._caller, Coordination.renew_locks, [*leases.values()])}
+        except NodeStopped:
+            renewed = set()
+        except RaftifyError:
+            return
+        for lease, lease_id in leases.items():
+            if lease_id in renewed:
+                lease._validity = validity
+            else:
+                lease._end()
+
+
 class Lease:
     """The ownership of a lock, or the leadership in an election. It is renewed automatically."""
 
     def __init__(self, connection: Connection, own: StoredKey, validity: LeaseValidity) -> None:
         self._connection, self._own, self._validity = connection, own, validity
-        self._caller = connection.caller.with_options(timeout=validity.ttl / 3)
         self._lost, self._lost_for_threads = asyncio.Event(), threading.Event()
         self._scope: asyncio.Timeout | None = None
-        self._tasks = [connection.spawn(run()) for run in (self._expire, self._renew, self._watch)]
+        self._renewal = connection.renewals.get(validity.ttl) or Renewal(connection, validity.ttl)
+        self._renewal.leases[self] = own.lease
+        self._tasks = [connection.spawn(run()) for run in (self._expire, self._watch)]
         connection.on_close[self._end] = None
 
     @property
@@ -80,6 +117,7 @@ class Lease:
         self._lost.set()
         self._lost_for_threads.set()
         self._connection.on_close.pop(self._end, None)
+        self._renewal.discard(self)
         while self._tasks:
             self._tasks.pop().cancel()
         if self._scope and not self._scope.expired():
@@ -102,19 +140,6 @@ class Lease:
         while (seconds := self._validity.remaining()) > 0:  # noqa: ASYNC110 - waits for a time
             await asyncio.sleep(min(seconds, _CHECK_INTERVAL))
         self._end()
-
-    async def _renew(self) -> None:
-        ttl, backoff = self._validity.ttl, Backoff(self._connection.random)
-        while True:
-            await asyncio.sleep(max(self._validity.remaining() - ttl * 2 / 3, 0))
-            validity = LeaseValidity(ttl)
-            try:
-                await call(self._caller, Coordination.renew, self._own.lease)
-                self._validity, backoff = validity, Backoff(self._connection.random)
-            except (LeaseNotFound, NodeStopped):
-                return self._end()
-            except RaftifyError:
-                await asyncio.sleep(backoff.next_delay(min(MAX_DELAY, ttl / 20)))
 
     async def _watch(self) -> None:
         await asyncio.sleep(_WATCH_DELAY)

@@ -149,6 +149,11 @@ class Coordination(KeyValueStore):
         return KeyPage(self.revision, [self.values[key] for _, key in self._order_of(name)[:limit]])
 
     @command
+    def renew_locks(self, lease_ids: list[int]) -> list[int]:
+        """Renew the leases that still exist, and return their ids."""
+        return [self.renew(lease_id).id for lease_id in lease_ids if lease_id in self.leases]
+
+    @command
     def release_lock(self, lease_id: int) -> bool:
         """Remove a contender. Return False if it was already deleted."""
         if lease_id not in self.leases:

@@ -192,6 +192,14 @@ async def test_a_contender_does_not_read_the_others(cluster: Cluster, probe: Pro
 
 
 @connected
+async def test_one_write_renews_all_waiters(cluster: Cluster, probe: Probe) -> None:
+    await asyncio.gather(*(use(cluster.lock("a", ttl=2), 0.3) for _ in range(10)))
+    assert probe.requests["request_lock"] == 10
+    assert 3 <= probe.requests["renew_locks"] <= 5
+    assert not cluster._connection.renewals
+
+
+@connected
 async def test_idle_workers_do_not_write_for_each_item(cluster: Cluster, probe: Probe) -> None:
     queue, done = cluster.queue("q", int), []
 
