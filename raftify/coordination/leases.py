@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import math
 import threading
 import time
 from collections.abc import AsyncIterator
@@ -136,9 +137,13 @@ class Lease:
         finally:
             self._scope = None
 
-    async def _expire(self) -> None:
+    def _begin_block(self) -> None:
+        """Begin the checks for a suspend. With many waiters, they would cost too much before."""
+        self._tasks.append(self._connection.spawn(self._expire(_CHECK_INTERVAL)))
+
+    async def _expire(self, interval: float = math.inf) -> None:
         while (seconds := self._validity.remaining()) > 0:  # noqa: ASYNC110 - waits for a time
-            await asyncio.sleep(min(seconds, _CHECK_INTERVAL))
+            await asyncio.sleep(min(seconds, interval))
         self._end()
 
     async def _watch(self) -> None:

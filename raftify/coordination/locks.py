@@ -104,6 +104,7 @@ class Lock:
                     async with limit.applied(), lease._until_lost():
                         await self._wait_for_turn(lease, position)
                 if has_run := lease._is_valid():
+                    lease._begin_block()
                     yield lease
             finally:
                 is_kept = lease._is_valid()
