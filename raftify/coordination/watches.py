@@ -3,19 +3,12 @@
 from __future__ import annotations
 
 import asyncio
-from collections import Counter
 from collections.abc import Iterator
 from contextlib import AbstractContextManager, contextmanager
 from typing import Any, Final, Protocol
 
-from raftify.coordination.operations import (
-    ALL,
-    EventPage,
-    KeyEvent,
-    RevisionCompacted,
-    in_range,
-    prefix_end,
-)
+from raftify.coordination.operations import ALL, EventPage, KeyEvent, RevisionCompacted
+from raftify.coordination.range_tree import KeyRange, RangeTree, matches, with_range, without_range
 from raftify.coordination.store import KeyValueStore
 from raftify.errors import DeadlineExceeded, NodeStopped, NoLeader, Overloaded
 from raftify.model.local import LocalCaller
@@ -23,8 +16,9 @@ from raftify.model.state import context
 
 #: A watch with more waiting pages of events reads the following ones from the history.
 _MAX_PAGES: Final = 8
-#: Maximum length of the common prefix that is searched for a range.
-_MAX_PREFIX: Final = 256
+#: Limits for one iteration of the event loop: events passed to watches, and reads of the history.
+_MAX_DELIVERIES: Final = 500
+_MAX_READS: Final = 8
 #: Seconds until a read is repeated, for example after a long snapshot.
 _RETRY_INTERVAL: Final = 0.1
 
@@ -49,7 +43,7 @@ class EventSource(Protocol):
 class WatchHub:
     """Implements `EventSource`. A write costs nothing for watches of other keys.
 
-    `run` reads all events once, and finds their watches by the prefixes of the key. A watch that
+    `run` reads all events once, and finds their watches in an interval tree. A watch that
     is behind reads the history itself.
     """
 
@@ -58,9 +52,12 @@ class WatchHub:
         #: The events up to this revision were passed to all current watches.
         self.revision = 0
         self.is_closed = False
-        #: The watches that are not behind, by the common prefix of their keys.
-        self._current: dict[bytes, dict[LocalWatch, None]] = {}
-        self._lengths: Counter[int] = Counter()
+        #: The last revision of the page that `_dispatch` has started last.
+        self._page_revision = 0
+        #: The watches that are not behind. `_tree` has the same ranges.
+        self._current: dict[KeyRange, dict[LocalWatch, None]] = {}
+        self._tree: RangeTree | None = None
+        self.history_reads = asyncio.Semaphore(_MAX_READS)
         self._has_watches = asyncio.Event()
 
     @contextmanager
@@ -82,7 +79,7 @@ class WatchHub:
                     self._remove_all()
                     continue
                 if start == self.revision + 1:  # otherwise all watches were replaced meanwhile
-                    self._dispatch(page)
+                    await self._dispatch(page)
                     if not page.has_more:
                         await self._node.wait_for_change(after=index)
         except NodeStopped:
@@ -108,43 +105,47 @@ class WatchHub:
 
     def add(self, watch: LocalWatch, revision: int) -> None:
         """Add a watch that has read the store at `revision`, unless it lacks passed events."""
-        if self.is_closed or revision < self.revision:
+        if self.is_closed or revision < max(self.revision, self._page_revision):
             return
         if not self._current:
             self.revision = revision
-        self._current.setdefault(watch.prefix, {})[watch] = None
-        self._lengths[len(watch.prefix)] += 1
+        if watch.keys not in self._current:
+            self._tree = with_range(self._tree, watch.keys)
+        self._current.setdefault(watch.keys, {})[watch] = None
         watch.is_current = True
         self._has_watches.set()
 
-    def _dispatch(self, page: EventPage) -> None:
-        found: dict[LocalWatch, list[KeyEvent]] = {}
-        for event in page.events:
-            key = event.current.key
-            for length in self._lengths:
-                for watch in self._current.get(key[:length], ()) if length <= len(key) else ():
-                    if event.current.mod_revision >= watch.start and in_range(key, *watch.keys):
-                        found.setdefault(watch, []).append(event)
-        self.revision = page.revision
-        for watch, events in found.items():
-            watch.pages.append(events)
-            watch.changed.set()
-            if len(watch.pages) >= _MAX_PAGES:
-                self._remove(watch)
+    async def _dispatch(self, page: EventPage) -> None:
+        """Pass a page on. A watch that is added meanwhile has read these events itself."""
+        self._page_revision, deliveries = page.revision, 0
+        keys = [event.current.key for event in page.events]
+        positions = sorted(range(len(keys)), key=keys.__getitem__)
+        for key_range, span in matches(self._tree, sorted(keys)):
+            events: list[KeyEvent] = []
+            for watch in [*self._current.get(key_range, ())]:
+                events = events or [page.events[i] for i in sorted(positions[span])]
+                watch.deliver(events)
+                if len(watch.pages) >= _MAX_PAGES:
+                    self._remove(watch)
+                if (deliveries := deliveries + len(events)) >= _MAX_DELIVERIES:
+                    deliveries = 0
+                    await asyncio.sleep(0)
+        self.revision = max(self.revision, page.revision)
 
     def _remove(self, watch: LocalWatch) -> None:
         if not watch.is_current:
             return
         watch.is_current, watch.start = False, max(watch.start, self.revision + 1)
         watch.changed.set()
-        del self._current[watch.prefix][watch]
-        if not self._current[watch.prefix]:
-            del self._current[watch.prefix]
-        self._lengths -= Counter([len(watch.prefix)])
+        del self._current[watch.keys][watch]
+        if not self._current[watch.keys]:
+            del self._current[watch.keys]
+            self._tree = without_range(self._tree, watch.keys)
         if not self._current:
             self._has_watches.clear()
 
     def _remove_all(self) -> None:
+        self._tree = None  # faster than the removal of each range
         for watch in [watch for watches in self._current.values() for watch in watches]:
             self._remove(watch)
 
@@ -156,9 +157,6 @@ class LocalWatch:
         self._hub = hub
         self._is_new = True
         self.keys = (key, end)
-        self.prefix = key
-        while self.prefix and end and not _ends_within(self.prefix, end):
-            self.prefix = self.prefix[: min(len(self.prefix) - 1, _MAX_PREFIX)]
         self.start = start
         self.is_current = False
         self.pages: list[list[KeyEvent]] = []
@@ -169,20 +167,27 @@ class LocalWatch:
         """True if `next` has returned all events up to `WatchHub.revision`."""
         return self.is_current and not self.pages
 
+    def deliver(self, events: list[KeyEvent]) -> None:
+        """Add the next events of the range. Other watches share the list."""
+        if events[0].current.mod_revision < self.start:
+            events = [event for event in events if event.current.mod_revision >= self.start]
+        if events:
+            self.pages.append(events)
+            self.start = events[-1].current.mod_revision + 1
+            self.changed.set()
+
     async def next(self) -> list[KeyEvent]:
         while not self.pages:
             if self.is_current:
                 self.changed.clear()
                 await self.changed.wait()
                 continue
-            page, _ = await self._hub.read(*self.keys, self.start, is_new=self._is_new)
+            async with self._hub.history_reads:
+                await asyncio.sleep(0)  # a local read need not yield
+                page, _ = await self._hub.read(*self.keys, self.start, is_new=self._is_new)
             self._is_new, self.start = False, max(self.start, page.revision + 1)
             if page.events:
                 self.pages.append(page.events)
             if not page.has_more:
                 self._hub.add(self, page.revision)
-        return self.pages.pop(0)
-
-
-def _ends_within(prefix: bytes, end: bytes) -> bool:
-    return (end.startswith(prefix) and end != ALL) or end == prefix_end(prefix)
+        return self.pages.pop(0).copy()
