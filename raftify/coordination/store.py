@@ -5,7 +5,7 @@ from __future__ import annotations
 import heapq
 import operator
 from bisect import bisect_left, insort
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field
 from functools import partial
 from typing import Any, Final
@@ -45,6 +45,10 @@ _EVENT_BYTES: Final = 2048
 #: `events` ends a page after the revision that exceeds one of these limits.
 _PAGE_EVENTS: Final = 2000
 _PAGE_BYTES: Final = 1 << 20
+#: The result of a transaction fits into a message of the default size. A key counts with its
+#: value and `_KEY_BYTES`.
+_RESULT_BYTES: Final = 7 << 20
+_KEY_BYTES: Final = 56
 MAX_TTL: Final = 9e9
 #: A recovered cluster skips these revisions, because the lost members may have used them.
 _RECOVERY_STEP: Final = 10**9
@@ -67,11 +71,29 @@ class StoredLease:
     keys: dict[bytes, None] = field(default_factory=dict)
 
 
+@dataclass
+class _TxnPlan:
+    """The keys that the operations so far will write, and an upper bound of their results."""
+
+    puts: list[StoredKey] = field(default_factory=list)
+    deletes: list[slice] = field(default_factory=list)
+    result_bytes: int = 0
+
+    def count(self, kvs: Iterable[StoredKey]) -> None:
+        self.result_bytes += sum(_KEY_BYTES + len(kv.key) + len(kv.value) for kv in kvs)
+        if self.result_bytes > _RESULT_BYTES:
+            raise InvalidRequest(
+                f"the result of the txn can exceed {_RESULT_BYTES} bytes, so it was not executed: "
+                "request fewer keys, or set a limit"
+            )
+
+
 class KeyValueStore(State):
     """The replicated state of the coordination service. A request that raises has no effect.
 
     Attributes:
         sorted_keys: those of `values`.
+        data_bytes: the size of the current keys and values.
         history: all events from the revision `history_start` on.
         compacted: the oldest revision for reads and new watches. It can be above `history_start`.
         deadlines: a heap with an entry for each lease, which is not later than its deadline.
@@ -81,6 +103,7 @@ class KeyValueStore(State):
     revision: int = 1
     values: dict[bytes, StoredKey] = field(default_factory=dict)
     sorted_keys: list[bytes] = field(default_factory=list)
+    data_bytes: int = 0
     history: list[KeyEvent] = field(default_factory=list)
     history_start: int = 0
     history_bytes: int = 0
@@ -117,8 +140,8 @@ class KeyValueStore(State):
     @command(raises=(StoreError,))
     def txn(self, request: Txn) -> OpResult:
         validate(request)
-        revision = self._next_revision()  # first, because it can compact the history
-        return self._plan(request)(revision)
+        run = self._plan(request, _TxnPlan())
+        return run(self._next_revision())
 
     @query(raises=(StoreError,))
     def read_txn(self, request: Txn) -> OpResult:
@@ -126,12 +149,12 @@ class KeyValueStore(State):
         validate(request)
         if not request.is_read_only:
             raise InvalidRequest("a transaction with writes is not a read")
-        return self._plan(request)(self.revision)
+        return self._plan(request, _TxnPlan())(self.revision)
 
-    def _plan(self, txn: Txn) -> Callable[[int], OpResult]:
+    def _plan(self, txn: Txn, plan: _TxnPlan) -> Callable[[int], OpResult]:
         """Check everything in the current state. Return a function of the new revision."""
         succeeded = all(map(self._holds, txn.compare))
-        steps = [self._plan_op(op) for op in (txn.success if succeeded else txn.failure)]
+        steps = [self._plan_op(op, plan) for op in (txn.success if succeeded else txn.failure)]
 
         def run(revision: int) -> OpResult:
             results = tuple(step(revision) for step in steps)
@@ -139,14 +162,39 @@ class KeyValueStore(State):
 
         return run
 
-    def _plan_op(self, op: TxnOp) -> Callable[[int], OpResult]:
-        if request := op.range:
-            self._check_revision(request.revision)
-            return lambda _: self._range(request)
-        if op.put:
-            self._check_put(op.put)
-            return partial(self._put, op.put)
-        return partial(self._delete, op.delete) if op.delete else self._plan(op.txn or Txn())
+    def _plan_op(self, op: TxnOp, plan: _TxnPlan) -> Callable[[int], OpResult]:
+        if op.range:
+            return self._plan_range(op.range, plan)
+        if put := op.put:
+            self._check_put(put)
+            old = self.values.get(put.key)
+            plan.puts.append(old if old and put.ignore_value else StoredKey(put.key, put.value))
+            if old and put.prev_kv:
+                plan.count([old])
+            return partial(self._put, put)
+        if op.delete:
+            plan.deletes.append(span := self._span(op.delete.key, op.delete.end))
+            if op.delete.prev_kv:
+                plan.count(self.values[key] for key in self.sorted_keys[span])
+            return partial(self._delete, op.delete)
+        return self._plan(op.txn or Txn(), plan)
+
+    def _plan_range(self, request: Range, plan: _TxnPlan) -> Callable[[int], OpResult]:
+        self._check_revision(request.revision)
+        span = self._span(request.key, request.end)
+        puts = [kv for kv in plan.puts if in_range(kv.key, request.key, request.end)]
+        changes = len(puts) + sum(
+            max(min(span.stop, each.stop) - max(span.start, each.start), 0) for each in plan.deletes
+        )
+        if request.revision > 0 or not changes:
+            result = self._range(request)  # now, because `_next_revision` can compact the history
+            plan.count(result.kvs)
+            return lambda _: result._replace(revision=self.revision)
+        if not request.count_only:
+            # Each change can move one more of the current keys into the limit.
+            limit = request.limit + changes if request.limit > 0 else 0
+            plan.count([*puts, *self._range(request._replace(limit=limit)).kvs])
+        return lambda _: self._range(request)
 
     def _holds(self, compare: Compare) -> bool:
         found = [self.values[key] for key in self.sorted_keys[self._span(compare.key, compare.end)]]
@@ -167,18 +215,18 @@ class KeyValueStore(State):
 
     def _range(self, request: Range) -> OpResult:
         span, limit = self._span(request.key, request.end), max(request.limit, 0)
+        old = self._old_values(request) if request.revision > 0 else {}
         total = span.stop - span.start
-        is_old = 0 < request.revision < self.revision
-        min_mod, max_mod, min_create, max_create = bounds = request[-4:]
-        is_plain = request.sort_by == "key" and not (request.descending or any(bounds))
-        if not is_old and (request.count_only or (limit and is_plain)):
-            span = slice(span.start, min(span.stop, span.start + limit + 1))
-        found = [self.values[key] for key in self.sorted_keys[span]]
-        if is_old:
-            found = self._undo(found, request)
-            total = len(found)
+        total += sum((kv is not None) - (key in self.values) for key, kv in old.items())
         if request.count_only:
             return OpResult(self.revision, total=total)
+        min_mod, max_mod, min_create, max_create = bounds = request[-4:]
+        is_plain = request.sort_by == "key" and not (request.descending or any(bounds))
+        if limit and is_plain:
+            span = slice(span.start, min(span.stop, span.start + limit + 1 + len(old)))
+        found = [self.values[key] for key in self.sorted_keys[span] if key not in old]
+        if old:
+            found = sorted([*found, *filter(None, old.values())])
         if not is_plain:
             found = [
                 kv
@@ -192,13 +240,13 @@ class KeyValueStore(State):
             kvs = [kv._replace(value=b"") for kv in kvs]
         return OpResult(self.revision, tuple(kvs), total, has_more=len(kvs) < len(found))
 
-    def _undo(self, found: list[StoredKey], request: Range) -> list[StoredKey]:
-        """Return the keys in the range at the revision of `request`."""
-        values: dict[bytes, StoredKey | None] = {kv.key: kv for kv in found}
-        for current, previous in reversed(self.history[self._position(request.revision + 1) :]):
-            if in_range(current.key, request.key, request.end):
-                values[current.key] = previous
-        return sorted(filter(None, values.values()))
+    def _old_values(self, request: Range) -> dict[bytes, StoredKey | None]:
+        """Return the keys in the range that have changed, at the revision of `request`."""
+        return {
+            current.key: previous
+            for current, previous in reversed(self.history[self._position(request.revision + 1) :])
+            if in_range(current.key, request.key, request.end)
+        }
 
     def _check_put(self, put: Put) -> None:
         if (put.ignore_value or put.ignore_lease) and put.key not in self.values:
@@ -248,6 +296,10 @@ class KeyValueStore(State):
             del self.leases[old.lease].keys[old.key]
         if new.lease:
             self.leases[new.lease].keys[new.key] = None
+        if old:
+            self.data_bytes -= len(old.key) + len(old.value)
+        if new.version:
+            self.data_bytes += len(new.key) + len(new.value)
         self.revision = new.mod_revision
         self.history.append(event := KeyEvent(new, old))
         self.history_bytes += _size_of(event)

@@ -34,7 +34,7 @@ async def _member_list(call: EtcdCall, request: pb.MemberListRequest) -> pb.Memb
 
 def _size(store: KeyValueStore) -> int:
     """Return at least 1, because etcdctl divides by the size."""
-    return sum(len(each.key) + len(each.value) for each in store.values.values()) or 1
+    return store.data_bytes or 1
 
 
 async def _status(call: EtcdCall, _: object) -> pb.StatusResponse:
