@@ -133,6 +133,9 @@ class _HttpCall:
         if self._was_read:
             return None
         self._was_read = True
+        expects = self.request.headers.get("Expect", "").lower() == "100-continue"
+        if expects and self.request.version >= (1, 1) and self.request.transport:
+            self.request.transport.write(b"HTTP/1.1 100 Continue\r\n\r\n")
         try:
             body = await read_single(self.request.clone(client_max_size=2 * MAX_REQUEST_BYTES).read)
         except web.HTTPRequestEntityTooLarge:

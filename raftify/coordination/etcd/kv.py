@@ -29,6 +29,8 @@ _TARGETS: Final = ("version", "create_revision", "mod_revision", "value", "lease
 _OPERATORS: Final = ("==", ">", "<", "!=")
 #: Seconds, as in etcd.
 _MIN_TTL: Final = 2
+#: Levels of transactions. Each needs three of the 100 levels that the arguments of a command have.
+_MAX_DEPTH: Final = 30
 #: Concurrent renewals of one stream.
 _MAX_RENEWALS: Final = 128
 
@@ -70,12 +72,16 @@ def _compare(compare: pb.Compare) -> Compare:
     return Compare(compare.key, target, operator, getattr(compare, target), compare.range_end)
 
 
-def _txn(request: pb.TxnRequest) -> Txn:
-    branches = (tuple(map(_operation, ops)) for ops in (request.success, request.failure))
+def _txn(request: pb.TxnRequest, depth: int = 1) -> Txn:
+    if depth > _MAX_DEPTH:
+        raise InvalidRequest(f"a txn can have at most {_MAX_DEPTH} levels: use fewer inner txns")
+    branches = (
+        tuple(_operation(op, depth) for op in ops) for ops in (request.success, request.failure)
+    )
     return Txn(tuple(map(_compare, request.compare)), *branches)
 
 
-def _operation(op: pb.RequestOp) -> TxnOp:
+def _operation(op: pb.RequestOp, depth: int) -> TxnOp:
     match op.WhichOneof("request"):
         case "request_range":
             return TxnOp(range=_range(op.request_range))
@@ -84,7 +90,7 @@ def _operation(op: pb.RequestOp) -> TxnOp:
         case "request_delete_range":
             return TxnOp(delete=_delete(op.request_delete_range))
         case "request_txn":
-            return TxnOp(txn=_txn(op.request_txn))
+            return TxnOp(txn=_txn(op.request_txn, depth + 1))
     raise InvalidRequest("key not found")
 
 

@@ -4,18 +4,21 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Iterator
+from contextlib import suppress
 from dataclasses import dataclass
 from typing import Any, Final
 
 from raftify.coordination.etcd.call import EtcdCall
 from raftify.coordination.etcd.kv import key_value
 from raftify.coordination.operations import ALL, KeyEvent, RevisionCompacted
+from raftify.coordination.store import KeyValueStore
 from raftify.coordination.watches import LocalWatch
-from raftify.errors import NoLeader, Overloaded, ProposalDropped
+from raftify.errors import NoLeader, Overloaded, ProposalDropped, RaftifyError
 from raftify.wire import etcd_pb2 as pb
 
+#: For these limits, a watch counts once more for each KiB of its request. Such large watches can
+#: fill only half of a node, so that a few requests cannot exclude the other clients.
 _MAX_STREAM_WATCHES: Final = 20_000
-#: For this limit, a watch counts once more for each KiB of its request.
 _MAX_NODE_WATCHES: Final = 100_000
 _FRAGMENT_BYTES: Final = 1 << 20
 #: Seconds between the responses for `progress_notify`.
@@ -42,10 +45,13 @@ class _Watch:
     request: pb.WatchCreateRequest
     task: asyncio.Task[None]
     waiting: LocalWatch | None = None
+    #: The cluster had not reached the start revision, so the client did not resume from it.
+    is_future: bool = False
 
     def is_at(self, revision: int) -> bool:
         """True if a client that resumes after the hub's `revision` misses and repeats nothing."""
-        return bool(self.waiting and self.waiting.is_idle and self.waiting.start <= revision + 1)
+        start = max(revision + 1, self.request.start_revision if self.is_future else 0)
+        return bool(self.waiting and self.waiting.is_idle and self.waiting.start <= start)
 
 
 class _Stream:
@@ -60,6 +66,7 @@ class _Stream:
         self._tasks = tasks
         self._watches: dict[int, _Watch] = {}
         self._next_id = 0
+        self._weight = 0
         self._sending = asyncio.Lock()
         self._progress_requests = asyncio.Semaphore(0)
 
@@ -88,6 +95,7 @@ class _Stream:
         revision = (await self._call.local_header()).revision
 
         def release(_: object) -> None:
+            self._weight -= weight
             self._member.watch_count -= weight
 
         async with self._sending:
@@ -102,6 +110,7 @@ class _Stream:
                 request.watch_id, self._next_id = self._next_id, self._next_id + 1
             request.start_revision = request.start_revision or revision + 1
             task = self._tasks.create_task(self._run(request))
+            self._weight += weight
             self._member.watch_count += weight
             task.add_done_callback(release)
             self._watches[request.watch_id] = _Watch(request, task)
@@ -114,13 +123,15 @@ class _Stream:
             return "mvcc: duplicate watch ID provided on the WatchStream"
         if request.watch_id < 0 or request.start_revision < 0:
             return "watch_id and start_revision must not be negative"
+        node_limit = _MAX_NODE_WATCHES if weight == 1 else _MAX_NODE_WATCHES // 2
         if (
-            len(self._watches) >= _MAX_STREAM_WATCHES
-            or self._member.watch_count + weight > _MAX_NODE_WATCHES
+            self._weight + weight > _MAX_STREAM_WATCHES
+            or self._member.watch_count + weight > node_limit
         ):
             return (
                 f"too many watches: the limits are {_MAX_STREAM_WATCHES} for a stream and "
-                f"{_MAX_NODE_WATCHES} for a node; cancel some, or watch a prefix"
+                f"{node_limit} for a node, and this one counts as {weight}; "
+                "cancel some, or watch a prefix"
             )
         return ""
 
@@ -181,7 +192,17 @@ class _Stream:
                         await self._send(_WHOLE_STREAM, revision)
                         break
                 await asyncio.sleep(delay)
+                await self._find_future_watches()
                 delay = min(2 * delay, _MAX_DELAY)
+
+    async def _find_future_watches(self) -> None:
+        """Ask the leader whether watches start in the future, or this member is only behind."""
+        start, watches = self._member.hub.revision + 1, self._watches.values()
+        if ahead := [w for w in watches if w.request.start_revision > start and not w.is_future]:
+            with suppress(RaftifyError):
+                revision = await self._member.node.read(KeyValueStore.current_revision)
+                for each in ahead:
+                    each.is_future = each.request.start_revision > revision + 1
 
     async def _notify_progress(self) -> None:
         while True:
@@ -189,7 +210,11 @@ class _Stream:
             for watch_id in [i for i, w in self._watches.items() if w.request.progress_notify]:
                 async with self._sending:
                     found, revision = self._watches.get(watch_id), self._member.hub.revision
-                    if found and found.is_at(revision):
+                    if (
+                        found
+                        and found.is_at(revision)
+                        and found.request.start_revision <= revision + 1
+                    ):
                         await self._send(watch_id, revision)
 
 
