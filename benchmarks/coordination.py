@@ -71,7 +71,7 @@ async def watches(run: Run) -> None:
     )
     rows = []
     async with AsyncExitStack() as stack:
-        for kind in ("exact keys", "no watches", "prefixes"):
+        for kind in ("exact keys", "no watches", "mixed ranges"):
             cluster = await stack.enter_async_context(
                 Service.open(SERVERS["raftify"], run.directory)
             )
@@ -87,7 +87,7 @@ async def watches(run: Run) -> None:
                     table.record(f"{language} client, {kind}", values)
                     rates[kind].append(values[RATE])
                 rows.reverse()
-            for kind in ("exact keys", "prefixes"):
+            for kind in ("exact keys", "mixed ranges"):
                 pairs = zip(rates[kind], rates["no watches"], strict=True)
                 loss = 100 * statistics.median(1 - rate / without for rate, without in pairs)
                 run.results.add_target(

@@ -41,13 +41,26 @@ func addCoordinationCommands(client *clientv3.Client) {
 		})
 	}
 	goload.Commands["add_watches"] = func(arguments []any) any {
-		options := []clientv3.OpOption{clientv3.WithCreatedNotify()}
-		if arguments[1] == "prefixes" {
-			options = append(options, clientv3.WithPrefix())
-		}
 		for number := range int(arguments[0].(float64)) {
-			// In key order, the watched keys are between the written keys.
-			response := <-client.Watch(client.Ctx(), fmt.Sprintf("k%07d/", number), options...)
+			// In key order, the watched keys are close to the written keys of both clients.
+			stem := []string{"k", "maps/values/k"}[number%2]
+			key := fmt.Sprintf("%s%07d/", stem, number)
+			options := []clientv3.OpOption{clientv3.WithCreatedNotify()}
+			if arguments[1] == "mixed ranges" {
+				switch number % 5 {
+				case 0:
+					key = stem // an exact key with which the written keys begin
+				case 1:
+					options = append(options, clientv3.WithPrefix())
+				case 2:
+					options = append(options, clientv3.WithRange(key+"z"))
+				case 3:
+					key, options = "a"+key, append(options, clientv3.WithRange("k"))
+				case 4:
+					key, options = "z"+key, append(options, clientv3.WithFromKey())
+				}
+			}
+			response := <-client.Watch(client.Ctx(), key, options...)
 			if !response.Created || response.Canceled {
 				goload.Check(fmt.Errorf("the watch was not created: %v", response))
 			}
