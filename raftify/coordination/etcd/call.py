@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
 from dataclasses import dataclass
 from hashlib import sha256
 from typing import Any, Final
@@ -72,6 +74,13 @@ class EtcdCall:
         """Return the node for a command. Raises PermissionDenied for a read-only client."""
         self.member.router.check_writer(self.context)
         return self.member.node
+
+    @asynccontextmanager
+    async def batched_writer(self) -> AsyncIterator[LocalCaller[KeyValueStore]]:
+        """Like `writer`, but wait for a batch. A rejected client does not delay the batch."""
+        node = self.writer()
+        async with self.member.batcher:
+            yield node
 
     def has_metadata(self, pair: tuple[str, str]) -> bool:
         return pair in tuple(self.context.invocation_metadata() or ())

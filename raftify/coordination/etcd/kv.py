@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import asyncio
 import math
+from collections import Counter
 from collections.abc import Sequence
+from contextlib import suppress
 from typing import Any, Final
 
 from raftify.coordination.etcd.call import EtcdCall
@@ -31,8 +33,13 @@ _OPERATORS: Final = ("==", ">", "<", "!=")
 _MIN_TTL: Final = 2
 #: Levels of transactions. Each needs three of the 100 levels that the arguments of a command have.
 _MAX_DEPTH: Final = 30
-#: Concurrent renewals of one stream.
-_MAX_RENEWALS: Final = 128
+#: For one stream: concurrent renewals, waiting requests, and waiting leases that are a backlog.
+_MAX_RENEWALS: Final = 512
+_MAX_WAITING: Final = 10_000
+_BACKLOG: Final = 16
+#: Seconds without a request after which a backlog is complete, and the longest wait for that.
+_PAUSE: Final = 0.01
+_MAX_READ_TIME: Final = 0.5
 
 
 def key_value(kv: StoredKey) -> pb.KeyValue:
@@ -132,14 +139,14 @@ async def read_range(call: EtcdCall, request: pb.RangeRequest) -> pb.RangeRespon
 
 
 async def put(call: EtcdCall, request: pb.PutRequest) -> pb.PutResponse:
-    async with call.member.batcher:
-        result = await call.writer().call(KeyValueStore.put, _put(request))
+    async with call.batched_writer() as node:
+        result = await node.call(KeyValueStore.put, _put(request))
     return _put_response(result, call.header(result.revision))
 
 
 async def delete_range(call: EtcdCall, request: pb.DeleteRangeRequest) -> pb.DeleteRangeResponse:
-    async with call.member.batcher:
-        result = await call.writer().call(KeyValueStore.delete, _delete(request))
+    async with call.batched_writer() as node:
+        result = await node.call(KeyValueStore.delete, _delete(request))
     return _delete_response(result, call.header(result.revision))
 
 
@@ -150,8 +157,8 @@ async def txn(call: EtcdCall, request: pb.TxnRequest) -> pb.TxnResponse:
         node = call.member.local if flags == {True} else call.member.node
         result = await node.read(KeyValueStore.read_txn, wanted)
     else:
-        async with call.member.batcher:
-            result = await call.writer().call(KeyValueStore.txn, wanted)
+        async with call.batched_writer() as node:
+            result = await node.call(KeyValueStore.txn, wanted)
     return _txn_response(wanted, result, call.header(result.revision))
 
 
@@ -162,34 +169,70 @@ async def compact(call: EtcdCall, request: pb.CompactionRequest) -> pb.Compactio
 
 async def grant(call: EtcdCall, request: pb.LeaseGrantRequest) -> pb.LeaseGrantResponse:
     ttl = max(request.TTL, _MIN_TTL)
-    lease = await call.writer().call(KeyValueStore.grant, float(ttl), request.ID)
+    async with call.batched_writer() as node:
+        lease = await node.call(KeyValueStore.grant, float(ttl), request.ID)
     return pb.LeaseGrantResponse(header=call.header(lease.revision), ID=lease.id, TTL=ttl)
 
 
 async def revoke(call: EtcdCall, request: pb.LeaseRevokeRequest) -> pb.LeaseRevokeResponse:
-    revision = await call.writer().call(KeyValueStore.revoke, request.ID)
+    async with call.batched_writer() as node:
+        revision = await node.call(KeyValueStore.revoke, request.ID)
     return pb.LeaseRevokeResponse(header=call.header(revision))
 
 
 async def keep_alive(call: EtcdCall, _: object) -> None:
-    """Renew leases concurrently, and respond in the order of the requests."""
-    capacity = asyncio.Semaphore(_MAX_RENEWALS)
+    """Renew leases in batches, and respond in the order of the requests.
 
-    async def renew(lease_id: int, previous: asyncio.Task[None] | None) -> None:
-        try:
-            lease = await call.writer().call(KeyValueStore.renew, lease_id)
-            header, ttl = call.header(lease.revision), max(int(lease.ttl), 1)
-        except LeaseNotFound:
-            header, ttl = await call.local_header(), 0
-        if previous:
-            await previous
-        await call.send(pb.LeaseKeepAliveResponse(header=header, ID=lease_id, TTL=ttl))
-        capacity.release()
+    The Go client repeats each unanswered request twice per second, so a backlog would grow until
+    the leases end. Therefore, a lease is not added to a backlog that contains it, and all
+    available requests are read before the next batch. Such a repetition also delays other writes:
+    a stream gets only one request in each iteration of the event loop.
+    """
+    call.writer()  # a read-only client must not delay writes
+    requests, waiting = asyncio.Queue[int](_MAX_WAITING), Counter[int]()
+    received = asyncio.Event()
+
+    async def respond() -> None:
+        while True:
+            ids = [await requests.get()]
+            if len(waiting) >= _BACKLOG:
+                await _wait_for_pause(received)
+            ids += [requests.get_nowait() for _ in range(min(requests.qsize(), _MAX_RENEWALS - 1))]
+            for renewal in [tasks.create_task(_renew(call, lease_id)) for lease_id in ids]:
+                await call.send(response := await renewal)
+                waiting[response.ID] -= 1
+                if not waiting[response.ID]:
+                    del waiting[response.ID]
+                requests.task_done()
 
     async with asyncio.TaskGroup() as tasks:
-        last = None
-        while await capacity.acquire() and (request := await call.receive()):
-            last = tasks.create_task(renew(request.ID, last))
+        responding = tasks.create_task(respond())
+        while request := await call.receive():
+            received.set()
+            if request.ID not in waiting or len(waiting) < _BACKLOG:
+                waiting[request.ID] += 1
+                await requests.put(request.ID)
+            else:
+                call.member.batcher.throttle()
+        await requests.join()
+        responding.cancel()
+
+
+async def _wait_for_pause(received: asyncio.Event) -> None:
+    with suppress(TimeoutError):
+        async with asyncio.timeout(_MAX_READ_TIME):
+            while received.is_set():
+                received.clear()
+                await asyncio.sleep(_PAUSE)
+
+
+async def _renew(call: EtcdCall, lease_id: int) -> pb.LeaseKeepAliveResponse:
+    try:
+        lease = await call.writer().call(KeyValueStore.renew, lease_id)
+    except LeaseNotFound:
+        return pb.LeaseKeepAliveResponse(header=await call.local_header(), ID=lease_id, TTL=0)
+    header = call.header(lease.revision)
+    return pb.LeaseKeepAliveResponse(header=header, ID=lease_id, TTL=max(int(lease.ttl), 1))
 
 
 async def time_to_live(
