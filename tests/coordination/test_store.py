@@ -5,18 +5,22 @@ from __future__ import annotations
 import asyncio
 from itertools import pairwise
 from pathlib import Path
+from random import Random
 from typing import Any
 
 import pytest
 
 from raftify import Node
-from raftify.coordination import store
+from raftify.coordination import store, watches
 from raftify.coordination.operations import (
     ALL,
     DeleteRange,
+    InvalidRequest,
     Put,
     Range,
     RevisionCompacted,
+    Txn,
+    TxnOp,
     in_range,
 )
 from raftify.coordination.store import KeyValueStore
@@ -60,6 +64,7 @@ async def test_fast_slow_and_late_watches_get_all_their_events(
     members: Members, seed: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(store, "_PAGE_EVENTS", 5)
+    monkeypatch.setattr(watches, "_MAX_DELIVERIES", 1 + 20 * seed)
     (node,), random = await members.roles(), members.cluster.random
     hub, keys = await start_service(members.callers[node]), [b"a", b"ab", b"abc", b"b", b"\xff"]
     seen: dict[tuple[bytes, bytes, int], list[Any]] = {
@@ -126,3 +131,62 @@ async def test_each_recovery_raises_the_revisions(tmp_path: Path) -> None:
         async with program("-m", "raftify.cli.main", "recover", str(tmp_path), "--yes") as recover:
             await recover.communicate()
         assert recover.returncode == 0
+
+
+@pytest.mark.parametrize("is_late", [False, True])
+@replicated(KeyValueStore, 1)
+async def test_other_tasks_run_between_many_matching_watches(
+    members: Members, is_late: bool
+) -> None:
+    (node,) = await members.roles()
+    hub, counts = await start_service(members.callers[node]), [0]
+
+    async def follow() -> None:
+        await asyncio.sleep(2 * is_late)
+        with hub.watch(b"", ALL, 2) as watch:
+            assert len(await watch.next()) == 100
+            counts[-1] += 1
+            asyncio.get_running_loop().call_soon(counts.append, 0)
+
+    watching = node.call(lambda _: asyncio.gather(*(follow() for _ in range(50))))
+    following = asyncio.create_task(watching)
+    await asyncio.sleep(1)
+    puts = tuple(TxnOp(put=Put(b"%d" % n)) for n in range(100))
+    await members.call(node, KeyValueStore.txn, Txn(success=puts))
+    await following
+    assert max(counts) <= 10
+
+
+@pytest.mark.parametrize(
+    "operations",
+    [
+        [TxnOp(Range(b"b"))] * 8,
+        [TxnOp(txn=Txn(success=(TxnOp(Range(b"b")),)))] * 8,
+        [TxnOp(put=Put(b"c", bytes(1 << 20)))] + [TxnOp(Range(b"c"))] * 8,
+        [TxnOp(delete=DeleteRange(b"a"))] + [TxnOp(Range(b"a", ALL, limit=1))] * 8,
+        [TxnOp(Range(b"b"))] * 6 + [TxnOp(delete=DeleteRange(b"b", prev_kv=True))],
+        [TxnOp(Range(b"b"))] * 6 + [TxnOp(put=Put(b"b", prev_kv=True))],
+    ],
+)
+def test_a_txn_with_a_large_result_has_no_effect(
+    operations: list[TxnOp], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    state, txn = KeyValueStore(), Txn(success=tuple(operations))
+    state.put(Put(b"a"))
+    state.put(Put(b"b", bytes(1 << 20)))
+    monkeypatch.setattr(store, "_HISTORY_BYTES", 0)
+    for run in [state.txn, state.read_txn][: 1 + txn.is_read_only]:
+        with pytest.raises(InvalidRequest, match="set a limit"):
+            run(txn)
+    assert (state.revision, state.compacted, len(state.history)) == (3, 0, 2)
+
+
+def test_old_ranges_and_the_size_follow_all_writes() -> None:
+    state, random, past = KeyValueStore(), Random(0), {}
+    for size in range(100):
+        state.put(Put(b"%d" % random.randrange(40), bytes(size)))
+        state.delete(DeleteRange(b"%d" % random.randrange(40)))
+        request = Range(b"1", b"7", size % 5, descending=size % 7 == 0)
+        past[request._replace(revision=state.revision)] = state.range(request)[1:]
+    assert {request: state.range(request)[1:] for request in past} == past
+    assert state.data_bytes == sum(len(kv.key + kv.value) for kv in state.values.values())

@@ -1,6 +1,7 @@
 """Concurrent writes start together."""
 
 import asyncio
+from unittest.mock import patch
 
 from raftify.coordination.etcd.batching import WriteBatcher
 
@@ -24,3 +25,15 @@ async def test_only_concurrent_writes_wait_and_not_forever() -> None:
         await first
         assert second.done()
     assert (await start()).done()
+
+
+async def test_a_write_waits_for_only_one_throttle() -> None:
+    batcher = WriteBatcher()
+    with patch.object(asyncio.get_running_loop(), "call_later") as call_later:
+        batcher.throttle()
+        write = asyncio.create_task(batcher.__aenter__())
+        await asyncio.sleep(0)
+        assert not write.done()
+        call_later.call_args.args[1]()
+        batcher.throttle()
+    await write

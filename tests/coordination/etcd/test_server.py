@@ -12,6 +12,7 @@ from collections.abc import AsyncIterator
 from contextlib import AsyncExitStack
 from pathlib import Path
 from typing import Any
+from unittest.mock import AsyncMock, Mock
 
 import aiohttp
 import grpc
@@ -19,11 +20,11 @@ import pytest
 from grpc import StatusCode as Code
 
 from raftify import Config, Node, TlsConfig
-from raftify.coordination.etcd import watch
+from raftify.coordination.etcd import kv, watch
 from raftify.coordination.etcd.methods import METHODS
 from raftify.coordination.etcd.server import serve_etcd
 from raftify.coordination.member import run_member
-from raftify.coordination.operations import DeleteRange, Put
+from raftify.coordination.operations import DeleteRange, LeaseInfo, Put
 from raftify.coordination.store import KeyValueStore as Store
 from raftify.errors import AddressInUse
 from raftify.transport.authority import Authority
@@ -314,3 +315,53 @@ async def test_calls_without_a_leader(server: Server) -> None:
     assert [m["clientURLs"] for m in members] == [[f"http://{s.gateway}"] for s in (server, other)]
     async with server.http.get("/health") as response:
         assert response.status == 503
+
+
+@pytest.mark.long
+async def test_large_watches_leave_room_for_others(
+    server: Server, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(watch, "_MAX_STREAM_WATCHES", 4)
+    monkeypatch.setattr(watch, "_MAX_NODE_WATCHES", 16)
+    await server.start()
+    streams = [server.call("Watch") for _ in range(3)]
+    refused = [(await create(s, key=bytes(1024))).canceled for s in streams for _ in range(3)]
+    assert refused == [False, False, True] * 2 + [True] * 3
+    await server.watch()
+
+
+@pytest.mark.long
+async def test_a_future_watch_does_not_stop_progress(server: Server) -> None:
+    await server.start()
+    stream = await server.watch(start_revision=100)
+    await stream.write(PROGRESS)
+    assert (await asyncio.wait_for(stream.read(), 10)).header.revision == 1
+
+
+@pytest.mark.long
+async def test_the_gateway_asks_for_an_announced_body(server: Server) -> None:
+    await server.start()
+    assert (await asyncio.wait_for(server.post("kv/txn", "{}", expect100=True), 10))[0] == 200
+
+
+@pytest.mark.long
+async def test_a_deep_txn_is_invalid(server: Server) -> None:
+    await server.start()
+    request = pb.TxnRequest()
+    inner = request
+    for depth in range(1, 60):
+        inner.success.append(op_put(b"%d" % depth))
+        wanted = Code.OK if depth <= 30 else Code.INVALID_ARGUMENT
+        assert await server.call("Txn", request).code() is wanted
+        inner = inner.success.add().request_txn
+
+
+@pytest.mark.parametrize(("leases", "responses"), [(2, 3), (200, 1)])
+async def test_only_a_backlog_of_renewals_drops_repetitions(leases: int, responses: int) -> None:
+    ids = [*range(leases)]
+    receive = AsyncMock(side_effect=[*(pb.LeaseKeepAliveRequest(ID=i) for i in ids * 3), None])
+    call = Mock(receive=receive, send=AsyncMock(), header=lambda _: None)
+    call.writer().call = AsyncMock(return_value=LeaseInfo(1, 1, 10, 10))
+    await kv.keep_alive(call, None)
+    assert [each.args[0].ID for each in call.send.await_args_list] == ids * responses
+    assert call.member.batcher.throttle.called == (responses == 1)
