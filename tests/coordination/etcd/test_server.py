@@ -172,6 +172,8 @@ async def test_calls_of_etcd_have_the_limits_of_the_client_port(server: Server) 
         "{}" + " " * 4 * MIB,
     ):
         assert (await server.post("kv/txn", body))[0] == 400
+    body = '{"success": [{"requestPut": {"key": "YQ==", "value": "a b!c"}}]}'
+    assert (await server.post("kv/txn", body))[0] == 400
     assert (await server.post("kv/txn", headers={"Origin": "https://example.org"}))[0] == 403
     assert "raftify-cli member" in (await server.post("cluster/member/add"))[1]["message"]
     async with grpc.aio.insecure_channel(server.peer_address) as channel:
