@@ -451,6 +451,8 @@ class Address(str):
             raise ConfigError(
                 f"invalid address {text!r}: gRPC reserves the name {host!r}; use the full host name"
             )
+        if "," in text:
+            raise ConfigError(f"invalid address {text!r}: pass several addresses as a list")
         if not _is_host(host):
             raise ConfigError(
                 f"invalid address {text!r}: write it as 'host:port', for example "

@@ -10,8 +10,10 @@ from typing import Any
 from raftify.blocking import loop_thread
 from raftify.blocking.wrappers import blocking_method, convert
 from raftify.client.arguments import check_plain_function
+from raftify.coordination.connection import is_temporary
 from raftify.coordination.leases import Lease
 from raftify.coordination.maps import Map, V
+from raftify.errors import RaftifyError
 from raftify.model.caller import R
 
 
@@ -46,14 +48,20 @@ def run(self: Any, work: Callable[[Lease], R], /, *, name: str = "") -> R:
         name: what `leader` returns for this worker; by default its host name and process id.
 
     Raises:
-        Exception: that of `work`.
+        Exception: that of `work`, except a temporary RaftifyError after the loss of the lease.
         RaftifyError: a permanent error; see `Cluster`.
     """
     check_plain_function(work)
+    is_valid = blocking_method(Lease._is_valid)
     while True:
         with convert(self._target._term(name)) as lease:
-            result = work(lease)
-            if blocking_method(Lease._is_valid)(lease):
+            try:
+                result = work(lease)
+            except RaftifyError as error:
+                if is_valid(lease) or not is_temporary(error):
+                    raise
+                continue  # the asyncio form would have cancelled the failed call
+            if is_valid(lease):
                 return result
 
 

@@ -15,13 +15,15 @@ from raftify.client.leader_call import Backoff
 from raftify.coordination.connection import MIN_TTL, Connection, WaitLimit, call, check_seconds
 from raftify.coordination.operations import Range, RevisionCompacted, StoredKey, prefix_end
 from raftify.coordination.state import Coordination
-from raftify.errors import ChangesLost, ConfigError, VersionConflict
+from raftify.errors import ChangesLost, ConfigError, ProposalTooLarge, VersionConflict
 
 V = TypeVar("V")
 D = TypeVar("D")
 
 #: Maximum seconds between two attempts of `update`.
 _MAX_UPDATE_DELAY: Final = 2.0
+#: The store accepts 1.5 MiB, including the key.
+_MAX_VALUE_BYTES: Final = 1_500_000
 
 
 @dataclass(frozen=True)
@@ -44,7 +46,7 @@ class Event(Generic[V]):
 
 
 class JsonCodec(Generic[V]):
-    """Converts between JSON and values of the type `kind`. All errors are ConfigError."""
+    """Converts between JSON and values of the type `kind`."""
 
     def __init__(self, kind: type[V]) -> None:
         try:
@@ -60,6 +62,11 @@ class JsonCodec(Generic[V]):
             self._decoder.decode(data := msgspec.json.encode(value))
         except (TypeError, ValueError, RecursionError, msgspec.MsgspecError) as error:
             raise ConfigError(f"the value does not have the declared type: {error}") from None
+        if len(data) > _MAX_VALUE_BYTES:
+            raise ProposalTooLarge(
+                f"the value has {len(data)} bytes as JSON, and the limit is {_MAX_VALUE_BYTES}: "
+                "store it elsewhere, and pass its id"
+            )
         return data
 
     def decode(self, data: bytes, key: bytes) -> V:
@@ -68,7 +75,7 @@ class JsonCodec(Generic[V]):
         except (ValueError, RecursionError, msgspec.MsgspecError) as error:
             raise ConfigError(
                 f"the value in {key.decode(errors='replace')!r} is not JSON of the declared type, "
-                f"so replace it or change the type: {error}"
+                f"so use the type of its writer, or correct the value: {error}"
             ) from None
 
 
@@ -120,7 +127,7 @@ class Map(Generic[V]):
     async def set(
         self, key: str, value: V, /, *, ttl: float | None = None, if_version: int | None = None
     ) -> int:
-        """Store a value of at most 1.5 MiB, and return its version.
+        """Store a value of at most 1.5 MB, and return its version.
 
         Args:
             ttl: seconds until the key is deleted. None also removes an earlier TTL.

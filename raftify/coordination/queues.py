@@ -48,7 +48,7 @@ class Queue(Generic[V]):
         return Map(self._connection, self._prefix + b"dead/", self._codec)
 
     async def put(self, item: V, /, *, key: str | None = None, delay: float = 0.0) -> None:
-        """Add an item of at most 1.5 MiB.
+        """Add an item of at most 1.5 MB.
 
         Args:
             key: the call has no effect while an item with this key is waiting or taken.

@@ -34,6 +34,7 @@ from raftify.coordination.operations import (
     validate_key,
     validate_put,
 )
+from raftify.errors import ConfigError
 from raftify.model.state import State, command, context, query
 from raftify.peers import Address
 
@@ -113,7 +114,7 @@ class KeyValueStore(State):
     recoveries: int = 0
     gateways: dict[int, str] = field(default_factory=dict)
 
-    @command
+    @command(raises=(ConfigError,))
     def set_gateway(self, node_id: int, address: str) -> None:
         """Record the `host:port` of a member's gateway, or "" if it has none."""
         self.gateways[node_id] = address and str(Address.parse(address))

@@ -14,7 +14,7 @@ from raftify import blocking
 from raftify.blocking import loop_thread
 from raftify.coordination.operations import ALL, DeleteRange
 from raftify.coordination.state import Coordination
-from raftify.errors import ConfigError
+from raftify.errors import ConfigError, NoLeader, ProposalTooLarge
 from tests.coordination.members import single_node
 
 
@@ -48,12 +48,16 @@ def test_functions_run_in_the_calling_thread(cluster: blocking.Cluster) -> None:
 
     def work(lease: blocking.Lease) -> list[int]:
         threads = values.update("k", lambda old: [*(old or []), threading.get_ident()])
-        if len(threads) == 1:
+        if len(threads) < 3:
             loop_thread.run(lambda: node.call(Coordination.delete, DeleteRange(b"z", ALL)))
             assert assert_type(lease.lost, threading.Event).wait(30)
+        if len(threads) in (2, 4):
+            raise NoLeader("ends `run` only with a valid lease")
         return threads
 
-    assert cluster.election("z").run(work) == [threading.get_ident()] * 2
+    assert cluster.election("z").run(work) == [threading.get_ident()] * 3
+    with pytest.raises(NoLeader):
+        cluster.election("z").run(work)
     assert next(cluster.election("z").watch()) is None
     assert next(values.watch(after=0)).value == [threading.get_ident()]
 
@@ -69,3 +73,9 @@ def test_the_exit_of_the_interpreter_does_not_acknowledge_a_job(
     assert queue.take(wait=0).__enter__().attempt == 2
     loop_thread._PROCESS.end_blocks()
     assert [item.value for item in queue.dead_letters.items()] == [7]
+
+
+def test_an_oversized_value_is_rejected_with_its_size(cluster: blocking.Cluster) -> None:
+    cluster.map("large", str).set("k", "x" * 1_499_998)
+    with pytest.raises(ProposalTooLarge, match="1500001 bytes"):
+        cluster.queue("large", str).put("x" * 1_499_999)

@@ -71,7 +71,7 @@ def invariant(state: Coordination) -> None:
 @pytest.mark.timeout(300)
 @pytest.mark.parametrize(("kind", "seed"), [(Coordination, 2), (WithWorkers, 1)])
 def test_generated_calls(kind: type[Coordination], seed: int) -> None:
-    strategies = {"name": st.sampled_from(["a", "a/b"]), "address": st.just("a:1")}
+    strategies = {"name": st.sampled_from(["a", "a/b"])}
     check(kind, seeds=[seed], strategies=strategies, invariant=invariant)
 
 

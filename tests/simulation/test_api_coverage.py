@@ -28,6 +28,7 @@ EXCEPTIONS = {
     (Raft, "quit"): "SimulatedNode.stop calls it",
     (Raft, "leave"): "SimulatedNode.leave calls it",
     (Raft, "request_id"): "it uses gRPC; SimulatedCluster.ticket sends the same request",
+    (Raft, "services"): "it needs the gRPC server",
     (Raft, "storage"): "the checks read the storage through the simulator",
     (Raft, "query_member"): "the simulated upgrades in tests/model/test_versions.py call it",
     (Raft, "session"): "the fault runs of raftify.testing.check use it",
