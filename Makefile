@@ -107,6 +107,10 @@ sim-start: $(RUN) ## randomized runs of first starts, restarts and lost disks on
 sim-mutants: $(DEV) ## mutation test: fault runs must find each fault; ARGS="snapshot" selects some
 	@$(BIN)/python -m scripts.simmutants --markdown docs/testing/mutation-results.md $(ARGS)
 
+.PHONY: docs
+docs: $(VENV)/.installed-docs ## build the documentation site into build/site; broken links fail the build
+	@RAFTIFY_PURE_PYTHON=1 $(BIN)/python -m scripts.docs_site
+
 protos: ## generate raftify/wire/*_pb2* from protos/
 	PYTHON="$(PYTHON)" scripts/protos.sh
 
@@ -165,11 +169,5 @@ clean: ## remove all generated files, including .venv
 	rm -rf $(VENV) .venv-protos build dist bench-results sim-results .mypy_cache .pytest_cache .ruff_cache .hypothesis
 	find . -name __pycache__ -type d -prune -exec rm -rf {} +
 
-$(VENV)/.installed-run: pyproject.toml scripts/setup.sh
-	@PYTHON="$(PYTHON)" scripts/setup.sh $(VENV) run
-
-$(VENV)/.installed-dev: pyproject.toml scripts/setup.sh
-	@PYTHON="$(PYTHON)" scripts/setup.sh $(VENV) dev
-
-$(VENV)/.installed-bench: pyproject.toml scripts/setup.sh
-	@PYTHON="$(PYTHON)" scripts/setup.sh $(VENV) bench
+$(addprefix $(VENV)/.installed-,run dev bench docs): $(VENV)/.installed-%: pyproject.toml scripts/setup.sh
+	@PYTHON="$(PYTHON)" scripts/setup.sh $(VENV) $*

@@ -67,7 +67,7 @@ class TlsConfig:
             "{name}.member.example.org". Only such certificates can join and send Raft messages, and
             a node takes its `name` from its certificate. If empty, every certificate has all roles.
         admin_names: DNS names of administrators. They can change the membership, transfer
-            leadership, take snapshots and read the complete state. A name may start with "*.". If
+            leadership, take snapshots and read the complete state. A name may start with `*.`. If
             this and `client_names` are empty, certificates without another role are administrators.
         client_names: likewise for clients, which can propose and query. If it is not empty,
             certificates without a role are rejected.

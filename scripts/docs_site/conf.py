@@ -1,0 +1,77 @@
+"""Settings of Sphinx, and its hooks for diagrams and docstrings."""
+
+from __future__ import annotations
+
+import base64
+import html
+import re
+from typing import Any
+
+import mermaidx
+
+import raftify
+
+project = "raftify"
+html_title = f"raftify {raftify.__version__}"
+extensions = ["myst_parser", "sphinx.ext.autodoc", "sphinx.ext.autosummary", "sphinx.ext.napoleon"]
+html_theme = "furo"
+html_static_path = ["static"]
+html_css_files = ["site.css"]
+html_js_files = ["search.js"]
+html_copy_source = False
+html_show_copyright = False
+smartquotes = False  # it would turn --option into a dash
+myst_heading_anchors = 6
+highlight_language = "text"
+suppress_warnings = ["misc.highlighting_failure"]
+
+default_role = "py:obj"
+add_module_names = False
+autodoc_preserve_defaults = True
+autosummary_generate = False
+maximum_signature_line_length = 80
+python_use_unqualified_type_names = True
+toc_object_entries_show_parents = "hide"
+napoleon_custom_sections = [("Attributes", "params_style")]
+
+_DIAGRAM = re.compile(r"(?ms)^```mermaid\n(.*?)^```$")
+#: The start of an indented block after a paragraph.
+_CODE_BLOCK = re.compile(r"(?m)^(\S.*\n\n)(?=    )")
+#: The start of a list without an empty line before it.
+_LIST = re.compile(r"(?m)(:\n)(?= *- )")
+
+
+def _diagram(block: re.Match[str]) -> str:
+    title = "".join(re.findall(r"accTitle: (.*)", block[1]))
+    svg = mermaidx.render(block[1]).svg()
+    width = re.findall(r'viewBox="\S+ \S+ (\d+)', svg)[0]
+    source = "data:image/svg+xml;base64," + base64.b64encode(svg.encode()).decode()
+    image = f'<img alt="{html.escape(title)}" width="{width}" src="{source}">'
+    # Warnings keep the line numbers of the page.
+    return f'<div class="diagram">{image}</div>' + "\n" * block[0].count("\n")
+
+
+def _draw_diagrams(_app: object, _page: str, source: list[str]) -> None:
+    source[0] = _DIAGRAM.sub(_diagram, source[0])
+
+
+def _convert_docstring(*event: Any) -> None:
+    """Convert Markdown's code blocks and lists to reStructuredText."""
+    lines = event[-1]
+    text = _CODE_BLOCK.sub(r"\1.. code-block:: default\n\n", "\n".join(lines))
+    text = _LIST.sub(r"\1\n", text)
+    lines[:] = text.split("\n")
+
+
+def _repair_signature(*event: Any) -> tuple[str | None, ...]:
+    """Sphinx formats only valid Python, but writes ~P for a ParamSpec and <...> for an object."""
+    return tuple(
+        text and re.sub(r"<[^<>]*>", "...", re.sub(r"(~typing\.)?~(?=[A-Z_])", "", text))
+        for text in event[-2:]
+    )
+
+
+def setup(app: Any) -> None:
+    app.connect("source-read", _draw_diagrams)
+    app.connect("autodoc-process-signature", _repair_signature)
+    app.connect("autodoc-process-docstring", _convert_docstring, priority=400)  # before napoleon

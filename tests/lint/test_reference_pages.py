@@ -1,0 +1,133 @@
+"""The settings, messages and commands in the documentation agree with the code."""
+
+from __future__ import annotations
+
+import ast
+import re
+import shlex
+import tomllib
+from collections.abc import Iterator
+from dataclasses import fields
+from enum import Enum
+from pathlib import Path
+
+import pytest
+
+from raftify import Config, RaftConfig, TlsConfig
+from raftify.cli.main import make_parser
+
+ROOT = Path(__file__).resolve().parents[2]
+PAGES = [
+    *(page for page in ROOT.glob("*.md") if page.name != "CHANGELOG.md"),
+    *(page for name in ("deploy", "docs", "examples") for page in (ROOT / name).rglob("*.md")),
+]
+CONFIGURATION = (ROOT / "docs/guide/configuration.md").read_text()
+#: Values for the placeholders whose type the parser checks.
+PLACEHOLDERS = {"ADDR": "a:1", "HOST:PORT": "a:1"} | dict.fromkeys(
+    ["ID", "INDEX", "N", "SECONDS"], "1"
+)
+
+
+def sources() -> list[str]:
+    return [
+        p.read_text() for p in (ROOT / "raftify").rglob("*.py") if "testing" not in p.parts[-3:]
+    ]
+
+
+def rows(heading: str) -> dict[str, list[str]]:
+    """Return unit, default, meaning and advice of each setting in a section."""
+    section = CONFIGURATION.split(f"\n## {heading}\n")[1].split("\n## ")[0]
+    found = re.findall(r"(?m)^\| `(\w+)` \| (.+) \| (.+) \| (.+) \| (.+) \|$", section)
+    return {name: cells for name, *cells in found}
+
+
+def as_documented(value: object) -> str:
+    if isinstance(value, Enum):
+        return f"`{value.name}`"
+    if isinstance(value, bool):
+        return str(value).lower()
+    if isinstance(value, int | float):
+        for unit, size in (("GiB", 1 << 30), ("MiB", 1 << 20)):
+            if value >= size:
+                return f"{value / size:g} {unit}"
+        return f"{value:,g}"
+    return f"`{value}`" if value else "none"
+
+
+@pytest.mark.pure_python
+@pytest.mark.parametrize("kind", [Config, RaftConfig, TlsConfig])
+def test_each_setting_has_its_default_and_unit(kind: type) -> None:
+    table = rows(kind.__name__)
+    assert set(table) == {field.name for field in fields(kind)}
+    for field in fields(kind):
+        unit, default, *_ = table[field.name]
+        if field.name != "raft_config":
+            assert default == as_documented(field.default), field.name
+        assert (unit == "seconds") == isinstance(field.default, float), field.name
+        assert (unit == "bytes") == bool(re.search("_bytes|_size", field.name)), field.name
+        assert (unit == "ticks") == field.name.endswith("_tick"), field.name
+
+
+def test_each_environment_variable_is_listed() -> None:
+    pattern = r'"(RAFTIFY_\w+)"|os\.environ(?:\.\w+\(|\[)"([A-Z]\w+)"'
+    used = {a or b for a, b in re.findall(pattern, "".join(sources()))}
+    assert set(rows("Environment variables")) == used - {"PYTHONHASHSEED"}
+
+
+def test_the_example_file_and_variables_give_the_same_settings(tmp_path: Path) -> None:
+    file = tmp_path / "raftify.toml"
+    file.write_text(re.findall(r"(?s)```toml\n(.*?)```", CONFIGURATION)[0])
+    variables = dict(re.findall(r"(?m)^export (\w+)=(.*)", CONFIGURATION))
+    assert Config.load(file, environment={}) == Config.load(environment=variables) != Config()
+
+
+def messages(node: ast.AST) -> Iterator[str]:
+    """Yield all strings except docstrings, with … for each inserted value."""
+    if isinstance(node, ast.JoinedStr):
+        yield "".join(str(v.value) if isinstance(v, ast.Constant) else "…" for v in node.values)
+    elif isinstance(node, ast.Constant) and isinstance(node.value, str):
+        yield re.sub(r"%[.\d]*[dfrs]", "…", node.value)
+    elif not (isinstance(node, ast.Expr) and isinstance(node.value, ast.Constant)):
+        for child in ast.iter_child_nodes(node):
+            yield from messages(child)
+
+
+def test_troubleshooting_quotes_real_messages() -> None:
+    page = (ROOT / "docs/guide/troubleshooting.md").read_text()
+    quoted = re.findall(r"(?m)^\| `([^`]+)` \|", page)
+    real = "\n".join(text for source in sources() for text in messages(ast.parse(source)))
+    assert len(quoted) > 40
+    assert not [text for text in quoted if text not in real]
+
+
+def test_the_parser_accepts_each_command_line(capsys: pytest.CaptureFixture[str]) -> None:
+    """A command inside a sentence can be incomplete."""
+    parser, errors, count = make_parser(), [], 0
+    for page in PAGES:
+        text = page.read_text().replace("\\\n", " ")
+        lines = re.findall(r"(?m)^(?!#)[^`\n]*?\braftify-cli ([a-z-][^`\n]*)$", text)
+        for line in lines + re.findall(r"`raftify-cli\s([a-z-][^`]*)`", text):
+            command = re.split(r"\s(?:[#|&<]|\d?>)|[;)]", line)[0]
+            words = shlex.split(re.sub(r"\.\.\.|[][]", "", re.sub(r"\$\{?\w+\}?", "1", command)))
+            count += 1
+            try:
+                parser.parse_args([PLACEHOLDERS.get(word, word) for word in words])
+            except SystemExit as end:
+                error = capsys.readouterr().err.rpartition("error: ")[2]
+                if end.code and (line in lines or not re.search("required|expected one", error)):
+                    errors.append(f"{page.relative_to(ROOT)}: {line}: {error}")
+    assert count > 50
+    assert not errors, "".join(errors)
+
+
+def test_install_commands_use_the_checkout_and_existing_extras() -> None:
+    """raftify is not on PyPI yet."""
+    project = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]
+    extras = set(project["optional-dependencies"])
+    listed = re.findall(r"(?m)^\| `(\w+)`", (ROOT / "docs/installation.md").read_text())
+    assert set(listed) == extras - {"bench", "dev", "docs"}
+    for page in PAGES:
+        text = page.read_text()
+        assert not re.findall(r"pip install ['\"]?raftify.*", text), page
+        for names in re.findall(r"(?:\.|raftify-py)\[([a-z,]+)\]", text):
+            assert set(names.split(",")) <= extras, page
