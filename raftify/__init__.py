@@ -68,6 +68,7 @@ from raftify.peers import (
 from raftify.raft import Raft
 from raftify.state_machine import AbstractLogEntry, AbstractStateMachine, StreamingStateMachine
 from raftify.storage import LmdbStorage, MemStorage, StableStorage
+from raftify.version import VERSION as _VERSION
 
 #: The modules of the upper layers' names. They and their codec are imported on first use.
 _LAZY = {
@@ -107,7 +108,7 @@ else:
         return globals()[name]
 
 
-__version__ = "0.2.0"
+__version__ = _VERSION
 
 __all__ = [
     "AbstractLogEntry",

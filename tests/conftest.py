@@ -29,3 +29,10 @@ def pytest_configure() -> None:
 def pytest_runtest_setup(item: pytest.Item) -> None:
     if item.get_closest_marker("pure_python") and is_compiled():
         pytest.skip("needs the pure Python modules")
+
+
+@pytest.fixture(autouse=True, scope="session")
+def _no_profile() -> None:
+    """A command without an address must not reach the developer's own cluster."""
+    os.environ.pop("RAFTIFY_ADDRESS", None)
+    os.environ["RAFTIFY_PROFILE"] = os.devnull

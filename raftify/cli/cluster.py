@@ -17,6 +17,7 @@ from raftify.cli.options import (
     client_config,
     node_id,
     open_client,
+    open_poller,
 )
 from raftify.cli.output import (
     make_console,
@@ -29,7 +30,6 @@ from raftify.client import RaftServiceClient
 from raftify.errors import ConfChangeRejected, RaftifyError
 from raftify.node.debug import describe_membership
 from raftify.peers import ClusterView, InitialRole, Membership, Peer, Peers
-from raftify.transport import connect
 
 #: Default time limit of changes in seconds. It includes elections and the catch-up of a learner.
 _CHANGE_TIMEOUT: Final = 30.0
@@ -200,35 +200,21 @@ def member_or_id(text: str) -> Peer | int:
 
 
 def _list(arguments: argparse.Namespace, _decoders: Decoders) -> None:
-    async def get_views() -> list[ClusterView]:
+    async def ask() -> tuple[ClusterView, list[str]]:
         async with open_client(arguments) as client:
             view = await client.get_peers()
-        others = [p.address for i, p in view.membership.peers.items() if i != view.node_id]
-        found = await asyncio.gather(*(_ask_member(arguments, address) for address in others))
-        return [view, *(other for other in found if other is not None)]
+            async with open_poller(arguments, client.addresses(), _PROBE_TIMEOUT) as poller:
+                await poller.status()
+        # Unlike `status`, this command ignores members that only this machine cannot reach.
+        reports = sorted(poller.observations.reports().items())
+        return view, [f"node {i}: {own.text}" for i, report in reports for own in report.problems]
 
-    views = asyncio.run(get_views())
-    view = views[0]
+    view, problems = asyncio.run(ask())
     _print_membership(view.membership, raw=arguments.raw, leader_id=view.leader_id)
-    problems = [f"node {other.node_id}: {text}" for other in views for text in other.problems]
     for problem in problems:
         print_warning(problem)
     if problems or not view.leader_id:
         raise RaftifyError("the cluster has problems, see the warnings")
-
-
-async def _ask_member(arguments: argparse.Namespace, address: str) -> ClusterView | None:
-    """Return the view of the member at `address`; None if this machine cannot reach it.
-
-    If the other members cannot reach it either, they report that.
-    """
-    node = connect(address, client_config(arguments), cluster_id=arguments.cluster_id)
-    try:
-        return await node.get_peers(timeout=_PROBE_TIMEOUT)
-    except RaftifyError:
-        return None
-    finally:
-        await node.close()
 
 
 def _print_membership(membership: Membership, *, raw: bool, leader_id: int | None = None) -> None:

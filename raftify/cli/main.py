@@ -8,21 +8,23 @@ import os
 import sys
 from collections.abc import Sequence
 from contextlib import suppress
-from importlib.metadata import PackageNotFoundError, version
 
 from raftify.cli.certs import add_certs
 from raftify.cli.cluster import add_cluster, add_member
 from raftify.cli.describe import add_describe
 from raftify.cli.format import Decoders, MachineDecoder
 from raftify.cli.options import EPILOG
+from raftify.cli.profile import ProfileParser
 from raftify.cli.recover import add_recover
 from raftify.cli.replay import add_replay
 from raftify.cli.serve import add_serve
+from raftify.cli.status import add_status
 from raftify.compiled import is_compiled
 from raftify.errors import ConfigError, OutcomeUnknown, RaftifyError, StorageError
 from raftify.event_loop import tune_interpreter
 from raftify.node.debug import EntryDecoder
 from raftify.text import printable
+from raftify.version import VERSION
 
 PROGRAM = "raftify-cli"
 
@@ -67,8 +69,9 @@ def main(
     if isinstance(sys.stdout, io.TextIOWrapper):
         # Print '?' for characters that the terminal's encoding lacks, instead of raising.
         sys.stdout.reconfigure(errors="replace")
+    code = EXIT_OK
     try:
-        arguments.run(arguments, Decoders(decoder, machine))
+        code = arguments.run(arguments, Decoders(decoder, machine)) or EXIT_OK
         sys.stdout.flush()
     except (StorageError, ConfigError) as error:
         return _fail(prog, error, EXIT_USAGE)
@@ -83,20 +86,21 @@ def main(
         return _fail(prog, error, EXIT_USAGE)
     except KeyboardInterrupt:
         return EXIT_INTERRUPTED
-    return EXIT_OK
+    return code
 
 
 def make_parser(prog: str = PROGRAM) -> argparse.ArgumentParser:
-    parser = argparse.ArgumentParser(
+    parser: argparse.ArgumentParser = ProfileParser(
         prog=prog,
         description="Run and inspect the nodes of a raftify cluster, change its members and "
-        "transfer\nleadership. `describe`, `replay` and `member list` change nothing.",
+        "transfer\nleadership. `status`, `describe`, `replay` and `member list` change nothing.",
         epilog=f"`{prog} COMMAND --help` shows the options of a command.\n\n{EPILOG}",
         formatter_class=argparse.RawDescriptionHelpFormatter,
     )
     modules = "compiled" if is_compiled() else "pure Python"
-    parser.add_argument("--version", action="version", version=f"{prog} {_version()} ({modules})")
+    parser.add_argument("--version", action="version", version=f"{prog} {VERSION} ({modules})")
     commands = parser.add_subparsers(metavar="COMMAND", required=True)
+    add_status(commands)
     add_describe(commands)
     add_member(commands)
     add_cluster(commands)
@@ -105,13 +109,6 @@ def make_parser(prog: str = PROGRAM) -> argparse.ArgumentParser:
     add_serve(commands)
     add_replay(commands)
     return parser
-
-
-def _version() -> str:
-    try:
-        return version("raftify-py")
-    except PackageNotFoundError:
-        return "(not installed)"
 
 
 def _fail(prog: str, error: Exception, code: int, hint: str = "") -> int:

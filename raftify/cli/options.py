@@ -7,11 +7,14 @@ import os
 import textwrap
 from collections.abc import Callable
 from pathlib import Path
-from typing import Final, TypeAlias
+from typing import TYPE_CHECKING, Final, TypeAlias
 
 from raftify.cli.format import Decoders
 from raftify.client import RaftServiceClient, create_client
 from raftify.config import Config, TlsConfig
+
+if TYPE_CHECKING:
+    from raftify.console.poller import ClusterPoller
 
 EPILOG: Final = """\
 exit codes:
@@ -22,7 +25,8 @@ exit codes:
 
 Commands: TypeAlias = "argparse._SubParsersAction[argparse.ArgumentParser]"
 #: A function that runs a command, with its arguments and the decoders of the embedding program.
-Run: TypeAlias = Callable[[argparse.Namespace, Decoders], None]
+#: It can return an exit code.
+Run: TypeAlias = Callable[[argparse.Namespace, Decoders], int | None]
 
 
 def add_group(commands: Commands, name: str, purpose: str) -> Commands:
@@ -79,17 +83,15 @@ def add_address(parser: argparse.ArgumentParser, *, timeout: float, single: bool
         single: True if the command acts on exactly the node at this address. Otherwise the client
             finds the leader, and several addresses are accepted.
     """
-    if single:
-        parser.add_argument(
-            "addresses", type=_as_list, metavar="ADDR", help="address of the node, as host:port"
-        )
-    else:
-        parser.add_argument(
-            "addresses",
-            type=_split,
-            metavar="ADDR",
-            help="host:port of any member, or of several, separated by commas",
-        )
+    which = "the node" if single else "any member, or of several, separated by commas"
+    parser.add_argument(
+        "addresses",
+        type=_as_list if single else _split,
+        metavar="[ADDR]",
+        help=f"host:port of {which} (default: $RAFTIFY_ADDRESS, or `address` in the file "
+        "$RAFTIFY_PROFILE or ~/.config/raftify/profile.toml)",
+    )
+    parser.set_defaults(single_address=single)  # for ProfileParser
     parser.add_argument(
         "--timeout",
         type=positive_seconds,
@@ -145,6 +147,16 @@ def open_client(arguments: argparse.Namespace) -> RaftServiceClient:
         cluster_id=arguments.cluster_id,
         config=client_config(arguments),
     )
+
+
+def open_poller(
+    arguments: argparse.Namespace, addresses: list[str], timeout: float
+) -> ClusterPoller:
+    """Return a poller with the connection settings in the arguments of `add_address`."""
+    from raftify.console.poller import ClusterPoller  # noqa: PLC0415 - it delays the start
+
+    config = client_config(arguments)
+    return ClusterPoller(addresses, config, timeout=timeout, cluster_id=arguments.cluster_id)
 
 
 def client_config(arguments: argparse.Namespace) -> Config:

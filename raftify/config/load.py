@@ -20,6 +20,15 @@ from raftify.compiled import COMPILED_DIR_VARIABLE, PURE_PYTHON_VARIABLE
 from raftify.errors import ConfigError
 from raftify.peers import InitialRole, Peer, Peers
 
+#: Variables of `raftify-cli`. A node can have them in its environment.
+ADDRESS_VARIABLE: Final = "RAFTIFY_ADDRESS"
+PROFILE_VARIABLE: Final = "RAFTIFY_PROFILE"
+_NO_SETTINGS: Final = (
+    PURE_PYTHON_VARIABLE,
+    COMPILED_DIR_VARIABLE,
+    ADDRESS_VARIABLE,
+    PROFILE_VARIABLE,
+)
 #: Separates a table from its setting in a variable name: RAFTIFY_RAFT_CONFIG__ELECTION_TICK.
 _TABLE_SEPARATOR: Final = "__"
 #: Variables that Kubernetes sets in every container for a service named like the prefix.
@@ -83,7 +92,7 @@ def read_environment(environment: Mapping[str, str], prefix: str) -> dict[str, A
         name = variable.removeprefix(prefix)
         if not variable.startswith(prefix) or _KUBERNETES_SERVICE.fullmatch(name):
             continue
-        if variable in {PURE_PYTHON_VARIABLE, COMPILED_DIR_VARIABLE}:
+        if variable in _NO_SETTINGS:
             continue
         *parents, setting = name.lower().split(_TABLE_SEPARATOR)
         table: Any = result

@@ -17,11 +17,12 @@ from raftify.node.applier import state_machine_payload
 from raftify.node.context import NodeContext
 from raftify.node.metrics import Metrics
 from raftify.node.raft_loop import RaftLoop
-from raftify.peers import Membership
+from raftify.peers import Membership, fingerprint
 from raftify.sessions import without_header
 from raftify.state_machine import AbstractLogEntry
 from raftify.storage.base import StableStorage
 from raftify.text import printable
+from raftify.version import VERSION
 
 #: A program's class of log entries, or a function from bytes to an object with a readable `str`.
 EntryDecoder: TypeAlias = type[AbstractLogEntry] | Callable[[bytes], object]
@@ -48,6 +49,8 @@ def describe_node(
     return {
         "node_id": state.node_id,
         "cluster_id": state.identity.cluster_id,
+        "cluster_fingerprint": fingerprint(state.cluster_uid),
+        "version": VERSION,
         "address": state.address,
         "running_state": str(state.running),
         "role": raft.role.name.lower(),
@@ -66,6 +69,8 @@ def describe_node(
         "election_elapsed": raft.election_elapsed,
         "randomized_election_timeout": raft.randomized_election_timeout,
         "membership": describe_membership(state.membership),
+        "joining": [peer.node_id for peer in state.membership.peers.values() if peer.is_joining],
+        "data_bytes": loop.quota.data_bytes(),
         "progress": _progress(raw),
         "waiting": {
             "proposals": len(loop.requests.proposals),

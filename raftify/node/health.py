@@ -65,6 +65,22 @@ class HealthMonitor:
         #: The last delay of the event loop in seconds, and when it ended.
         self._delay, self._delay_end = 0.0, float("-inf")
         self._reports: dict[str, _Report] = {}
+        #: The text and the start of each current problem, by its kind.
+        self._problems: dict[str, tuple[str, float]] = {}
+
+    def describe(self, now: float) -> dict[str, object]:
+        """Return the problems and the contacts with their ages, for `describe_node`."""
+        state = self._state
+        return {
+            "problems": [
+                {"kind": kind, "text": text, "seconds": now - start}
+                for kind, (text, start) in self._problems.items()
+            ],
+            "without_leader_seconds": None if state.leader_id else now - (self._last_leader or now),
+            "last_contact_seconds": {
+                str(i): self._activity.last_contact_seconds(i, now) for i in state.membership.peers
+            },
+        }
 
     def on_tick(self) -> None:
         state, now = self._state, asyncio.get_running_loop().time()
@@ -80,44 +96,59 @@ class HealthMonitor:
         self._last_tick = now
         if now >= self._next_check:
             self._next_check = now + _CHECK_INTERVAL
-            found = self._find(now)
+            self._problems = self._find(now)
+            found = {kind: text for kind, (text, _) in self._problems.items()}
             state.problems = tuple(found.values())
             self._log(found, now)
 
-    def _find(self, now: float) -> dict[str, str]:
-        """Return a description of each current problem, by its kind."""
+    def _find(self, now: float) -> dict[str, tuple[str, float]]:
+        """Return a description and the start of each current problem, by its kind."""
         state, found = self._state, {}
         if now - self._delay_end < _KEEP_SECONDS:
             found["event loop"] = (
-                f"the event loop was blocked for {self._delay:.1f} s, and this node sent no "
-                "heartbeats meanwhile: the program made a blocking call on it, or the process was "
-                "paused. Run blocking calls with asyncio.to_thread"
+                (
+                    f"the event loop was blocked for {self._delay:.1f} s, and this node sent no "
+                    "heartbeats meanwhile: the program made a blocking call on it, or the "
+                    "process was paused. Run blocking calls with asyncio.to_thread"
+                ),
+                self._delay_end - self._delay,
             )
         name, seconds = self._runner.current_call(now)
         if index := self._runner.failed_index:
             found["state machine"] = (
-                f"entry {index} cannot be applied: {self._runner.failure_reason}"
+                f"entry {index} cannot be applied: {self._runner.failure_reason}",
+                self._first_seen("state machine", now),
             )
         elif seconds > _SLOW_CALL:
             found["state machine"] = (
-                f"`{name}` of the state machine has not returned for {seconds:.0f} s, and no entry "
-                "is applied meanwhile"
+                (
+                    f"`{name}` of the state machine has not returned for {seconds:.0f} s, and no "
+                    "entry is applied meanwhile"
+                ),
+                now - seconds,
             )
         if (stalled := self._disk_stalled_for(now)) > _SLOW_CALL:
-            found["disk"] = f"a write to the log has not finished for {stalled:.0f} s"
+            found["disk"] = (
+                f"a write to the log has not finished for {stalled:.0f} s",
+                now - stalled,
+            )
         if problem := self._quota_problem():
-            found["storage quota"] = problem
+            found["storage quota"] = problem, self._first_seen("storage quota", now)
         is_running = state.running is RunningState.RUNNING
         if is_running and state.membership.is_member(state.node_id):
             found |= self._problems_of_cluster(now)
         return found
 
-    def _problems_of_cluster(self, now: float) -> dict[str, str]:
-        state, found = self._state, dict[str, str]()
+    def _first_seen(self, kind: str, now: float) -> float:
+        return self._problems[kind][1] if kind in self._problems else now
+
+    def _problems_of_cluster(self, now: float) -> dict[str, tuple[str, float]]:
+        state, found = self._state, dict[str, tuple[str, float]]()
         without_leader = now - self._last_leader
         if without_leader > self._limit:
             found["leader"] = (
-                f"there has been no leader for {without_leader:.0f} s, so no write is possible"
+                f"there has been no leader for {without_leader:.0f} s, so no write is possible",
+                self._last_leader,
             )
         if not state.is_leader and "leader" not in found:
             self._known_since = {}
@@ -130,7 +161,8 @@ class HealthMonitor:
             silent = silent if contact is None else min(silent, contact)
             if node_id != state.node_id and silent > self._limit:
                 found[f"node {node_id}"] = (
-                    f"node {node_id} at {peer.address} has not responded for {silent:.0f} s"
+                    f"node {node_id} at {peer.address} has not responded for {silent:.0f} s",
+                    now - silent,
                 )
         return found
 

@@ -49,6 +49,7 @@ from raftify.node.tasks import (
     cancel_and_wait,
     run_shielded,
 )
+from raftify.node.timeline import NodeTimeline
 from raftify.peers import DiscoveryAnswer
 from raftify.records import StateCommand
 from raftify.state_machine import Machine_co
@@ -124,6 +125,7 @@ class RaftNode(Generic[Machine_co]):
         self._health = HealthMonitor(
             self.context, self._runner, loop.writer.stalled_for, loop.quota.problem
         )
+        self._timeline = NodeTimeline(self.context)
         self._last_report: dict[str, object] = {}
         self._rejection: RaftifyError | None = None
         self._quit_before_run = False
@@ -181,7 +183,9 @@ class RaftNode(Generic[Machine_co]):
         return self._last_report or self._describe() | {"last_entries": last_entries(self.storage)}
 
     def _describe(self) -> dict[str, object]:
-        return describe_node(self.context, self.raft_loop, self.state_machine, self.metrics.read())
+        now = self.state.loop.time() if self.state.loop else 0.0
+        node = describe_node(self.context, self.raft_loop, self.state_machine, self.metrics.read())
+        return node | self._health.describe(now) | self._timeline.describe(now)
 
     def connect(
         self, address: str, config: Config, *, cluster_id: str = "", to_id: int = 0
@@ -309,6 +313,7 @@ class RaftNode(Generic[Machine_co]):
             self.raft_loop.clock.on_tick,
             self.api.state_comparison.on_tick,
             self._health.on_tick,
+            self._timeline.on_tick,
         )
         coroutines: dict[str, Coroutine[object, object, None]] = {
             "core": self.raft_loop.run(),

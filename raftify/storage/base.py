@@ -181,6 +181,10 @@ class StableStorage(ABC):
         """
         return None
 
+    def snapshot_time(self) -> float | None:
+        """Return the Unix time at which the latest snapshot was written, or None if unknown."""
+        return None
+
     def was_copied(self) -> bool:
         """Return True if the log was copied or restored from a backup, or if it is invalid.
 

@@ -204,6 +204,13 @@ class RecordStorage(StableStorage):
     def space_check(self) -> Callable[[], StorageSpace] | None:
         return self._env.space if isinstance(self._env, MeasuredEnvironment) else None
 
+    def snapshot_time(self) -> float | None:
+        file_id = decode_descriptor(self.latest_snapshot()).file_id
+        try:
+            return self._files.path_of(file_id).stat().st_mtime if file_id else None
+        except OSError:
+            return None
+
     def was_copied(self) -> bool:
         return self._was_copied
 

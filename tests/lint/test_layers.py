@@ -16,7 +16,7 @@ PACKAGE = ROOT / "raftify"
 
 #: The layers, lowest first. Packages in the same layer must not import each other.
 LAYERS: list[set[str]] = [
-    {"compiled", "subprocess_env", "text"},
+    {"compiled", "subprocess_env", "text", "version"},
     {"errors", "event_loop", "fork"},
     {"core"},
     {"wire"},
@@ -28,6 +28,7 @@ LAYERS: list[set[str]] = [
     {"raft"},
     {"model"},
     {"coordination"},
+    {"console"},
     {"blocking"},
     {"cli", "testing"},
 ]
@@ -36,9 +37,9 @@ USERS = {
     "grpc": {"transport", "client", "wire"},
     "google": {"wire"},
     "cryptography": {"transport"},
-    "aiohttp": {"coordination"},
+    "aiohttp": {"coordination", "console"},
     "lmdb": {"storage"},
-    "msgspec": {"model", "coordination", "testing"},
+    "msgspec": {"model", "coordination", "console", "testing"},
     "hypothesis": {"testing"},
     "rocksdict": {"storage"},
     "pytest": {"testing"},

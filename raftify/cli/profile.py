@@ -1,0 +1,81 @@
+"""Defaults for ADDR and the connection, from the environment and the profile file."""
+
+from __future__ import annotations
+
+import argparse
+import os
+import re
+from pathlib import Path
+from typing import Any, Final
+
+from raftify.config.load import ADDRESS_VARIABLE, PROFILE_VARIABLE, read_toml
+from raftify.errors import ConfigError
+from raftify.text import printable
+
+_PATHS: Final = ("certs", "ca_cert", "cert", "key")
+_KEYS: Final = ("address", "cluster_id", "server_name", *_PATHS)
+_DEFAULT_PROFILE: Final = "raftify/profile.toml"
+_ADDRESSES: Final = re.compile(r"[^=/]*:\d+(,.*)?")
+
+
+def _read_profile() -> dict[str, Any]:
+    chosen = os.environ.get(PROFILE_VARIABLE)
+    path = _expand(
+        chosen or f"{os.environ.get('XDG_CONFIG_HOME') or '~/.config'}/{_DEFAULT_PROFILE}"
+    )
+    if not chosen and not os.access(path, os.F_OK):
+        return {}
+    profile = read_toml(path)
+    for key, value in profile.items():
+        if key not in _KEYS:
+            raise ConfigError(f"{path}: unknown setting {key!r}: use {', '.join(_KEYS)}")
+        if not isinstance(value, str) or not value:
+            raise ConfigError(f"{path}: {key} must be a string that is not empty")
+    return profile | {key: path.parent / _expand(profile[key]) for key in _PATHS if key in profile}
+
+
+def _expand(path: str) -> Path:
+    return Path(os.path.expanduser(path))  # noqa: PTH111 - pathlib fails for a user without a home
+
+
+class ProfileParser(argparse.ArgumentParser):
+    """Inserts the default address if a command of `add_address` has no ADDR.
+
+    With `nargs="?"`, argparse would read the 3 in `member remove 3 4` as the address.
+    """
+
+    def parse_known_args(self, args: Any = None, namespace: Any = None) -> Any:
+        single = self.get_default("single_address")
+        if single is None or {"-h", "--help"} & set(args):
+            return super().parse_known_args(args, namespace)
+        try:
+            profile = _read_profile()
+        except ConfigError as error:
+            self.error(printable(str(error)))
+        default = os.environ.get(ADDRESS_VARIABLE) or profile.get("address")
+        at = self._first_positional(args)
+        has_others = len(self._get_positional_actions()) > 1
+        if at == len(args) or (has_others and not _ADDRESSES.fullmatch(args[at])):
+            if not default:
+                found = f" (the address {args[at]!r} would need a port)" if args[at:] else ""
+                self.error(
+                    f"required: ADDR{found}. Pass host:port, set {ADDRESS_VARIABLE}, or write "
+                    f'address = "host:port" into ~/.config/{_DEFAULT_PROFILE}'
+                )
+            args = [*args[:at], default.split(",")[0] if single else default, *args[at:]]
+        parsed, rest = super().parse_known_args(args, namespace)
+        has_certificates = any(getattr(parsed, key) for key in _PATHS)
+        for key in profile.keys() - {"address", *(_PATHS if has_certificates else ())}:
+            setattr(parsed, key, getattr(parsed, key) or profile[key])
+        return parsed, rest
+
+    def _first_positional(self, args: list[str]) -> int:
+        at, options = 0, self._option_string_actions
+        while at < len(args) and args[at].startswith("-"):
+            if args[at] == "--":
+                return at + 1
+            has_value = any(n.startswith(args[at]) and o.nargs != 0 for n, o in options.items())
+            if has_value and at + 1 == len(args):
+                self.error(f"argument {args[at]}: expected one argument")
+            at += 2 if has_value else 1
+        return at

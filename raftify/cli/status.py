@@ -1,0 +1,147 @@
+"""`raftify-cli status` and `console`: the state of a whole cluster."""
+
+from __future__ import annotations
+
+import argparse
+import asyncio
+import sys
+import time
+from dataclasses import asdict
+from typing import TYPE_CHECKING, Final
+
+from rich import box
+from rich.console import Console
+from rich.table import Table
+from rich.text import Text
+
+from raftify.cli.format import Decoders
+from raftify.cli.options import Commands, add_address, add_command, open_poller, positive_seconds
+from raftify.cli.output import format_bytes, make_console, print_json
+
+if TYPE_CHECKING:
+    from raftify.console.status import ClusterProblem, ClusterStatus, MemberStatus
+
+_EPILOG: Final = """\
+exit codes:
+  0  healthy
+  1  the cluster has a leader, and a problem
+  2  invalid usage or arguments
+  3  no leader answers
+"""
+_COLUMNS: Final = (
+    "id", "address", "role", "term", "contact", "log", "applied", "lag", "data", "snapshot",
+    "version", "cert",
+)  # fmt: skip
+
+
+def add_status(commands: Commands) -> None:
+    status = add_command(
+        commands,
+        "status",
+        "show whether the cluster is healthy, and the state of all members",
+        _status,
+        details="It asks all members in parallel. --timeout applies to each of them.",
+    )
+    status.epilog = _EPILOG
+    add_address(status, timeout=1.0)
+    mode = status.add_mutually_exclusive_group()
+    mode.add_argument("--watch", action="store_true", help="update each second, until Ctrl-C")
+    mode.add_argument(
+        "--wait",
+        type=positive_seconds,
+        default=0,
+        metavar="SECONDS",
+        help="wait at most this long until the cluster is healthy",
+    )
+
+
+def _status(arguments: argparse.Namespace, _decoders: Decoders) -> int:
+    status = asyncio.run(_observe(arguments))
+    return 0 if status.healthy else 1 if status.leader_id else 3
+
+
+async def _observe(arguments: argparse.Namespace) -> ClusterStatus:
+    console, deadline = make_console(), time.monotonic() + arguments.wait
+    async with open_poller(arguments, arguments.addresses, arguments.timeout) as poller:
+        announced = set()
+        while not (status := await poller.status()).healthy and time.monotonic() < deadline:
+            first = status.problems[0]
+            if sys.stderr.isatty() and (first.kind, first.node_id) not in announced:
+                announced.add((first.kind, first.node_id))
+                print(f"waiting: {first.text}", file=sys.stderr)
+            await asyncio.sleep(0.1)
+        while True:
+            if arguments.raw:
+                print_json(asdict(status))
+            else:
+                with console:  # one write, so that the screen does not flicker
+                    if arguments.watch:
+                        console.clear()
+                    show_status(console, status)
+            if not arguments.watch:
+                return status
+            sys.stdout.flush()
+            await asyncio.sleep(1)
+            status = await poller.status()
+
+
+def show_status(console: Console, status: ClusterStatus) -> None:
+    """Print "healthy" or the problems, the table, and why members do not answer."""
+    if status.healthy:
+        text = f": node {status.leader_id} is the leader, and all members have caught up"
+        console.print(Text.assemble(("healthy", "bold green"), text), soft_wrap=True)
+    for problem in status.problems:
+        label = ("warning", "bold yellow") if problem.is_warning else ("problem", "bold red")
+        console.print(Text.assemble(label, f": {problem.text}{_since(problem)}"), soft_wrap=True)
+    if not status.members:
+        return
+    table = Table(box=box.SIMPLE_HEAD, pad_edge=False, collapse_padding=True)
+    for name in _COLUMNS:
+        table.add_column(name, justify="left" if name in ("address", "role") else "right")
+    for member in status.members:
+        style = "red" if member.error else "bold" if member.node_id == status.leader_id else ""
+        table.add_row(*("-" if c is None else str(c) for c in _cells(member)), style=style)
+    # A narrow terminal wraps the lines. rich would cut the numbers.
+    unlimited = console.options.update_width(10_000)
+    if console.is_terminal and console.measure(table, options=unlimited).maximum > console.width:
+        table.padding = (0, 0, 0, 0)
+    table.width = console.measure(table, options=unlimited).maximum
+    console.print(table, crop=False)
+    for member in status.members:
+        if member.error:
+            console.print(f"node {member.node_id}: {member.error}", style="dim", soft_wrap=True)
+
+
+def _cells(member: MemberStatus) -> tuple[object, ...]:
+    days = member.certificate_days_left
+    return (
+        member.node_id,
+        member.address,
+        member.role,
+        member.term,
+        _duration(member.last_contact_seconds),
+        member.last_index,
+        member.applied,
+        member.lag,
+        None if member.data_bytes is None else format_bytes(member.data_bytes),
+        _duration(member.snapshot_age_seconds),
+        member.version,
+        None if days is None else "expired" if days < 0 else _duration(days * 86400),
+    )
+
+
+def _since(problem: ClusterProblem) -> str:
+    if problem.seconds is None:
+        return "" if problem.is_warning else " (start unknown)"
+    pattern = "%H:%M:%S %Z" if problem.seconds < 43200 else "%Y-%m-%d %H:%M %Z"
+    start = time.strftime(pattern, time.localtime(time.time() - problem.seconds))
+    return f" (since {start}, {_duration(problem.seconds)} ago)"
+
+
+def _duration(seconds: float | None) -> str | None:
+    if seconds is None:
+        return None
+    for size, unit in ((86400, "d"), (3600, "h"), (60, "min"), (1, "s")):
+        if seconds >= 2 * size:
+            return f"{seconds // size:.0f} {unit}"
+    return f"{seconds:.1f} s"

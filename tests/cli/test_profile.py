@@ -1,0 +1,67 @@
+"""The sources of ADDR and of the connection settings."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import pytest
+
+from raftify import Config
+from raftify.cli.main import main, make_parser
+
+
+@pytest.fixture
+def profile(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
+    monkeypatch.setenv("XDG_CONFIG_HOME", str(tmp_path))
+    monkeypatch.delenv("RAFTIFY_PROFILE")
+    path = tmp_path / "raftify/profile.toml"
+    path.parent.mkdir()
+    path.write_text('address = "a:1,b:1"\ncerts = "admin"\ncluster_id = "bank"')
+    return path
+
+
+@pytest.mark.parametrize(
+    ("command", "expected"),
+    [
+        ("status --wait 5", {"wait": 5, "cluster_id": "bank"}),
+        ("status --cluster-id x:1 --ca-cert ca", {"cluster_id": "x:1", "certs": None}),
+        ("status --json c:1", {"addresses": ["c:1"]}),
+        ("status typo", {"addresses": ["typo"]}),
+        ("member remove 3 4", {"ids": [3, 4]}),
+        ("member remove --time 9 --force 3", {"ids": [3], "timeout": 9}),
+        ("member remove [::1]:1 --force 3", {"addresses": ["[::1]:1"], "ids": [3]}),
+        ("member add-learner 4=d:1", {}),
+        ("member block -- alpha", {"names": ["alpha"]}),
+        ("transfer --timeout=3 2", {"to": 2}),
+        ("transfer", {"to": None}),
+        ("describe node", {"addresses": ["a:1"]}),
+    ],
+)
+def test_the_address_is_optional(profile: Path, command: str, expected: dict[str, object]) -> None:
+    expected = {"addresses": ["a:1", "b:1"], "certs": profile.parent / "admin"} | expected
+    parsed = vars(make_parser().parse_args(command.split()))
+    assert {key: parsed[key] for key in expected} == expected
+
+
+def test_the_environment_takes_precedence(profile: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("RAFTIFY_ADDRESS", "e:1")
+    monkeypatch.setenv("RAFTIFY_PROFILE", str(profile.rename(profile.with_name("other.toml"))))
+    parsed = make_parser().parse_args(["status"])
+    assert (parsed.addresses, parsed.cluster_id) == (["e:1"], "bank")
+    assert Config.load() == Config()
+
+
+@pytest.mark.parametrize(
+    ("text", "message"),
+    [
+        ("", "set RAFTIFY_ADDRESS"),
+        ("adress = 1", "unknown setting"),
+        ("key = 1", "must be a string"),
+        ("[", "TOML"),
+    ],
+)
+def test_errors(profile: Path, capsys: pytest.CaptureFixture[str], text: str, message: str) -> None:
+    profile.write_text(text)
+    assert main(["member", "remove", "3"]) == 2
+    assert message in capsys.readouterr().err
+    assert main(["status", "--help"]) == 0
