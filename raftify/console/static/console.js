@@ -1,0 +1,184 @@
+// Shows the messages of app.py. Text from nodes is not trusted: write it only with textContent.
+
+const HISTORY_SECONDS = 300;
+const SILENCE_MS = 900;
+const RECONNECT_MS = 1000;
+const INDEXES = ["compacted_index", "applied", "committed", "last_index"];
+const SYMBOLS = { healthy: "✓", problem: "!", offline: "?", paused: "‖" };
+
+const $ = (id) => document.getElementById(id);
+const copyOf = (id) => $(id).content.firstElementChild.cloneNode(true);
+const capitalize = (text) => text.charAt(0).toUpperCase() + text.slice(1);
+const number = (value) => value?.toLocaleString("en", { maximumFractionDigits: value < 100 ? 1 : 0 }) ?? "–";
+
+let points = [];
+let previous = null;
+let clockOffset = Infinity; // the browser's time minus the server's, in seconds
+let paused = false;
+let silence;
+
+function duration(seconds) {
+  if (seconds === null) return "–";
+  const [size, unit] = [[86400, "d"], [3600, "h"], [60, "min"]].find(([s]) => seconds >= 2 * s) ?? [1, "s"];
+  return `${Math.floor(seconds / size)} ${unit}`;
+}
+
+function bytes(size) {
+  if (size === null) return "–";
+  const power = Math.min(Math.floor(Math.log2(size || 1) / 10), 4);
+  return `${number(size / 1024 ** power)} ${["B", "KiB", "MiB", "GiB", "TiB"][power]}`;
+}
+
+function clock(time) {
+  const date = new Date((time + clockOffset) * 1000);
+  return date.toDateString() === new Date().toDateString() ? date.toLocaleTimeString() : date.toLocaleString();
+}
+
+// Unchanged text is not replaced, so that a selection and a screen reader keep their position.
+function setText(element, text) {
+  if (element.textContent !== text) element.textContent = text;
+}
+
+function fill(element, values) {
+  for (const field of element.querySelectorAll("[data-text]")) setText(field, values[field.dataset.text] ?? "");
+}
+
+function showList(id, items) {
+  const list = $(id);
+  while (list.children.length > items.length) list.lastChild.remove();
+  return items.map((item, i) => {
+    const row = list.children[i] ?? list.appendChild(copyOf(`${id}-item`));
+    row.dataset.kind = item.kind;
+    fill(row, item);
+    return row;
+  });
+}
+
+function showSummary(state, headline, detail, problems = []) {
+  document.body.dataset.state = state;
+  setText(document.querySelector("title"), `${headline} · raftify`);
+  setText($("symbol"), SYMBOLS[state]);
+  setText($("headline"), headline);
+  setText($("detail"), detail);
+  showList("problems", problems);
+}
+
+function showStatus({ healthy, leader_id, problems }, time) {
+  const items = problems.map(({ kind, text, seconds, is_warning }) => ({
+    kind,
+    text: is_warning ? `Warning: ${text}` : capitalize(text),
+    since: seconds === null ? "" : `since ${clock(time - seconds)}, ${duration(seconds)} ago`,
+  }));
+  if (healthy) {
+    showSummary("healthy", "Healthy", `Node ${leader_id} is the leader, and all members have caught up.`, items);
+    return;
+  }
+  const count = problems.filter((problem) => !problem.is_warning).length;
+  showSummary("problem", leader_id ? `${count} problem${count > 1 ? "s" : ""}` : "No leader answers", "", items);
+}
+
+function showMembers(members) {
+  // The bars omit most of the compacted entries. Otherwise a long history would hide the log.
+  const known = members.filter((member) => member.error === null);
+  const end = Math.max(1, ...known.map((member) => member.last_index));
+  const compacted = Math.min(end, ...known.map((member) => member.compacted_index));
+  const start = Math.max(0, compacted - Math.ceil((end - compacted + 1) / 4));
+  setText($("scale"), known.length ? `The bars show the log from index ${number(start)} to ${number(end)}` : "");
+  const rows = showList("members", members.map((member) => ({
+    ...member,
+    ...Object.fromEntries([...INDEXES, "lag", "term"].map((key) => [key, number(member[key])])),
+    kind: member.role,
+    title: `Node ${member.node_id}`,
+    address: [...new Set([member.name, member.address])].filter(Boolean).join(" · "),
+    data: bytes(member.data_bytes),
+    snapshot: duration(member.snapshot_age_seconds),
+  })));
+  rows.forEach((row, i) => {
+    for (const part of row.querySelectorAll(".bar i")) {
+      const share = (members[i][part.className] - start) / (end - start);
+      part.style.width = `${100 * Math.min(Math.max(share, 0), 1)}%`;
+    }
+  });
+}
+
+// Adds a point each second. The counters of different leaders cannot be compared.
+function addSample(sample, time) {
+  if (sample && sample.term === previous?.term) {
+    const seconds = sample.time - previous.time;
+    if (seconds < 0.9) return;
+    const count = sample.latency?.count - previous.latency?.count;
+    points.push({
+      time,
+      throughput: Math.max(sample.committed - previous.committed, 0) / seconds,
+      latency: count > 0 ? (1000 * (sample.latency.sum - previous.latency.sum)) / count : undefined,
+    });
+  } else if (previous) {
+    points.push({ time });
+  }
+  previous = sample;
+  points = points.filter((point) => point.time > time - HISTORY_SECONDS);
+}
+
+function showPlot(id, time) {
+  const plot = $(id).querySelector(".plot") ?? $(id).appendChild(copyOf("plot"));
+  const span = Math.max(30, time - (points[0]?.time ?? time));
+  const highest = Math.max(0, ...points.map((point) => point[id] ?? 0));
+  const power = 10 ** Math.floor(Math.log10(Math.max(highest, 1)));
+  const top = power * [1, 2, 4, 6, 8, 10].find((step) => step * power >= highest);
+  const runs = [[]];
+  for (const point of points) {
+    if (point[id] === undefined) runs.push([]);
+    else runs.at(-1).push([100 - (100 * (time - point.time)) / span, 100 - (100 * point[id]) / top]);
+  }
+  const path = (end) => runs.filter((run) => run.length).map((run) => `M${run.join("L")}${end(run)}`).join("");
+  plot.querySelector(".line").setAttribute("d", path(() => "h0"));
+  plot.querySelector(".area").setAttribute("d", path((run) => `V100H${run[0][0]}Z`));
+  plot.ariaLabel = `Plot of the last ${duration(span)}. The highest value is ${number(highest)}.`;
+  fill(plot, { top: number(top), middle: number(top / 2), start: `${duration(span)} ago` });
+  setText($(id).querySelector("strong"), number(points.at(-1)?.[id]));
+}
+
+function showOffline() {
+  if (paused) return;
+  showSummary("offline", "No connection", `The server of this page, ${location.host}, does not answer. The values below are old.`);
+}
+
+function onMessage({ data }) {
+  const { time, status, events, sample } = JSON.parse(data);
+  clearTimeout(silence);
+  silence = setTimeout(showOffline, SILENCE_MS);
+  const offset = Date.now() / 1000 - time;
+  if (Math.abs(offset - clockOffset) > 2) clockOffset = offset;
+  addSample(sample, time);
+  if (paused) return;
+  setText($("cluster"), status.cluster_id && `cluster ${status.cluster_id}`);
+  showStatus(status, time);
+  showMembers(status.members);
+  showList("events", events.reverse().map(([at, kind, text]) => ({ kind, text: capitalize(text), time: clock(at) })));
+  showPlot("throughput", time);
+  showPlot("latency", time);
+}
+
+function connect() {
+  const socket = new WebSocket(new URL("live", location.href).href.replace(/^http/, "ws"));
+  socket.onmessage = onMessage;
+  socket.onclose = () => {
+    [points, previous] = [[], null]; // the next server can have another clock
+    showOffline();
+    setTimeout(connect, RECONNECT_MS);
+  };
+}
+
+$("pause").onclick = () => {
+  paused = !paused;
+  setText($("pause"), paused ? "Resume" : "Pause");
+  clearTimeout(silence);
+  if (paused) showSummary("paused", "Paused", `The values below are from ${new Date().toLocaleTimeString()}.`);
+  else silence = setTimeout(showOffline, SILENCE_MS);
+};
+$("theme").onclick = () => {
+  const { style } = document.documentElement;
+  const opposite = matchMedia("(prefers-color-scheme: dark)").matches ? "light" : "dark";
+  style.colorScheme = style.colorScheme ? "" : opposite;
+};
+connect();
