@@ -36,7 +36,7 @@ USERS = {
     "grpc": {"transport", "client", "wire"},
     "google": {"wire"},
     "cryptography": {"transport"},
-    "aiohttp": {"coordination"},
+    "aiohttp": {"transport", "coordination", "console"},
     "lmdb": {"storage"},
     "msgspec": {"model", "coordination", "testing"},
     "hypothesis": {"testing"},

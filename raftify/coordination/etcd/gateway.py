@@ -4,29 +4,24 @@ from __future__ import annotations
 
 import asyncio
 import json
-import logging
-import socket
 import ssl
-from collections.abc import AsyncIterator
-from contextlib import AsyncExitStack, asynccontextmanager, suppress
+from contextlib import AbstractAsyncContextManager, suppress
 from functools import partial
 from typing import Final
 
 from aiohttp import web
 from aiohttp.http import HttpProcessingError
 
-from raftify.config import Config
 from raftify.coordination.etcd.call import GATEWAY, MAX_FIELDS, VERSION, EtcdMember
 from raftify.coordination.etcd.methods import METHODS, UNSUPPORTED
 from raftify.coordination.operations import MAX_REQUEST_BYTES
-from raftify.errors import ConfigError, MalformedMessage, PermissionDenied, RaftifyError
+from raftify.errors import MalformedMessage, PermissionDenied, RaftifyError
 from raftify.peers import Address
 from raftify.transport.admission import read_single
 from raftify.transport.channel import max_connections
-from raftify.transport.grpc_transport import resolve_own_address
-from raftify.transport.rpc_errors import settle, status_of
+from raftify.transport.http_listener import listen, server_options
+from raftify.transport.rpc_errors import status_of
 from raftify.transport.services import StatusCode, StatusError
-from raftify.transport.tls import server_context
 from raftify.wire.json_mapping import from_json, to_json
 
 _METHODS: Final = {f"/v3/{method.url}": method for method in METHODS} | {
@@ -37,73 +32,14 @@ _HTTP_STATUS: Final = {3: 400, 4: 504, 5: 404, 7: 403, 8: 429, 9: 400, 11: 400, 
 #: Larger responses are converted on a thread.
 _MAX_INLINE_BYTES: Final = 64 << 10
 #: Seconds, as for gRPC.
-_HANDSHAKE_TIMEOUT: Final = 10.0
 _IDLE_TIMEOUT: Final = 120.0
-_GRACE: Final = 0.5
 
 
-@asynccontextmanager
-async def serve_gateway(member: EtcdMember, address: Address) -> AsyncIterator[None]:
+def serve_gateway(member: EtcdMember, address: Address) -> AbstractAsyncContextManager[None]:
     """Listen on `address` inside the block. Raises ConfigError or AddressInUse."""
-    # aiohttp logs a traceback for each invalid request. The router logs the errors of calls.
-    logger = logging.getLogger("raftify.gateway.http")
-    logger.setLevel(logger.level or logging.CRITICAL)
-    server = web.Server(
-        partial(_handle, member), handler_cancellation=True, logger=logger, access_log=None,
-        keepalive_timeout=_IDLE_TIMEOUT, auto_decompress=False, max_headers=32, max_field_size=2048,
-    )  # fmt: skip
-    async with AsyncExitStack() as stack:
-        stack.push_async_callback(_close, server)
-        try:
-            for own in map(Address, dict.fromkeys(await resolve_own_address(address))):
-                family = socket.AF_INET6 if ":" in own.host else socket.AF_INET
-                listener = socket.create_server((own.host.strip("[]"), own.port), family=family)
-                stack.enter_context(listener).settimeout(0)
-                accepting = asyncio.create_task(_accept(listener, server, member.config))
-                stack.push_async_callback(settle, accepting)
-        except OSError as error:
-            raise ConfigError(f"the gateway cannot listen on {address}: {error}") from error
-        yield
-
-
-async def _close(server: web.Server) -> None:
-    transports = [each.transport for each in server.connections if each.transport]
-    server.pre_shutdown()
-    await server.shutdown(_GRACE)
-    for transport in transports:
-        transport.abort()  # `close` waits for a client that does not read
-
-
-async def _accept(listener: socket.socket, server: web.Server, config: Config) -> None:
-    """Accept connections. The server of asyncio can neither limit them nor reload certificates."""
-    loop, handshakes = asyncio.get_running_loop(), set[asyncio.Task[None]]()
-
-    async def connect(client: socket.socket) -> None:
-        try:
-            client.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-            context = server_context(config.tls) if config.tls else None
-            timeout = _HANDSHAKE_TIMEOUT if context else None
-            await loop.connect_accepted_socket(
-                server, client, ssl=context, ssl_handshake_timeout=timeout
-            )
-        except OSError:
-            client.close()
-
-    try:
-        while True:
-            try:
-                client, _ = await loop.sock_accept(listener)
-            except OSError:  # for example, too many open files
-                await asyncio.sleep(_GRACE)
-                continue
-            if len(handshakes) + len(server.connections) < max_connections(config):
-                handshakes.add(task := asyncio.create_task(connect(client)))
-                task.add_done_callback(handshakes.discard)
-            else:
-                client.close()
-            await asyncio.sleep(0)  # `sock_accept` does not yield while connections wait
-    finally:
-        await settle(*handshakes)
+    options = server_options(idle_seconds=_IDLE_TIMEOUT)
+    server = web.Server(partial(_handle, member), max_headers=32, max_field_size=2048, **options)
+    return listen(server, address, member.config.tls, max_connections(member.config))
 
 
 class _HttpCall:
