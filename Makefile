@@ -40,7 +40,7 @@ PARALLEL := -n $(WORKERS) --dist loadfile --no-loadscope-reorder
 # time is spent on compiling this package. Therefore the bytecode is written to a separate folder.
 CACHED := PYTHONDONTWRITEBYTECODE= PYTHONPYCACHEPREFIX="$(CURDIR)/$(VENV)/bytecode"
 
-.PHONY: help setup demo test test-long test-unit test-compiled test-etcd-clients compile wheels golden lint check fix mutants sim sim-core sim-start sim-mutants protos bench bench-peers bench-scale bench-model bench-coordination bench-snapshots bench-core bench-sim bench-engine soak chaos cli release-check clean
+.PHONY: help setup demo test test-long test-unit test-compiled test-etcd-clients test-operations compile wheels golden lint check fix mutants sim sim-core sim-start sim-mutants protos bench bench-peers bench-scale bench-model bench-coordination bench-snapshots bench-core bench-sim bench-engine soak chaos cli release-check clean
 .DEFAULT_GOAL := help
 
 help: ## show this list
@@ -65,6 +65,9 @@ test-compiled: compile ## run selected tests with the compiled modules, and comp
 
 test-etcd-clients: $(DEV) build/patroni/bin/patroni ## run etcdctl, etcd's Go client and Patroni with faults; ARGS="--with-etcd" compares with etcd
 	$(CACHED) $(BIN)/python -m pytest tests/etcd_clients --timeout 600 $(ARGS)
+
+test-operations: $(DEV) ## check the console and the files in deploy/ with external programs, such as Chromium and Prometheus
+	$(CACHED) $(BIN)/python -m pytest tests/operations_tools --timeout 300 $(ARGS)
 
 build/patroni/bin/patroni:
 	$(PYTHON) -m venv build/patroni

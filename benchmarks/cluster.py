@@ -2,14 +2,17 @@
 
 from __future__ import annotations
 
+import asyncio
 import contextlib
 import itertools
 import pstats
+import statistics
 import sys
 import tempfile
 from collections.abc import Awaitable, Callable
 from functools import partial
 from typing import Any
+from urllib.request import ProxyHandler, build_opener
 
 import lmdb
 
@@ -18,10 +21,12 @@ from benchmarks.load import IN_FLIGHT, PAYLOAD, run_round
 from benchmarks.node import BATCH
 from benchmarks.results import Table
 from benchmarks.run import Run, create_parser
+from examples.children import free_ports
 
 #: Seconds. The first is the default of CPython.
 SWITCH_INTERVALS = (0.005, 0.001, 0.0001)
 WRITES, READS, BATCHES = "Writes", "Linearizable reads", "Batches"
+_HTTP = build_opener(ProxyHandler({}))
 _LOCAL_WRITES = (WRITES, "local, 1,024 in flight")
 _MANY, _LMDB = f"propose_many, {BATCH:,} entries", f"LMDB alone, {BATCH:,} per transaction"
 #: The table and the row of two rates, and the target for their ratio.
@@ -100,6 +105,34 @@ async def idle(run: Run, cluster: Cluster) -> None:
         run.results.table("CPU of an idle node").record(row, {"% of a core": percent})
 
 
+async def with_exporter(run: Run, cluster: Cluster, count: int, row: str) -> dict[str, float]:
+    ports = free_ports(3) if row == "on" else [0] * 3
+
+    async def scrape() -> None:
+        await asyncio.sleep(run.seconds / 2)
+        for port in filter(None, ports):
+            (await asyncio.to_thread(_HTTP.open, f"http://127.0.0.1:{port}/metrics")).close()
+
+    for node, port in zip(cluster.nodes.values(), ports, strict=True):
+        await node.call("export", port)
+    measuring = cluster.measure(cluster.leader, "write", count, run.seconds)
+    return (await asyncio.gather(measuring, scrape()))[0]
+
+
+async def exporter(run: Run, cluster: Cluster) -> None:
+    for count in (1, 1024):
+        table = run.results.table(
+            f"Prometheus exporter, {count:,} local writes in flight",
+            "Pairs in alternating order. Each node is scraped once during a measurement.",
+        )
+        for number in range(run.rounds):
+            for row in ("on", "off") if number % 2 else ("off", "on"):
+                table.record(row, await with_exporter(run, cluster, count, row))
+        pairs = zip(table.rows["on"][RATE], table.rows["off"][RATE], strict=True)
+        ratio = statistics.median(on / off for on, off in pairs)
+        run.results.add_target(f"exporter on / off, {count:,} in flight", ratio, 0.97)
+
+
 PARTS: dict[str, Callable[[Run, Cluster], Awaitable[None]]] = {
     "local": partial(writes, "local"),
     "client": partial(writes, "client"),
@@ -120,6 +153,10 @@ async def measure(run: Run) -> None:
         await other_reads(run, "leader with lease", lease_reads=True)
     if "coroutine" in run.arguments.only:
         await other_reads(run, "leader, query is a coroutine", async_query=True)
+    if "exporter" in run.arguments.only:
+        with run.part("exporter"):
+            async with run.cluster() as cluster:
+                await exporter(run, cluster)
     for name, (*cells, target) in RATIOS.items():
         with contextlib.suppress(KeyError):  # not selected
             rate, reference = (run.results.tables[title].median(row, RATE) for title, row in cells)
@@ -140,7 +177,10 @@ async def profile(run: Run) -> None:
 
 
 def main() -> int:
-    parser = create_parser("cluster", __doc__, [*PARTS, "lease", "coroutine"], seconds=1.2)
+    parser = create_parser(
+        "cluster", __doc__, [*PARTS, "lease", "coroutine", "exporter"], seconds=1.2
+    )
+    parser.set_defaults(only=[*PARTS, "lease", "coroutine"])  # the exporter needs more rounds
     parser.add_argument(
         "--profile", type=int, nargs="?", const=1024, metavar="IN_FLIGHT",
         help="only profile the leader, with this number of concurrent proposals (default: 1024)",

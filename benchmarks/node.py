@@ -9,6 +9,7 @@ from __future__ import annotations
 import cProfile
 import sys
 import threading
+from contextlib import AsyncExitStack
 from importlib.machinery import EXTENSION_SUFFIXES
 from typing import Self
 
@@ -76,6 +77,7 @@ class Commands:
 
     def __init__(self, raft: Raft[Counter]) -> None:
         self._raft = raft
+        self._exporter = AsyncExitStack()
 
     async def state(self) -> dict[str, object]:
         counter = self._raft.state_machine()
@@ -120,6 +122,14 @@ class Commands:
             stop.set()
             thread.join()
             sys.setswitchinterval(previous)
+
+    async def export(self, port: int) -> None:
+        """Serve the metrics on `port`. 0 turns the exporter off."""
+        await self._exporter.aclose()
+        if port:
+            from raftify import serve_http  # noqa: PLC0415  # other checkouts lack it
+
+            await self._exporter.enter_async_context(serve_http(self._raft, f"127.0.0.1:{port}"))
 
     async def write_with_profile(self, in_flight: int, seconds: float, path: str) -> Round:
         with cProfile.Profile() as profiler:

@@ -7,7 +7,7 @@ Layers, lowest first. A module imports only from lower layers:
 
     compiled, text
     errors, event_loop, fork
-    core
+    core, extras, latency
     wire
     peers, state_machine
     records, config, sessions
@@ -17,6 +17,8 @@ Layers, lowest first. A module imports only from lower layers:
     raft
     model
     coordination
+    metrics
+    console
     blocking
     cli, testing
 """
@@ -73,12 +75,14 @@ from raftify.storage import LmdbStorage, MemStorage, StableStorage
 _LAZY = {
     name: module
     for module, names in {
+        "console.server": ["serve_http"],
         "coordination.cluster": ["Cluster"],
         "coordination.leases": ["Lease"],
         "coordination.locks": ["Election", "Lock"],
         "coordination.maps": ["Event", "Item", "Map"],
         "coordination.queues": ["Job", "Queue"],
         "coordination.start": ["connect", "serve"],
+        "metrics.export": ["export_metrics"],
         "model.changes": ["Change"],
         "model.client": ["Client"],
         "model.node": ["Node"],
@@ -88,12 +92,14 @@ _LAZY = {
 }
 
 if TYPE_CHECKING:
+    from raftify.console.server import serve_http
     from raftify.coordination.cluster import Cluster
     from raftify.coordination.leases import Lease
     from raftify.coordination.locks import Election, Lock
     from raftify.coordination.maps import Event, Item, Map
     from raftify.coordination.queues import Job, Queue
     from raftify.coordination.start import connect, serve
+    from raftify.metrics.export import export_metrics
     from raftify.model.changes import Change
     from raftify.model.client import Client
     from raftify.model.node import Node
@@ -171,9 +177,11 @@ __all__ = [
     "connect",
     "context",
     "create_client",
+    "export_metrics",
     "migration",
     "new_event_loop",
     "query",
     "serve",
+    "serve_http",
     "tune_interpreter",
 ]

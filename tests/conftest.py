@@ -10,7 +10,7 @@ from hypothesis import HealthCheck, settings
 from raftify.compiled import COMPILED_DIR_VARIABLE, is_compiled
 
 # These tests need external programs. They run only if the command line names their folder.
-collect_ignore = ["etcd_clients"]
+collect_ignore = ["etcd_clients", "operations_tools"]
 
 # Config.load reads all variables RAFTIFY_* as settings, also in the programs that tests start.
 if "RAFTIFY_CONFORMANCE" in os.environ:

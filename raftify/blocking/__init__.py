@@ -22,6 +22,7 @@ from raftify.blocking import primitives
 from raftify.blocking.loop_thread import in_thread
 from raftify.blocking.wrappers import blocking_class, blocking_function, blocking_method
 from raftify.client import session
+from raftify.console import server
 from raftify.coordination import cluster, leases, locks, maps, queues
 from raftify.coordination import start as service
 from raftify.coordination.maps import Event, Item
@@ -51,6 +52,7 @@ __all__ = [
     "connect",
     "create_client",
     "serve",
+    "serve_http",
 ]
 
 
@@ -106,3 +108,4 @@ Queue = blocking_class(queues.Queue)
 create_client = blocking_function(client.create_client)
 connect = blocking_function(service.connect)
 serve = blocking_function(service.serve)
+serve_http = blocking_function(server.serve_http)

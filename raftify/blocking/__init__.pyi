@@ -54,6 +54,7 @@ __all__ = [
     "connect",
     "create_client",
     "serve",
+    "serve_http",
 ]
 
 class Client(Generic[S]):
@@ -361,7 +362,7 @@ class Wait:
     ) -> Metrics: ...
 
 class Cluster:
-    def __init__(self, backend: Backend) -> None: ...
+    def __init__(self, backend: Backend, member: object = None) -> None: ...
     def election(self, name: str, /, *, ttl: float = 10.0) -> Election: ...
     def lock(
         self, name: str, /, *, ttl: float = 10.0, count: int = 1, wait: float | None = None
@@ -449,3 +450,4 @@ def serve(
     gateway: str | None = None,
     **options: Any,
 ) -> Cluster: ...
+def serve_http(node: object, address: str, /) -> AbstractContextManager[None]: ...

@@ -8,7 +8,7 @@ import logging
 import os
 import signal
 import sys
-from contextlib import AsyncExitStack, suppress
+from contextlib import AsyncExitStack, nullcontext, suppress
 from typing import Any
 
 from raftify.cli.format import Decoders, import_callable
@@ -56,6 +56,7 @@ def add_serve(commands: Commands) -> None:
     add("--listen-address", metavar="HOST:PORT", help="if it differs from --address")
     add("--peer-address", metavar="HOST:PORT", help="a second port that serves only the members")
     add("--gateway", metavar="HOST:PORT", help="a port for the JSON form of the etcd API")
+    add("--http", metavar="HOST:PORT", help="a port for /healthz, /readyz and /metrics")
     levels = ("debug", "info", "warning", "error")
     add("--log-level", choices=levels, default="info", help="default: info")
 
@@ -77,6 +78,7 @@ def _serve(arguments: argparse.Namespace, _decoders: Decoders) -> None:
 
 async def _run_node(state: Any, config: Config, arguments: argparse.Namespace) -> None:
     # Other commands start faster without these modules.
+    from raftify.console.server import serve_http  # noqa: PLC0415
     from raftify.coordination.etcd.server import serve_etcd  # noqa: PLC0415
     from raftify.coordination.member import run_member  # noqa: PLC0415
     from raftify.model.node import Node  # noqa: PLC0415
@@ -99,7 +101,8 @@ async def _run_node(state: Any, config: Config, arguments: argparse.Namespace) -
         peer_address=arguments.peer_address,
         config=config,
     )
-    async with node, AsyncExitStack() as stack:
+    http = nullcontext() if arguments.http is None else serve_http(node, arguments.http)
+    async with http, node, AsyncExitStack() as stack:
         if arguments.state is None:
             hub = await stack.enter_async_context(run_member(node))
             await stack.enter_async_context(serve_etcd(node, hub, arguments.gateway))

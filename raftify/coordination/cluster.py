@@ -27,7 +27,8 @@ class Cluster:
         NodeStopped: a call was made outside the block.
     """
 
-    def __init__(self, backend: Backend) -> None:
+    def __init__(self, backend: Backend, member: object = None) -> None:
+        self._member = member
         self._backend = backend
         self._connection = Connection()
         self._block: Any = None

@@ -68,7 +68,7 @@ def serve(
 
     Args:
         address, cluster, data_dir, options: the arguments of `Node`.
-        gateway: `host:port` for the JSON form of the etcd API. It needs the extra `gateway`.
+        gateway: `host:port` for the JSON form of the etcd API. It needs the extra `http`.
 
     Raises:
         RaftifyError: in the block, if the node cannot start or fails; see `Node`.
@@ -80,4 +80,4 @@ def serve(
         async with node, run_member(node) as hub, serve_etcd(node, hub, gateway):
             yield node, hub
 
-    return Cluster(backend)
+    return Cluster(backend, node)

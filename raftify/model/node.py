@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import os
-from collections.abc import AsyncIterator, Iterable
+from collections.abc import AsyncIterator, Callable, Iterable
 from contextlib import AbstractAsyncContextManager, asynccontextmanager, nullcontext, suppress
 from functools import partial
 from types import TracebackType
@@ -71,6 +71,7 @@ class Node(LocalCaller[S]):
             listen_address=listen_address, peer_address=peer_address, config=self._config,
         )  # fmt: skip
         self._block: AbstractAsyncContextManager[None] | None = None
+        self._on_start: list[Callable[[], None]] = []
 
     async def __aenter__(self) -> Self:
         if self._origin._block is not None:
@@ -124,6 +125,8 @@ class Node(LocalCaller[S]):
         )
         async with opening as replica, self._open(replica) as raft:
             self._attach(raft, logger)
+            for callback in self._on_start.copy():
+                callback()
             watching = asyncio.create_task(self._end_watches_at_stop())
             try:
                 yield

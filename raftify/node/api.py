@@ -96,6 +96,7 @@ class NodeService:
         self._snapshots = snapshots
         self._runner = runner
         self._answer = answer
+        self._latencies = context.latencies
         self._report = report
         self._executor = RaftLoopExecutor(
             context.state, context.raw, context.queue, loop.not_leader
@@ -574,6 +575,7 @@ class NodeService:
     # -- inspection -------------------------------------------------------------------------
 
     async def debug_node(self, *, timeout: float) -> str:
+        self._latencies.on_debug_call()
         return json.dumps(self._report())
 
     async def read_state(self, *, timeout: float) -> bytes:

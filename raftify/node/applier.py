@@ -19,6 +19,7 @@ from raftify.errors import (
     StateMachineError,
     StorageError,
 )
+from raftify.latency import Latencies
 from raftify.node.state_machine_runner import StateMachineRunner
 from raftify.records import SkipEntry, SnapshotDescriptor, StateCommand
 from raftify.storage.base import StableStorage
@@ -59,7 +60,9 @@ class Applier:
         on_command: Callable[[int, StateCommand], Awaitable[None]],
         on_failed: Callable[[int], Awaitable[None]],
         logger: logging.Logger,
+        latencies: Latencies,
     ) -> None:
+        self._latencies = latencies
         self._storage = storage
         self._runner = runner
         self._on_applied = on_applied
@@ -237,6 +240,7 @@ class Applier:
             else entry.data or None
             for entry in entries
         ]
+        start = asyncio.get_running_loop().time() if self._latencies.is_on else None
         try:
             results = await self._runner.apply(low, payloads)
         except StateMachineError as error:
@@ -249,6 +253,8 @@ class Applier:
                 "with their existing data",
                 index=error.index,
             ) from error.__cause__
+        if start is not None:
+            self._latencies.apply.observe_since(start)
         if len(results) < len(entries):
             entries, rest = entries[: len(results)], entries[len(results) :]
             self._put_back(rest)

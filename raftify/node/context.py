@@ -10,6 +10,7 @@ from typing import Final
 
 from raftify.config import Config
 from raftify.core.raw_node import RawNode
+from raftify.latency import Latencies
 from raftify.node.loop_queue import RaftLoopQueue
 from raftify.node.state import NodeState, PeerActivity
 from raftify.node.tasks import BackgroundTasks, Executors
@@ -130,6 +131,7 @@ class NodeContext:
     activity: PeerActivity
     executors: Executors
     background: BackgroundTasks
+    latencies: Latencies
     logger: logging.Logger
     #: Returns the seconds since the Unix epoch.
     wall_clock: Callable[[], float]

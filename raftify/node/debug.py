@@ -72,6 +72,7 @@ def describe_node(
             "reads": len(loop.requests.reads),
             "conf_changes": len(loop.conf_changes.waiters),
         },
+        "latency": context.latencies.totals(),
         "queue": len(context.queue),
         "state_machine": type(state_machine).__name__,
         "metrics": describe_metrics(metrics),

@@ -84,6 +84,9 @@ class HealthMonitor:
             state.problems = tuple(found.values())
             self._log(found, now)
 
+    def has_problem(self, kind: str) -> bool:
+        return kind in self._reports
+
     def _find(self, now: float) -> dict[str, str]:
         """Return a description of each current problem, by its kind."""
         state, found = self._state, {}

@@ -10,6 +10,7 @@ from typing import NamedTuple
 from raftify.core.entry_size import limit_size
 from raftify.core.types import Entry, HardState, RaftState, Snapshot
 from raftify.errors import SnapshotTemporarilyUnavailable
+from raftify.latency import Latencies
 from raftify.node.tasks import SerialExecutor
 from raftify.storage.base import StableStorage, WriteBatch
 
@@ -33,8 +34,13 @@ class LogWriter:
     """
 
     def __init__(
-        self, storage: StableStorage, worker: SerialExecutor, on_persisted: Callable[[int], None]
+        self,
+        storage: StableStorage,
+        worker: SerialExecutor,
+        on_persisted: Callable[[int], None],
+        latencies: Latencies,
     ) -> None:
+        self._latencies = latencies
         self._storage = storage
         self._worker = worker
         self._on_persisted = on_persisted
@@ -88,9 +94,11 @@ class LogWriter:
             batch.hard_state = self._deferred_hard_state
         self._deferred_hard_state = None
         self._write_start = asyncio.get_running_loop().time()
-        number = jobs[-1].number
+        number, is_synced = jobs[-1].number, batch.must_sync
         self._write = self._worker.run(self._storage.write, batch)
-        self._write.add_done_callback(lambda done: self._on_written(done, number))
+        self._write.add_done_callback(
+            lambda done: self._on_written(done, number, is_synced=is_synced)
+        )
 
     def _take_jobs(self) -> list[_Job]:
         """Return the queued jobs that fit into one transaction, at least one.
@@ -105,7 +113,7 @@ class LogWriter:
         del self._jobs[:end]
         return jobs
 
-    def _on_written(self, done: asyncio.Future[None], number: int) -> None:
+    def _on_written(self, done: asyncio.Future[None], number: int, *, is_synced: bool) -> None:
         if done.cancelled():
             return
         error = done.exception()
@@ -114,6 +122,8 @@ class LogWriter:
             self._fail(error)
             return
         self._write = None
+        if is_synced and self._latencies.is_on:
+            self._latencies.disk_sync.observe_since(self._write_start)
         while self._jobs and _can_defer(self._jobs[0].batch):
             number, batch = self._jobs.pop(0)
             self._deferred_hard_state = batch.hard_state or self._deferred_hard_state

@@ -129,7 +129,7 @@ class MetricsCollector:
             compacted_index=self._log.compacted_index,
             membership=state.membership,
             peers=MappingProxyType(self._peers(now) if is_leader else {}),
-            last_quorum_contact_seconds=self._last_quorum_contact(now) if is_leader else None,
+            last_quorum_contact_seconds=self.last_quorum_contact(now) if is_leader else None,
             failure=str(state.failure) if state.failure is not None else "",
             certificate_days_left=days_left(self._tls),
             problems=() if state.has_ended() else state.problems,
@@ -148,7 +148,7 @@ class MetricsCollector:
             if node_id != self._state.node_id
         }
 
-    def _last_quorum_contact(self, now: float) -> float | None:
+    def last_quorum_contact(self, now: float) -> float | None:
         """Return the seconds since the last contact with a quorum, in a joint configuration of both
         sets of voters."""
         conf = self._state.membership.conf_state

@@ -24,6 +24,7 @@ from raftify.errors import (
     StorageError,
 )
 from raftify.fork import FORK_HINT, forbid_after_fork
+from raftify.latency import Latencies
 from raftify.node.api import NodeService
 from raftify.node.bootstrap import can_campaign_at_start, release_storage
 from raftify.node.cluster_finder import ClusterFinder
@@ -38,6 +39,7 @@ from raftify.node.metrics import MetricsCollector
 from raftify.node.peer_service import PeerServiceImpl
 from raftify.node.promotion import JoiningMembers
 from raftify.node.raft_loop import RaftLoop
+from raftify.node.readiness import Readiness
 from raftify.node.reads import ReadBatcher
 from raftify.node.snapshots import SnapshotManager
 from raftify.node.state import NodeState, PeerActivity, RunningState
@@ -116,6 +118,7 @@ class RaftNode(Generic[Machine_co]):
         )
         self.leader = self.api.leader
         self.reads = ReadBatcher(self.context, self.leader, self._runner)
+        self.readiness = Readiness(self.context, self.leader, self.metrics)
         self._monitor = MembershipMonitor(self.context, self.leader)
         self._finder = ClusterFinder(
             self.context, cluster, self.raft_loop, self._monitor, random, self._on_rejected
@@ -154,6 +157,7 @@ class RaftNode(Generic[Machine_co]):
             activity=PeerActivity(state, election_timeout),
             executors=executors or Executors.threads(),
             background=BackgroundTasks(self.logger),
+            latencies=Latencies(),
             logger=self.logger,
             wall_clock=self._wall_clock,
         )
@@ -175,6 +179,9 @@ class RaftNode(Generic[Machine_co]):
 
     def _answer(self, caller_address: str, cluster_uid: str, store_id: str) -> DiscoveryAnswer:
         return self._finder.discovery.answer(caller_address, cluster_uid, store_id)
+
+    def has_problem(self, kind: str) -> bool:
+        return self._health.has_problem(kind)
 
     def report(self) -> dict[str, object]:
         """Return the internal state as plain values. A stopped node returns its last state."""
@@ -290,6 +297,7 @@ class RaftNode(Generic[Machine_co]):
             self._snapshots,
             self._monitor,
             self._finder.discovery,
+            self.readiness,
             self._on_rejected,
         )
         await self.context.transport.start(service)
@@ -309,6 +317,7 @@ class RaftNode(Generic[Machine_co]):
             self.raft_loop.clock.on_tick,
             self.api.state_comparison.on_tick,
             self._health.on_tick,
+            self.context.latencies.on_tick,
         )
         coroutines: dict[str, Coroutine[object, object, None]] = {
             "core": self.raft_loop.run(),
@@ -369,6 +378,7 @@ class RaftNode(Generic[Machine_co]):
         self.context.queue.close(self.state.stopped_error())
         self.raft_loop.reject_pending(self.state.stopped_error)
         self.api.reject_pending(self.state.stopped_error)
+        self.readiness.close()
         self._finder.reject_pending(self.state.stopped_error)
         self.state.notify()
 

@@ -23,6 +23,7 @@ from raftify.node.conf_change import check_adds_only_itself
 from raftify.node.context import NodeContext
 from raftify.node.discovery import Discovery
 from raftify.node.membership_monitor import MembershipMonitor
+from raftify.node.readiness import Readiness
 from raftify.node.removal import check_not_removed
 from raftify.node.snapshots import SnapshotManager
 from raftify.records import SnapshotDescriptor, SnapshotSink
@@ -48,6 +49,7 @@ class PeerServiceImpl:
         snapshots: SnapshotManager,
         monitor: MembershipMonitor,
         discovery: Discovery,
+        readiness: Readiness,
         on_rejected: Callable[[RaftifyError], None],
     ) -> None:
         self._context = context
@@ -66,6 +68,8 @@ class PeerServiceImpl:
         self._authenticator = Authenticator(context, discovery.has_leader)
         self.api = api
         self.leader = api.leader
+        self.latencies = context.latencies
+        self.check_health = readiness.check
 
     # -- handshakes -------------------------------------------------------------------------
 

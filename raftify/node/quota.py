@@ -91,6 +91,10 @@ class StorageQuota:
     def _is_short(self) -> bool:
         return self._is_full or self._measured < self._wanted
 
+    def usage(self) -> tuple[int, int]:
+        """Return the size of the log and the space for entries, from the last measurement."""
+        return self._space.log_bytes, max(self._measured, 0)
+
     def problem(self) -> str:
         """Return the text for `HealthMonitor`. It is empty if there is enough space."""
         if not self._is_short:

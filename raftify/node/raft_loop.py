@@ -94,6 +94,8 @@ class RaftLoop:
         self._transport = context.transport
         self._addresses = context.addresses
         self._activity = context.activity
+        self._latencies = context.latencies
+        self._leader_term = 0
         self._logger = context.logger
         self._in_flight: deque[_InFlightReady] = deque()
         self._persisted_number = 0
@@ -109,8 +111,9 @@ class RaftLoop:
         self.first_log: Snapshot | None = None
         self.runtime_config = RuntimeConfig()
         self.applier = Applier(
-            context.storage, runner, on_applied, on_restored, on_command, on_failed, context.logger
-        )
+            context.storage, runner, on_applied, on_restored, on_command, on_failed, context.logger,
+            context.latencies,
+        )  # fmt: skip
         self.conf_changes = ConfChangeApplier(
             raw, context.state.membership, context.logger, self.applier.add_command
         )
@@ -124,7 +127,9 @@ class RaftLoop:
             on_sent=lambda: self._commit_broadcaster.on_sent(raw.raft.raft_log.committed),
             not_leader=self.not_leader,
         )
-        self.writer = LogWriter(context.storage, context.executors.storage, self._on_persisted)
+        self.writer = LogWriter(
+            context.storage, context.executors.storage, self._on_persisted, context.latencies
+        )
 
     # -- the loop ---------------------------------------------------------------------------
 
@@ -308,6 +313,8 @@ class RaftLoop:
             self._campaign()
 
     def _handle_ready(self, ready: Ready) -> None:
+        if self._latencies.is_on and ready.entries and self._raw.raft.role is Role.LEADER:
+            self._latencies.on_appended(ready.entries[-1].index)
         if ready.messages:
             self._transport.send(ready.messages)
         self._pacer.on_sent(ready.messages)
@@ -397,7 +404,14 @@ class RaftLoop:
         if raft.role is not state.role or raft.leader_id != state.leader_id:
             self._on_soft_state(raft.role, raft.leader_id)
         state.term = raft.term
+        if state.term != self._leader_term and state.leader_id:
+            self._leader_term = state.term
+            state.leader_changes += 1
         if raft.raft_log.committed > state.committed:
+            if state.is_leader and state.committed:  # 0 before the stored index is published
+                state.committed_as_leader += raft.raft_log.committed - state.committed
+                if self._latencies.uncommitted:
+                    self._latencies.on_committed(raft.raft_log.committed)
             state.committed = raft.raft_log.committed
             if raft.role is Role.LEADER and raft.skip_bcast_commit:
                 self._commit_broadcaster.on_commit(state.committed)
@@ -412,6 +426,7 @@ class RaftLoop:
                 self._logger.info("node %d became leader at term %d", state.node_id, term)
                 self._activity.on_become_leader(asyncio.get_running_loop().time())
             return
+        self._latencies.uncommitted.clear()
         if was_leader:
             self._logger.info("node %d lost leadership at term %d", state.node_id, term)
             self._fail_requests_of_leader(term)

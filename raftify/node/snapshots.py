@@ -59,6 +59,7 @@ class SnapshotManager:
         self._config = context.config
         self._state = context.state
         self._storage = context.storage
+        self._latencies = context.latencies
         self._runner = runner
         self._quota = quota
         self._raft = context.raw.raft
@@ -255,6 +256,7 @@ class SnapshotManager:
         except (StorageError, StateMachineError) as error:
             # Log writes do not depend on it. If the disk is broken, they fail themselves.
             self._retry_time = asyncio.get_running_loop().time() + _RETRY_SECONDS
+            self._state.snapshot_failures += 1
             self._logger.warning("taking a snapshot failed: %s", error)
             _resolve(requests, error)
             return False
@@ -276,6 +278,7 @@ class SnapshotManager:
         is_covered = self._state.applied <= index and self._required_index <= index
         if is_covered and latest != self._corrupted:
             return latest
+        start = asyncio.get_running_loop().time()
         memberships: list[Membership] = []
         sinks: list[SnapshotSink] = []
         try:
@@ -295,7 +298,10 @@ class SnapshotManager:
             snapshot = Snapshot(descriptor.encode(), metadata)
         finally:
             await self._writer.run(_abort, sinks)
-        return await self._save(snapshot, latest)
+        snapshot = await self._save(snapshot, latest)
+        if self._latencies.is_on:
+            self._latencies.snapshot.observe_since(start)
+        return snapshot
 
     def _get_metadata(self, memberships: list[Membership]) -> SnapshotMetadata | None:
         """Return the metadata of the applied state, and add its membership to `memberships`."""

@@ -103,6 +103,8 @@ class NodeState:
         self.conf_applied_index = 0
         #: The last entry that was applied to the state machine.
         self.applied = 0
+        #: Counters since the start, for the exporter.
+        self.leader_changes = self.committed_as_leader = self.snapshot_failures = 0
         self.running = RunningState.NEW
         #: The event loop that the node runs on; None before `run`.
         self.loop: asyncio.AbstractEventLoop | None = None

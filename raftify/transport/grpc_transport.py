@@ -228,7 +228,7 @@ class _Listener:
         interceptor = DecodeErrorInterceptor(self.servicer.admission)
         server = create_server(self._config, [interceptor])
         register(self.servicer, server)
-        server.add_generic_rpc_handlers([self.servicer.services])
+        server.add_generic_rpc_handlers([self.servicer.health, self.servicer.services])
         try:
             self._bind(server, addresses)
         except RuntimeError as error:

@@ -53,7 +53,7 @@ async def listen(
                 stack.push_async_callback(settle, accepting)
         except OSError as error:
             raise ConfigError(
-                f"cannot listen on {address}: {error}. Use an IP address of this machine, or 0.0.0.0"
+                f"cannot listen on {address}: {error}. Use an IP address, such as 0.0.0.0"
             ) from error
         yield
 

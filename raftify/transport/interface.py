@@ -10,10 +10,11 @@ import asyncio
 from abc import ABC, abstractmethod
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from dataclasses import dataclass, field
-from typing import BinaryIO, Protocol, TypeVar
+from typing import BinaryIO, NamedTuple, Protocol, TypeVar
 
 from raftify.core.types import ConfChangeV2, Message, Snapshot
 from raftify.errors import PeerRejected, RaftifyError
+from raftify.latency import Latencies
 from raftify.peers import (
     MAX_FEATURE_LEVEL,
     MIN_FEATURE_LEVEL,
@@ -267,6 +268,14 @@ class LeaderApi(Protocol):
         ...
 
 
+class Health(NamedTuple):
+    """For each health check, why it fails, or "". Each check includes the earlier ones."""
+
+    alive: str
+    leader: str
+    caught_up: str
+
+
 class PeerService(Protocol):
     """The methods of a node that its transport calls.
 
@@ -278,6 +287,11 @@ class PeerService(Protocol):
 
     @property
     def leader(self) -> LeaderApi: ...
+
+    @property
+    def latencies(self) -> Latencies: ...
+
+    async def check_health(self) -> Health: ...
 
     def handshake(self, to_id: int = 0) -> Handshake:
         """Return this node's current handshake for node `to_id`; without proofs if that is 0.

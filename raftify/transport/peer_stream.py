@@ -136,6 +136,9 @@ class PeerStream:
         self._config = config
         self._dialer = Dialer(address, config, name=self._handshake.to_name)
         self._service = service
+        self._latencies = service.latencies
+        #: A queued message whose latency is measured, and when it was queued.
+        self._timed: tuple[Message, float] | None = None
         self._source = source
         self._logger = logger
         self._loop = asyncio.get_running_loop()
@@ -169,6 +172,8 @@ class PeerStream:
             self._report_unreachable()
         elif self._closing or not self._queue.put(message, size):
             self._report_unreachable()
+        elif self._latencies.is_on and self._timed is None:
+            self._timed = (message, self._loop.time())
 
     def on_contact(self) -> None:
         """Try to connect now instead of later: the peer has just connected to this node."""
@@ -258,7 +263,7 @@ class PeerStream:
         return True
 
     async def _send_batches(self, call: _Call) -> None:
-        queue = self._queue
+        queue, self._timed = self._queue, None
         message_bytes = max_payload_bytes(self._max_bytes)
         batch_bytes = min(_BATCH_BYTES, message_bytes)
         while True:
@@ -269,8 +274,13 @@ class PeerStream:
             if call.done() or self._needs_new_handshake() or (self._closing and not queue):
                 return
             if batch := queue.take(batch_bytes):
+                start = None
+                if (timed := self._timed) and (not queue or id(timed[0]) in map(id, batch)):
+                    start, self._timed = timed[1], None
                 for part in split(pack_batch(batch), message_bytes):
                     await write(call, part)
+                if start is not None:
+                    self._latencies.send.observe_since(start)
 
     def _needs_new_handshake(self) -> bool:
         # A joining node learns the cluster uid and the store ids during the stream.

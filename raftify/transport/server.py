@@ -29,6 +29,7 @@ from raftify.transport.handshake import (
     read_handshake,
     wants_forwarding,
 )
+from raftify.transport.health_service import health_methods
 from raftify.transport.interface import Handshake, LeaderApi, PeerService
 from raftify.transport.propose_server import ProposeSession
 from raftify.transport.roles import Caller, CallerRole
@@ -85,7 +86,12 @@ class RaftServicer(RaftServiceServicer):
         self._peer_calls: set[asyncio.Task[object]] = set()
         self._other_calls: set[asyncio.Task[object]] = set()
         self._closing = False
-        self.services = ServiceRouter(self, config, logger)
+        self.services = ServiceRouter(
+            self, partial(self._admit_reader, self._limiter), config, logger
+        )
+        # Health checks have their own limit: a probe must not fail because the node is busy.
+        admit_probe = partial(self._admit_reader, ConcurrencyLimiter(config.max_client_calls))
+        self.health = ServiceRouter(self, admit_probe, config, logger, health_methods(service))
 
     def admission(self, name: str, context: RpcContext) -> AbstractContextManager[None]:
         """Check the caller of the RPC `name`, and count the call while it runs.
@@ -97,10 +103,10 @@ class RaftServicer(RaftServiceServicer):
         return self._limiter.call(self._authorize(RPCS[name], context))
 
     @contextmanager
-    def admit_reader(self, context: CallContext) -> Iterator[None]:
+    def _admit_reader(self, limiter: ConcurrencyLimiter, context: CallContext) -> Iterator[None]:
         """Check and count a call of `services`. End it when its caller may no longer read."""
         caller = self._authorize(QUERY, context)
-        with self._limiter.call(caller), self._until_revoked(context, QUERY):
+        with limiter.call(caller), self._until_revoked(context, QUERY):
             yield
 
     def check_writer(self, context: CallContext) -> None:
@@ -117,6 +123,7 @@ class RaftServicer(RaftServiceServicer):
         for session in self._sessions:
             session.finish()
         await self.services.close()
+        await self.health.close()
         calls = self._peer_calls | self._other_calls
         if calls:
             await asyncio.wait(calls, timeout=grace)

@@ -50,7 +50,6 @@ class ServiceMethod(NamedTuple):
 
 
 class _Servicer(Protocol):
-    def admit_reader(self, context: CallContext) -> AbstractContextManager[None]: ...
     def check_writer(self, context: CallContext) -> None: ...
     async def send_accepted(self, context: RpcContext) -> None: ...
 
@@ -62,12 +61,21 @@ class ServiceRouter(grpc.GenericRpcHandler):
     Without methods the status is UNAVAILABLE, so that clients retry while a node starts or stops.
     """
 
-    def __init__(self, servicer: _Servicer, config: Config, logger: logging.Logger) -> None:
+    def __init__(
+        self,
+        servicer: _Servicer,
+        admit: Callable[[CallContext], AbstractContextManager[None]],
+        config: Config,
+        logger: logging.Logger,
+        methods: Mapping[str, ServiceMethod] | None = None,
+    ) -> None:
         self.config = config
         self.check_writer = servicer.check_writer
         self._servicer = servicer
+        self._admit = admit
         self._logger = logger
-        self._methods: Mapping[str, ServiceMethod] = {}
+        self._methods: Mapping[str, ServiceMethod] = methods or {}
+        self._fixed_paths = frozenset(self._methods)
         self._calls: set[asyncio.Task[object]] = set()
         self._idle = asyncio.Event()
 
@@ -106,7 +114,7 @@ class ServiceRouter(grpc.GenericRpcHandler):
         assert task is not None
         self._calls.add(task)
         try:
-            with self._servicer.admit_reader(context):
+            with self._admit(context):
                 if not self._methods:
                     raise NodeStopped(  # noqa: TRY301
                         "this node is starting or stopping, or its program lacks this service"
@@ -143,7 +151,10 @@ class ServiceRouter(grpc.GenericRpcHandler):
 
     def service(self, details: grpc.HandlerCallDetails) -> grpc.RpcMethodHandler[Any, Any] | None:
         method = self._find(details.method)
-        if method is None and details.method.startswith(("/raftify.", "/grpc.")):
+        if self._fixed_paths:
+            if details.method not in self._fixed_paths:
+                return None
+        elif method is None and details.method.startswith(("/raftify.", "/grpc.")):
             return None  # these callers use UNIMPLEMENTED to detect features
         is_stream = method is None or method.writes_stream
         serve = drop_references(partial(self._serve_grpc, details.method, is_stream=is_stream))

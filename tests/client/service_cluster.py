@@ -12,6 +12,7 @@ from typing import BinaryIO, TypeVar
 from raftify.config import Config
 from raftify.core.types import ConfChangeV2, ConfState, Message, Snapshot
 from raftify.errors import NotLeader, RaftifyError
+from raftify.latency import Latencies
 from raftify.peers import (
     ClusterJoinTicket,
     ClusterView,
@@ -23,7 +24,7 @@ from raftify.peers import (
 )
 from raftify.records import EntryStatus, SnapshotSink
 from raftify.transport.grpc_transport import GrpcTransport
-from raftify.transport.interface import Handshake, NodeApi
+from raftify.transport.interface import Handshake, Health, NodeApi
 from raftify.transport.roles import Caller, CallerRole
 
 T = TypeVar("T")
@@ -75,6 +76,11 @@ class ServedNode:
     ) -> T:
         """Do not forward the call: these nodes do not know each other."""
         return await send(self, timeout)
+
+    latencies = Latencies()
+
+    async def check_health(self) -> Health:
+        return Health("", "", "")
 
     def broadcast_commit(self) -> None: ...
 

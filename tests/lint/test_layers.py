@@ -18,7 +18,7 @@ PACKAGE = ROOT / "raftify"
 LAYERS: list[set[str]] = [
     {"compiled", "subprocess_env", "text"},
     {"errors", "event_loop", "fork"},
-    {"core"},
+    {"core", "extras", "latency"},
     {"wire"},
     {"peers", "state_machine"},
     {"records", "config", "sessions"},
@@ -28,6 +28,8 @@ LAYERS: list[set[str]] = [
     {"raft"},
     {"model"},
     {"coordination"},
+    {"metrics"},
+    {"console"},
     {"blocking"},
     {"cli", "testing"},
 ]
@@ -37,6 +39,7 @@ USERS = {
     "google": {"wire"},
     "cryptography": {"transport"},
     "aiohttp": {"transport", "coordination", "console"},
+    "prometheus_client": {"metrics"},
     "lmdb": {"storage"},
     "msgspec": {"model", "coordination", "testing"},
     "hypothesis": {"testing"},

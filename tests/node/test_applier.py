@@ -23,6 +23,7 @@ from raftify.errors import (
     StateMachineError,
     StorageError,
 )
+from raftify.latency import Latencies
 from raftify.node.applier import EMPTY_PROPOSAL, Applier, state_machine_payload
 from raftify.node.state_machine_runner import StateMachineRunner
 from raftify.node.tasks import Executors, ThreadWorker
@@ -110,6 +111,7 @@ class RunningApplier:
             self._on_command,
             lambda index: pytest.fail(f"entry {index} failed"),
             logging.getLogger("test"),
+            Latencies(),
         )
         self.task = asyncio.create_task(self.applier.run())
 

@@ -12,6 +12,7 @@ from hypothesis import strategies as st
 
 from raftify.core.types import Entry, HardState, Snapshot, SnapshotMetadata
 from raftify.errors import StorageFull
+from raftify.latency import Latencies
 from raftify.node.log_writer import LogWriter, merge
 from raftify.storage.base import WriteBatch
 
@@ -53,7 +54,7 @@ class Disk:
 
 def make() -> tuple[LogWriter, Disk, GatedWorker, list[int]]:
     disk, worker, reported = Disk(), GatedWorker(), list[int]()
-    return LogWriter(disk, worker, reported.append), disk, worker, reported  # type: ignore[arg-type]  # only write is used
+    return LogWriter(disk, worker, reported.append, Latencies()), disk, worker, reported  # type: ignore[arg-type]  # only write is used
 
 
 async def test_batches_queued_during_a_write_are_merged() -> None:

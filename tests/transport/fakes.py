@@ -21,6 +21,7 @@ from raftify.core.types import (
     SnapshotMetadata,
 )
 from raftify.errors import PeerRejected, RaftifyError
+from raftify.latency import Latencies
 from raftify.peers import (
     ClusterJoinTicket,
     ClusterView,
@@ -32,7 +33,7 @@ from raftify.peers import (
 )
 from raftify.records import EntryStatus, SnapshotDescriptor, SnapshotSink
 from raftify.transport.grpc_transport import GrpcTransport
-from raftify.transport.interface import Handshake, LeaderApi, NodeApi
+from raftify.transport.interface import Handshake, Health, LeaderApi, NodeApi
 from raftify.transport.roles import Caller, CallerRole
 from tests.ports import free_port
 
@@ -212,6 +213,11 @@ class FakeNode:
         sink = FileSink(self.directory / f"{file_id}.snapshot")
         self.sink_created.set()
         return sink
+
+    latencies = Latencies()
+
+    async def check_health(self) -> Health:
+        return Health("", "", "")
 
     def broadcast_commit(self) -> None: ...
 

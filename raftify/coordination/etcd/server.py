@@ -7,14 +7,14 @@ from collections.abc import AsyncIterator
 from contextlib import AsyncExitStack, asynccontextmanager, suppress
 from functools import partial
 from importlib import import_module
-from importlib.util import find_spec
 from typing import Any, Final
 
 from raftify.coordination.etcd.call import EtcdCall, EtcdMember, etcd_error
 from raftify.coordination.etcd.methods import METHODS, UNSUPPORTED, EtcdMethod
 from raftify.coordination.store import KeyValueStore
 from raftify.coordination.watches import WatchHub
-from raftify.errors import ConfigError, DeadlineExceeded, NoLeader, RaftifyError
+from raftify.errors import DeadlineExceeded, NoLeader, RaftifyError
+from raftify.extras import require_extra
 from raftify.model.local import LocalCaller
 from raftify.peers import Address
 from raftify.transport.rpc_errors import settle
@@ -38,7 +38,7 @@ async def serve_etcd(
             the host of the node's address.
 
     Raises:
-        ConfigError: `gateway` is invalid, or the extra of that name is not installed.
+        ConfigError: `gateway` is invalid, or the extra `http` is not installed.
         AddressInUse: another program uses the port of `gateway`.
     """
     member = EtcdMember(node, hub)
@@ -53,8 +53,7 @@ async def serve_etcd(
         methods[f"/etcdserverpb.{name}"] = ServiceMethod(partial(_reject, *status))
     async with AsyncExitStack() as stack:
         if address:
-            if find_spec("aiohttp") is None:
-                raise ConfigError("the gateway needs aiohttp: pip install 'raftify-py[gateway]'")
+            require_extra("http", "aiohttp", "the gateway")
             await asyncio.to_thread(import_module, "aiohttp.web")  # it would delay heartbeats
             from raftify.coordination.etcd.gateway import serve_gateway  # noqa: PLC0415
 

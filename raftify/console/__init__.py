@@ -1,0 +1,1 @@
+"""The status of a cluster, the web console, and the HTTP port of a node."""

@@ -1,0 +1,85 @@
+"""The routes of `serve_http`. It needs the extra `http`."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import AsyncExitStack, asynccontextmanager
+from functools import partial
+from typing import Final
+
+from aiohttp import web
+from aiohttp.typedefs import Handler
+
+from raftify.errors import ConfigError
+from raftify.extras import require_extra
+from raftify.metrics.source import STARTING, MonitoredNode
+from raftify.peers import Address
+from raftify.transport.http_listener import listen, server_options
+from raftify.transport.interface import Health
+
+#: Callers of this port must not use up the files of the process.
+_MAX_CONNECTIONS: Final = 64
+_IDLE_SECONDS: Final = 10.0
+
+
+@asynccontextmanager
+async def serve_port(node: MonitoredNode, address: Address) -> AsyncIterator[None]:
+    async with AsyncExitStack() as stack:
+        app = web.Application()
+        app.router.add_get("/healthz", partial(_healthz, node))
+        app.router.add_get("/readyz", partial(_readyz, node))
+        app.router.add_get("/metrics", _metrics_handler(node, stack))
+        runner = web.AppRunner(app, **server_options(idle_seconds=_IDLE_SECONDS))
+        await runner.setup()
+        stack.push_async_callback(runner.cleanup)
+        assert runner.server is not None
+        async with listen(runner.server, address, None, _MAX_CONNECTIONS):
+            yield
+
+
+async def _healthz(node: MonitoredNode, _request: web.Request) -> web.Response:
+    runtime = node.runtime()
+    reason = runtime.readiness.read().alive if runtime and runtime.state.has_ended() else ""
+    return web.Response(text=_line("alive", reason), status=503 if reason else 200)
+
+
+async def _readyz(node: MonitoredNode, request: web.Request) -> web.Response:
+    name = request.query.get("check", "caught_up")
+    if name not in Health._fields:
+        return web.Response(text=f"check must be one of: {', '.join(Health._fields)}\n", status=400)
+    health, runtime = STARTING, node.runtime()
+    if runtime and runtime.state.has_ended():
+        health = runtime.readiness.read()
+    elif runtime and (loop := runtime.state.loop):  # a blocking node has its own event loop
+        check = asyncio.run_coroutine_threadsafe(runtime.readiness.check(), loop)
+        health = await asyncio.wrap_future(check)
+    text = "".join(map(_line, health._fields, health))
+    return web.Response(text=text, status=503 if getattr(health, name) else 200)
+
+
+def _line(name: str, reason: str) -> str:
+    return f"{name}: no, {reason}\n" if reason else f"{name}: yes\n"
+
+
+def _metrics_handler(node: MonitoredNode, stack: AsyncExitStack) -> Handler:
+    try:
+        require_extra("prometheus", "prometheus_client", "/metrics")
+    except ConfigError as error:
+        return partial(_not_implemented, f"{error}\n")
+    from raftify.metrics.collector import own_registry  # noqa: PLC0415 - optional
+
+    render = stack.enter_context(own_registry(node))
+    worker = ThreadPoolExecutor(1, "raftify-metrics")  # the node needs the default executor
+    stack.callback(worker.shutdown, wait=False, cancel_futures=True)
+
+    async def metrics(_request: web.Request) -> web.Response:
+        body = await asyncio.wrap_future(worker.submit(render))
+        return web.Response(body=body, content_type="text/plain; version=0.0.4", charset="utf-8")
+
+    return metrics
+
+
+async def _not_implemented(text: str, _request: web.Request) -> web.Response:
+    return web.Response(text=text, status=501)

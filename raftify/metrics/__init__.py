@@ -1,0 +1,1 @@
+"""The Prometheus exporter. Only `collector` needs the extra `prometheus`."""

@@ -1,0 +1,232 @@
+"""The HTTP port, the gRPC health service and the exporter, with real nodes."""
+
+from __future__ import annotations
+
+import asyncio
+import re
+import sys
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import AsyncExitStack, suppress
+from pathlib import Path
+from typing import Any
+
+import aiohttp
+import grpc
+import pytest
+from grpc_health.v1.health_pb2 import HealthCheckRequest as Request
+from grpc_health.v1.health_pb2 import HealthCheckResponse as Response
+from grpc_health.v1.health_pb2_grpc import HealthStub
+from prometheus_client import CollectorRegistry
+
+from benchmarks.node import Counter
+from raftify import (
+    Config,
+    LmdbStorage,
+    MemStorage,
+    Node,
+    Raft,
+    TlsConfig,
+    blocking,
+    export_metrics,
+    serve_http,
+)
+from raftify.coordination.store import KeyValueStore
+from raftify.errors import AddressInUse, ConfigError
+from raftify.transport.authority import Authority
+from raftify.transport.tls import channel_credentials
+from tests.model.quick_start import quick_start  # noqa: F401 - a fixture
+from tests.ports import free_address
+
+
+async def get(address: str, path: str) -> tuple[int, str]:
+    async with aiohttp.request("GET", f"http://{address}{path}") as response:
+        return response.status, await response.text()
+
+
+async def until(address: str, path: str, text: str) -> None:
+    while True:
+        with suppress(aiohttp.ClientConnectionError):
+            if text in (await get(address, path))[1]:
+                return
+        await asyncio.sleep(0.05)
+
+
+async def statuses(address: str) -> list[int]:
+    return [(await get(address, p))[0] for p in ("/healthz", "/readyz?check=leader", "/readyz")]
+
+
+def single(address: str = "", **settings: Any) -> Raft[Counter]:
+    return Raft.bootstrap(1, address or free_address(), MemStorage(), Counter(), Config(**settings))
+
+
+async def test_the_checks_follow_a_node_through_restore_replay_and_stop(tmp_path: Path) -> None:
+    class Slow(Counter):
+        async def restore(self, data: bytes) -> None:  # type: ignore[override]
+            restoring.set()
+            await restored.wait()
+
+        async def apply(self, data: bytes) -> bytes:
+            await applied.wait()
+            return b""
+
+    restoring, restored, applied = (asyncio.Event() for _ in range(3))
+    address, http = free_address(), free_address()
+    async with Raft.bootstrap(1, address, LmdbStorage.create(tmp_path, Config()), Counter()) as old:
+        await old.propose(b"x")
+        await old.make_snapshot()
+        await old.propose(b"x")
+    raft = Raft.bootstrap(1, address, LmdbStorage.create(tmp_path, Config()), Slow())
+    async with serve_http(raft, http):
+        running = asyncio.create_task(raft.run())
+        await restoring.wait()
+        assert await statuses(http) == [200, 503, 503]
+        assert re.search(r"raftify_running{.*} 0", (await get(http, "/metrics"))[1])
+        restored.set()
+        await raft.wait_for_leader()
+        assert await statuses(http) == [200, 200, 503]
+        applied.set()
+        await until(http, "/readyz", "alive: yes\nleader: yes\ncaught_up: yes\n")
+        assert await statuses(http) == [200, 200, 200]
+        assert (await get(http, "/readyz?check=count"))[0] == 400
+        await raft.quit()
+        await running
+        assert await statuses(http) == [503, 503, 503]
+
+
+@pytest.mark.long
+@pytest.mark.parametrize(
+    ("host", "reason"), [("a.invalid", "starting"), ("127.0.0.1", "waits for")]
+)
+async def test_serve_responds_while_it_waits(tmp_path: Path, host: str, reason: str) -> None:
+    address, http = free_address().replace("127.0.0.1", host), free_address()
+    process = await asyncio.create_subprocess_exec(
+        Path(sys.executable).with_name("raftify-cli"), "serve", "--address", address,
+        "--cluster", f"{address},{free_address()}", "--data-dir", tmp_path, "--http", http,
+    )  # fmt: skip
+    try:
+        await until(http, "/readyz", reason)
+        assert await statuses(http) == [200, 503, 503]
+        assert re.search(r"raftify_has_leader{.*} 0", (await get(http, "/metrics"))[1])
+    finally:
+        process.terminate()
+        assert await process.wait() == 0
+
+
+async def test_the_official_client_checks_and_watches() -> None:
+    address = free_address()
+    async with single(address) as raft, grpc.aio.insecure_channel(address) as channel:
+        stub = HealthStub(channel)
+
+        async def serving() -> list[bool]:
+            checks = [stub.Check(Request(service=s)) for s in ("", "alive", "leader", "caught_up")]
+            return [(await check).status == Response.SERVING for check in checks]
+
+        await raft.ready()
+        assert await serving() == [True] * 4
+        watch, unknown = stub.Watch(Request(service="caught_up")), stub.Watch(Request(service="x"))
+        assert (await watch.read()).status == Response.SERVING
+        assert (await unknown.read()).status == Response.SERVICE_UNKNOWN
+        assert await stub.Check(Request(service="x")).code() == grpc.StatusCode.NOT_FOUND
+        for garbage in (b"\xff", b"\x0a\x01\xff", b"\x0a\x00" * 1000):
+            call: Any = channel.unary_unary("/grpc.health.v1.Health/Check")(garbage)
+            assert await call.code() == grpc.StatusCode.INVALID_ARGUMENT
+        raft.runtime_config.elect = False
+        await raft.step_down()
+        assert (await watch.read()).status == Response.NOT_SERVING
+        assert await serving() == [True, True, False, False]
+        await raft.quit()
+        assert await watch.code() == await unknown.code() == grpc.StatusCode.UNAVAILABLE
+
+
+async def test_health_checks_need_a_certificate_and_have_their_own_limit(tmp_path: Path) -> None:
+    authority, address = Authority.create(tmp_path / "certs"), free_address()
+    own = TlsConfig(directory=authority.issue("a", "member", hosts=["127.0.0.1"]))
+    reader = TlsConfig(directory=authority.issue("reader", "read-only"))
+    async with single(address, tls=own, max_client_calls=1):
+        anonymous = channel_credentials(TlsConfig(ca_cert=own.ca_cert))
+        async with grpc.aio.secure_channel(address, anonymous) as channel:
+            assert await HealthStub(channel).Check(Request()).code() == grpc.StatusCode.UNAVAILABLE
+        async with grpc.aio.secure_channel(address, channel_credentials(reader)) as channel:
+            stub = HealthStub(channel)
+            watch = stub.Watch(Request())
+            assert (await watch.read()).status == Response.SERVING
+            assert await stub.Check(Request()).code() == grpc.StatusCode.RESOURCE_EXHAUSTED
+            await channel.unary_unary("/raftify.RaftService/DebugNode")(b"")
+
+
+async def test_the_http_port_limits_its_connections() -> None:
+    http = free_address()
+    async with single() as raft, serve_http(raft, http), AsyncExitStack() as stack:
+        for number in range(65):
+            reader, writer = await asyncio.open_connection(*http.split(":"))
+            stack.callback(writer.close)
+            writer.write(b"POST /readyz HTTP/1.1\r\nHost: localhost\r\n\r\n")
+            line = b""
+            with suppress(ConnectionError):
+                line = await reader.readline()
+            assert (b" 405 " in line) == (number < 64)
+
+
+@pytest.mark.long
+async def test_several_nodes_share_a_registry_that_any_thread_scrapes(tmp_path: Path) -> None:
+    registry, addresses = CollectorRegistry(), [free_address(), free_address()]
+    nodes = {
+        a: Node(KeyValueStore, address=a, cluster=addresses, data_dir=tmp_path / a)
+        for a in addresses
+    }
+
+    def values(name: str) -> list[float]:
+        samples = [sample for family in registry.collect() for sample in family.samples]
+        return sorted(sample.value for sample in samples if sample.name == f"raftify_{name}")
+
+    async with AsyncExitStack() as stack:
+        for node in nodes.values():
+            stack.enter_context(export_metrics(node, registry))
+        assert values("running") == [0, 0]
+        for node in nodes.values():
+            await stack.enter_async_context(node)
+        for node in nodes.values():
+            await node.ready()
+            await node.raft.make_snapshot()
+        assert await asyncio.to_thread(values, "is_leader") == values("is_leader") == [0, 1]
+        assert values("snapshot_duration_seconds_count") == [1, 1]
+        for kind in ("commit", "apply", "disk_sync", "send"):
+            name = f"{kind}_duration_seconds"
+            assert values(f"{name}_bucket")[-1] == values(f"{name}_count")[-1] > 0
+        with ThreadPoolExecutor() as pool:  # `result` blocks the event loop
+            assert pool.submit(values, "running").result() == [0, 0]
+    assert not [*registry.collect()]
+    assert not any(node.raft._node.context.latencies.exporters for node in nodes.values())
+
+
+@pytest.mark.long
+def test_a_blocking_program_serves_http(tmp_path: Path) -> None:
+    address, http = free_address(), free_address()
+    cluster = blocking.serve(address=address, cluster=[address], data_dir=tmp_path)
+    with blocking.serve_http(cluster, http):
+        assert asyncio.run(statuses(http)) == [200, 503, 503]
+        with cluster:
+            asyncio.run(until(http, "/readyz", "caught_up: yes"))
+
+
+async def test_mistakes_and_missing_extras_are_explained(monkeypatch: pytest.MonkeyPatch) -> None:
+    http = free_address()
+    async with single() as raft, AsyncExitStack() as stack:
+        enter = stack.enter_async_context
+        with export_metrics(raft), pytest.raises(ConfigError, match="export it once"):
+            stack.enter_context(export_metrics(raft))
+        with pytest.raises(ConfigError, match="pass a Raft"):
+            await enter(serve_http(http, http))
+        with pytest.raises(ConfigError, match="port"):
+            await enter(serve_http(raft, "9171"))
+        monkeypatch.setitem(sys.modules, "prometheus_client", None)
+        with pytest.raises(ConfigError, match=r"raftify-py\[prometheus\]"):
+            export_metrics(raft)
+        await enter(serve_http(raft, http))
+        status, text = await get(http, "/metrics")
+        assert (status, "raftify-py[prometheus]" in text) == (501, True)
+        with pytest.raises(AddressInUse):
+            await enter(serve_http(raft, http))
+        monkeypatch.setitem(sys.modules, "aiohttp", None)
+        with pytest.raises(ConfigError, match=r"raftify-py\[http\]"):
+            await enter(serve_http(raft, http))
