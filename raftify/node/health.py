@@ -101,6 +101,9 @@ class HealthMonitor:
             state.problems = tuple(found.values())
             self._log(found, now)
 
+    def has_problem(self, kind: str) -> bool:
+        return kind in self._reports
+
     def _find(self, now: float) -> dict[str, tuple[str, float]]:
         """Return a description and the start of each current problem, by its kind."""
         state, found = self._state, {}
