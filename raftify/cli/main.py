@@ -11,6 +11,7 @@ from contextlib import suppress
 
 from raftify.cli.certs import add_certs
 from raftify.cli.cluster import add_cluster, add_member
+from raftify.cli.completion import add_completion
 from raftify.cli.describe import add_describe
 from raftify.cli.format import Decoders, MachineDecoder
 from raftify.cli.options import EPILOG
@@ -18,7 +19,7 @@ from raftify.cli.profile import ProfileParser
 from raftify.cli.recover import add_recover
 from raftify.cli.replay import add_replay
 from raftify.cli.serve import add_serve
-from raftify.cli.status import add_status
+from raftify.cli.status import add_status, add_web_console
 from raftify.compiled import is_compiled
 from raftify.errors import ConfigError, OutcomeUnknown, RaftifyError, StorageError
 from raftify.event_loop import tune_interpreter
@@ -101,6 +102,7 @@ def make_parser(prog: str = PROGRAM) -> argparse.ArgumentParser:
     parser.add_argument("--version", action="version", version=f"{prog} {VERSION} ({modules})")
     commands = parser.add_subparsers(metavar="COMMAND", required=True)
     add_status(commands)
+    add_web_console(commands)
     add_describe(commands)
     add_member(commands)
     add_cluster(commands)
@@ -108,6 +110,7 @@ def make_parser(prog: str = PROGRAM) -> argparse.ArgumentParser:
     add_certs(commands)
     add_serve(commands)
     add_replay(commands)
+    add_completion(commands, parser)
     return parser
 
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import argparse
 import asyncio
+import signal
 import sys
 import time
 from dataclasses import asdict
@@ -15,8 +16,17 @@ from rich.table import Table
 from rich.text import Text
 
 from raftify.cli.format import Decoders
-from raftify.cli.options import Commands, add_address, add_command, open_poller, positive_seconds
-from raftify.cli.output import format_bytes, make_console, print_json
+from raftify.cli.options import (
+    Commands,
+    add_address,
+    add_command,
+    client_config,
+    open_poller,
+    positive_seconds,
+)
+from raftify.cli.output import format_bytes, make_console, print_json, print_result
+from raftify.extras import require_extra
+from raftify.peers import Address
 
 if TYPE_CHECKING:
     from raftify.console.status import ClusterProblem, ClusterStatus, MemberStatus
@@ -53,6 +63,48 @@ def add_status(commands: Commands) -> None:
         metavar="SECONDS",
         help="wait at most this long until the cluster is healthy",
     )
+
+
+def add_web_console(commands: Commands) -> None:
+    console = add_command(
+        commands,
+        "console",
+        "serve a live web page with the state of the cluster",
+        lambda arguments, _decoders: asyncio.run(_serve_console(arguments)),
+        details="The page is read-only and has no login. --timeout applies to each member.",
+    )
+    add_address(console, timeout=0.5)
+    console.add_argument(
+        "--listen", default="127.0.0.1:7180", metavar="HOST:PORT", help="default: %(default)s"
+    )
+    console.add_argument(
+        "--allow-host",
+        action="append",
+        default=[],
+        metavar="NAME",
+        help="a DNS name under which browsers open the page; can be given several times",
+    )
+
+
+async def _serve_console(arguments: argparse.Namespace) -> None:
+    require_extra("http", "aiohttp", "the console")
+    from raftify.console.app import serve_console  # noqa: PLC0415 - optional
+
+    listen, stop = Address.parse(arguments.listen), asyncio.Event()
+    for number in (signal.SIGINT, signal.SIGTERM):
+        asyncio.get_running_loop().add_signal_handler(number, stop.set)
+    async with serve_console(
+        listen,
+        arguments.addresses,
+        client_config(arguments),
+        cluster_id=arguments.cluster_id,
+        timeout=arguments.timeout,
+        allowed_hosts=[listen.host, *arguments.allow_host],
+    ):
+        url = f"http://{listen}/"
+        print_result({"url": url}, f"the console is at {url}", raw=arguments.raw)
+        sys.stdout.flush()
+        await stop.wait()
 
 
 def _status(arguments: argparse.Namespace, _decoders: Decoders) -> int:

@@ -4,21 +4,24 @@ from __future__ import annotations
 
 import asyncio
 import ipaddress
-from collections.abc import Collection, Sequence
-from contextlib import suppress
+from collections.abc import AsyncIterator, Collection, Sequence
+from contextlib import asynccontextmanager, suppress
 from importlib.resources import files
-from typing import Final
+from typing import Any, Final
 
 from aiohttp import web
 from msgspec import json
 
 from raftify.config import Config
 from raftify.console.poller import ClusterPoller
+from raftify.peers import Address
+from raftify.transport.http_listener import serve_app
 
 #: Seconds. Their sum with `POLL_INTERVAL` is the time until a page shows a frozen node.
 ANSWER_TIMEOUT: Final = 0.5
 _SEND_INTERVAL: Final = 0.1
-_MAX_PAGES: Final = 100
+#: Half of the connections of a port. Health checks need the others.
+_MAX_PAGES: Final = 32
 _FILES: Final = {
     "/": ("index.html", "text/html"),
     "/console.css": ("console.css", "text/css"),
@@ -60,6 +63,17 @@ def add_console(
     app.add_routes([web.get(path, console.file) for path in _FILES])
     app.add_routes([web.get("/live", console.live)])
     app.on_shutdown.append(console.close)
+
+
+@asynccontextmanager
+async def serve_console(
+    listen: Address, addresses: Sequence[str], config: Config, **options: Any
+) -> AsyncIterator[None]:
+    """Serve only the console inside the block. `options` are those of `add_console`."""
+    app = web.Application()
+    add_console(app, addresses, config, **options)
+    async with serve_app(app, listen):
+        yield
 
 
 class _Console:

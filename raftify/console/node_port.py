@@ -7,7 +7,6 @@ from collections.abc import AsyncIterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import AsyncExitStack, asynccontextmanager
 from functools import partial
-from typing import Final
 
 from aiohttp import web
 from aiohttp.typedefs import Handler
@@ -16,12 +15,8 @@ from raftify.errors import ConfigError
 from raftify.extras import require_extra
 from raftify.metrics.source import STARTING, MonitoredNode
 from raftify.peers import Address
-from raftify.transport.http_listener import listen, server_options
+from raftify.transport.http_listener import serve_app
 from raftify.transport.interface import Health
-
-#: Callers of this port must not use up the files of the process.
-_MAX_CONNECTIONS: Final = 64
-_IDLE_SECONDS: Final = 10.0
 
 
 @asynccontextmanager
@@ -31,11 +26,7 @@ async def serve_port(node: MonitoredNode, address: Address) -> AsyncIterator[Non
         app.router.add_get("/healthz", partial(_healthz, node))
         app.router.add_get("/readyz", partial(_readyz, node))
         app.router.add_get("/metrics", _metrics_handler(node, stack))
-        runner = web.AppRunner(app, **server_options(idle_seconds=_IDLE_SECONDS))
-        await runner.setup()
-        stack.push_async_callback(runner.cleanup)
-        assert runner.server is not None
-        async with listen(runner.server, address, None, _MAX_CONNECTIONS):
+        async with serve_app(app, address):
             yield
 
 

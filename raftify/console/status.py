@@ -14,6 +14,8 @@ from raftify.text import short_line
 #: A limit in entries would be too high for an idle cluster, or too low for a busy one.
 _MAX_LAG_SECONDS: Final = 1.0
 _CERTIFICATE_WARNING_DAYS: Final = 14
+#: Typical limit of the time between the failure of a leader and the next election.
+_ELECTION_SECONDS: Final = 10.0
 _MAX_EVENTS: Final = 50
 
 
@@ -225,11 +227,9 @@ class Observations:
         for row in members:
             if row.error is not None:
                 text = f"node {row.node_id} at {row.address} does not answer"
-                # Followers have no regular contact, and the fault can be on the observer's side.
-                is_known = any(r.leader_id == row.node_id for r in reports.values()) or (
-                    leader is not None and leader.contact_with(row.node_id) is not None
-                )
-                seconds = row.last_contact_seconds if is_known else None
+                seconds = row.last_contact_seconds
+                if seconds is not None and seconds > self._max_regular_contact(now):
+                    seconds = None
                 yield ClusterProblem("no answer", row.node_id, text, seconds)
         for _, report in sorted(reports.items()):
             yield from _own_problems(report, reports)
@@ -248,6 +248,17 @@ class Observations:
                 yield ClusterProblem("other cluster", None, f"{address} belongs to another cluster")
             elif not isinstance(result, str) and not result.membership.peers:
                 yield ClusterProblem("joining", None, f"the node at {address} has not joined yet")
+
+    def _max_regular_contact(self, now: float) -> float:
+        """Return the age up to which the last contact with a node is the start of its failure.
+
+        Only a leader has regular contact. An older message may be a vote, long before the failure.
+        """
+        if self.leader() is None:
+            ages = [report.without_leader_seconds or 0 for report in self.reports().values()]
+        else:
+            ages = [now - time for time, kind, _ in self.events() if kind == "election"]
+        return min(ages, default=0) + _ELECTION_SECONDS
 
     def _replication_problems(self, leader: NodeReport) -> Iterator[ClusterProblem]:
         for i, report in sorted(self.reports().items()):

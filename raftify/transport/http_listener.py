@@ -21,6 +21,9 @@ from raftify.transport.tls import server_context
 #: Seconds, as for gRPC.
 _HANDSHAKE_TIMEOUT: Final = 10.0
 _GRACE: Final = 0.5
+#: Callers of `serve_app` must not use up the files of the process.
+_MAX_CONNECTIONS: Final = 64
+_IDLE_SECONDS: Final = 10.0
 
 
 def server_options(*, idle_seconds: float) -> dict[str, Any]:
@@ -56,6 +59,19 @@ async def listen(
                 f"cannot listen on {address}: {error}. Use an IP address, such as 0.0.0.0"
             ) from error
         yield
+
+
+@asynccontextmanager
+async def serve_app(app: web.Application, address: Address) -> AsyncIterator[None]:
+    """Serve `app` without TLS inside the block. Raises as `listen` does."""
+    runner = web.AppRunner(app, **server_options(idle_seconds=_IDLE_SECONDS))
+    await runner.setup()
+    assert runner.server is not None
+    try:
+        async with listen(runner.server, address, None, _MAX_CONNECTIONS):
+            yield
+    finally:
+        await runner.cleanup()
 
 
 async def _close(server: web.Server) -> None:

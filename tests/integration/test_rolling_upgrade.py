@@ -14,6 +14,7 @@ import pytest
 
 import raftify
 from raftify.client import create_client
+from raftify.console.poller import ClusterPoller
 from raftify.errors import UnsupportedFeatureLevel
 from raftify.peers import MAX_FEATURE_LEVEL
 from tests.integration.processes import (
@@ -68,6 +69,11 @@ async def write_with_client_of(release: Path, cluster: ProcessCluster, cwd: Path
     output, _ = await process.communicate()
     assert process.returncode == 0
     return output.decode().split()[0]
+
+
+async def releases_in_status(node: NodeProcess) -> list[str | None]:
+    async with ClusterPoller([node.address], raftify.Config(), timeout=20) as poller:
+        return [member.version for member in (await poller.status()).members]
 
 
 async def error_at_start(node: NodeProcess) -> str:
@@ -129,6 +135,7 @@ async def test_rolling_upgrade_with_a_kill_and_a_rollback(previous: Path, tmp_pa
             dumps = await cluster.dumps()
             releases = [dump["release"] for dump in dumps]
             assert releases == ["0.1.0", raftify.__version__, "0.1.0"]
+            assert await releases_in_status(first) == releases
             # The node restored its own snapshot at the start, and then one from a new leader.
             assert dumps[0]["restored"] >= 2
 

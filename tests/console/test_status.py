@@ -1,0 +1,102 @@
+"""The rules of the status, with constructed responses."""
+
+from __future__ import annotations
+
+import io
+import json
+
+import pytest
+from rich.console import Console
+
+from raftify.cli.status import show_status
+from raftify.console.report import NodeReport, decode_report
+from raftify.console.status import Observations
+from raftify.errors import MalformedMessage
+
+MEMBERS = {"index": 1, "peers": {i: {"address": f"n:{i}"} for i in (1, 2, 3)}}
+
+
+def report(node_id: int, **changes: object) -> NodeReport:
+    values = {
+        "node_id": node_id, "role": "leader" if node_id == 1 else "follower", "term": 2,
+        "leader_id": 1, "first_index": 1, "last_index": 9, "committed": 9, "applied": 9,
+        "membership": MEMBERS, "cluster_fingerprint": "a",
+    }  # fmt: skip
+    return decode_report(json.dumps(values | changes))
+
+
+def observe(*changed: NodeReport) -> Observations:
+    observed = Observations(["frozen:1", "n:1"])
+    for each in (report(1), report(2), report(3), *changed):
+        observed.record(f"n:{each.node_id}", each, 0)
+    return observed
+
+
+def event(kind: str, seconds: float, text: str = "text") -> dict[str, object]:
+    return {"kind": kind, "text": text, "seconds": seconds}
+
+
+@pytest.mark.parametrize(
+    ("changed", "kind", "seconds"),
+    [
+        (report(2, applied=8), "behind", None),
+        (report(1, metrics={"peers": {2: {"state": "snapshot"}}}), "behind", None),
+        (report(1, joining=[3], events=[event("membership", 7)]), "joining", 7),
+        (report(1, membership=MEMBERS | {"index": 2, "voters_outgoing": [1]}), "joint", None),
+        (report(2, leader_id=0), "no contact", None),
+        (report(2, running_state="starting"), "not running", None),
+        (report(2, cluster_fingerprint="b"), "no answer", None),
+        (report(2, problems=[event("disk", 40)]), "disk", 40),
+        (report(2, metrics={"certificate_days_left": -1}), "certificate expired", 86400),
+        (report(1, role="follower", leader_id=0, without_leader_seconds=5), "no leader", 5),
+        (report(2, term=3, leader_id=3), "no leader", None),
+    ],
+)
+def test_problems_and_their_start(changed: NodeReport, kind: str, seconds: float | None) -> None:
+    status = observe(changed).status(0)
+    assert not status.healthy
+    assert [(p.kind, p.seconds) for p in status.problems] == [(kind, seconds)]
+
+
+@pytest.mark.parametrize(("contact", "start"), [(30, 30), (9000, None)])
+def test_a_contact_between_followers_is_not_a_start(contact: int, start: int | None) -> None:
+    observed = observe(report(1, last_contact_seconds={2: contact}, events=[event("election", 60)]))
+    observed.record("n:2", "refused", 0)
+    assert observed.status(0).problems[0].seconds == start
+
+
+def test_warnings_are_healthy() -> None:
+    changed = report(2, problems=[event("event loop", 3)], metrics={"certificate_days_left": 3})
+    status = observe(changed).status(0)
+    assert (status.healthy, len(status.problems)) == (True, 2)
+
+
+def test_a_frozen_seed_causes_no_delay() -> None:
+    assert observe().is_complete(0)
+
+
+def test_a_member_has_one_second_to_apply_an_entry() -> None:
+    assert not observe(report(2, applied=8)).is_complete(0.5)
+    observed = observe()
+    for now, ages in ((5, []), (5.9, []), (6, [0, 0]), (8, [2, 2])):
+        observed.record("n:1", report(1, committed=5000, applied=5000), now)
+        assert [problem.seconds for problem in observed.status(now).problems] == ages
+
+
+def test_the_table_has_no_escapes_and_cuts_no_number() -> None:
+    evil, out = "\x1b[2J\nhealthy", io.StringIO()
+    changed = report(2, version=evil, role=evil, problems=[event("x", 1, evil)], last_index=10**15)
+    observed = observe(changed)
+    observed.record("n:3", evil, 0)
+    show_status(Console(file=out, width=40), observed.status(0))
+    assert "\x1b" not in out.getvalue()
+    assert "\nhealthy" not in out.getvalue()
+    assert str(10**15) in out.getvalue()
+
+
+@pytest.mark.parametrize(
+    "change", [{"term": "1"}, {"applied": 10**400}, {"events": [event("x", 1e300)]}]
+)
+def test_invalid_responses(change: dict[str, object]) -> None:
+    with pytest.raises(MalformedMessage):
+        report(1, **change)
