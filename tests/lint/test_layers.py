@@ -16,7 +16,7 @@ PACKAGE = ROOT / "raftify"
 
 #: The layers, lowest first. Packages in the same layer must not import each other.
 LAYERS: list[set[str]] = [
-    {"compiled", "subprocess_env", "text"},
+    {"compiled", "subprocess_env", "text", "version"},
     {"errors", "event_loop", "fork"},
     {"core", "extras", "latency"},
     {"wire"},
@@ -41,7 +41,7 @@ USERS = {
     "aiohttp": {"transport", "coordination", "console"},
     "prometheus_client": {"metrics"},
     "lmdb": {"storage"},
-    "msgspec": {"model", "coordination", "testing"},
+    "msgspec": {"model", "coordination", "console", "testing"},
     "hypothesis": {"testing"},
     "rocksdict": {"storage"},
     "pytest": {"testing"},
