@@ -57,6 +57,7 @@ def add_serve(commands: Commands) -> None:
     add("--peer-address", metavar="HOST:PORT", help="a second port that serves only the members")
     add("--gateway", metavar="HOST:PORT", help="a port for the JSON form of the etcd API")
     add("--http", metavar="HOST:PORT", help="a port for /healthz, /readyz and /metrics")
+    add("--console", action="store_true", help="serve the web console on the port of --http")
     levels = ("debug", "info", "warning", "error")
     add("--log-level", choices=levels, default="info", help="default: info")
 
@@ -68,6 +69,8 @@ def _serve(arguments: argparse.Namespace, _decoders: Decoders) -> None:
     config = Config.load(arguments.config, environment=os.environ | certs)
     if arguments.state is not None and arguments.gateway is not None:
         raise ConfigError("--gateway belongs to the coordination service: omit it or the class")
+    if arguments.console and arguments.http is None:
+        raise ConfigError("--console needs a port: add --http HOST:PORT")
     name = "raftify.coordination.state:Coordination" if arguments.state is None else arguments.state
     state = import_callable(name)  # first, because the module may configure logging
     logging.basicConfig(format="%(asctime)s %(levelname)s %(name)s: %(message)s")
@@ -101,7 +104,11 @@ async def _run_node(state: Any, config: Config, arguments: argparse.Namespace) -
         peer_address=arguments.peer_address,
         config=config,
     )
-    http = nullcontext() if arguments.http is None else serve_http(node, arguments.http)
+    http = (
+        nullcontext()
+        if arguments.http is None
+        else serve_http(node, arguments.http, console=arguments.console)
+    )
     async with http, node, AsyncExitStack() as stack:
         if arguments.state is None:
             hub = await stack.enter_async_context(run_member(node))

@@ -12,6 +12,7 @@ from typing import Final
 from aiohttp import web
 from aiohttp.typedefs import Handler
 
+from raftify.console.app import add_console
 from raftify.errors import ConfigError
 from raftify.extras import require_extra
 from raftify.metrics.source import STARTING, MonitoredNode
@@ -19,18 +20,22 @@ from raftify.peers import Address
 from raftify.transport.http_listener import listen, server_options
 from raftify.transport.interface import Health
 
-#: Callers of this port must not use up the files of the process.
-_MAX_CONNECTIONS: Final = 64
+#: Callers of this port must not use up the files of the process. The console takes at most 100.
+_MAX_CONNECTIONS: Final = 128
 _IDLE_SECONDS: Final = 10.0
 
 
 @asynccontextmanager
-async def serve_port(node: MonitoredNode, address: Address) -> AsyncIterator[None]:
+async def serve_port(
+    node: MonitoredNode, address: Address, *, console: bool
+) -> AsyncIterator[None]:
     async with AsyncExitStack() as stack:
         app = web.Application()
         app.router.add_get("/healthz", partial(_healthz, node))
         app.router.add_get("/readyz", partial(_readyz, node))
         app.router.add_get("/metrics", _metrics_handler(node, stack))
+        if console:
+            add_console(app, [node.address], node.config, allowed_hosts=[address.host])
         runner = web.AppRunner(app, **server_options(idle_seconds=_IDLE_SECONDS))
         await runner.setup()
         stack.push_async_callback(runner.cleanup)

@@ -12,13 +12,13 @@ from typing import Any, Final
 
 from prometheus_client import REGISTRY, CollectorRegistry, Metric, ProcessCollector, generate_latest
 
-from raftify import __version__
 from raftify.errors import ConfigError
 from raftify.latency import BUCKETS
 from raftify.metrics.source import MonitoredNode
 from raftify.node.node import RaftNode
 from raftify.node.state import RunningState
 from raftify.records import SnapshotDescriptor
+from raftify.version import VERSION
 
 #: The help text by name, without the prefix. The suffix determines the type.
 METRICS: Final = {
@@ -184,7 +184,7 @@ def _samples(node: RaftNode[Any]) -> Iterator[_Sample]:
     if m.certificate_days_left is not None:
         values["certificate_remaining_seconds"] = m.certificate_days_left * 86_400
     yield from ((name, "", {}, float(value)) for name, value in values.items())
-    yield "node_info", "", {"node_id": str(m.node_id), "version": __version__}, 1
+    yield "node_info", "", {"node_id": str(m.node_id), "version": VERSION}, 1
     for kind in ("event loop", "state machine", "disk", "storage quota"):
         yield "problem", "", {"kind": kind.replace(" ", "_")}, float(node.has_problem(kind))
     leading = asyncio.get_running_loop().time() - node.context.activity.leader_since

@@ -49,6 +49,7 @@ class LogWriter:
         self._closing = False
         self._write: asyncio.Future[None] | None = None
         self._write_start = 0.0
+        self._is_synced = False
         self._failure: BaseException | None = None
         self._finished: asyncio.Future[None] | None = None
 
@@ -94,11 +95,9 @@ class LogWriter:
             batch.hard_state = self._deferred_hard_state
         self._deferred_hard_state = None
         self._write_start = asyncio.get_running_loop().time()
-        number, is_synced = jobs[-1].number, batch.must_sync
+        number, self._is_synced = jobs[-1].number, batch.must_sync
         self._write = self._worker.run(self._storage.write, batch)
-        self._write.add_done_callback(
-            lambda done: self._on_written(done, number, is_synced=is_synced)
-        )
+        self._write.add_done_callback(lambda done: self._on_written(done, number))
 
     def _take_jobs(self) -> list[_Job]:
         """Return the queued jobs that fit into one transaction, at least one.
@@ -113,7 +112,7 @@ class LogWriter:
         del self._jobs[:end]
         return jobs
 
-    def _on_written(self, done: asyncio.Future[None], number: int, *, is_synced: bool) -> None:
+    def _on_written(self, done: asyncio.Future[None], number: int) -> None:
         if done.cancelled():
             return
         error = done.exception()
@@ -122,7 +121,7 @@ class LogWriter:
             self._fail(error)
             return
         self._write = None
-        if is_synced and self._latencies.is_on:
+        if self._is_synced and self._latencies.is_on:
             self._latencies.disk_sync.observe_since(self._write_start)
         while self._jobs and _can_defer(self._jobs[0].batch):
             number, batch = self._jobs.pop(0)

@@ -263,7 +263,7 @@ class PeerStream:
         return True
 
     async def _send_batches(self, call: _Call) -> None:
-        queue, self._timed = self._queue, None
+        queue = self._queue
         message_bytes = max_payload_bytes(self._max_bytes)
         batch_bytes = min(_BATCH_BYTES, message_bytes)
         while True:
@@ -314,6 +314,7 @@ class PeerStream:
         level = logging.INFO if self._stream_error is None and not is_renewed else logging.DEBUG
         self._logger.log(level, "connected to %s", self._name)
         self._was_connected = True
+        self._timed = None
         self._lost_since = None
         self._reported_error = None
         self._retry = _RETRY

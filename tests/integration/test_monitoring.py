@@ -19,6 +19,7 @@ from grpc_health.v1.health_pb2_grpc import HealthStub
 from prometheus_client import CollectorRegistry
 
 from benchmarks.node import Counter
+from examples.children import TOP
 from raftify import (
     Config,
     LmdbStorage,
@@ -32,6 +33,7 @@ from raftify import (
 )
 from raftify.coordination.store import KeyValueStore
 from raftify.errors import AddressInUse, ConfigError
+from raftify.metrics.collector import METRICS
 from raftify.transport.authority import Authority
 from raftify.transport.tls import channel_credentials
 from tests.model.quick_start import quick_start  # noqa: F401 - a fixture
@@ -88,6 +90,7 @@ async def test_the_checks_follow_a_node_through_restore_replay_and_stop(tmp_path
         await until(http, "/readyz", "alive: yes\nleader: yes\ncaught_up: yes\n")
         assert await statuses(http) == [200, 200, 200]
         assert (await get(http, "/readyz?check=count"))[0] == 400
+        assert (await get(http, "/"))[0] == 404
         await raft.quit()
         await running
         assert await statuses(http) == [503, 503, 503]
@@ -102,11 +105,13 @@ async def test_serve_responds_while_it_waits(tmp_path: Path, host: str, reason: 
     process = await asyncio.create_subprocess_exec(
         Path(sys.executable).with_name("raftify-cli"), "serve", "--address", address,
         "--cluster", f"{address},{free_address()}", "--data-dir", tmp_path, "--http", http,
+        "--console",
     )  # fmt: skip
     try:
         await until(http, "/readyz", reason)
         assert await statuses(http) == [200, 503, 503]
         assert re.search(r"raftify_has_leader{.*} 0", (await get(http, "/metrics"))[1])
+        assert "<html" in (await get(http, "/"))[1]
     finally:
         process.terminate()
         assert await process.wait() == 0
@@ -128,8 +133,8 @@ async def test_the_official_client_checks_and_watches() -> None:
         assert (await unknown.read()).status == Response.SERVICE_UNKNOWN
         assert await stub.Check(Request(service="x")).code() == grpc.StatusCode.NOT_FOUND
         for garbage in (b"\xff", b"\x0a\x01\xff", b"\x0a\x00" * 1000):
-            call: Any = channel.unary_unary("/grpc.health.v1.Health/Check")(garbage)
-            assert await call.code() == grpc.StatusCode.INVALID_ARGUMENT
+            call: Any = channel.unary_unary("/grpc.health.v1.Health/Check")
+            assert await call(garbage).code() == grpc.StatusCode.INVALID_ARGUMENT
         raft.runtime_config.elect = False
         await raft.step_down()
         assert (await watch.read()).status == Response.NOT_SERVING
@@ -151,20 +156,44 @@ async def test_health_checks_need_a_certificate_and_have_their_own_limit(tmp_pat
             watch = stub.Watch(Request())
             assert (await watch.read()).status == Response.SERVING
             assert await stub.Check(Request()).code() == grpc.StatusCode.RESOURCE_EXHAUSTED
-            await channel.unary_unary("/raftify.RaftService/DebugNode")(b"")
+            other: Any = channel.unary_unary("/raftify.RaftService/DebugNode")
+            await other(b"")
+
+
+@pytest.mark.long
+async def test_the_console_uses_the_certificate_of_its_node(tmp_path: Path) -> None:
+    http, authority = free_address(), Authority.create(tmp_path / "certs")
+    tls = TlsConfig(directory=authority.issue("a", "member", hosts=["127.0.0.1"]))
+    async with single(tls=tls) as raft, aiohttp.ClientSession() as session:
+        async with serve_http(raft, http, console=True):
+            page = await session.ws_connect(f"http://{http}/live")
+            while (
+                not (sample := (await page.receive_json())["sample"])
+                or not sample["latency"]["count"]
+            ):
+                await raft.propose(b"x")
+            assert "raftify_certificate_remaining_seconds{" in (await get(http, "/metrics"))[1]
+        async for _ in page:  # the end of the block closes open pages
+            pass
+
+
+def test_the_guide_has_all_metrics_and_alerts() -> None:
+    alerts = re.findall(r"alert: (\w+)", (TOP / "deploy/monitoring/alerts.yml").read_text())
+    guide = (TOP / "docs/guide/monitoring.md").read_text()
+    assert not [name for name in [*METRICS, *alerts] if f"`{name}`" not in guide]
 
 
 async def test_the_http_port_limits_its_connections() -> None:
     http = free_address()
     async with single() as raft, serve_http(raft, http), AsyncExitStack() as stack:
-        for number in range(65):
+        for number in range(129):
             reader, writer = await asyncio.open_connection(*http.split(":"))
             stack.callback(writer.close)
             writer.write(b"POST /readyz HTTP/1.1\r\nHost: localhost\r\n\r\n")
             line = b""
             with suppress(ConnectionError):
                 line = await reader.readline()
-            assert (b" 405 " in line) == (number < 64)
+            assert (b" 405 " in line) == (number < 128)
 
 
 @pytest.mark.long

@@ -1,0 +1,81 @@
+# Alert rules for Prometheus; see docs/guide/monitoring.md. The job's name must contain "raftify".
+groups:
+  - name: raftify
+    rules:
+      - alert: RaftifyNodeDown
+        expr: up{job=~".*raftify.*"} == 0
+        for: 2m
+        labels: {severity: warning}
+        annotations:
+          summary: Prometheus cannot scrape the node
+          description: Check the process, its log and the network.
+      - alert: RaftifyNoLeader
+        expr: max by (job, cluster_id) (raftify_has_leader) == 0
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: The cluster has no leader and accepts no writes
+          description: Run raftify-cli status, and start the missing members.
+      - alert: RaftifyMemberUnreachable
+        expr: raftify_peer_last_contact_seconds > 30
+        for: 2m
+        labels: {severity: warning}
+        annotations:
+          summary: A member does not respond to the leader
+          description: Start or replace the member in the label peer_id.
+      - alert: RaftifyNodeNotReady
+        expr: raftify_caught_up == 0
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: The node is starting, has no leader or is behind
+          description: The response of /readyz has the reason.
+      - alert: RaftifyFrequentElections
+        expr: max by (job, cluster_id) (increase(raftify_leader_changes_total[15m])) > 5
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: The leader changes often
+          description: Check the network, the disks and the duration of snapshots, or increase the election timeout.
+      - alert: RaftifyNodeProblem
+        expr: raftify_problem == 1
+        for: 2m
+        labels: {severity: critical}
+        annotations:
+          summary: The node is blocked or has no space
+          description: The label kind names the cause, and raftify-cli status explains it.
+      - alert: RaftifyStorageLow
+        expr: max_over_time(raftify_quota_available_bytes[10m]) < 256 * 1024 * 1024
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: Less than 256 MiB are left for new entries
+          description: Free disk space or increase lmdb_map_size.
+      - alert: RaftifySnapshotsFail
+        expr: increase(raftify_snapshot_failures_total[10m]) > 2
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: Snapshots fail, so the log grows
+          description: The log of the node has the cause.
+      - alert: RaftifySlowDisk
+        expr: histogram_quantile(0.99, rate(raftify_disk_sync_duration_seconds_bucket[5m])) > 0.25
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: Writes to the log are slow
+          description: Use a faster disk, or one that other programs do not use.
+      - alert: RaftifySlowCommits
+        expr: histogram_quantile(0.99, rate(raftify_commit_duration_seconds_bucket[5m])) > 0.5
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: Commits are slow
+          description: Check the load, the network and the disks of the followers.
+      - alert: RaftifyCertificateExpires
+        expr: raftify_certificate_remaining_seconds < 14 * 86400
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: The certificate expires within 14 days, or has expired
+          description: Renew the certificate of the node or of its authority.

@@ -1,0 +1,155 @@
+# For `promtool test rules`. Each alert fires for the cluster "bad" only, and not immediately.
+rule_files: [../../deploy/monitoring/alerts.yml]
+tests:
+  - interval: 1m
+    input_series:
+      - {series: 'up{job="raftify",cluster_id="good"}', values: '1x60'}
+      - {series: 'up{job="raftify",cluster_id="bad"}', values: '0x60'}
+    alert_rule_test:
+      - {alertname: RaftifyNodeDown, eval_time: 1m}
+      - alertname: RaftifyNodeDown
+        eval_time: 30m
+        exp_alerts:
+          - exp_labels: {job: raftify, cluster_id: bad, severity: warning}
+            exp_annotations:
+              summary: Prometheus cannot scrape the node
+              description: Check the process, its log and the network.
+  - interval: 1m
+    input_series:
+      - {series: 'raftify_has_leader{job="raftify",cluster_id="good"}', values: '1x60'}
+      - {series: 'raftify_has_leader{job="raftify",cluster_id="bad"}', values: '0x60'}
+      - {series: 'raftify_has_leader{job="raftify",cluster_id="good",instance="isolated"}', values: '0x60'}
+    alert_rule_test:
+      - {alertname: RaftifyNoLeader, eval_time: 0m}
+      - alertname: RaftifyNoLeader
+        eval_time: 30m
+        exp_alerts:
+          - exp_labels: {job: raftify, cluster_id: bad, severity: critical}
+            exp_annotations:
+              summary: The cluster has no leader and accepts no writes
+              description: Run raftify-cli status, and start the missing members.
+  - interval: 1m
+    input_series:
+      - {series: 'raftify_peer_last_contact_seconds{job="raftify",cluster_id="good"}', values: '0.1x60'}
+      - {series: 'raftify_peer_last_contact_seconds{job="raftify",cluster_id="bad"}', values: '60+60x60'}
+    alert_rule_test:
+      - {alertname: RaftifyMemberUnreachable, eval_time: 1m}
+      - alertname: RaftifyMemberUnreachable
+        eval_time: 30m
+        exp_alerts:
+          - exp_labels: {job: raftify, cluster_id: bad, severity: warning}
+            exp_annotations:
+              summary: A member does not respond to the leader
+              description: Start or replace the member in the label peer_id.
+  - interval: 1m
+    input_series:
+      - {series: 'raftify_caught_up{job="raftify",cluster_id="good"}', values: '1x27 0x2 1x30'}
+      - {series: 'raftify_caught_up{job="raftify",cluster_id="bad"}', values: '0x60'}
+    alert_rule_test:
+      - {alertname: RaftifyNodeNotReady, eval_time: 4m}
+      - alertname: RaftifyNodeNotReady
+        eval_time: 30m
+        exp_alerts:
+          - exp_labels: {job: raftify, cluster_id: bad, severity: warning}
+            exp_annotations:
+              summary: The node is starting, has no leader or is behind
+              description: The response of /readyz has the reason.
+  - interval: 1m
+    input_series:
+      - {series: 'raftify_leader_changes_total{job="raftify",cluster_id="good"}', values: '50x20 1 2 3x40'}
+      - {series: 'raftify_leader_changes_total{job="raftify",cluster_id="bad"}', values: '0+1x60'}
+    alert_rule_test:
+      - {alertname: RaftifyFrequentElections, eval_time: 4m}
+      - alertname: RaftifyFrequentElections
+        eval_time: 30m
+        exp_alerts:
+          - exp_labels: {job: raftify, cluster_id: bad, severity: warning}
+            exp_annotations:
+              summary: The leader changes often
+              description: Check the network, the disks and the duration of snapshots, or increase the election timeout.
+  - interval: 1m
+    input_series:
+      - {series: 'raftify_problem{job="raftify",cluster_id="good"}', values: '0x28 1 1 0x30'}
+      - {series: 'raftify_problem{job="raftify",cluster_id="bad"}', values: '1x60'}
+    alert_rule_test:
+      - {alertname: RaftifyNodeProblem, eval_time: 1m}
+      - alertname: RaftifyNodeProblem
+        eval_time: 30m
+        exp_alerts:
+          - exp_labels: {job: raftify, cluster_id: bad, severity: critical}
+            exp_annotations:
+              summary: The node is blocked or has no space
+              description: The label kind names the cause, and raftify-cli status explains it.
+  - interval: 1m
+    input_series:
+      - {series: 'raftify_quota_available_bytes{job="raftify",cluster_id="good"}', values: '900000000x22 1000x38'}
+      - {series: 'raftify_quota_available_bytes{job="raftify",cluster_id="bad"}', values: '200000000x60'}
+    alert_rule_test:
+      - {alertname: RaftifyStorageLow, eval_time: 4m}
+      - alertname: RaftifyStorageLow
+        eval_time: 30m
+        exp_alerts:
+          - exp_labels: {job: raftify, cluster_id: bad, severity: warning}
+            exp_annotations:
+              summary: Less than 256 MiB are left for new entries
+              description: Free disk space or increase lmdb_map_size.
+  - interval: 1m
+    input_series:
+      - {series: 'raftify_snapshot_failures_total{job="raftify",cluster_id="good"}', values: '0x22 1x38'}
+      - {series: 'raftify_snapshot_failures_total{job="raftify",cluster_id="bad"}', values: '0+1x60'}
+    alert_rule_test:
+      - {alertname: RaftifySnapshotsFail, eval_time: 4m}
+      - alertname: RaftifySnapshotsFail
+        eval_time: 30m
+        exp_alerts:
+          - exp_labels: {job: raftify, cluster_id: bad, severity: warning}
+            exp_annotations:
+              summary: Snapshots fail, so the log grows
+              description: The log of the node has the cause.
+  - interval: 1m
+    input_series:
+      - {series: 'raftify_disk_sync_duration_seconds_bucket{job="raftify",cluster_id="good",le="0.1"}', values: '0+100x60'}
+      - {series: 'raftify_disk_sync_duration_seconds_bucket{job="raftify",cluster_id="bad",le="0.1"}', values: '0+90x60'}
+      - {series: 'raftify_disk_sync_duration_seconds_bucket{job="raftify",cluster_id="good",le="1.0"}', values: '0+100x60'}
+      - {series: 'raftify_disk_sync_duration_seconds_bucket{job="raftify",cluster_id="bad",le="1.0"}', values: '0+100x60'}
+      - {series: 'raftify_disk_sync_duration_seconds_bucket{job="raftify",cluster_id="good",le="+Inf"}', values: '0+100x60'}
+      - {series: 'raftify_disk_sync_duration_seconds_bucket{job="raftify",cluster_id="bad",le="+Inf"}', values: '0+100x60'}
+    alert_rule_test:
+      - {alertname: RaftifySlowDisk, eval_time: 9m}
+      - alertname: RaftifySlowDisk
+        eval_time: 30m
+        exp_alerts:
+          - exp_labels: {job: raftify, cluster_id: bad, severity: warning}
+            exp_annotations:
+              summary: Writes to the log are slow
+              description: Use a faster disk, or one that other programs do not use.
+  - interval: 1m
+    input_series:
+      - {series: 'raftify_commit_duration_seconds_bucket{job="raftify",cluster_id="good",le="0.1"}', values: '0+100x60'}
+      - {series: 'raftify_commit_duration_seconds_bucket{job="raftify",cluster_id="bad",le="0.1"}', values: '0+90x60'}
+      - {series: 'raftify_commit_duration_seconds_bucket{job="raftify",cluster_id="good",le="1.0"}', values: '0+100x60'}
+      - {series: 'raftify_commit_duration_seconds_bucket{job="raftify",cluster_id="bad",le="1.0"}', values: '0+100x60'}
+      - {series: 'raftify_commit_duration_seconds_bucket{job="raftify",cluster_id="good",le="+Inf"}', values: '0+100x60'}
+      - {series: 'raftify_commit_duration_seconds_bucket{job="raftify",cluster_id="bad",le="+Inf"}', values: '0+100x60'}
+    alert_rule_test:
+      - {alertname: RaftifySlowCommits, eval_time: 9m}
+      - alertname: RaftifySlowCommits
+        eval_time: 30m
+        exp_alerts:
+          - exp_labels: {job: raftify, cluster_id: bad, severity: warning}
+            exp_annotations:
+              summary: Commits are slow
+              description: Check the load, the network and the disks of the followers.
+  - interval: 1m
+    input_series:
+      - {series: 'raftify_certificate_remaining_seconds{job="raftify",cluster_id="good"}', values: '1300000-60x60'}
+      - {series: 'raftify_certificate_remaining_seconds{job="raftify",cluster_id="bad"}', values: '1200000-60x60'}
+    alert_rule_test:
+      - {alertname: RaftifyCertificateExpires, eval_time: 4m}
+      - alertname: RaftifyCertificateExpires
+        eval_time: 30m
+        exp_alerts:
+          - exp_labels: {job: raftify, cluster_id: bad, severity: warning}
+            exp_annotations:
+              summary: The certificate expires within 14 days, or has expired
+              description: Renew the certificate of the node or of its authority.
