@@ -20,7 +20,7 @@ from raftify.transport.http_listener import serve_app
 #: Seconds. Their sum with `POLL_INTERVAL` is the time until a page shows a frozen node.
 ANSWER_TIMEOUT: Final = 0.5
 _SEND_INTERVAL: Final = 0.1
-#: Half of the connections of a port. Health checks need the others.
+#: Health checks on the same port need connections, too.
 _MAX_PAGES: Final = 32
 _FILES: Final = {
     "/": ("index.html", "text/html"),

@@ -11,6 +11,7 @@ from functools import partial
 from aiohttp import web
 from aiohttp.typedefs import Handler
 
+from raftify.console.app import add_console
 from raftify.errors import ConfigError
 from raftify.extras import require_extra
 from raftify.metrics.source import STARTING, MonitoredNode
@@ -20,12 +21,16 @@ from raftify.transport.interface import Health
 
 
 @asynccontextmanager
-async def serve_port(node: MonitoredNode, address: Address) -> AsyncIterator[None]:
+async def serve_port(
+    node: MonitoredNode, address: Address, *, console: bool
+) -> AsyncIterator[None]:
     async with AsyncExitStack() as stack:
         app = web.Application()
         app.router.add_get("/healthz", partial(_healthz, node))
         app.router.add_get("/readyz", partial(_readyz, node))
         app.router.add_get("/metrics", _metrics_handler(node, stack))
+        if console:
+            add_console(app, [node.address], node.config, allowed_hosts=[address.host])
         async with serve_app(app, address):
             yield
 

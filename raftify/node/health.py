@@ -102,7 +102,7 @@ class HealthMonitor:
             self._log(found, now)
 
     def has_problem(self, kind: str) -> bool:
-        return kind in self._reports
+        return kind in self._problems
 
     def _find(self, now: float) -> dict[str, tuple[str, float]]:
         """Return a description and the start of each current problem, by its kind."""

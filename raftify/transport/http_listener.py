@@ -22,7 +22,7 @@ from raftify.transport.tls import server_context
 _HANDSHAKE_TIMEOUT: Final = 10.0
 _GRACE: Final = 0.5
 #: Callers of `serve_app` must not use up the files of the process.
-_MAX_CONNECTIONS: Final = 64
+_MAX_CONNECTIONS: Final = 128
 _IDLE_SECONDS: Final = 10.0
 
 
