@@ -10,7 +10,7 @@ from hypothesis import HealthCheck, settings
 from raftify.compiled import COMPILED_DIR_VARIABLE, is_compiled
 
 # These tests need external programs. They run only if the command line names their folder.
-collect_ignore = ["etcd_clients"]
+collect_ignore = ["etcd_clients", "operations_tools"]
 
 # Config.load reads all variables RAFTIFY_* as settings, also in the programs that tests start.
 if "RAFTIFY_CONFORMANCE" in os.environ:
@@ -29,3 +29,10 @@ def pytest_configure() -> None:
 def pytest_runtest_setup(item: pytest.Item) -> None:
     if item.get_closest_marker("pure_python") and is_compiled():
         pytest.skip("needs the pure Python modules")
+
+
+@pytest.fixture(autouse=True, scope="session")
+def _no_profile() -> None:
+    """A command without an address must not reach the developer's own cluster."""
+    os.environ.pop("RAFTIFY_ADDRESS", None)
+    os.environ["RAFTIFY_PROFILE"] = os.devnull

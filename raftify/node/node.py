@@ -24,6 +24,7 @@ from raftify.errors import (
     StorageError,
 )
 from raftify.fork import FORK_HINT, forbid_after_fork
+from raftify.latency import Latencies
 from raftify.node.api import NodeService
 from raftify.node.bootstrap import can_campaign_at_start, release_storage
 from raftify.node.cluster_finder import ClusterFinder
@@ -38,6 +39,7 @@ from raftify.node.metrics import MetricsCollector
 from raftify.node.peer_service import PeerServiceImpl
 from raftify.node.promotion import JoiningMembers
 from raftify.node.raft_loop import RaftLoop
+from raftify.node.readiness import Readiness
 from raftify.node.reads import ReadBatcher
 from raftify.node.snapshots import SnapshotManager
 from raftify.node.state import NodeState, PeerActivity, RunningState
@@ -49,6 +51,7 @@ from raftify.node.tasks import (
     cancel_and_wait,
     run_shielded,
 )
+from raftify.node.timeline import NodeTimeline
 from raftify.peers import DiscoveryAnswer
 from raftify.records import StateCommand
 from raftify.state_machine import Machine_co
@@ -116,6 +119,7 @@ class RaftNode(Generic[Machine_co]):
         )
         self.leader = self.api.leader
         self.reads = ReadBatcher(self.context, self.leader, self._runner)
+        self.readiness = Readiness(self.context, self.leader, self.metrics)
         self._monitor = MembershipMonitor(self.context, self.leader)
         self._finder = ClusterFinder(
             self.context, cluster, self.raft_loop, self._monitor, random, self._on_rejected
@@ -124,6 +128,7 @@ class RaftNode(Generic[Machine_co]):
         self._health = HealthMonitor(
             self.context, self._runner, loop.writer.stalled_for, loop.quota.problem
         )
+        self._timeline = NodeTimeline(self.context)
         self._last_report: dict[str, object] = {}
         self._rejection: RaftifyError | None = None
         self._quit_before_run = False
@@ -154,6 +159,7 @@ class RaftNode(Generic[Machine_co]):
             activity=PeerActivity(state, election_timeout),
             executors=executors or Executors.threads(),
             background=BackgroundTasks(self.logger),
+            latencies=Latencies(),
             logger=self.logger,
             wall_clock=self._wall_clock,
         )
@@ -176,12 +182,17 @@ class RaftNode(Generic[Machine_co]):
     def _answer(self, caller_address: str, cluster_uid: str, store_id: str) -> DiscoveryAnswer:
         return self._finder.discovery.answer(caller_address, cluster_uid, store_id)
 
+    def has_problem(self, kind: str) -> bool:
+        return self._health.has_problem(kind)
+
     def report(self) -> dict[str, object]:
         """Return the internal state as plain values. A stopped node returns its last state."""
         return self._last_report or self._describe() | {"last_entries": last_entries(self.storage)}
 
     def _describe(self) -> dict[str, object]:
-        return describe_node(self.context, self.raft_loop, self.state_machine, self.metrics.read())
+        now = self.state.loop.time() if self.state.loop else 0.0
+        node = describe_node(self.context, self.raft_loop, self.state_machine, self.metrics.read())
+        return node | self._health.describe(now) | self._timeline.describe(now)
 
     def connect(
         self, address: str, config: Config, *, cluster_id: str = "", to_id: int = 0
@@ -290,6 +301,7 @@ class RaftNode(Generic[Machine_co]):
             self._snapshots,
             self._monitor,
             self._finder.discovery,
+            self.readiness,
             self._on_rejected,
         )
         await self.context.transport.start(service)
@@ -309,6 +321,8 @@ class RaftNode(Generic[Machine_co]):
             self.raft_loop.clock.on_tick,
             self.api.state_comparison.on_tick,
             self._health.on_tick,
+            self.context.latencies.on_tick,
+            self._timeline.on_tick,
         )
         coroutines: dict[str, Coroutine[object, object, None]] = {
             "core": self.raft_loop.run(),
@@ -369,6 +383,7 @@ class RaftNode(Generic[Machine_co]):
         self.context.queue.close(self.state.stopped_error())
         self.raft_loop.reject_pending(self.state.stopped_error)
         self.api.reject_pending(self.state.stopped_error)
+        self.readiness.close()
         self._finder.reject_pending(self.state.stopped_error)
         self.state.notify()
 

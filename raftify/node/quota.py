@@ -72,6 +72,13 @@ class StorageQuota:
     def is_enabled(self) -> bool:
         return self._check is not None
 
+    def data_bytes(self) -> int | None:
+        """Return the size of the log and the latest snapshot, or None if it is not measured."""
+        if not self.is_enabled:
+            return None
+        snapshot = SnapshotDescriptor.decode(self._context.storage.latest_snapshot().data)
+        return self._space.log_bytes + snapshot.size_bytes
+
     @property
     def needs_compaction(self) -> bool:
         """True if the log has used half of its space, and is large enough to make a difference."""
@@ -90,6 +97,10 @@ class StorageQuota:
     @property
     def _is_short(self) -> bool:
         return self._is_full or self._measured < self._wanted
+
+    def usage(self) -> tuple[int, int]:
+        """Return the size of the log and the space for entries, from the last measurement."""
+        return self._space.log_bytes, max(self._measured, 0)
 
     def problem(self) -> str:
         """Return the text for `HealthMonitor`. It is empty if there is enough space."""

@@ -16,9 +16,9 @@ PACKAGE = ROOT / "raftify"
 
 #: The layers, lowest first. Packages in the same layer must not import each other.
 LAYERS: list[set[str]] = [
-    {"compiled", "subprocess_env", "text"},
+    {"compiled", "subprocess_env", "text", "version"},
     {"errors", "event_loop", "fork"},
-    {"core"},
+    {"core", "extras", "latency"},
     {"wire"},
     {"peers", "state_machine"},
     {"records", "config", "sessions"},
@@ -28,6 +28,8 @@ LAYERS: list[set[str]] = [
     {"raft"},
     {"model"},
     {"coordination"},
+    {"metrics"},
+    {"console"},
     {"blocking"},
     {"cli", "testing"},
 ]
@@ -36,9 +38,10 @@ USERS = {
     "grpc": {"transport", "client", "wire"},
     "google": {"wire"},
     "cryptography": {"transport"},
-    "aiohttp": {"coordination"},
+    "aiohttp": {"transport", "coordination", "console"},
+    "prometheus_client": {"metrics"},
     "lmdb": {"storage"},
-    "msgspec": {"model", "coordination", "testing"},
+    "msgspec": {"model", "coordination", "console", "testing"},
     "hypothesis": {"testing"},
     "rocksdict": {"storage"},
     "pytest": {"testing"},
