@@ -81,6 +81,15 @@ class SnapshotDescriptor:
 
 
 @dataclass(frozen=True, slots=True)
+class BackupChunk:
+    """A part of a backup file. `total_bytes` is the size of the file, or 0 while it is unknown."""
+
+    backup_id: str
+    data: bytes
+    total_bytes: int
+
+
+@dataclass(frozen=True, slots=True)
 class EntryStatus:
     """Whether a member's state machine could apply an entry.
 

@@ -10,6 +10,7 @@ from collections.abc import Sequence
 from contextlib import suppress
 from importlib.metadata import PackageNotFoundError, version
 
+from raftify.cli.backup import add_backup
 from raftify.cli.certs import add_certs
 from raftify.cli.cluster import add_cluster, add_member
 from raftify.cli.describe import add_describe
@@ -101,6 +102,7 @@ def make_parser(prog: str = PROGRAM) -> argparse.ArgumentParser:
     add_member(commands)
     add_cluster(commands)
     add_recover(commands)
+    add_backup(commands)
     add_certs(commands)
     add_serve(commands)
     add_replay(commands)

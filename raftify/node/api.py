@@ -20,6 +20,7 @@ from raftify.errors import (
     SnapshotTemporarilyUnavailable,
     UnsupportedFeatureLevel,
 )
+from raftify.node.backups import BackupSource
 from raftify.node.bootstrap import initialize
 from raftify.node.conf_change import (
     check_active_quorum,
@@ -56,6 +57,7 @@ from raftify.peers import (
     check_peer,
 )
 from raftify.records import (
+    BackupChunk,
     BlockMachines,
     EntryStatus,
     InternalCommand,
@@ -109,6 +111,7 @@ class NodeService:
         self.failed_entries = FailedEntries(
             context, runner, loop.applier, self.leader, self.leader_transfer
         )
+        self._backups = BackupSource(context, runner, snapshots, self.leader)
         self.snapshot_turns = SnapshotTurns(context, runner, self.leader, self.leader_transfer)
 
     def reject_pending(self, make_error: Callable[[], RaftifyError]) -> None:
@@ -511,6 +514,9 @@ class NodeService:
         if not self._state.is_leader:
             raise self._raft_loop.not_leader()
         return self.snapshot_turns.answer(node_id, pause)
+
+    async def backup(self, backup_id: str, *, timeout: float, stale: bool = False) -> BackupChunk:
+        return await self._backups.read(backup_id, timeout=timeout, stale=stale)
 
     async def entry_status(self, index: int, *, timeout: float) -> EntryStatus:
         return await self.failed_entries.status(index, timeout=timeout)

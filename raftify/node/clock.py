@@ -22,6 +22,12 @@ from raftify.sessions import (
 _EMPTY_STAMP: Final = STAMP.pack(SESSION_PREFIX, 0, 0, 0, 0)
 
 
+def clock_entry_of(cluster_uid: str) -> bytes:
+    """Return an entry with the stamp of this cluster and the earliest possible time."""
+    stamp = STAMP.pack(SESSION_PREFIX, 0, 1, 0, zlib.crc32(cluster_uid.encode()))
+    return stamp + CLOCK_ENTRY[STAMP.size :]
+
+
 class LeaderClock:
     """Writes the time into entries with a session header, directly before they are appended.
 

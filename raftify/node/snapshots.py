@@ -75,6 +75,8 @@ class SnapshotManager:
         self._on_saved = on_saved
         self._logger = context.logger
         self._archiver = Archiver(context.config, context.storage, self._writer, context.logger)
+        #: The last entry that each running backup has read. Compaction treats it like a follower.
+        self.backup_positions: dict[str, int] = {}
         self._wake = asyncio.Event()
         #: A follower needs a snapshot that covers this index.
         self._required_index = 0
@@ -329,7 +331,8 @@ class SnapshotManager:
         except SnapshotOutOfDate:
             return self._storage.latest_snapshot()
         index = snapshot.metadata.index
-        kept = min([index - self._config.snapshot_keep_entries, *self._indexes_of_followers()])
+        readers = [*self._indexes_of_followers(), *self.backup_positions.values()]
+        kept = min([index - self._config.snapshot_keep_entries, *readers])
         await self.purge(max(kept, self._sizes.index_before_limit()))
         await self._reclaim_space()
         self._bytes_before_snapshot = self._bytes_at_snapshot

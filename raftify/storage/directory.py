@@ -8,6 +8,7 @@ A log directory contains:
     snapshots/      snapshot files
     ORIGIN          reveals copies of the directory, see `origin.py`
     old-1/          a log that `set_aside_log` has moved, with its snapshots
+    restore.new/    exists until `raftify-cli restore` is complete
 """
 
 from __future__ import annotations
@@ -17,12 +18,18 @@ import errno
 import os
 import shutil
 import sys
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Final, Self
 
-from raftify.errors import NotALogDirectory, StorageCorrupted, StorageError, StorageLocked
+from raftify.errors import (
+    ConfigError,
+    NotALogDirectory,
+    StorageCorrupted,
+    StorageError,
+    StorageLocked,
+)
 from raftify.storage import records
 from raftify.storage.backend import (
     RECOVERY_HINT,
@@ -36,7 +43,7 @@ from raftify.storage.backend import (
 from raftify.storage.lmdb.environment import DATA_FILE, LmdbEnvironment
 from raftify.storage.lmdb.pages import check_pages
 from raftify.storage.log_state import decode_descriptor
-from raftify.storage.origin import Origin, OriginFile, is_copy, replace_origin
+from raftify.storage.origin import ORIGIN_FILE, Origin, OriginFile, is_copy, replace_origin
 from raftify.storage.permissions import (
     DIRECTORY_MODE,
     FILE_MODE,
@@ -54,6 +61,8 @@ ROCKSDB_NAME: Final = "log.rocksdb"
 #: Suffix of a new store until it is complete.
 NEW_SUFFIX: Final = ".new"
 _SET_ASIDE_PREFIX: Final = "old-"
+_RESTORE_DIRECTORY: Final = "restore.new"
+_RESTORED_NAMES: Final = (ORIGIN_FILE, SNAPSHOT_DIRECTORY, DATA_FILE, ROCKSDB_NAME)
 
 #: Errors of the operating system if another process has the lock. Other errors mean that the file
 #: system does not support locks.
@@ -95,6 +104,7 @@ class LogDirectory:
             raise from_os_error(error, path, "create the directory") from error
         lock = DirectoryLock(path / LOCK_FILE)
         try:
+            _check_not_restoring(path)
             return open_directory(lock)
         except OSError as error:
             lock.release()
@@ -185,6 +195,63 @@ def check_empty(path: Path, name: str) -> None:
     if any((path / SNAPSHOT_DIRECTORY).glob("*" + FINISHED_SUFFIX)):
         raise StorageCorrupted(
             f"{path / name} is missing, but the directory has snapshots. {RECOVERY_HINT}"
+        )
+
+
+@contextlib.contextmanager
+def restored_directory(path: Path) -> Iterator[Path]:
+    """Yield a place for a new log. After the block, move the log to the empty directory `path`.
+
+    After an exception or a crash, no node can open `path`, because it could create a cluster
+    without the data. Repeating the call is safe. `path` can be a mount point.
+
+    Raises:
+        ConfigError: the directory is not empty.
+        StorageError: it is locked, or cannot be written.
+    """
+    temporary = path / _RESTORE_DIRECTORY
+    try:
+        make_directories(path)
+        _check_has_no_data(path)
+        lock = DirectoryLock(path / LOCK_FILE)
+        try:
+            _check_has_no_data(path)
+            make_directories(temporary)
+            for old in (*temporary.iterdir(), *(path / name for name in _RESTORED_NAMES)):
+                if old.is_dir():
+                    shutil.rmtree(old)
+                old.unlink(missing_ok=True)
+            yield temporary
+            if sys.platform != "win32" and os.geteuid() == 0 != (owner := path.stat()).st_uid:
+                for new in (path / LOCK_FILE, *temporary.rglob("*")):
+                    os.lchown(new, owner.st_uid, owner.st_gid)
+            for name in _RESTORED_NAMES:
+                if (temporary / name).exists():
+                    (temporary / name).rename(path / name)
+            sync_directory(path)
+            shutil.rmtree(temporary)
+            sync_directory(path)
+        finally:
+            lock.release()
+    except OSError as error:
+        raise from_os_error(error, path, "restore the backup to") from error
+
+
+def _check_has_no_data(path: Path) -> None:
+    names = {child.name for child in path.iterdir()} - {LOCK_FILE, "lost+found"}
+    if _RESTORE_DIRECTORY in names:
+        names -= {_RESTORE_DIRECTORY, *_RESTORED_NAMES, DATA_FILE + "-lock"}
+    if names:
+        raise ConfigError(
+            f"{path} is not empty ({', '.join(sorted(names)[:5])}): stop its node and move the "
+            "files away, or use another directory"
+        )
+
+
+def _check_not_restoring(path: Path) -> None:
+    if (path / _RESTORE_DIRECTORY).exists():
+        raise NotALogDirectory(
+            f"`raftify-cli restore` did not finish in {path}: repeat it, or empty the directory"
         )
 
 

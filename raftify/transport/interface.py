@@ -24,7 +24,7 @@ from raftify.peers import (
     Peer,
     Peers,
 )
-from raftify.records import EntryStatus, SnapshotSink
+from raftify.records import BackupChunk, EntryStatus, SnapshotSink
 from raftify.transport.roles import Caller
 
 T = TypeVar("T")
@@ -184,6 +184,19 @@ class NodeApi(Protocol):
         Args:
             pause: None to ask, or to ask for more time. At the end, the seconds for which the
                 snapshot stopped `apply`.
+        """
+        ...
+
+    async def backup(self, backup_id: str, *, timeout: float, stale: bool = False) -> BackupChunk:
+        """Return the next part of a backup file of this node. After an error, begin a new backup.
+
+        Args:
+            backup_id: that of the previous part; empty to begin a backup.
+            stale: send this node's whole log, and do not ask the leader for later writes.
+
+        Raises:
+            Rejected: the node may lack writes, sends too many backups, or does not know the id.
+            StorageError: the data is corrupted, or was replaced during the backup.
         """
         ...
 

@@ -31,6 +31,7 @@ from raftify.peers import (
     ReservedId,
 )
 from raftify.records import (
+    BackupChunk,
     EntryStatus,
     initial_peers_to_wire,
     membership_from_wire,
@@ -193,6 +194,11 @@ class RpcClient(ABC):
             node_id=node_id, is_finished=pause is not None, pause_ms=int((pause or 0) * 1000)
         )
         return (await self._call(rpcs.SNAPSHOT_TURN, request, timeout=timeout)).is_granted
+
+    async def backup(self, backup_id: str, *, timeout: float, stale: bool = False) -> BackupChunk:
+        request = pb.BackupRequest(backup_id=backup_id, stale=stale)
+        response = await self._call(rpcs.BACKUP, request, timeout=timeout)
+        return BackupChunk(response.backup_id, response.data, response.total_bytes)
 
     async def entry_status(self, index: int, *, timeout: float) -> EntryStatus:
         wire = await self._call(

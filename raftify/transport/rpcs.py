@@ -225,6 +225,11 @@ async def _create_snapshot(
     return pb.CreateSnapshotResponse(index=await node.create_snapshot(timeout=timeout))
 
 
+async def _backup(node: NodeApi, request: pb.BackupRequest, timeout: float) -> pb.BackupResponse:
+    chunk = await node.backup(request.backup_id, timeout=timeout, stale=request.stale)
+    return pb.BackupResponse(**asdict(chunk))
+
+
 async def _snapshot_turn(
     node: NodeApi, request: pb.SnapshotTurnRequest, timeout: float
 ) -> pb.SnapshotTurnResponse:
@@ -410,6 +415,15 @@ CREATE_SNAPSHOT = Rpc(
     _create_snapshot,
     "snapshot_timeout",
     _ADMIN,
+)
+BACKUP = Rpc(
+    "Backup",
+    pb.BackupRequest,
+    pb.BackupResponse,
+    _backup,
+    "proposal_timeout",
+    _ADMIN,
+    is_mutation=False,
 )
 SNAPSHOT_TURN = Rpc(
     "SnapshotTurn",

@@ -498,6 +498,54 @@ class ReadStateResponse(_message.Message):
     state: bytes
     def __init__(self, state: _Optional[bytes] = ...) -> None: ...
 
+class BackupRequest(_message.Message):
+    __slots__ = ("backup_id", "stale", "timeout_ms")
+    BACKUP_ID_FIELD_NUMBER: _ClassVar[int]
+    STALE_FIELD_NUMBER: _ClassVar[int]
+    TIMEOUT_MS_FIELD_NUMBER: _ClassVar[int]
+    backup_id: str
+    stale: bool
+    timeout_ms: int
+    def __init__(self, backup_id: _Optional[str] = ..., stale: bool = ..., timeout_ms: _Optional[int] = ...) -> None: ...
+
+class BackupResponse(_message.Message):
+    __slots__ = ("backup_id", "data", "total_bytes")
+    BACKUP_ID_FIELD_NUMBER: _ClassVar[int]
+    DATA_FIELD_NUMBER: _ClassVar[int]
+    TOTAL_BYTES_FIELD_NUMBER: _ClassVar[int]
+    backup_id: str
+    data: bytes
+    total_bytes: int
+    def __init__(self, backup_id: _Optional[str] = ..., data: _Optional[bytes] = ..., total_bytes: _Optional[int] = ...) -> None: ...
+
+class BackupHeader(_message.Message):
+    __slots__ = ("cluster_id", "node_id", "term", "time", "is_stale", "last_index", "snapshot_index", "snapshot_term", "snapshot")
+    CLUSTER_ID_FIELD_NUMBER: _ClassVar[int]
+    NODE_ID_FIELD_NUMBER: _ClassVar[int]
+    TERM_FIELD_NUMBER: _ClassVar[int]
+    TIME_FIELD_NUMBER: _ClassVar[int]
+    IS_STALE_FIELD_NUMBER: _ClassVar[int]
+    LAST_INDEX_FIELD_NUMBER: _ClassVar[int]
+    SNAPSHOT_INDEX_FIELD_NUMBER: _ClassVar[int]
+    SNAPSHOT_TERM_FIELD_NUMBER: _ClassVar[int]
+    SNAPSHOT_FIELD_NUMBER: _ClassVar[int]
+    cluster_id: str
+    node_id: int
+    term: int
+    time: int
+    is_stale: bool
+    last_index: int
+    snapshot_index: int
+    snapshot_term: int
+    snapshot: bytes
+    def __init__(self, cluster_id: _Optional[str] = ..., node_id: _Optional[int] = ..., term: _Optional[int] = ..., time: _Optional[int] = ..., is_stale: bool = ..., last_index: _Optional[int] = ..., snapshot_index: _Optional[int] = ..., snapshot_term: _Optional[int] = ..., snapshot: _Optional[bytes] = ...) -> None: ...
+
+class BackupEntries(_message.Message):
+    __slots__ = ("entries",)
+    ENTRIES_FIELD_NUMBER: _ClassVar[int]
+    entries: _containers.RepeatedScalarFieldContainer[bytes]
+    def __init__(self, entries: _Optional[_Iterable[bytes]] = ...) -> None: ...
+
 class CreateSnapshotResponse(_message.Message):
     __slots__ = ("index",)
     INDEX_FIELD_NUMBER: _ClassVar[int]

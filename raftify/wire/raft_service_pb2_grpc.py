@@ -119,6 +119,11 @@ class RaftServiceStub(object):
                 request_serializer=raft__service__pb2.Empty.SerializeToString,
                 response_deserializer=raft__service__pb2.CreateSnapshotResponse.FromString,
                 )
+        self.Backup = channel.unary_unary(
+                '/raftify.RaftService/Backup',
+                request_serializer=raft__service__pb2.BackupRequest.SerializeToString,
+                response_deserializer=raft__service__pb2.BackupResponse.FromString,
+                )
         self.SnapshotTurn = channel.unary_unary(
                 '/raftify.RaftService/SnapshotTurn',
                 request_serializer=raft__service__pb2.SnapshotTurnRequest.SerializeToString,
@@ -278,6 +283,13 @@ class RaftServiceServicer(object):
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def Backup(self, request, context):
+        """The next part of a backup file of this node. Since release 0.2.0.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
     def SnapshotTurn(self, request, context):
         """Members: ask the leader for a turn to take a snapshot, or report its end.
         """
@@ -406,6 +418,11 @@ def add_RaftServiceServicer_to_server(servicer, server):
                     servicer.CreateSnapshot,
                     request_deserializer=raft__service__pb2.Empty.FromString,
                     response_serializer=raft__service__pb2.CreateSnapshotResponse.SerializeToString,
+            ),
+            'Backup': grpc.unary_unary_rpc_method_handler(
+                    servicer.Backup,
+                    request_deserializer=raft__service__pb2.BackupRequest.FromString,
+                    response_serializer=raft__service__pb2.BackupResponse.SerializeToString,
             ),
             'SnapshotTurn': grpc.unary_unary_rpc_method_handler(
                     servicer.SnapshotTurn,
@@ -786,6 +803,23 @@ class RaftService(object):
         return grpc.experimental.unary_unary(request, target, '/raftify.RaftService/CreateSnapshot',
             raft__service__pb2.Empty.SerializeToString,
             raft__service__pb2.CreateSnapshotResponse.FromString,
+            options, channel_credentials,
+            insecure, call_credentials, compression, wait_for_ready, timeout, metadata)
+
+    @staticmethod
+    def Backup(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(request, target, '/raftify.RaftService/Backup',
+            raft__service__pb2.BackupRequest.SerializeToString,
+            raft__service__pb2.BackupResponse.FromString,
             options, channel_credentials,
             insecure, call_credentials, compression, wait_for_ready, timeout, metadata)
 

@@ -20,7 +20,7 @@ from raftify.peers import (
     Peers,
     ReservedId,
 )
-from raftify.records import EntryStatus
+from raftify.records import BackupChunk, EntryStatus
 from raftify.transport.interface import Handshake
 
 Script = deque[RaftifyError | Callable[[], None]]
@@ -184,6 +184,9 @@ class FakeRemote:
     async def snapshot_turn(
         self, node_id: int, *, timeout: float, pause: float | None = None
     ) -> bool:
+        raise NotImplementedError
+
+    async def backup(self, backup_id: str, *, timeout: float, stale: bool = False) -> BackupChunk:
         raise NotImplementedError
 
     async def entry_status(self, index: int, *, timeout: float) -> EntryStatus:

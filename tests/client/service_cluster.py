@@ -21,7 +21,7 @@ from raftify.peers import (
     Peers,
     ReservedId,
 )
-from raftify.records import EntryStatus, SnapshotSink
+from raftify.records import BackupChunk, EntryStatus, SnapshotSink
 from raftify.transport.grpc_transport import GrpcTransport
 from raftify.transport.interface import Handshake, NodeApi
 from raftify.transport.roles import Caller, CallerRole
@@ -175,6 +175,9 @@ class ServedNode:
     async def snapshot_turn(
         self, node_id: int, *, timeout: float, pause: float | None = None
     ) -> bool:
+        raise NotImplementedError
+
+    async def backup(self, backup_id: str, *, timeout: float, stale: bool = False) -> BackupChunk:
         raise NotImplementedError
 
     async def entry_status(self, index: int, *, timeout: float) -> EntryStatus:

@@ -30,7 +30,7 @@ from raftify.peers import (
     Peers,
     ReservedId,
 )
-from raftify.records import EntryStatus, SnapshotDescriptor, SnapshotSink
+from raftify.records import BackupChunk, EntryStatus, SnapshotDescriptor, SnapshotSink
 from raftify.transport.grpc_transport import GrpcTransport
 from raftify.transport.interface import Handshake, LeaderApi, NodeApi
 from raftify.transport.roles import Caller, CallerRole
@@ -309,6 +309,10 @@ class FakeNode:
     ) -> bool:
         self._called("snapshot_turn", node_id, pause, timeout=timeout)
         return pause is None
+
+    async def backup(self, backup_id: str, *, timeout: float, stale: bool = False) -> BackupChunk:
+        self._called("backup", backup_id, stale, timeout=timeout)
+        return BackupChunk("id", b"part", 9)
 
     async def entry_status(self, index: int, *, timeout: float) -> EntryStatus:
         self._called("entry_status", index, timeout=timeout)

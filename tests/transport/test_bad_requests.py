@@ -183,6 +183,7 @@ REQUESTS: Final[Mapping[str, Mapping[str, tuple[bytes, str]]]] = {
         ),
     },
     "SnapshotTurn": {"empty": (b"", "PermissionDenied")},
+    "Backup": {"empty": (b"", "OK")},
     "EntryStatus": {"empty": (b"", "OK")},
     "StateDigest": {
         "empty": (b"", "OK"),

@@ -35,7 +35,7 @@ from raftify.errors import (
     TransportError,
 )
 from raftify.peers import InitialRole, Peer, Peers, ReservedId
-from raftify.records import EntryStatus
+from raftify.records import BackupChunk, EntryStatus
 from raftify.transport import connect
 from raftify.transport.interface import RemoteNode
 from raftify.wire import codec
@@ -86,6 +86,7 @@ CALLS: dict[str, tuple[Call, bool]] = {
     "transfer_leader": (lambda n, t: n.transfer_leader(3, timeout=t), True),
     "create_snapshot": (lambda n, t: n.create_snapshot(timeout=t), True),
     "snapshot_turn": (lambda n, t: n.snapshot_turn(2, timeout=t), False),
+    "backup": (lambda n, t: n.backup("", timeout=t), False),
     "entry_status": (lambda n, t: n.entry_status(7, timeout=t), False),
     "state_digest": (lambda n, t: n.state_digest(7, timeout=t), False),
     "debug_node": (lambda n, t: n.debug_node(timeout=t), False),
@@ -200,6 +201,10 @@ class TestArguments:
         assert await remote.snapshot_turn(2, timeout=5)
         assert not await remote.snapshot_turn(2, pause=0.25, timeout=5)
         assert one.node.calls == [("snapshot_turn", 2, None), ("snapshot_turn", 2, 0.25)]
+
+    async def test_backup(self, one: Running, remote: RemoteNode) -> None:
+        assert await remote.backup("id", timeout=5, stale=True) == BackupChunk("id", b"part", 9)
+        assert one.node.calls == [("backup", "id", True)]
 
     async def test_entry_status(self, one: Running, remote: RemoteNode) -> None:
         assert await remote.entry_status(7, timeout=5) == EntryStatus(is_replay=True, last_skip=9)

@@ -117,5 +117,9 @@ UNSUPPORTED: Final = {
     ),
     "Auth": (StatusCode.UNIMPLEMENTED, _NOT_SUPPORTED + "use the roles of `raftify-cli certs`"),
     "Cluster": (StatusCode.UNIMPLEMENTED, _NOT_SUPPORTED + "use `raftify-cli member`"),
-    "Maintenance": (StatusCode.UNIMPLEMENTED, _NOT_SUPPORTED + "see `raftify-cli --help`"),
+    "Maintenance": (
+        StatusCode.UNIMPLEMENTED,
+        _NOT_SUPPORTED + "use `raftify-cli backup` to save a snapshot, and `raftify-cli transfer` "
+        "to move the leader",
+    ),
 }
