@@ -175,6 +175,8 @@ async def test_calls_of_etcd_have_the_limits_of_the_client_port(server: Server) 
     body = '{"success": [{"requestPut": {"key": "YQ==", "value": "a b!c"}}]}'
     assert (await server.post("kv/txn", body))[0] == 400
     assert (await server.post("kv/txn", headers={"Origin": "https://example.org"}))[0] == 403
+    for path, command in (("snapshot", "backup"), ("transfer-leadership", "transfer")):
+        assert f"raftify-cli {command}" in (await server.post(f"maintenance/{path}"))[1]["message"]
     assert "raftify-cli member" in (await server.post("cluster/member/add"))[1]["message"]
     async with grpc.aio.insecure_channel(server.peer_address) as channel:
         assert await stub(channel, "Txn")(pb.TxnRequest()).code() is Code.PERMISSION_DENIED

@@ -1,0 +1,191 @@
+"""Backup files and their commands, without nodes. See also tests/integration/test_restore.py."""
+
+from __future__ import annotations
+
+import io
+import itertools
+import os
+import signal
+import threading
+import zlib
+from collections.abc import Callable
+from hashlib import sha256
+from pathlib import Path
+from typing import Any
+from unittest.mock import AsyncMock, patch
+
+import pytest
+
+from raftify.cli.main import main
+from raftify.cli.progress import ProgressReport
+from raftify.core.types import Entry
+from raftify.errors import (
+    CallNotImplemented,
+    Compacted,
+    NotALogDirectory,
+    PeerUnreachable,
+    StorageCorrupted,
+)
+from raftify.node.bootstrap import open_backend
+from raftify.peers import Membership, Peers
+from raftify.records import BackupChunk, SnapshotDescriptor
+from raftify.storage.backup_file import BackupHeader, encode_backup_entries, read_backup
+
+Capture = pytest.CaptureFixture[str]
+
+
+def sample(uid: str = "old") -> bytes:
+    membership = Membership.of(Peers({1: "a:1", 2: "b:1"}), index=1, cluster_uid=uid)
+    snapshot = SnapshotDescriptor("file", 5, zlib.crc32(b"state"), membership)
+    data = BackupHeader("shop", 1, 3, 1_800_000_000, False, 6, 5, 2, snapshot).encode()
+    data += encode_backup_entries([Entry(term=3, index=6, data=b"entry")]) + b"state"
+    return data + sha256(data).digest()
+
+
+GOOD = BackupChunk("id", sample(), len(sample()))
+HALF = BackupChunk("id", sample()[:90], 0)
+
+
+@pytest.fixture
+def file(tmp_path: Path) -> Path:
+    (tmp_path / "file").write_bytes(sample())
+    return tmp_path / "file"
+
+
+def backup(responses: Any, *arguments: object, address: str = "a:1") -> int:
+    node = AsyncMock(backup=AsyncMock(side_effect=responses))
+    with patch("raftify.cli.backup.GrpcRemoteNode", return_value=node):
+        return main(["backup", address, *map(str, arguments)])
+
+
+def restore(file: Path, directory: Path, *options: str) -> int:
+    return main(["restore", str(file), f"--data-dir={directory}", "--address=b:1", *options])
+
+
+def test_each_flipped_bit_and_truncation_is_detected(file: Path) -> None:
+    assert main(["verify", str(file)]) == 0
+    data = sample()
+    damaged = [data + b"\0", *(data[:size] for size in range(len(data)))]
+    damaged += [(int.from_bytes(data) ^ 1 << i).to_bytes(len(data)) for i in range(8 * len(data))]
+    for content in damaged:
+        file.unlink()
+        file.write_bytes(content)
+        with pytest.raises(StorageCorrupted):
+            read_backup(file, lambda *_: None)
+    assert main(["verify", str(file)]) == 1
+    assert restore(file, file.parent / "data") == 2
+    assert [*file.parent.iterdir()] == [file]
+
+
+@pytest.mark.parametrize(
+    ("responses", "message"),
+    [
+        ([HALF, PeerUnreachable("lost")], "a:1: lost"),
+        ([HALF, Compacted("")] * 3, "snapshot_keep_bytes"),
+        ([BackupChunk("id", HALF.data, 90)], "truncated"),
+        ([CallNotImplemented("")], "upgrade it"),
+    ],
+)
+def test_a_failed_backup_changes_no_file(
+    tmp_path: Path, capsys: Capture, responses: Any, message: str
+) -> None:
+    assert backup([GOOD], tmp_path, "--keep=1") == 0
+    (good,) = tmp_path.iterdir()
+    assert backup(responses, good) != 0
+    assert backup(responses, tmp_path, "--keep=1") != 0
+    assert message in capsys.readouterr().err
+    assert ([*tmp_path.iterdir()], good.read_bytes()) == ([good], sample())
+
+
+def test_a_backup_begins_again_and_uses_the_next_member(file: Path) -> None:
+    responses = [HALF, PeerUnreachable(""), HALF, Compacted(""), GOOD]
+    assert backup(responses, file, address="a:1,b:1") == 0
+    assert (file.read_bytes(), file.stat().st_mode & 0o777) == (sample(), 0o600)
+
+
+def test_retention_deletes_only_its_own_files(tmp_path: Path, file: Path) -> None:
+    assert backup([BackupChunk("id", sample("new"), len(sample()))], tmp_path, "--keep=1") == 0
+    (tmp_path / "raftify-old-20000101T000000.000000Z.backup").write_text("not a backup")
+    foreign, created = {*tmp_path.iterdir()}, list[Path]()
+    for _ in range(3):
+        assert backup([GOOD], tmp_path, "--keep=2") == 0
+        created += {*tmp_path.iterdir()} - foreign - {*created}
+    assert {*tmp_path.iterdir()} == foreign | {*created[1:]}
+    future = created[2].rename(tmp_path / "raftify-old-29990101T000000.000000Z.backup")
+    assert backup([GOOD], tmp_path, "--keep=1") == 0
+    (kept,) = {*tmp_path.iterdir()} - foreign
+    assert kept not in (future, *created)
+
+
+def test_a_schedule_continues_after_a_failure(tmp_path: Path, capsys: Capture) -> None:
+    def responses() -> Any:
+        yield from (GOOD, PeerUnreachable("lost"), GOOD, GOOD)
+        signal.raise_signal(signal.SIGTERM)
+        yield from itertools.repeat(PeerUnreachable("stopped"))
+
+    assert backup(responses(), tmp_path, "--every=0.001", "--keep=2") == 0
+    out, err = capsys.readouterr()
+    assert (out.count("Saved"), err.count("lost"), len([*tmp_path.iterdir()])) == (3, 1, 2)
+
+
+def test_invalid_arguments(tmp_path: Path, file: Path) -> None:
+    assert restore(file, tmp_path) == 2
+    assert restore(file, tmp_path / "data", "--earlier-restores=69") == 2
+    file.write_text("notes")
+    for options in ([], ["--keep=0"], ["--keep=1", "--stale"]):
+        assert backup([], tmp_path, *options) == 2
+    assert backup([], file) == backup([], file, "--every=1") == backup([], file / "x") == 2
+    assert ([*tmp_path.iterdir()], file.read_text()) == ([file], "notes")
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("backend", ["lmdb", "rocksdb"])
+def test_a_restore_that_is_interrupted_at_any_step(file: Path, backend: str) -> None:
+    remaining = 0
+
+    def failing(function: Callable[..., object]) -> Callable[..., object]:
+        def call(*arguments: object, **keywords: object) -> object:
+            nonlocal remaining
+            if (remaining := remaining - 1) < 0:
+                raise KeyboardInterrupt
+            return function(*arguments, **keywords)
+
+        return call
+
+    calls: Any = {n: failing(getattr(os, n)) for n in ("rename", "replace", "rmdir", "unlink")}
+    for step in itertools.count():
+        directory, remaining = file.parent / str(step), step
+        with patch.multiple(os, **calls):
+            code = restore(file, directory, f"--backend={backend}")
+        if code:
+            with pytest.raises(NotALogDirectory, match="did not finish"):
+                open_backend(backend, directory)
+            assert restore(file, directory, f"--backend={backend}") == 0
+        assert restore(file, directory) == 2
+        storage = open_backend(backend, directory)
+        with storage.open_snapshot(storage.latest_snapshot()) as state:
+            assert (state.read(), storage.entries(6, 7)[0].data) == (b"state", b"entry")
+        assert (storage.was_copied(), storage.membership().member_ids()) == (False, {2})
+        storage.close()
+        if not code:
+            break
+    assert step > 8
+
+
+@pytest.mark.parametrize("is_terminal", [False, True])
+def test_progress_of_a_blocked_command(is_terminal: bool) -> None:
+    written = threading.Event()
+
+    class Output(io.StringIO):
+        def isatty(self) -> bool:
+            return is_terminal
+
+        def flush(self) -> None:
+            written.set()
+
+    progress = ProgressReport()
+    progress.step("receiving")(1024, 4096)
+    with patch("sys.stderr", Output()) as output, patch("raftify.cli.progress._DELAY", 0), progress:
+        assert written.wait(30)
+    assert "receiving: 1.0 KiB of 4.0 KiB, 25 %" in output.getvalue()
+    assert ("\r" in output.getvalue()) == is_terminal

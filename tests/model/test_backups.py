@@ -1,0 +1,100 @@
+"""Backups of simulated members. `raftify-cli replay` reads the restored directories."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from raftify import CommandFailed
+from raftify.cli.main import main
+from raftify.errors import Overloaded, Rejected
+from raftify.records import BackupChunk
+from raftify.testing.simulation import SimulatedNode
+from tests.model.states import Members, replicated
+from tests.model.test_failed_entries import WEAK, Journal
+
+Capture = pytest.CaptureFixture[str]
+
+
+async def read(
+    node: SimulatedNode[Any], backup_id: str = "", *, stale: bool = False
+) -> BackupChunk:
+    return await node.call(lambda _: node.runtime.api.backup(backup_id, timeout=20, stale=stale))
+
+
+@pytest.fixture
+def restored(tmp_path: Path, capsys: Capture) -> Any:
+    """A function that completes a backup, restores it, and returns the lines of the journal."""
+
+    async def run(node: SimulatedNode[Any], chunk: BackupChunk) -> Any:
+        data, file, directory = chunk.data, tmp_path / "backup", str(tmp_path / "data")
+        while len(data) != chunk.total_bytes:
+            chunk = await read(node, chunk.backup_id)
+            data += chunk.data
+        file.write_bytes(data)
+        assert main(["restore", str(file), "--data-dir", directory, "--address=new:1"]) == 0
+        capsys.readouterr()
+        with ThreadPoolExecutor() as pool:  # the command needs its own event loop
+            replay = ["replay", directory, f"{Journal.__module__}:Journal", "--json"]
+            assert pool.submit(main, replay).result() == 0
+        return json.loads(capsys.readouterr().out)["state"]["lines"]
+
+    return run
+
+
+@replicated(Journal)
+async def test_a_lagging_follower_waits_for_all_writes(members: Members, restored: Any) -> None:
+    leader, follower, _ = await members.roles()
+    follower.disk_latency = 0.5
+    await members.call(leader, Journal.add, "a")
+    term = leader.runtime.state.term
+    assert not follower.machine.state.lines
+    assert await restored(follower, await read(follower)) == ["a"]
+    assert (leader.runtime.state.term, follower.runtime.storage.first_index()) == (term, 2)
+
+
+@pytest.mark.parametrize("role", [0, 1])
+@replicated(Journal)
+async def test_an_isolated_member_needs_stale(members: Members, restored: Any, role: int) -> None:
+    node = (await members.roles())[role]
+    await members.call(node, Journal.add, "a")
+    members.cluster.network.isolate(node.name)
+    with pytest.raises(Rejected, match="--stale"):
+        await read(node)
+    assert await restored(node, await read(node, stale=True)) == ["a"]
+
+
+@replicated(Journal)
+async def test_a_skip_after_the_applied_index(members: Members, restored: Any) -> None:
+    WEAK[:] = leader, _, _ = await members.roles()
+    await members.call(leader, Journal.add, "a")
+    leader.apply_latency = 0.3
+    calls = asyncio.gather(
+        *(members.call(leader, Journal.risky) for _ in range(2)), return_exceptions=True
+    )
+    await members.cluster.until(
+        lambda: leader.runtime.state.committed > leader.runtime.state.applied
+    )
+    first = await read(leader)
+    applied = leader.runtime.state.applied
+    assert {*map(type, await calls)} == {CommandFailed}
+    WEAK.clear()
+    assert applied < leader.runtime.state.committed
+    assert await restored(leader, first) == ["a"]
+
+
+@replicated(Journal)
+async def test_abandoned_backups_are_limited_and_end(members: Members) -> None:
+    leader, *_ = await members.roles()
+    chunks = [await read(leader) for _ in range(8)]
+    with pytest.raises(Overloaded):
+        await read(leader)
+    await asyncio.sleep(61)
+    with pytest.raises(Rejected, match="repeat it"):
+        await read(leader, chunks[0].backup_id)
+    await read(leader)
