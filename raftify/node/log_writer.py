@@ -10,6 +10,7 @@ from typing import NamedTuple
 from raftify.core.entry_size import limit_size
 from raftify.core.types import Entry, HardState, RaftState, Snapshot
 from raftify.errors import SnapshotTemporarilyUnavailable
+from raftify.latency import Latencies
 from raftify.node.tasks import SerialExecutor
 from raftify.storage.base import StableStorage, WriteBatch
 
@@ -33,8 +34,13 @@ class LogWriter:
     """
 
     def __init__(
-        self, storage: StableStorage, worker: SerialExecutor, on_persisted: Callable[[int], None]
+        self,
+        storage: StableStorage,
+        worker: SerialExecutor,
+        on_persisted: Callable[[int], None],
+        latencies: Latencies,
     ) -> None:
+        self._latencies = latencies
         self._storage = storage
         self._worker = worker
         self._on_persisted = on_persisted
@@ -43,6 +49,7 @@ class LogWriter:
         self._closing = False
         self._write: asyncio.Future[None] | None = None
         self._write_start = 0.0
+        self._is_synced = False
         self._failure: BaseException | None = None
         self._finished: asyncio.Future[None] | None = None
 
@@ -88,7 +95,7 @@ class LogWriter:
             batch.hard_state = self._deferred_hard_state
         self._deferred_hard_state = None
         self._write_start = asyncio.get_running_loop().time()
-        number = jobs[-1].number
+        number, self._is_synced = jobs[-1].number, batch.must_sync
         self._write = self._worker.run(self._storage.write, batch)
         self._write.add_done_callback(lambda done: self._on_written(done, number))
 
@@ -114,6 +121,8 @@ class LogWriter:
             self._fail(error)
             return
         self._write = None
+        if self._is_synced and self._latencies.is_on:
+            self._latencies.disk_sync.observe_since(self._write_start)
         while self._jobs and _can_defer(self._jobs[0].batch):
             number, batch = self._jobs.pop(0)
             self._deferred_hard_state = batch.hard_state or self._deferred_hard_state
