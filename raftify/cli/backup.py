@@ -48,6 +48,8 @@ from raftify.transport.remote_node import GrpcRemoteNode
 _ATTEMPTS: Final = 3
 #: Maximum seconds until a schedule repeats a failed backup.
 _RETRY_SECONDS: Final = 60.0
+#: Bytes between two syncs. A single large one could delay the log of a node on the same disk.
+_SYNC_BYTES: Final = 8 << 20
 _PARTIAL_PREFIX: Final = ".raftify-partial-"
 #: Seconds without a write after which a partial file is regarded as that of a killed process.
 _PARTIAL_SECONDS: Final = 3600.0
@@ -246,6 +248,8 @@ async def _download(
     update = progress.step("receiving")
     while True:
         file.write(chunk.data)
+        if file.tell() % _SYNC_BYTES < len(chunk.data):
+            os.fsync(file.fileno())
         update(file.tell(), chunk.total_bytes)
         if 0 < chunk.total_bytes <= file.tell():
             return

@@ -128,6 +128,15 @@ def test_a_schedule_continues_after_a_failure(tmp_path: Path, capsys: Capture) -
     assert (out.count("Saved"), err.count("lost"), len([*tmp_path.iterdir()])) == (3, 1, 2)
 
 
+@pytest.mark.skipif(os.geteuid() != 0, reason="needs root")
+def test_root_restores_for_the_owner_of_a_mount_point(file: Path) -> None:
+    directory = file.parent / "data"
+    (directory / "lost+found").mkdir(parents=True)
+    os.chown(directory, 1234, 1234)
+    assert restore(file, directory) == 0
+    assert [p.name for p in directory.rglob("*") if p.stat().st_uid != 1234] == ["lost+found"]
+
+
 def test_invalid_arguments(tmp_path: Path, file: Path) -> None:
     assert restore(file, tmp_path) == 2
     assert restore(file, tmp_path / "data", "--earlier-restores=69") == 2

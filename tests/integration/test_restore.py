@@ -13,7 +13,10 @@ import pytest
 
 from examples.sqlite_counters import SqliteCounters
 from raftify import Config, Raft, TlsConfig, connect
+from raftify.core.types import ConfChangeSingle, ConfChangeType, ConfChangeV2
 from raftify.errors import PeerRejected
+from raftify.peers import Peer
+from raftify.records import encode_peers
 from raftify.storage import LogReader
 from raftify.transport.authority import Authority
 from raftify.transport.remote_node import GrpcRemoteNode
@@ -96,14 +99,21 @@ async def test_a_restore_with_the_other_backend(machines: Machines, old: str, ne
 
 async def test_a_backup_contains_no_store_ids(machines: Machines) -> None:
     del machines.addresses[1:]
-    await machines.start_all("old")
-    await (await machines.start("joined", free_address())).ready(timeout=60)
+    (node,) = await machines.start_all("old")
+    # A running learner would cause a snapshot, which replaces these entries in the backup.
+    peer = Peer(2, free_address(), store_id="secret of the learner")
+    add = ConfChangeSingle(ConfChangeType.ADD_LEARNER_NODE, 2)
+    await node.change_config(ConfChangeV2(changes=(add,), context=encode_peers([peer])))
+    remote = GrpcRemoteNode(machines.addresses[0], Config())
+    machines.stack.push_async_callback(remote.close)
+    await remote.request_id(free_address(), "secret of a reservation", timeout=30)
     await machines.run("backup", machines.addresses[0], machines.file)
     await machines.stack.aclose()
     with LogReader.open(machines.path / "old0") as log:
         store_ids = [peer.store_id.encode() for peer in log.membership.peers.values()]
-        assert any(store_ids[1] in entry.data for entry in log.entries())
-    assert not any(store_id in machines.file.read_bytes() for store_id in store_ids)
+        assert log.snapshot.metadata.index == 1
+        assert sum(b"secret" in entry.data + entry.context for entry in log.entries()) == 2
+    assert not any(store_id in machines.file.read_bytes() for store_id in (*store_ids, b"secret"))
 
 
 async def test_snapshots_during_a_backup(

@@ -74,17 +74,16 @@ async def test_a_skip_after_the_applied_index(members: Members, restored: Any) -
     WEAK[:] = leader, _, _ = await members.roles()
     await members.call(leader, Journal.add, "a")
     leader.apply_latency = 0.3
-    calls = asyncio.gather(
-        *(members.call(leader, Journal.risky) for _ in range(2)), return_exceptions=True
-    )
-    await members.cluster.until(
-        lambda: leader.runtime.state.committed > leader.runtime.state.applied
-    )
-    first = await read(leader)
-    applied = leader.runtime.state.applied
-    assert {*map(type, await calls)} == {CommandFailed}
+    state, log = leader.runtime.state, leader.runtime.storage
+    calls = [asyncio.create_task(members.call(leader, Journal.risky))]
+    await members.cluster.until(lambda: state.committed > state.applied)
+    index, reading = state.committed, asyncio.create_task(read(leader))
+    await asyncio.sleep(0.1)  # the second command follows the read index, and precedes the skip
+    calls.append(asyncio.create_task(members.call(leader, Journal.risky)))
+    first = await reading
+    assert (state.applied, log.last_index()) == (index, index + 2)
+    assert {*map(type, await asyncio.gather(*calls, return_exceptions=True))} == {CommandFailed}
     WEAK.clear()
-    assert applied < leader.runtime.state.committed
     assert await restored(leader, first) == ["a"]
 
 
