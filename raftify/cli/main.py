@@ -9,6 +9,7 @@ import sys
 from collections.abc import Sequence
 from contextlib import suppress
 
+from raftify.cli.backup import add_backup
 from raftify.cli.certs import add_certs
 from raftify.cli.cluster import add_cluster, add_member
 from raftify.cli.completion import add_completion
@@ -107,6 +108,7 @@ def make_parser(prog: str = PROGRAM) -> argparse.ArgumentParser:
     add_member(commands)
     add_cluster(commands)
     add_recover(commands)
+    add_backup(commands)
     add_certs(commands)
     add_serve(commands)
     add_replay(commands)
