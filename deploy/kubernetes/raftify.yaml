@@ -1,0 +1,133 @@
+# Three nodes with TLS. docs/guide/recipes.md describes the image and the secrets.
+apiVersion: v1
+kind: Service
+metadata:
+  name: raftify-members
+spec:
+  clusterIP: None
+  # A pod becomes ready only after it has found the others.
+  publishNotReadyAddresses: true
+  selector: {app: raftify}
+  ports:
+    - {name: grpc, port: 7171, targetPort: grpc}
+    - {name: http, port: 7180, targetPort: http}
+---
+# For clients. It leads only to ready pods.
+apiVersion: v1
+kind: Service
+metadata:
+  name: raftify
+spec:
+  selector: {app: raftify}
+  ports:
+    - {name: grpc, port: 7171, targetPort: grpc}
+---
+apiVersion: policy/v1
+kind: PodDisruptionBudget
+metadata:
+  name: raftify
+spec:
+  maxUnavailable: 1
+  selector:
+    matchLabels: {app: raftify}
+---
+apiVersion: apps/v1
+kind: StatefulSet
+metadata:
+  name: raftify
+spec:
+  serviceName: raftify-members
+  replicas: 3
+  # With OrderedReady, the first pod would wait for the others forever.
+  podManagementPolicy: Parallel
+  updateStrategy: {type: RollingUpdate}
+  # Time for the DNS caches to learn the new address, before the next pod stops.
+  minReadySeconds: 30
+  selector:
+    matchLabels: {app: raftify}
+  template:
+    metadata:
+      labels: {app: raftify}
+    spec:
+      terminationGracePeriodSeconds: 60
+      enableServiceLinks: false
+      automountServiceAccountToken: false
+      securityContext:
+        runAsNonRoot: true
+        fsGroup: 10001
+        fsGroupChangePolicy: OnRootMismatch
+        seccompProfile: {type: RuntimeDefault}
+      affinity:
+        podAntiAffinity:
+          requiredDuringSchedulingIgnoredDuringExecution:
+            - topologyKey: kubernetes.io/hostname
+              labelSelector:
+                matchLabels: {app: raftify}
+      containers:
+        - name: raftify
+          image: raftify:local
+          env:
+            - name: POD
+              valueFrom:
+                fieldRef: {fieldPath: metadata.name}
+            - name: NAMESPACE
+              valueFrom:
+                fieldRef: {fieldPath: metadata.namespace}
+            - name: MEMBERS
+              value: raftify-members.$(NAMESPACE).svc.cluster.local:7171
+            # `kubectl exec ... raftify-cli` also uses these two.
+            - name: RAFTIFY_ADDRESS
+              value: $(POD).$(MEMBERS)
+            - name: RAFTIFY_TLS__DIRECTORY
+              value: /etc/raftify/$(POD)
+          args:
+            - serve
+            - --name=$(POD)
+            - --address=$(RAFTIFY_ADDRESS)
+            - --cluster=$(MEMBERS)
+            - --initial-size=3
+            - --listen-address=0.0.0.0:7171
+            - --http=0.0.0.0:7180
+            - --data-dir=/var/lib/raftify/data
+          ports:
+            - {name: grpc, containerPort: 7171}
+            - {name: http, containerPort: 7180}
+          # Ten minutes to load a large state.
+          startupProbe:
+            httpGet: {path: /healthz, port: http}
+            periodSeconds: 2
+            failureThreshold: 300
+          # Not /readyz: a restart does not help a node without a leader.
+          livenessProbe:
+            httpGet: {path: /healthz, port: http}
+            timeoutSeconds: 5
+            failureThreshold: 6
+          readinessProbe:
+            httpGet: {path: /readyz, port: http}
+            periodSeconds: 2
+            timeoutSeconds: 2
+          # No CPU limit: a throttled leader causes elections.
+          resources:
+            requests: {cpu: 500m, memory: 512Mi}
+          securityContext:
+            allowPrivilegeEscalation: false
+            readOnlyRootFilesystem: true
+            capabilities: {drop: [ALL]}
+          volumeMounts:
+            - {name: data, mountPath: /var/lib/raftify}
+            - {name: tmp, mountPath: /tmp}
+            - {name: certs-0, mountPath: /etc/raftify/raftify-0}
+            - {name: certs-1, mountPath: /etc/raftify/raftify-1}
+            - {name: certs-2, mountPath: /etc/raftify/raftify-2}
+      volumes:
+        - {name: tmp, emptyDir: {}}
+        - {name: certs-0, secret: {secretName: raftify-0}}
+        - {name: certs-1, secret: {secretName: raftify-1}}
+        - {name: certs-2, secret: {secretName: raftify-2}}
+  volumeClaimTemplates:
+    - metadata:
+        name: data
+      spec:
+        accessModes: [ReadWriteOnce]
+        resources:
+          requests: {storage: 10Gi}
