@@ -9,7 +9,7 @@ from typing import Final
 
 from raftify.cli.format import Decoders
 from raftify.cli.options import Commands, add_command
-from raftify.cli.output import key_value_table, make_console, print_json
+from raftify.cli.output import key_value_table, make_console, print_json, print_result
 from raftify.errors import NotALogDirectory, Rejected
 from raftify.node.bootstrap import open_backend
 from raftify.peers import Address
@@ -49,6 +49,11 @@ def add_recover(commands: Commands) -> None:
         action="store_true",
         help="do not ask whether all other members are permanently stopped",
     )
+    recover.add_argument(
+        "--last-entry",
+        action="store_true",
+        help="only print the term and index of the last entry, to compare survivors",
+    )
 
 
 def _recover(arguments: argparse.Namespace, _decoders: Decoders) -> None:
@@ -56,6 +61,9 @@ def _recover(arguments: argparse.Namespace, _decoders: Decoders) -> None:
     storage = _open_storage(arguments.path)
     try:
         before = _describe(storage)
+        if arguments.last_entry:
+            print_result(before, f"{before['term']} {before['index']}", raw=arguments.raw)
+            return
         if not arguments.raw:
             _print_log(before)
         if not arguments.yes:

@@ -268,3 +268,11 @@ def test_a_compacted_high_term_is_reset(tmp_path: Path, capsys: Capture) -> None
         assert (log.first_index, log.last_index) == (9, 8)
         assert log.snapshot.metadata.term == MAX_RECOVERED_TERM
         assert log.hard_state.term == MAX_RECOVERED_TERM + RECOVERY_TERM_STEP
+
+
+def test_last_entry_does_not_recover(tmp_path: Path, capsys: Capture) -> None:
+    create_survivor(tmp_path, term=9)
+    assert main(["recover", str(tmp_path), "--last-entry", "--yes"]) == EXIT_OK
+    assert capsys.readouterr() == ("3 7\n", "")
+    with LogReader.open(tmp_path) as log:
+        assert log.hard_state == HardState(9, 2, 4)
