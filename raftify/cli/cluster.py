@@ -102,7 +102,9 @@ def _add_removal_commands(members: Commands) -> None:
     remove = _add_change(
         members, "remove", "remove members; their ids cannot be used again", _remove
     )
-    _add_ids(remove)
+    remove.add_argument(
+        "members", type=id_or_name, nargs="+", metavar="ID", help="id or machine name of a member"
+    )
     _add_force(remove)
     remove.add_argument(
         "--block", action="store_true", help="also block their machines, so that they cannot return"
@@ -199,6 +201,11 @@ def member_or_id(text: str) -> Peer | int:
     return member(text) if "=" in text else node_id(text)
 
 
+def id_or_name(text: str) -> int | str:
+    """Convert a node id or the name of a machine, for argparse."""
+    return node_id(text) if not text or text.lstrip("-").isdecimal() else text
+
+
 def _list(arguments: argparse.Namespace, _decoders: Decoders) -> None:
     async def ask() -> tuple[ClusterView, list[str]]:
         async with open_client(arguments) as client:
@@ -265,9 +272,17 @@ async def _check_members(client: RaftServiceClient, ids: Collection[int]) -> Non
             )
 
 
+def _ids_of(member: int | str, membership: Membership) -> list[int]:
+    if isinstance(member, int):
+        return [member]
+    if ids := [i for i, peer in membership.peers.items() if peer.name == member]:
+        return ids
+    raise ConfChangeRejected(f"no member has the name {member!r}: see `member list`")
+
+
 async def _remove(client: RaftServiceClient, arguments: argparse.Namespace) -> Membership:
     membership = (await client.get_peers()).membership
-    ids = arguments.ids
+    ids = [i for member in arguments.members for i in _ids_of(member, membership)]
     for missing in (i for i in ids if not membership.is_member(i)):
         if arguments.block:
             raise ConfChangeRejected(

@@ -15,7 +15,14 @@ from raftify.cli.format import Decoders, import_callable
 from raftify.cli.options import Commands, add_command
 from raftify.cli.output import print_result
 from raftify.config import Config
-from raftify.errors import ConfigError, DeadlineExceeded
+from raftify.errors import (
+    CommittedLogConflict,
+    ConfigError,
+    DeadlineExceeded,
+    NodeRemoved,
+    StorageError,
+    StoreIdMismatch,
+)
 from raftify.event_loop import new_event_loop
 
 _EPILOG = """\
@@ -73,7 +80,11 @@ def _serve(arguments: argparse.Namespace, _decoders: Decoders) -> None:
     logging.basicConfig(format="%(asctime)s %(levelname)s %(name)s: %(message)s")
     logging.getLogger().setLevel(arguments.log_level.upper())
     with suppress(asyncio.CancelledError), asyncio.Runner(loop_factory=new_event_loop) as runner:
-        runner.run(_run_node(state, config, arguments))
+        try:
+            runner.run(_run_node(state, config, arguments))
+        except (CommittedLogConflict, NodeRemoved, StoreIdMismatch) as error:
+            # Exit code 2 prevents a restart, after which a snapshot could replace this data.
+            raise StorageError(str(error)) from error
 
 
 async def _run_node(state: Any, config: Config, arguments: argparse.Namespace) -> None:

@@ -15,7 +15,14 @@ from rich.table import Table
 from rich.text import Text
 
 from raftify.cli.format import Decoders
-from raftify.cli.options import Commands, add_address, add_command, open_poller, positive_seconds
+from raftify.cli.options import (
+    Commands,
+    add_address,
+    add_command,
+    log_index,
+    open_poller,
+    positive_seconds,
+)
 from raftify.cli.output import format_bytes, make_console, print_json
 
 if TYPE_CHECKING:
@@ -53,6 +60,9 @@ def add_status(commands: Commands) -> None:
         metavar="SECONDS",
         help="wait at most this long until the cluster is healthy",
     )
+    status.add_argument(
+        "--voters", type=log_index, metavar="N", help="another number of voters is a problem"
+    )
 
 
 def _status(arguments: argparse.Namespace, _decoders: Decoders) -> int:
@@ -63,6 +73,7 @@ def _status(arguments: argparse.Namespace, _decoders: Decoders) -> int:
 async def _observe(arguments: argparse.Namespace) -> ClusterStatus:
     console, deadline = make_console(), time.monotonic() + arguments.wait
     async with open_poller(arguments, arguments.addresses, arguments.timeout) as poller:
+        poller.observations.expected_voters = arguments.voters
         announced = set()
         while not (status := await poller.status()).healthy and time.monotonic() < deadline:
             first = status.problems[0]

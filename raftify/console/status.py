@@ -69,6 +69,7 @@ class Observations:
     """The latest responses of a cluster. Times are seconds on a monotonic clock."""
 
     seeds: Sequence[str]
+    expected_voters: int | None = None
     #: The report with the newest membership. It remains when its node stops.
     _newest: NodeReport | None = None
     #: By address: when the last call ended, and its report or error.
@@ -250,6 +251,10 @@ class Observations:
                 yield ClusterProblem("joining", None, f"the node at {address} has not joined yet")
 
     def _replication_problems(self, leader: NodeReport) -> Iterator[ClusterProblem]:
+        voters = len(self._membership.peers) - len(self._membership.learners)
+        if self.expected_voters not in (None, voters):
+            text = f"the number of voters is {voters} instead of {self.expected_voters}"
+            yield ClusterProblem("voters", None, text)
         for i, report in sorted(self.reports().items()):
             progress = leader.metrics.peers.get(i)
             if (report.leader_id, report.term) != (leader.node_id, leader.term):

@@ -82,6 +82,9 @@ async def test_rejected_commands_change_nothing(tmp_path: Path, cli: CliProcess)
         assert "node 9 is not a member" in await cli.run_rejected("member", "promote", address, 9)
         assert "node 9 is not a member" in await cli.run_rejected("member", "demote", address, 9)
         assert "no voter" in await cli.run_rejected("member", "remove", address, 1)
+        assert "the name 'one'" in await cli.run_rejected("member", "remove", address, "one")
+        code, out, _ = await cli.run("status", address, "--voters=2", "--timeout=30")
+        assert (code, "the number of voters is 1 instead of 2" in out) == (EXIT_FAILED, True)
         assert "node 9 is not a voter" in await cli.run_rejected("transfer", address, 9)
         assert "already a member of cluster [1]" in await cli.run_rejected(
             "init", address, f"1={address}", "2=a:1"
@@ -119,7 +122,7 @@ async def test_rejected_commands_change_nothing(tmp_path: Path, cli: CliProcess)
         (("member", "add-learner", "a:1", "2=\x1b[2J:1"), "address"),
         (("member", "promote", "a:1", "-1"), "'-1' is not a whole number"),
         (("member", "remove", "a:1"), "required: ID"),
-        (("member", "remove", "a:1", "one"), "'one' is not a whole number"),
+        (("member", "demote", "a:1", "one"), "'one' is not a whole number"),
         (("member", "change", "a:1", "1", "1"), "occurs twice"),
         (("member", "update", "a:1", "2=b:1", "2=c:1"), "listed twice"),
         (("init", "a:1"), "required: ID=HOST:PORT"),

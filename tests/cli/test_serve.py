@@ -3,11 +3,14 @@
 from __future__ import annotations
 
 from pathlib import Path
+from unittest.mock import AsyncMock, Mock
 
 import pytest
 
 from examples.bank.v1 import Bank
 from raftify import Client
+from raftify.cli.main import main
+from raftify.errors import CommittedLogConflict, NodeRemoved, StoreIdMismatch
 from raftify.storage import LogReader
 from tests.cli.cli_process import CliProcess
 from tests.integration.example_processes import program, read_until
@@ -48,6 +51,16 @@ async def test_a_start_a_stop_and_the_exit_codes(tmp_path: Path, cli: CliProcess
     config.write_text('cluster_id = "bank"')
     code, _, error = await cli.run(*serve, "tests.cli.test_replay:Notes", f"--config={config}")
     assert (code, "lacks fields or commands" in error) == (1, True), error
+
+
+@pytest.mark.parametrize("kind", [CommittedLogConflict, NodeRemoved, StoreIdMismatch])
+def test_data_that_needs_an_operator_has_exit_code_2(
+    kind: type[Exception], monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    monkeypatch.setattr("raftify.cli.serve._run_node", AsyncMock(side_effect=kind("the reason")))
+    monkeypatch.setattr("raftify.cli.serve.logging", Mock())
+    assert main(["serve", "--address=a:1", "--cluster=a:1", "--data-dir=data"]) == 2
+    assert "the reason" in capsys.readouterr().err
 
 
 async def test_other_commands_do_not_import_the_programming_model() -> None:

@@ -1,0 +1,216 @@
+"""Installs five machines with TLS as the guide says, causes faults, and executes the runbooks.
+
+Only ssh and systemctl are replaced. The tests share the cluster, and each leaves it healthy.
+"""
+
+from __future__ import annotations
+
+import json
+import re
+import shutil
+import subprocess
+import sys
+import sysconfig
+import time
+from collections.abc import Iterator
+from contextlib import AbstractContextManager, closing
+from datetime import timedelta
+from pathlib import Path
+
+import pytest
+
+import raftify
+from raftify.transport import authority
+from tests.operations_tools.machines import DEPLOY, ROOT, Site, wait_until
+
+pytestmark = pytest.mark.timeout(400)
+
+_SSH = """
+cd "$MACHINE/../$1" || exit 255
+shift
+exec env -i PATH="$PATH" MACHINE="$PWD" PIP_NO_INDEX=1 PIP_COMPILE=0 \\
+  nsenter -t "$(cat pid)" -m -p sh -c "$*"
+"""
+_NEW_DISK = "mount -t tmpfs -o size=200m disk /var/lib/raftify"
+
+
+def sections(page: str) -> dict[str, str]:
+    parts = re.split(r"^##+ ", (ROOT / "docs/guide" / page).read_text(), flags=re.MULTILINE)
+    return {part.splitlines()[0]: part.strip() for part in parts[1:]}
+
+
+SECTIONS = sections("runbooks.md") | sections("recipes.md")
+
+
+def script(title: str, block: int = 0, **variables: str) -> str:
+    """Return the assignments in the text of a section, then `variables`, then a block."""
+    lines = re.findall(r"`([A-Z]+=[^`]+)`", SECTIONS[title])
+    lines += [f"{name}='{value}'" for name, value in variables.items()]
+    return "\n".join([*lines, re.findall(r"```sh\n(.*?)```", SECTIONS[title], re.DOTALL)[block]])
+
+
+class Cluster:
+    def __init__(self, site: Site) -> None:
+        self.site, self.home = site, site.operator.root
+        self.nodes = [f"node{i}" for i in range(1, 6)]
+        programs, libraries = site.root / "bin", site.root / "libraries"
+        programs.mkdir()
+        systemctl = f'exec "{sys.executable}" -IS "{Path(__file__).parent}/systemctl.py" "$@"'
+        for name, text in {"ssh": _SSH, "systemctl": systemctl}.items():
+            (programs / name).write_text(f"#!/bin/sh\n{text}")
+            (programs / name).chmod(0o755)
+        # The machines have the dependencies already, so pip needs no network.
+        libraries.mkdir()
+        for path in Path(sysconfig.get_path("purelib")).iterdir():
+            if "raftify" not in path.name:
+                (libraries / path.name).symlink_to(path)
+        for i in range(1, 11):
+            machine = site.add(f"node{i}")
+            base = {"base": str(machine.root / "opt/raftify")}
+            packages = Path(sysconfig.get_path("purelib", "venv", base))
+            packages.mkdir(parents=True)
+            (packages / "libraries.pth").write_text(str(libraries))
+            machine.start()
+            machine.run(_NEW_DISK)
+        site.publish({machine.ip: [name] for name, machine in site.machines.items()})
+
+    def shell(self, commands: str, code: int = 0) -> str:
+        before = script("Before each runbook", NODES=" ".join(self.nodes))
+        return self.site.operator.run(before + commands, code=code)
+
+    def writing(self, *others: str) -> AbstractContextManager[None]:
+        return self.site.writing([f"{n}:7171" for n in (*self.nodes, *others)], "certs/shop")
+
+    def voters(self) -> dict[str, int]:
+        members = json.loads(self.shell("raftify-cli member list --json"))
+        return {members["peers"][str(i)]["name"]: i for i in members["voters"]}
+
+    def lose_disks(self, *nodes: str) -> None:
+        for node in nodes:
+            self.site.machines[node].run(f"systemctl kill -s KILL raftify && {_NEW_DISK}")
+
+    def build_wheel(self, title: str) -> str:
+        """Build the checkout as the release that a section names. Returns its version."""
+        (version,) = re.findall(r"WHEEL=raftify_py-([\d.]+)", SECTIONS[title])
+        source = self.site.root / version
+        shutil.copytree(ROOT / "raftify", source / "raftify")
+        for name in ("pyproject.toml", "README.md", "raftify/version.py"):
+            text = (ROOT / name).read_text()
+            (source / name).write_text(text.replace(f'"{raftify.__version__}"', f'"{version}"'))
+        build = [sys.executable, "-m", "hatchling", "build", "-t", "wheel", "-d", str(self.home)]
+        subprocess.run(build, cwd=source, check=True)
+        return str(version)
+
+
+@pytest.fixture(scope="module")
+def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
+    with closing(Site(tmp_path_factory.mktemp("site"))) as site:
+        cluster = Cluster(site)
+        cluster.build_wheel("Install the machines")
+        shutil.copy(DEPLOY / "systemd/raftify.service", cluster.home)
+        cluster.shell(re.findall(r"raftify-cli certs init.*", SECTIONS["systemd"])[0])
+        cluster.shell("raftify-cli certs issue shop --role client")
+        cluster.shell(script("Install the machines"))
+        cluster.shell(script("Create the cluster"))
+        yield cluster
+
+
+def test_each_runbook_is_short_and_has_a_test() -> None:
+    _, *runbooks = sections("runbooks.md").items()
+    assert len(runbooks) == 7
+    for title, text in runbooks:
+        assert len(text.splitlines()) <= 15, title
+        assert f"test_{title.lower().replace(' ', '_')}" in globals()
+
+
+def test_change_settings(cluster: Cluster) -> None:
+    cluster.shell("echo OPTIONS=--console | ssh node1 'cat > /etc/raftify/settings.env'")
+    with cluster.writing():
+        cluster.shell(script("Change settings"))
+    cluster.shell("""python -c 'import urllib.request as r; r.urlopen("http://node1:7180/")'""")
+
+
+def test_dead_disk(cluster: Cluster) -> None:
+    before = cluster.voters()
+    with cluster.writing():
+        cluster.lose_disks("node1")
+        cluster.shell("ssh node3 systemctl kill -s KILL raftify; ssh node3 shred $DATA/log.mdb")
+        cluster.shell(script("Lost majority", SURVIVORS="node2"), code=1)  # the wrong runbook
+        cluster.shell(script("Dead disk", NODE="node1 node3"))
+    assert {n for n, i in cluster.voters().items() if i != before[n]} == {"node1", "node3"}
+
+
+def test_full_disk(cluster: Cluster) -> None:
+    before, full = cluster.voters(), "for h in node1 node2 node3; do ssh $h '{}'; done"
+    with cluster.writing():
+        cluster.shell(full.format("cat /dev/zero > /var/lib/raftify/dump"), code=1)
+        wait_until(lambda: cluster.shell("raftify-cli status >/dev/null || echo 1"), "a problem")
+        cluster.shell("ssh node3 systemctl stop raftify")
+        assert cluster.shell(script("Full disk")).count("/var/lib/raftify/dump") == 3
+        cluster.shell(full.format("rm /var/lib/raftify/dump"))
+        cluster.shell(script("Full disk", 1))
+    assert cluster.voters() == before
+
+
+def test_expired_certificate(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
+    with cluster.writing():
+        monkeypatch.setattr(authority, "timedelta", lambda days: timedelta(seconds=5))
+        for name in (*cluster.nodes, "admin"):
+            role = "admin" if name == "admin" else "member"
+            authority.Authority(cluster.home / "certs").issue(name, role)
+        expiry = time.time() + 6
+        # The connections of `status` make the nodes load the files.
+        cluster.shell("for h in $NODES; do send_certs $h; done; raftify-cli status || true")
+        wait_until(lambda: time.time() > expiry, "the certificates expire")
+        cluster.shell("for h in node1 node2 node3; do ssh $h systemctl restart raftify; done")
+        assert "expired" in cluster.shell("! raftify-cli status --certs certs/shop")
+        assert "expired" in cluster.shell("! raftify-cli status")
+        cluster.shell(script("Expired certificate"))
+
+
+def test_lost_majority(cluster: Cluster) -> None:
+    before = cluster.voters()
+    with cluster.writing():
+        # With only three nodes, each acknowledged write is on node1. The log of node2 is older.
+        cluster.shell("for h in node2 node3; do ssh $h systemctl stop raftify; done")
+        cluster.site.wait_for_writes()
+        cluster.lose_disks("node3", "node4", "node5")
+        cluster.shell("ssh node5 systemctl start raftify")
+        wait_until(lambda: cluster.shell("raftify-cli status; echo $?")[-2] == "3", "no leader")
+        cluster.shell(script("Dead disk", NODE="node1"), code=1)  # the wrong runbook
+        cluster.shell(script("Lost majority"))
+    assert cluster.voters()["node1"] == before["node1"]
+
+
+def test_upgrade(cluster: Cluster) -> None:
+    before, version = cluster.voters(), cluster.build_wheel("Upgrade")
+    with cluster.writing():
+        cluster.shell(script("Upgrade"))
+        cluster.shell(re.findall(r"run `(raftify-cli .*?)`", SECTIONS["Upgrade"])[0])
+    assert cluster.shell("raftify-cli status --json").count(f'"{version}"') == 5
+    assert cluster.voters() == before
+
+
+def test_restore_a_backup(cluster: Cluster) -> None:
+    with cluster.writing():
+        saved = cluster.site.acknowledged.read_text()
+        cluster.shell("raftify-cli backup monday.backup; head -c -1 monday.backup > cut.backup")
+        cluster.shell(script("Restore a backup", BACKUP="cut.backup") + "[ $? != 0 ] && healthy")
+    cluster.site.acknowledged.write_text(saved)
+    cluster.lose_disks(*cluster.nodes[:4])
+    cluster.shell(script("Restore a backup"))
+    with cluster.writing():
+        assert sorted(cluster.voters()) == cluster.nodes
+
+
+def test_move_to_new_machines(cluster: Cluster) -> None:
+    new = [f"node{i}" for i in range(6, 11)]
+    cluster.shell(script("Install the machines", NEW=" ".join(new)))
+    with cluster.writing(*new):
+        cluster.shell(script("Move to new machines"))
+        for node in cluster.nodes:
+            cluster.site.machines[node].run("systemctl is-active raftify", code=3)
+        cluster.nodes = new
+        cluster.lose_disks("node6")  # it needs the new addresses to join again
+        cluster.shell(script("Dead disk", NODE="node6"))
+    assert set(cluster.voters()) == set(new)
