@@ -321,8 +321,8 @@ class RaftNode(Generic[Machine_co]):
             self.raft_loop.clock.on_tick,
             self.api.state_comparison.on_tick,
             self._health.on_tick,
-            self._timeline.on_tick,
             self.context.latencies.on_tick,
+            self._timeline.on_tick,
         )
         coroutines: dict[str, Coroutine[object, object, None]] = {
             "core": self.raft_loop.run(),
