@@ -101,13 +101,12 @@ class Machine:
 
     def run(self, script: str, *, code: int = 0) -> str:
         result = subprocess.run(
-            [*self.enter(), "bash", "-c", script],
+            [*self.enter(), "timeout", "150", "bash", "-c", script],
             env=self.environment,
             stdin=subprocess.DEVNULL,
             stdout=subprocess.PIPE,
             stderr=subprocess.STDOUT,
             text=True,
-            timeout=180,
             check=False,
         )
         assert result.returncode == code, f"{script}\n{result.stdout}\nlogs: {self.root.parent}"

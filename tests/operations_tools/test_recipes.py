@@ -14,7 +14,6 @@ from collections.abc import Iterator
 from contextlib import closing
 from http.client import HTTPConnection
 from pathlib import Path
-from typing import Any
 
 import pytest
 import yaml
@@ -76,9 +75,8 @@ def start(site: Site, machine: Machine, arguments: list[str], variables: dict[st
 
 
 def voters(machine: Machine) -> dict[str, int]:
-    machine.run("raftify-cli status --wait 60 --voters 3")
-    members = json.loads(machine.run("raftify-cli member list --json"))
-    return {members["peers"][str(i)]["name"]: i for i in members["voters"]}
+    status = json.loads(machine.run("raftify-cli status --wait 60 --voters 3 --json"))
+    return {member["name"]: member["node_id"] for member in status["members"]}
 
 
 def empty_volume(machine: Machine, path: str) -> None:
@@ -96,7 +94,7 @@ def test_the_unit_is_valid(tmp_path: Path, installed: Path) -> None:
 
 def test_the_manifests_match_their_schemas() -> None:
     run("check-jsonschema", "--builtin-schema", "vendor.compose-spec", COMPOSE)
-    assert run("kubernetes-validate", "--strict", KUBERNETES).count("Validated") == 4
+    assert run("kubernetes-validate", "--strict", KUBERNETES).count("passed") == 4
 
 
 def test_compose(site: Site) -> None:
@@ -181,7 +179,7 @@ class StatefulSet:
         wait_until(lambda: all(self.probe(kind, pod) for pod in pods), kind)
 
 
-def expand(text: str, variables: dict[str, Any]) -> str:
+def expand(text: str, variables: dict[str, str]) -> str:
     return re.sub(r"\$\((\w+)\)", lambda match: variables[match[1]], text)
 
 

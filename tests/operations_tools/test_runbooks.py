@@ -82,8 +82,8 @@ class Cluster:
         return self.site.writing([f"{n}:7171" for n in (*self.nodes, *others)], "certs/shop")
 
     def voters(self) -> dict[str, int]:
-        members = json.loads(self.shell("raftify-cli member list --json"))
-        return {members["peers"][str(i)]["name"]: i for i in members["voters"]}
+        status = json.loads(self.shell("raftify-cli status --voters 5 --timeout 10 --json"))
+        return {member["name"]: member["node_id"] for member in status["members"]}
 
     def lose_disks(self, *nodes: str) -> None:
         for node in nodes:
@@ -124,10 +124,10 @@ def test_each_runbook_is_short_and_has_a_test() -> None:
 
 
 def test_change_settings(cluster: Cluster) -> None:
-    cluster.shell("echo OPTIONS=--console | ssh node1 'cat > /etc/raftify/settings.env'")
+    cluster.shell("echo HTTP=0.0.0.0:7181 | ssh node1 'cat > /etc/raftify/settings.env'")
     with cluster.writing():
         cluster.shell(script("Change settings"))
-    cluster.shell("""python -c 'import urllib.request as r; r.urlopen("http://node1:7180/")'""")
+    cluster.shell("exec 3< /dev/tcp/node1/7181")
 
 
 def test_dead_disk(cluster: Cluster) -> None:
@@ -187,7 +187,7 @@ def test_upgrade(cluster: Cluster) -> None:
     with cluster.writing():
         cluster.shell(script("Upgrade"))
         cluster.shell(re.findall(r"run `(raftify-cli .*?)`", SECTIONS["Upgrade"])[0])
-    assert cluster.shell("raftify-cli status --json").count(f'"{version}"') == 5
+    assert cluster.shell("raftify-cli status --timeout 10 --json").count(f'"{version}"') == 5
     assert cluster.voters() == before
 
 
