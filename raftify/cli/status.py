@@ -21,6 +21,7 @@ from raftify.cli.options import (
     add_address,
     add_command,
     client_config,
+    log_index,
     open_poller,
     positive_seconds,
 )
@@ -62,6 +63,9 @@ def add_status(commands: Commands) -> None:
         default=0,
         metavar="SECONDS",
         help="wait at most this long until the cluster is healthy",
+    )
+    status.add_argument(
+        "--voters", type=log_index, metavar="N", help="another number of voters is a problem"
     )
 
 
@@ -115,6 +119,7 @@ def _status(arguments: argparse.Namespace, _decoders: Decoders) -> int:
 async def _observe(arguments: argparse.Namespace) -> ClusterStatus:
     console, deadline = make_console(), time.monotonic() + arguments.wait
     async with open_poller(arguments, arguments.addresses, arguments.timeout) as poller:
+        poller.observations.expected_voters = arguments.voters
         announced = set()
         while not (status := await poller.status()).healthy and time.monotonic() < deadline:
             first = status.problems[0]
