@@ -72,7 +72,7 @@ _CHUNK_SIZE: Final = 1 << 16
 
 
 class MemoryNetwork:
-    """Connects the `MemoryTransport`s of a cluster."""
+    """Connects the `MemoryTransport` objects of a cluster."""
 
     def __init__(self) -> None:
         self.listening: dict[str, MemoryTransport] = {}

@@ -37,8 +37,6 @@ napoleon_custom_sections = [("Attributes", "params_style")]
 _DIAGRAM = re.compile(r"(?ms)^```mermaid\n(.*?)^```$")
 #: The start of an indented block after a paragraph.
 _CODE_BLOCK = re.compile(r"(?m)^(\S.*\n\n)(?=    )")
-#: The start of a list without an empty line before it.
-_LIST = re.compile(r"(?m)(:\n)(?= *- )")
 
 
 def _diagram(block: re.Match[str]) -> str:
@@ -56,11 +54,10 @@ def _draw_diagrams(_app: object, _page: str, source: list[str]) -> None:
 
 
 def _convert_docstring(*event: Any) -> None:
-    """Convert Markdown's code blocks and lists to reStructuredText."""
+    """Convert Markdown's code blocks to reStructuredText."""
     lines = event[-1]
-    text = _CODE_BLOCK.sub(r"\1.. code-block:: default\n\n", "\n".join(lines))
-    text = _LIST.sub(r"\1\n", text)
-    lines[:] = text.split("\n")
+    text = "\n".join(lines).replace("\nExample:\n", "\nExample:\n\n")
+    lines[:] = _CODE_BLOCK.sub(r"\1.. code-block:: default\n\n", text).split("\n")
 
 
 def _repair_signature(*event: Any) -> tuple[str | None, ...]:

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import ast
 import re
-import shlex
 import tomllib
 from collections.abc import Iterator
 from dataclasses import fields
@@ -29,9 +28,7 @@ PLACEHOLDERS = {"ADDR": "a:1", "HOST:PORT": "a:1"} | dict.fromkeys(
 
 
 def sources() -> list[str]:
-    return [
-        p.read_text() for p in (ROOT / "raftify").rglob("*.py") if "testing" not in p.parts[-3:]
-    ]
+    return [p.read_text() for p in (ROOT / "raftify").rglob("*.py")]
 
 
 def rows(heading: str) -> dict[str, list[str]]:
@@ -69,7 +66,7 @@ def test_each_setting_has_its_default_and_unit(kind: type) -> None:
 
 
 def test_each_environment_variable_is_listed() -> None:
-    pattern = r'"(RAFTIFY_\w+)"|os\.environ(?:\.\w+\(|\[)"([A-Z]\w+)"'
+    pattern = r'"(RAFTIFY_\w+)"|os\.environ(?:\.\w+\(|\[)\W([A-Z]\w+)'
     used = {a or b for a, b in re.findall(pattern, "".join(sources()))}
     assert set(rows("Environment variables")) == used - {"PYTHONHASHSEED"}
 
@@ -100,18 +97,27 @@ def test_troubleshooting_quotes_real_messages() -> None:
     assert not [text for text in quoted if text not in real]
 
 
-def test_the_parser_accepts_each_command_line(capsys: pytest.CaptureFixture[str]) -> None:
+def arguments_of(line: str) -> list[str]:
+    """Return the words of the first command, with values for variables and placeholders."""
+    line = re.sub(r"\$\([^()]*\)|\$\{?\w+\}?", "1", line.replace("$(addresses)", "ADDR"))
+    command = re.split(r"\s(?:[#|&<]|\d?>)|[;)]", line)[0]
+    words = re.sub(r"\.\.\.|[]['\"]", "", command).split()
+    return [PLACEHOLDERS.get(word, word) for word in words]
+
+
+def test_the_parser_accepts_each_command_line(
+    capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
+) -> None:
     """A command inside a sentence can be incomplete."""
+    monkeypatch.setenv("RAFTIFY_ADDRESS", "a:1")
     parser, errors, count = make_parser(), [], 0
     for page in PAGES:
-        text = page.read_text().replace("\\\n", " ")
+        text = page.read_text().replace("\\\n", " ").replace("$CLI ", "raftify-cli ")
         lines = re.findall(r"(?m)^(?!#)[^`\n]*?\braftify-cli ([a-z-][^`\n]*)$", text)
         for line in lines + re.findall(r"`raftify-cli\s([a-z-][^`]*)`", text):
-            command = re.split(r"\s(?:[#|&<]|\d?>)|[;)]", line)[0]
-            words = shlex.split(re.sub(r"\.\.\.|[][]", "", re.sub(r"\$\{?\w+\}?", "1", command)))
             count += 1
             try:
-                parser.parse_args([PLACEHOLDERS.get(word, word) for word in words])
+                parser.parse_args(arguments_of(line))
             except SystemExit as end:
                 error = capsys.readouterr().err.rpartition("error: ")[2]
                 if end.code and (line in lines or not re.search("required|expected one", error)):
