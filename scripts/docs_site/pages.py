@@ -95,7 +95,7 @@ class Pages:
             return self._toctree("", self._reference.modules)
         if source == self._docs / "README.md":
             sections = re.findall(r"(?ms)^## (.*?)$(.*?)(?=^## |\Z)", text)
-            return "".join(self._section(source, *section, self._root) for section in sections)
+            return "".join(self._section(source, name, body, self._root) for name, body in sections)
         return self._section(source, "", text, source.parent) if source.name == "README.md" else ""
 
     def _section(self, source: Path, caption: str, text: str, below: Path) -> str:

@@ -113,7 +113,7 @@ def test_the_parser_accepts_each_command_line(
     parser, errors, count = make_parser(), [], 0
     for page in PAGES:
         text = page.read_text().replace("\\\n", " ").replace("$CLI ", "raftify-cli ")
-        lines = re.findall(r"(?m)^(?!#)[^`\n]*?\braftify-cli ([a-z-][^`\n]*)$", text)
+        lines = re.findall(r"(?m)^(?![#!])[^`\n]*?\braftify-cli ([a-z-][^`\n]*)$", text)
         for line in lines + re.findall(r"`raftify-cli\s([a-z-][^`]*)`", text):
             count += 1
             try:
