@@ -35,7 +35,7 @@ font: 14px/1.5 monospace; color: #e8edf6; background: #161c28">{code}</pre>"""
 async def write(client: Client[Bank], seconds: float) -> None:
     end = asyncio.get_running_loop().time() + seconds
     while asyncio.get_running_loop().time() < end:
-        await asyncio.gather(*(client.call(Bank.deposit, f"a{i}", 1) for i in range(20)))
+        await asyncio.gather(*(client.call(Bank.deposit, f"a{i}", 1) for i in range(100)))
 
 
 async def picture_of_status(page: Page, output: bytes) -> None:
@@ -66,7 +66,14 @@ async def main(directory: Path) -> None:
     authority = Authority(directory / "certs")
     admin, viewer = (authority.issue(role, role, days=365) for role in ("admin", "read-only"))
     config = Config(tls=TlsConfig(directory=admin))
-    servers = Servers(directory, FORCE_COLOR="1", TERM="xterm", NO_COLOR="")
+    servers = Servers(
+        directory,
+        FORCE_COLOR="1",
+        TERM="xterm",
+        NO_COLOR="",
+        RAFTIFY_SNAPSHOT_KEEP_ENTRIES="1000",
+        RAFTIFY_SNAPSHOT_KEEP_BYTES="100000",
+    )
     addresses = [f"127.0.0.1:{port}" for port in range(7301, 7306)]
     servers.addresses = addresses[:3]
     async with servers, open_page(scale=1.5) as page, AsyncExitStack() as stack:
@@ -74,7 +81,7 @@ async def main(directory: Path) -> None:
             await servers.spawn(address, f"--certs={authority.issue(name, 'member', days=365)}")
             if len(servers.nodes) >= 3:
                 await read_until(servers.nodes[address], " serves ")
-        _, url = await servers.console(f"--certs={viewer}")
+        _, url = await servers.console(f"--certs={viewer}", "--timeout=2")
         await page.goto(url)
         client = await stack.enter_async_context(Client(Bank, cluster=addresses, config=config))
         for address in addresses:
@@ -87,6 +94,7 @@ async def main(directory: Path) -> None:
         stack.callback(load.cancel)
         status = await servers.cli("status", addresses[0], f"--certs={viewer}", "--wait=30")
         output, _ = await status.communicate()
+        await expect(page.locator("#headline")).to_have_text("Healthy")
         await page.screenshot(path=IMAGES / "console.png", full_page=True)
         if sys.argv[1:]:
             servers.nodes[addresses[3]].kill()

@@ -216,16 +216,15 @@ class Observations:
         reports, leader = self.reports(), self.leader()
         seeds = {address: self._result_at(address) for address in self.seeds}
         if not reports:
-            reasons = (
-                r if isinstance(r, str) else f"{a} is not a member of a cluster"
-                for a, r in seeds.items()
-            )
+            texts = {a: r if isinstance(r, str) else "not a member" for a, r in seeds.items()}
+            reasons = (text if a in text else f"{a}: {text}" for a, text in texts.items())
             yield ClusterProblem("no answer", None, f"no member answers: {'; '.join(reasons)}")
             return
-        if leader is None:
-            yield _missing_leader(reports)
+        missing = None if leader else _missing_leader(reports)
+        if missing:
+            yield missing
         for row in members:
-            if row.error is not None:
+            if row.error is not None and not (missing and missing.node_id == row.node_id):
                 text = f"node {row.node_id} at {row.address} does not answer"
                 seconds = row.last_contact_seconds
                 if seconds is not None and seconds > self._max_regular_contact(now):
@@ -276,9 +275,10 @@ class Observations:
 
 def _missing_leader(reports: dict[int, NodeReport]) -> ClusterProblem:
     latest = max(reports.values(), key=lambda report: (report.term, report.leader_id))
-    if latest.leader_id and latest.leader_id not in reports:
-        text = f"the leader, node {latest.leader_id}, does not answer"
-        return ClusterProblem("no leader", None, text, latest.contact_with(latest.leader_id))
+    i, peers = latest.leader_id, latest.membership.peers
+    if i in peers and i not in reports:
+        text = f"leader {i} at {peers[i].address} does not answer"
+        return ClusterProblem("no leader", i, text, latest.contact_with(i))
     ages = (report.without_leader_seconds for report in reports.values())
     seconds = min((age for age in ages if age is not None), default=None)
     return ClusterProblem("no leader", None, "there is no leader, so no write is possible", seconds)

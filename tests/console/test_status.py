@@ -65,6 +65,12 @@ def test_a_contact_between_followers_is_not_a_start(contact: int, start: int | N
     assert observed.status(0).problems[0].seconds == start
 
 
+def test_a_silent_leader_is_one_problem() -> None:
+    observed = observe()
+    observed.record("n:1", "refused", 0)
+    assert [p.text for p in observed.status(0).problems] == ["leader 1 at n:1 does not answer"]
+
+
 def test_warnings_are_healthy() -> None:
     changed = report(2, problems=[event("event loop", 3)], metrics={"certificate_days_left": 3})
     status = observe(changed).status(0)

@@ -54,7 +54,7 @@ async def test_the_page_shows_failures(tmp_path: Path) -> None:
         console.send_signal(signal.SIGCONT)
         await expect(headline).to_have_text("Healthy")
         console.terminate()
-        assert (await console.communicate(), console.returncode) == ((b"/\n", None), 0)
+        assert ((await console.communicate())[0], console.returncode) == (b"/\n", 0)
         await expect(headline).to_have_text("No connection")
 
 

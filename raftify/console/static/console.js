@@ -9,7 +9,8 @@ const SYMBOLS = { healthy: "✓", problem: "!", offline: "?", paused: "‖" };
 const $ = (id) => document.getElementById(id);
 const copyOf = (id) => $(id).content.firstElementChild.cloneNode(true);
 const capitalize = (text) => text.charAt(0).toUpperCase() + text.slice(1);
-const number = (value) => value?.toLocaleString("en", { maximumFractionDigits: value < 100 ? 1 : 0 }) ?? "–";
+const [whole, tenths] = [0, 1].map((digits) => new Intl.NumberFormat("en", { maximumFractionDigits: digits }));
+const number = (value) => (Number.isFinite(value) ? (value < 100 ? tenths : whole).format(value) : "–");
 
 let points = [];
 let previous = null;
@@ -94,9 +95,11 @@ function showMembers(members) {
     snapshot: duration(member.snapshot_age_seconds),
   })));
   rows.forEach((row, i) => {
+    let from = start;
     for (const part of row.querySelectorAll(".bar i")) {
-      const share = (members[i][part.className] - start) / (end - start);
-      part.style.width = `${100 * Math.min(Math.max(share, 0), 1)}%`;
+      const to = Math.max(from, members[i][part.className]);
+      part.style.width = `${(100 * (to - from)) / (end - start)}%`;
+      from = to;
     }
   });
 }
