@@ -59,6 +59,7 @@ class ServiceRouter(grpc.GenericRpcHandler):
 
     A method must limit the requests that it decodes, and call `check_writer` before each write.
     Without methods the status is UNAVAILABLE, so that clients retry while a node starts or stops.
+    A router that is created with `methods` leaves all other paths to the next router.
     """
 
     def __init__(

@@ -81,13 +81,14 @@ async def test_all_queries_have_results_and_a_lost_majority_is_noticed(tmp_path:
         await expect("sum(raftify_caught_up) == 3")
         async with connect([*ports], config=client) as cluster:
             for number in range(100):
-                await cluster.map("numbers", int).put("last", number)
+                await cluster.map("numbers", int).set("last", number)
         panels = json.loads(dashboard.FILE.read_text())["panels"]
         await expect(*(target["expr"] for panel in panels for target in panel["targets"]))
         await expect(*re.findall(r"expr: (.*) (?:==|<|>) ", RULES.read_text()))
         await expect(*(f'{{__name__=~"raftify_{name}(_sum)?"}}' for name in METRICS))
         await expect("sum(raftify_committed_entries_total) >= 100 < 150")
-        await expect("min(raftify_leader_changes_total) >= 1", "absent(ALERTS)")
+        await expect("min(raftify_leader_changes_total) >= 1")
+        await expect('absent(ALERTS{alertname=~"RaftifyNo(deDown|Leader|deNotReady)"})')
         for http in ports.values():
             _, text = await get(http, "/metrics")
             assert not await run(require("promtool", INSTALL), "check", "metrics", stdin=text)

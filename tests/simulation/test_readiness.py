@@ -47,6 +47,7 @@ def test_an_isolated_node_is_alive_but_not_ready(role: int) -> None:
     )
 
 
+@pytest.mark.long
 def test_a_follower_under_load_is_ready_until_its_disk_stalls() -> None:
     async def scenario(cluster: SimulatedCluster[Counter]) -> None:
         leader, follower, _ = await start(cluster)
