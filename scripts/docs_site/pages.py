@@ -20,6 +20,8 @@ from scripts.docs_site.api import Reference
 
 #: Matches code, too, so that text in it is not taken for a link. Only a link has the group.
 _LINK = re.compile(r"(?ms:^ *```.*?^ *```)|`[^`\n]*`|\]\((?!\w+:)([^)#\s]+)")
+#: The files on the page of a directory. A checkout can also contain data and private keys.
+_LISTED = re.compile(r"(\.(json|md|proto|py|service|sh|toml|ya?ml)|Containerfile)$")
 _IMAGES = {".gif", ".jpg", ".png", ".svg"}
 
 
@@ -62,7 +64,8 @@ class Pages:
     def _convert(self, source: Path) -> str:
         title = f"---\norphan: true\nno-search: true\n---\n# `{source.relative_to(self._root)}`\n\n"
         if source.is_dir():
-            names = sorted({path.name for path in source.glob("[!.]*")} - {"__pycache__"})
+            paths = [p for p in source.glob("[!.]*") if p.is_dir() or _LISTED.search(p.name)]
+            names = sorted({path.name for path in paths} - {"__pycache__"})
             return title + self._relink(source, "".join(f"- [`{n}`]({n})\n" for n in names))
         text = source.read_text(encoding="utf-8")
         if source.suffix != ".md":

@@ -28,6 +28,7 @@ def test_broken_links_and_unlisted_pages_are_reported(tmp_path: Path) -> None:
 
 def test_linked_files_outside_docs_become_pages(tmp_path: Path) -> None:
     files = {"docs/README.md": "[files](../deploy)", "deploy/a.yaml": "replicas: 3"}
-    assert convert(tmp_path, files) == []
+    assert convert(tmp_path, files | {"deploy/key.pem": "secret"}) == []
+    assert not list((tmp_path / "out").rglob("key.*"))
     assert (tmp_path / "out/index.md").read_text() == "[files](repository/deploy/index.md)"
     assert "replicas: 3" in (tmp_path / "out/repository/deploy/a.yaml.md").read_text()
