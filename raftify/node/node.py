@@ -86,8 +86,7 @@ class RaftNode(Generic[Machine_co]):
         executors: Executors | None = None,
         cluster: ClusterSettings | None = None,
     ) -> None:
-        self.config = config
-        self.storage = storage
+        self.config, self.storage = config, storage
         self.state_machine = state_machine
         self.random = random
         self.logger = line_logger(logger)
