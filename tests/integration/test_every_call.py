@@ -51,7 +51,7 @@ REASONS: Final = {
     "RaftServiceClient": "created by `create_client`",
     "Connect": "a type",
     **dict.fromkeys(
-        ["Node*", "Client*", "command", "query", "migration"],
+        ["Node*", "Client*", "command", "query", "migration", "serve_http", "export_metrics"],
         "tested in tests/model/test_arguments.py",
     ),
     "Session*": "created by `session`; tested in tests/model/test_arguments.py",
