@@ -16,6 +16,7 @@ from raftify.coordination.state import Coordination
 from raftify.coordination.watches import WatchHub
 from raftify.model.client import Client
 from raftify.model.node import Node
+from raftify.peers import Address
 
 
 def connect(
@@ -71,8 +72,11 @@ def serve(
         gateway: `host:port` for the JSON form of the etcd API. It needs the extra `http`.
 
     Raises:
+        ConfigError: an argument is invalid.
         RaftifyError: in the block, if the node cannot start or fails; see `Node`.
     """
+    if gateway is not None:
+        Address.parse(gateway)
     node = Node(Coordination, address=address, cluster=cluster, data_dir=data_dir, **options)
 
     @asynccontextmanager

@@ -23,6 +23,7 @@ from raftify import (
     LeaseLost,
     VersionConflict,
     WaitTimeout,
+    connect,
 )
 from raftify.coordination import leases, state
 from raftify.coordination.operations import ALL, DeleteRange, Put, Txn, TxnOp
@@ -365,6 +366,34 @@ async def test_invalid_arguments_and_foreign_keys(cluster: Any, probe: Probe) ->
             await call()
     with pytest.raises(WaitTimeout):
         await use(cluster.queue("q", int).take(wait=0))
+
+
+@connected
+async def test_each_parameter_rejects_invalid_values(cluster: Any, probe: Probe) -> None:
+    numbers, queue = cluster.map("m", int), cluster.queue("q", int)
+    required: dict[Any, list[object]] = {
+        **{f: ["k"] for f in (cluster.lock, cluster.election, numbers.item, numbers.delete)},
+        **{f: ["k", int] for f in (cluster.map, cluster.queue, numbers.update)},
+        **{f: [] for f in (numbers.items, numbers.snapshot, numbers.watch, queue.take)},
+        numbers.set: ["k", 1],
+        queue.put: [1],
+        cluster.election("e").run: [use],
+        connect: ["a:1"],
+    }
+
+    async def run(function: Any, position: int, name: str, bad: object) -> None:
+        args = [bad if i == position else value for i, value in enumerate(required[function])]
+        result = function(*args, **({name: bad} if position >= len(args) else {}))
+        if inspect.isasyncgen(result):
+            result = anext(result)
+        await (result if inspect.isawaitable(result) else use(result))
+
+    for function in required:
+        for position, name in enumerate(inspect.signature(function).parameters):
+            for bad in (object(), -1.5, float("nan"), [None], b"k", "\ud800"):
+                with pytest.raises(ConfigError):
+                    await run(function, position, name, bad)
+    assert not probe.state.values
 
 
 @pytest.mark.parametrize("repeat", [True, False])

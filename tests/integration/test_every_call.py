@@ -51,10 +51,18 @@ REASONS: Final = {
     "RaftServiceClient": "created by `create_client`",
     "Connect": "a type",
     **dict.fromkeys(
-        ["Node*", "Client*", "command", "query", "migration", "serve_http", "export_metrics"],
+        ["Node*", "Client*", "command", "query", "migration", "serve*", "export_metrics"],
         "tested in tests/model/test_arguments.py",
     ),
     "Session*": "created by `session`; tested in tests/model/test_arguments.py",
+    **dict.fromkeys(
+        ["connect", "Cluster.*", "Election.*", "Map.*", "Queue.*"],
+        "tested in tests/coordination/test_primitives.py",
+    ),
+    **dict.fromkeys(
+        ["Cluster", "Election", "Event", "Item", "Job", "Lease", "Lock", "Map", "Queue"],
+        "a return value",
+    ),
     "Change": "a return value",
     "Context": "a return value",
     "Address": "created by its method `parse`; otherwise a string, validated where it is used",
