@@ -174,7 +174,7 @@ def test_a_restore_that_is_interrupted_at_any_step(file: Path, backend: str) -> 
         storage = open_backend(backend, directory)
         with storage.open_snapshot(storage.latest_snapshot()) as state:
             assert (state.read(), storage.entries(6, 7)[0].data) == (b"state", b"entry")
-        assert (storage.was_copied(), storage.membership().member_ids()) == (False, {2})
+        assert (storage.was_copied(), [*storage.membership().peers]) == (False, [2])
         storage.close()
         if not code:
             break
