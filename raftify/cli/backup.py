@@ -40,7 +40,7 @@ from raftify.errors import (
 from raftify.node.restore import restore_backup
 from raftify.peers import Address
 from raftify.storage.backend import from_os_error, make_directories, sync_directory
-from raftify.storage.backup_file import MAGIC, VerifiedBackup, read_backup
+from raftify.storage.backup_file import BackupHeader, VerifiedBackup, find_header, read_backup
 from raftify.transport.interface import NodeApi
 from raftify.transport.remote_node import GrpcRemoteNode
 
@@ -124,19 +124,22 @@ async def _run_backups(arguments: argparse.Namespace) -> None:
     if arguments.every or arguments.keep:
         _check_directory(arguments.path)
     else:
-        _check_file(arguments.path)
+        _check_file(arguments.path, stale=arguments.stale)
     if not arguments.every:
         await _save(arguments)
         return
+    is_first = True
     while True:
         due = loop.time() + arguments.every
         try:
             await _save(arguments)
-        except ConfigError:
-            raise
         except RaftifyError as error:
+            # A later ConfigError can be temporary, for example while certificates are replaced.
+            if is_first and isinstance(error, ConfigError):
+                raise
             print_warning(f"the backup failed, and will be repeated: {error}")
             due = min(due, loop.time() + _RETRY_SECONDS)
+        is_first = False
         await asyncio.sleep(due - loop.time())
 
 
@@ -148,18 +151,24 @@ def _check_directory(path: Path) -> None:
         pass  # a schedule must not start without the permission to write
 
 
-def _check_file(path: Path) -> None:
+def _check_file(path: Path, *, stale: bool) -> None:
     if path.is_dir():
         raise ConfigError(f"{path} is a directory: add a file name, or use --keep N")
-    if path.exists() and not _is_backup(path):
+    if not path.exists() or (path.is_file() and not path.lstat().st_size):
+        return
+    if not find_header(path):
         raise ConfigError(f"{path} exists and is not a backup: use another name")
+    if stale:
+        raise ConfigError(f"{path} can be newer than a backup with --stale: use another name")
 
 
-def _is_backup(path: Path) -> bool:
-    if path.is_symlink() or not path.is_file():
-        return False
-    with path.open("rb") as file:
-        return MAGIC.startswith(file.read(len(MAGIC)))
+def _check_replaces(new: BackupHeader, path: Path) -> None:
+    """A cluster that was created empty by mistake must not replace the backup of the real one."""
+    if (old := find_header(path)) is None:
+        return
+    cluster = new.snapshot.membership
+    if old.snapshot.membership.cluster_uid not in (cluster.cluster_uid, *cluster.predecessor_uids):
+        raise ConfigError(f"{path} is a backup of another cluster: move it, or use another name")
 
 
 @contextmanager
@@ -196,6 +205,7 @@ async def _save(arguments: argparse.Namespace) -> None:
         prefix = f"raftify-{uid}-"
         if is_series:
             path /= prefix + datetime.now(UTC).strftime(_NAME_FORMAT)
+        _check_replaces(backup.header, path)
         partial.replace(path)
         sync_directory(directory)
         if arguments.keep:
@@ -205,13 +215,15 @@ async def _save(arguments: argparse.Namespace) -> None:
 
 
 def _delete_old(newest: Path, prefix: str, keep: int) -> None:
-    """Delete older backups of the same cluster. `newest` is also kept if the clock went back."""
+    """Delete older backups of the same cluster. The index decides, because clocks can be wrong."""
     others = [
-        path
-        for path in sorted(newest.parent.iterdir(), reverse=True)
-        if path != newest and re.fullmatch(prefix + _NAME_PATTERN, path.name) and _is_backup(path)
+        (header.last_index, path)
+        for path in newest.parent.iterdir()
+        if path != newest
+        and re.fullmatch(prefix + _NAME_PATTERN, path.name)
+        and (header := find_header(path))
     ]
-    for path in others[keep - 1 :]:
+    for _, path in sorted(others, reverse=True)[keep - 1 :]:
         path.unlink(missing_ok=True)
 
 

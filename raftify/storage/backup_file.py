@@ -21,7 +21,12 @@ from struct import Struct
 from typing import BinaryIO, Final, NamedTuple
 
 from raftify.core.types import Entry
-from raftify.errors import MalformedMessage, StorageCorrupted, UnsupportedStorageVersion
+from raftify.errors import (
+    MalformedMessage,
+    StorageCorrupted,
+    StorageError,
+    UnsupportedStorageVersion,
+)
 from raftify.peers import MAX_FEATURE_LEVEL
 from raftify.records import SnapshotDescriptor
 from raftify.storage.backend import from_os_error
@@ -31,6 +36,8 @@ from raftify.wire import raft_service_pb2 as pb
 MAGIC: Final = b"raftify backup 1\n"
 _FRAME: Final = Struct("<qq")
 _READ_BYTES: Final = 1 << 20
+#: Limit for indexes and node ids. The restored cluster needs higher ones.
+_MAX_NUMBER: Final = (1 << 63) - 1
 
 
 @dataclass(frozen=True, slots=True)
@@ -65,7 +72,12 @@ class BackupHeader:
         wire = codec.parse(pb.BackupHeader, frame)
         fields = {name: getattr(wire, name) for name in cls.__dataclass_fields__}
         fields["snapshot"] = SnapshotDescriptor.decode(wire.snapshot)
-        return cls(**fields)
+        header = cls(**fields)
+        if not 0 < header.snapshot_index <= header.last_index <= _MAX_NUMBER:
+            raise MalformedMessage("its indexes are invalid")
+        if header.snapshot.membership.max_id > _MAX_NUMBER:
+            raise MalformedMessage("its node ids are invalid")
+        return header
 
 
 class VerifiedBackup(NamedTuple):
@@ -82,6 +94,17 @@ def encode_backup_entries(entries: Sequence[Entry]) -> bytes:
 
 def _frame(data: bytes) -> bytes:
     return _FRAME.pack(len(data), ~len(data)) + data
+
+
+def find_header(path: Path) -> BackupHeader | None:
+    """Return the unverified header, or None for a link or another kind of file. Raises OSError."""
+    if path.is_symlink() or not path.is_file():
+        return None
+    with path.open("rb") as file:
+        try:
+            return _Reader(file, path.stat().st_size, lambda *_: None).read_header()
+        except MalformedMessage:
+            return None
 
 
 def read_backup(
@@ -101,6 +124,8 @@ def read_backup(
         StorageError: the file cannot be read.
     """
     try:
+        if path.exists() and not path.is_file():
+            raise StorageError(f"{path} is not a regular file: pass the name of a backup file")
         with path.open("rb") as file:
             reader = _Reader(file, path.stat().st_size, on_progress)
             header = reader.read_header()
@@ -133,7 +158,7 @@ class _Reader:
         return BackupHeader.decode(self._read_frame())
 
     def read_entries(self, header: BackupHeader, use: Callable[[list[Entry]], object]) -> None:
-        index = header.snapshot_index
+        index, term = header.snapshot_index, header.snapshot_term
         while index != header.last_index:
             wire = codec.parse(pb.BackupEntries, self._read_frame())
             entries = codec.decode_entries([*wire.entries])
@@ -141,6 +166,9 @@ class _Reader:
                 index += 1
                 if entry.index != index:
                     raise MalformedMessage(f"entry {index} is missing")
+                if not term <= entry.term <= header.term:
+                    raise MalformedMessage(f"the term of entry {index} is invalid")
+                term = entry.term
             use(entries)
 
     def read_snapshot(self, snapshot: SnapshotDescriptor, use: Callable[[bytes], object]) -> None:

@@ -241,6 +241,8 @@ def _check_has_no_data(path: Path) -> None:
     names = {child.name for child in path.iterdir()} - {LOCK_FILE, "lost+found"}
     if _RESTORE_DIRECTORY in names:
         names -= {_RESTORE_DIRECTORY, *_RESTORED_NAMES, DATA_FILE + "-lock"}
+    # A restore would delete or overwrite the target of a link.
+    names |= {child.name for child in path.iterdir() if child.is_symlink()}
     if names:
         raise ConfigError(
             f"{path} is not empty ({', '.join(sorted(names)[:5])}): stop its node and move the "

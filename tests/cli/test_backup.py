@@ -9,6 +9,7 @@ import signal
 import threading
 import zlib
 from collections.abc import Callable
+from dataclasses import replace
 from hashlib import sha256
 from pathlib import Path
 from typing import Any
@@ -22,6 +23,7 @@ from raftify.core.types import Entry
 from raftify.errors import (
     CallNotImplemented,
     Compacted,
+    ConfigError,
     NotALogDirectory,
     PeerUnreachable,
     StorageCorrupted,
@@ -34,15 +36,20 @@ from raftify.storage.backup_file import BackupHeader, encode_backup_entries, rea
 Capture = pytest.CaptureFixture[str]
 
 
-def sample(uid: str = "old") -> bytes:
+def sample(uid: str = "old", *, index: int = 6, term: int = 3, **fields: Any) -> bytes:
+    """Return a backup with one entry. `fields` are those of the membership."""
     membership = Membership.of(Peers({1: "a:1", 2: "b:1"}), index=1, cluster_uid=uid)
-    snapshot = SnapshotDescriptor("file", 5, zlib.crc32(b"state"), membership)
-    data = BackupHeader("shop", 1, 3, 1_800_000_000, False, 6, 5, 2, snapshot).encode()
-    data += encode_backup_entries([Entry(term=3, index=6, data=b"entry")]) + b"state"
+    snapshot = SnapshotDescriptor("file", 5, zlib.crc32(b"state"), replace(membership, **fields))
+    data = BackupHeader("shop", 1, 3, 1_800_000_000, False, index, index - 1, 2, snapshot).encode()
+    data += encode_backup_entries([Entry(term=term, index=index, data=b"entry")]) + b"state"
     return data + sha256(data).digest()
 
 
-GOOD = BackupChunk("id", sample(), len(sample()))
+def whole(data: bytes) -> BackupChunk:
+    return BackupChunk("id", data, len(data))
+
+
+GOOD = whole(sample())
 HALF = BackupChunk("id", sample()[:90], 0)
 
 
@@ -104,7 +111,7 @@ def test_a_backup_begins_again_and_uses_the_next_member(file: Path) -> None:
 
 
 def test_retention_deletes_only_its_own_files(tmp_path: Path, file: Path) -> None:
-    assert backup([BackupChunk("id", sample("new"), len(sample()))], tmp_path, "--keep=1") == 0
+    assert backup([whole(sample("new"))], tmp_path, "--keep=1") == 0
     (tmp_path / "raftify-old-20000101T000000.000000Z.backup").write_text("not a backup")
     foreign, created = {*tmp_path.iterdir()}, list[Path]()
     for _ in range(3):
@@ -115,6 +122,61 @@ def test_retention_deletes_only_its_own_files(tmp_path: Path, file: Path) -> Non
     assert backup([GOOD], tmp_path, "--keep=1") == 0
     (kept,) = {*tmp_path.iterdir()} - foreign
     assert kept not in (future, *created)
+
+
+def test_retention_after_the_clock_was_ahead(tmp_path: Path, file: Path) -> None:
+    file.rename(tmp_path / "raftify-old-29990101T000000.000000Z.backup")
+    newer = [sample(index=7), sample(index=8)]
+    for data in newer:
+        assert backup([whole(data)], tmp_path, "--keep=2") == 0
+    assert {path.read_bytes() for path in tmp_path.iterdir()} == {*newer}
+
+
+def test_a_file_is_not_replaced_by_less_data(file: Path) -> None:
+    assert backup([whole(sample(index=5))], file, "--stale") == 2
+    assert backup([whole(sample("reinstalled", index=9))], file) == 2
+    assert ([*file.parent.iterdir()], file.read_bytes()) == ([file], sample())
+    assert backup([whole(sample("restored", predecessor_uids=("old",)))], file) == 0
+    file.write_bytes(b"")  # as from mktemp
+    assert backup([GOOD], file, "--stale") == 0
+
+
+@pytest.mark.parametrize(
+    "fields", [{"index": 1}, {"index": 2**64 - 1}, {"max_id": 2**64 - 1}, {"term": 1}, {"term": 4}]
+)
+def test_impossible_numbers_with_a_correct_checksum(file: Path, fields: Any) -> None:
+    file.write_bytes(sample(**fields))
+    assert (main(["verify", str(file)]), restore(file, file.parent / "data")) == (1, 2)
+    assert [*file.parent.iterdir()] == [file]
+
+
+def test_a_pipe_is_not_reported_as_damaged(tmp_path: Path, capsys: Capture) -> None:
+    os.mkfifo(pipe := tmp_path / "pipe")
+    with pipe.open("r+b", buffering=0) as writer:
+        writer.write(sample())
+        assert main(["verify", str(pipe)]) == 2
+    assert "not a regular file" in capsys.readouterr().err
+
+
+@pytest.mark.parametrize(("link", "target"), [("restore.new", "other"), ("LOCK", "other/notes")])
+def test_a_restore_follows_no_links(tmp_path: Path, file: Path, link: str, target: str) -> None:
+    for name in ("data", "other"):
+        (tmp_path / name).mkdir()
+    (tmp_path / "other/notes").write_text("notes")
+    (tmp_path / "data" / link).symlink_to(tmp_path / target)
+    assert restore(file, tmp_path / "data") == 2
+    assert (tmp_path / "other/notes").read_text() == "notes"
+
+
+def test_a_schedule_outlasts_a_missing_certificate(tmp_path: Path) -> None:
+    def responses() -> Any:
+        yield from (GOOD, ConfigError("cannot read the key"), GOOD)
+        signal.raise_signal(signal.SIGTERM)
+        yield from itertools.repeat(PeerUnreachable("stopped"))
+
+    assert backup([ConfigError("cannot read the key")], tmp_path, "--every=0.001") == 2
+    assert backup(responses(), tmp_path, "--every=0.001") == 0
+    assert len([*tmp_path.iterdir()]) == 2
 
 
 def test_a_schedule_continues_after_a_failure(tmp_path: Path, capsys: Capture) -> None:

@@ -13,7 +13,7 @@ import pytest
 
 from examples.sqlite_counters import SqliteCounters
 from raftify import Config, Raft, TlsConfig, connect
-from raftify.core.types import ConfChangeSingle, ConfChangeType, ConfChangeV2
+from raftify.core.types import ConfChangeSingle, ConfChangeTransition, ConfChangeType, ConfChangeV2
 from raftify.errors import PeerRejected
 from raftify.peers import Peer
 from raftify.records import encode_peers
@@ -116,6 +116,20 @@ async def test_a_backup_contains_no_store_ids(machines: Machines) -> None:
     assert not any(store_id in machines.file.read_bytes() for store_id in (*store_ids, b"secret"))
 
 
+async def test_a_backup_during_a_joint_configuration(machines: Machines) -> None:
+    first, *_ = await machines.start_all("old")
+    remove = ConfChangeSingle(ConfChangeType.REMOVE_NODE, first.metrics().node_id)
+    await first.change_config(ConfChangeV2(ConfChangeTransition.EXPLICIT, (remove,)))
+    await first.propose(b"a")
+    await until(lambda: first.metrics().membership.conf_state.voters_outgoing)
+    await machines.run("backup", machines.addresses[0], machines.file)
+    await machines.stack.aclose()
+    await machines.restore("new0", machines.addresses[0])
+    *_, last = await machines.start_all("new")
+    assert await last.propose(b"a") == b"2"
+    await until(lambda: len(last.metrics().membership.conf_state.voters) == 3)
+
+
 async def test_snapshots_during_a_backup(
     machines: Machines, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -210,7 +224,7 @@ async def test_fencing_tokens_exceed_those_of_lost_clusters(machines: Machines) 
             await machines.restore(str(count), address, f"--earlier-restores={count - 1}")
         async with program(*serve, f"--data-dir={machines.path / str(count)}") as server:
             await read_until(server, "serves the coordination service")
-            file = machines.path / "later" if count else machines.file
+            file = machines.path / f"later{count}" if count else machines.file
             saved = await machines.run("backup", address, file)
             async with connect(address) as cluster, cluster.lock("report") as lease:
                 assert lease.token // 10**9 == saved["term"] // 10**9 == count
