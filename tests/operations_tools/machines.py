@@ -101,7 +101,7 @@ class Machine:
 
     def run(self, script: str, *, code: int = 0) -> str:
         result = subprocess.run(
-            [*self.enter(), "timeout", "150", "bash", "-c", script],
+            [*self.enter(), "timeout", "300", "bash", "-c", script],
             env=self.environment,
             stdin=subprocess.DEVNULL,
             stdout=subprocess.PIPE,

@@ -135,7 +135,7 @@ def test_dead_disk(cluster: Cluster) -> None:
     with cluster.writing():
         cluster.lose_disks("node1")
         cluster.shell("ssh node3 systemctl kill -s KILL raftify; ssh node3 shred $DATA/log.mdb")
-        cluster.shell(script("Lost majority", SURVIVORS="node2"), code=1)  # the wrong runbook
+        assert "STOPPED" in cluster.shell(script("Lost majority", SURVIVORS="node2"), code=1)
         cluster.shell(script("Dead disk", NODE="node1 node3"))
     assert {n for n, i in cluster.voters().items() if i != before[n]} == {"node1", "node3"}
 
@@ -177,7 +177,7 @@ def test_lost_majority(cluster: Cluster) -> None:
         cluster.lose_disks("node3", "node4", "node5")
         cluster.shell("ssh node5 systemctl start raftify")
         wait_until(lambda: cluster.shell("raftify-cli status; echo $?")[-2] == "3", "no leader")
-        cluster.shell(script("Dead disk", NODE="node1"), code=1)  # the wrong runbook
+        assert "No leader." in cluster.shell(script("Dead disk", NODE="node1"), code=1)
         cluster.shell(script("Lost majority"))
     assert cluster.voters()["node1"] == before["node1"]
 
