@@ -103,7 +103,7 @@ def _add_removal_commands(members: Commands) -> None:
         members, "remove", "remove members; their ids cannot be used again", _remove
     )
     remove.add_argument(
-        "members", type=id_or_name, nargs="+", metavar="ID", help="id or machine name of a member"
+        "ids", type=id_or_name, nargs="+", metavar="ID", help="id or machine name of a member"
     )
     _add_force(remove)
     remove.add_argument(
@@ -282,7 +282,7 @@ def _ids_of(member: int | str, membership: Membership) -> list[int]:
 
 async def _remove(client: RaftServiceClient, arguments: argparse.Namespace) -> Membership:
     membership = (await client.get_peers()).membership
-    ids = [i for member in arguments.members for i in _ids_of(member, membership)]
+    ids = [i for member in arguments.ids for i in _ids_of(member, membership)]
     for missing in (i for i in ids if not membership.is_member(i)):
         if arguments.block:
             raise ConfChangeRejected(

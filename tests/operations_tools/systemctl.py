@@ -39,7 +39,7 @@ def start() -> None:
     for file in unit["EnvironmentFile"]:
         if not file.startswith("-") or Path(file[1:]).exists():
             lines += Path(file.lstrip("-")).read_text().splitlines()
-    variables = defaultdict(str, (line.split("=", 1) for line in lines))
+    variables = defaultdict(str, dict(line.split("=", 1) for line in lines))
     for command in unit["ExecStartPre"]:
         subprocess.run(shlex.split(command.lstrip("+")), check=True)
     command = Template(unit["ExecStart"][0]).substitute(variables)
