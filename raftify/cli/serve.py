@@ -27,9 +27,9 @@ from raftify.event_loop import new_event_loop
 
 _EPILOG = """\
 exit codes:
-  0  stopped by SIGTERM or Ctrl-C, or removed from the cluster while it was running
+  0  stopped by SIGTERM or Ctrl-C, or the node has applied its own removal
   1  the node failed
-  2  invalid arguments or settings, or the data directory cannot be used
+  2  invalid arguments or settings, unusable data, or the members report its removal
 """
 
 

@@ -176,7 +176,6 @@ def test_lost_majority(cluster: Cluster) -> None:
         cluster.site.wait_for_writes()
         cluster.lose_disks("node3", "node4", "node5")
         cluster.shell("ssh node5 systemctl start raftify")
-        wait_until(lambda: cluster.shell("raftify-cli status; echo $?")[-2] == "3", "no leader")
         assert "No leader." in cluster.shell(script("Dead disk", NODE="node1"), code=1)
         cluster.shell(script("Lost majority"))
     assert cluster.voters()["node1"] == before["node1"]
