@@ -11,6 +11,7 @@ import sys
 import tempfile
 from collections.abc import Awaitable, Callable
 from functools import partial
+from time import perf_counter
 from typing import Any
 from urllib.request import ProxyHandler, build_opener
 
@@ -27,6 +28,9 @@ from examples.children import free_ports
 SWITCH_INTERVALS = (0.005, 0.001, 0.0001)
 WRITES, READS, BATCHES = "Writes", "Linearizable reads", "Batches"
 _HTTP = build_opener(ProxyHandler({}))
+#: Seconds, as in deploy/monitoring/prometheus.yml.
+_SCRAPE_INTERVAL = 15
+_SCRAPES = "three scrapes, ms"
 _LOCAL_WRITES = (WRITES, "local, 1,024 in flight")
 _MANY, _LMDB = f"propose_many, {BATCH:,} entries", f"LMDB alone, {BATCH:,} per transaction"
 #: The table and the row of two rates, and the target for their ratio.
@@ -107,29 +111,28 @@ async def idle(run: Run, cluster: Cluster) -> None:
 
 async def with_exporter(run: Run, cluster: Cluster, count: int, row: str) -> dict[str, float]:
     ports = free_ports(3) if row == "on" else [0] * 3
-
-    async def scrape() -> None:
-        await asyncio.sleep(run.seconds / 2)
-        for port in filter(None, ports):
-            (await asyncio.to_thread(_HTTP.open, f"http://127.0.0.1:{port}/metrics")).close()
-
     for node, port in zip(cluster.nodes.values(), ports, strict=True):
         await node.call("export", port)
-    measuring = cluster.measure(cluster.leader, "write", count, run.seconds)
-    return (await asyncio.gather(measuring, scrape()))[0]
+    start = perf_counter()
+    for port in filter(None, ports):
+        (await asyncio.to_thread(_HTTP.open, f"http://127.0.0.1:{port}/metrics")).close()
+    scrapes = {_SCRAPES: 1000 * (perf_counter() - start)}
+    return await cluster.measure(cluster.leader, "write", count, run.seconds) | scrapes
 
 
 async def exporter(run: Run, cluster: Cluster) -> None:
     for count in (1, 1024):
         table = run.results.table(
             f"Prometheus exporter, {count:,} local writes in flight",
-            "Pairs in alternating order. Each node is scraped once during a measurement.",
+            "Pairs in alternating order. The target counts the scrapes of all nodes as a time "
+            f"without writes, once in {_SCRAPE_INTERVAL} s.",
         )
         for number in range(run.rounds):
             for row in ("on", "off") if number % 2 else ("off", "on"):
                 table.record(row, await with_exporter(run, cluster, count, row))
         pairs = zip(table.rows["on"][RATE], table.rows["off"][RATE], strict=True)
         ratio = statistics.median(on / off for on, off in pairs)
+        ratio *= 1 - table.median("on", _SCRAPES) / 1000 / _SCRAPE_INTERVAL
         run.results.add_target(f"exporter on / off, {count:,} in flight", ratio, 0.97)
 
 
