@@ -147,14 +147,14 @@ class Observations:
 
     def is_complete(self, now: float) -> bool:
         """Return True if enough responses have arrived for a first status."""
-        if self.leader() is None:
-            return self.addresses() <= self._results.keys()
-        reports = self.reports()
-        is_behind = any(map(self._is_behind, reports.values()))
-        if is_behind and now - self._commits[0][0] < _MAX_LAG_SECONDS:
+        reports, peers = self.reports(), self._membership.peers
+        # Wait for all seeds: the slowest can belong to another cluster.
+        needed = {*self.seeds, *(peer.address for i, peer in peers.items() if i not in reports)}
+        if not needed <= self._results.keys():
             return False
-        peers = self._membership.peers
-        return all(i in reports or peer.address in self._results for i, peer in peers.items())
+        if self.leader() is None or not any(map(self._is_behind, reports.values())):
+            return True
+        return now - self._commits[0][0] >= _MAX_LAG_SECONDS
 
     def _is_behind(self, report: NodeReport) -> bool:
         return bool(self._commits) and report.applied < self._commits[0][1]

@@ -27,6 +27,7 @@ def report(node_id: int, **changes: object) -> NodeReport:
 
 def observe(*changed: NodeReport) -> Observations:
     observed = Observations(["frozen:1", "n:1"])
+    observed.record("frozen:1", "no response", 0)
     for each in (report(1), report(2), report(3), *changed):
         observed.record(f"n:{each.node_id}", each, 0)
     return observed
@@ -77,8 +78,14 @@ def test_warnings_are_healthy() -> None:
     assert (status.healthy, len(status.problems)) == (True, 2)
 
 
-def test_a_frozen_seed_causes_no_delay() -> None:
-    assert observe().is_complete(0)
+def test_a_slow_seed_can_belong_to_another_cluster() -> None:
+    observed = observe()
+    assert observed.is_complete(0)
+    observed.seeds = ["n:1", "other:1"]
+    assert not observed.is_complete(0)
+    observed.record("other:1", report(1, cluster_fingerprint="b"), 0)
+    assert observed.is_complete(0)
+    assert [problem.kind for problem in observed.status(0).problems] == ["other cluster"]
 
 
 def test_a_member_has_one_second_to_apply_an_entry() -> None:
