@@ -52,22 +52,39 @@ class ProfileParser(argparse.ArgumentParser):
             profile = _read_profile()
         except ConfigError as error:
             self.error(printable(str(error)))
-        default = os.environ.get(ADDRESS_VARIABLE) or profile.get("address")
         at = self._first_positional(args)
         has_others = len(self._get_positional_actions()) > 1
         if at == len(args) or (has_others and not _ADDRESSES.fullmatch(args[at])):
-            if not default:
-                found = f" (the address {args[at]!r} would need a port)" if args[at:] else ""
-                self.error(
-                    f"required: ADDR{found}. Pass host:port, set {ADDRESS_VARIABLE}, or write "
-                    f'address = "host:port" into ~/.config/{_DEFAULT_PROFILE}'
-                )
+            default = self._default_address(profile, args[at:])
             args = [*args[:at], default.split(",")[0] if single else default, *args[at:]]
         parsed, rest = super().parse_known_args(args, namespace)
         has_certificates = any(getattr(parsed, key) for key in _PATHS)
         for key in profile.keys() - {"address", *(_PATHS if has_certificates else ())}:
             setattr(parsed, key, getattr(parsed, key) or profile[key])
         return parsed, rest
+
+    def _default_address(self, profile: dict[str, Any], args: list[str]) -> str:
+        """Return the default, or exit if the user may mean another cluster.
+
+        `args` starts at the first positional argument.
+        """
+        default: str = os.environ.get(ADDRESS_VARIABLE) or profile.get("address", "")
+        if not default:
+            found = f" (the address {args[0]!r} would need a port)" if args else ""
+            self.error(
+                f"required: ADDR{found}. Pass host:port, set {ADDRESS_VARIABLE}, or write "
+                f'address = "host:port" into ~/.config/{_DEFAULT_PROFILE}'
+            )
+        if os.environ.get(PROFILE_VARIABLE) and profile.get("address", default) != default:
+            self.error(
+                f"{ADDRESS_VARIABLE} differs from the address in {PROFILE_VARIABLE}: unset one of "
+                "them, or pass ADDR"
+            )
+        # `member remove node1 3` lacks a port. It must not remove the machine node1.
+        is_followed = self._first_positional(args[1:]) < len(args[1:])
+        if is_followed and not args[0].partition("=")[0].isdecimal():
+            self.error(f"{args[0]!r} may be a mistyped address: pass ADDR as host:port")
+        return default
 
     def _first_positional(self, args: list[str]) -> int:
         at, options = 0, self._option_string_actions

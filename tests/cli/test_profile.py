@@ -30,6 +30,8 @@ def profile(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
         ("member remove 3 4", {"ids": [3, 4]}),
         ("member remove --time 9 --force 3", {"ids": [3], "timeout": 9}),
         ("member remove [::1]:1 --force 3", {"addresses": ["[::1]:1"], "ids": [3]}),
+        ("member remove node1 --timeout 9", {"ids": ["node1"]}),
+        ("member add 4=d:1 5=e:1", {}),
         ("member add-learner 4=d:1", {}),
         ("member block -- alpha", {"names": ["alpha"]}),
         ("transfer --timeout=3 2", {"to": 2}),
@@ -45,10 +47,29 @@ def test_the_address_is_optional(profile: Path, command: str, expected: dict[str
 
 def test_the_environment_takes_precedence(profile: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("RAFTIFY_ADDRESS", "e:1")
-    monkeypatch.setenv("RAFTIFY_PROFILE", str(profile.rename(profile.with_name("other.toml"))))
     parsed = make_parser().parse_args(["status"])
     assert (parsed.addresses, parsed.cluster_id) == (["e:1"], "bank")
+
+
+def test_a_selected_profile_must_agree_with_the_environment(
+    profile: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    monkeypatch.setenv("RAFTIFY_PROFILE", str(profile.rename(profile.with_name("other.toml"))))
+    assert make_parser().parse_args(["transfer"]).addresses == ["a:1", "b:1"]
+    monkeypatch.setenv("RAFTIFY_ADDRESS", "e:1")
+    with pytest.raises(SystemExit):
+        make_parser().parse_args(["transfer"])
+    assert "unset one of them" in capsys.readouterr().err
+    assert make_parser().parse_args(["transfer", "c:1"]).cluster_id == "bank"
     assert Config.load() == Config()
+
+
+@pytest.mark.usefixtures("profile")
+@pytest.mark.parametrize("command", ["remove node1 3", "block 10.0.0.1 x", "unblock http://a:1 x"])
+def test_an_invalid_address_is_not_a_name(command: str, capsys: pytest.CaptureFixture[str]) -> None:
+    with pytest.raises(SystemExit):
+        make_parser().parse_args(["member", *command.split()])
+    assert "pass ADDR as host:port" in capsys.readouterr().err
 
 
 @pytest.mark.parametrize(
