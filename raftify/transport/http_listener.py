@@ -42,9 +42,12 @@ def server_options(*, idle_seconds: float) -> dict[str, Any]:
 
 @asynccontextmanager
 async def listen(
-    server: web.Server, address: Address, tls: TlsConfig | None, limit: int
+    server: web.Server, address: Address, tls: TlsConfig | None, limit: int, *, evict: bool = False
 ) -> AsyncIterator[None]:
-    """Serve at most `limit` connections inside the block. Raises ConfigError or AddressInUse."""
+    """Serve at most `limit` connections inside the block. Raises ConfigError or AddressInUse.
+
+    At the limit, it closes a new connection, or with `evict` the oldest one.
+    """
     async with AsyncExitStack() as stack:
         stack.push_async_callback(_close, server)
         try:
@@ -52,7 +55,7 @@ async def listen(
                 family = socket.AF_INET6 if ":" in own.host else socket.AF_INET
                 listener = socket.create_server((own.host.strip("[]"), own.port), family=family)
                 stack.enter_context(listener).settimeout(0)
-                accepting = asyncio.create_task(_accept(listener, server, tls, limit))
+                accepting = asyncio.create_task(_accept(listener, server, tls, limit, evict=evict))
                 stack.push_async_callback(settle, accepting)
         except OSError as error:
             raise ConfigError(
@@ -68,14 +71,20 @@ async def serve_app(app: web.Application, address: Address) -> AsyncIterator[Non
     await runner.setup()
     assert runner.server is not None
     try:
-        async with listen(runner.server, address, None, _MAX_CONNECTIONS):
+        # Idle connections must not make a liveness probe fail, which would restart the node.
+        async with listen(runner.server, address, None, _MAX_CONNECTIONS, evict=True):
             yield
     finally:
         await runner.cleanup()
 
 
+def _transports(server: web.Server) -> list[asyncio.Transport]:
+    """Return the transports of the connections, oldest first."""
+    return [each.transport for each in server.connections if each.transport]
+
+
 async def _close(server: web.Server) -> None:
-    transports = [each.transport for each in server.connections if each.transport]
+    transports = _transports(server)
     server.pre_shutdown()
     await server.shutdown(_GRACE)
     for transport in transports:
@@ -83,7 +92,7 @@ async def _close(server: web.Server) -> None:
 
 
 async def _accept(
-    listener: socket.socket, server: web.Server, tls: TlsConfig | None, limit: int
+    listener: socket.socket, server: web.Server, tls: TlsConfig | None, limit: int, *, evict: bool
 ) -> None:
     """Accept connections. The server of asyncio can neither limit them nor reload certificates."""
     loop, handshakes = asyncio.get_running_loop(), set[asyncio.Task[None]]()
@@ -106,7 +115,11 @@ async def _accept(
             except OSError:  # for example, too many open files
                 await asyncio.sleep(_GRACE)
                 continue
-            if len(handshakes) + len(server.connections) < limit:
+            if evict:
+                excess = len(handshakes) + len(transports := _transports(server)) + 1 - limit
+                for transport in transports[: max(excess, 0)]:
+                    transport.abort()
+            if evict or len(handshakes) + len(server.connections) < limit:
                 handshakes.add(task := asyncio.create_task(connect(client)))
                 task.add_done_callback(handshakes.discard)
             else:

@@ -183,17 +183,23 @@ def test_the_guide_has_all_metrics_and_alerts() -> None:
     assert not [name for name in [*METRICS, *alerts] if f"`{name}`" not in guide]
 
 
-async def test_the_http_port_limits_its_connections() -> None:
-    http = free_address()
+@pytest.mark.parametrize("sent", [b"", b"GET /he", b"GET /healthz HTTP/1.1\r\nHost: a\r\n\r\n"])
+async def test_the_http_port_limits_its_connections(
+    sent: bytes, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("raftify.transport.http_listener._IDLE_SECONDS", 3600)
+    http, readers = free_address(), []
     async with single() as raft, serve_http(raft, http), AsyncExitStack() as stack:
-        for number in range(129):
+        for _ in range(140):
             reader, writer = await asyncio.open_connection(*http.split(":"))
             stack.callback(writer.close)
-            writer.write(b"POST /readyz HTTP/1.1\r\nHost: localhost\r\n\r\n")
-            line = b""
+            writer.write(sent)
+            readers.append(reader)
+        assert await get(http, "/healthz") == (200, "alive: yes\n")
+        for oldest in readers[:-127]:
             with suppress(ConnectionError):
-                line = await reader.readline()
-            assert (b" 405 " in line) == (number < 128)
+                await oldest.read()  # until the node closes it
+        assert not any(reader.at_eof() for reader in readers[-100:])
 
 
 @pytest.mark.long
