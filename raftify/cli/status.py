@@ -7,10 +7,12 @@ import asyncio
 import signal
 import sys
 import time
+from collections.abc import Iterator
 from dataclasses import asdict
 from typing import TYPE_CHECKING, Final
 
 from rich import box
+from rich.cells import cell_len
 from rich.console import Console
 from rich.table import Table
 from rich.text import Text
@@ -152,21 +154,31 @@ def show_status(console: Console, status: ClusterStatus) -> None:
         console.print(Text.assemble(label, f": {problem.text}{_since(problem)}"), soft_wrap=True)
     if not status.members:
         return
-    table = Table(box=box.SIMPLE_HEAD, pad_edge=False, collapse_padding=True)
-    for name in _COLUMNS:
-        table.add_column(name, justify="left" if name in ("address", "role") else "right")
-    for member in status.members:
-        style = "red" if member.error else "bold" if member.node_id == status.leader_id else ""
-        table.add_row(*("-" if c is None else str(c) for c in _cells(member)), style=style)
-    # A narrow terminal wraps the lines. rich would cut the numbers.
-    unlimited = console.options.update_width(10_000)
-    if console.is_terminal and console.measure(table, options=unlimited).maximum > console.width:
-        table.padding = (0, 0, 0, 0)
-    table.width = console.measure(table, options=unlimited).maximum
-    console.print(table, crop=False)
+    for table in _tables(status, console.width if console.is_terminal else sys.maxsize):
+        console.print(table, crop=False)
     for member in status.members:
         if member.error:
             console.print(f"node {member.node_id}: {member.error}", style="dim", soft_wrap=True)
+
+
+def _tables(status: ClusterStatus, max_width: int) -> Iterator[Table]:
+    """Yield the table. Columns that do not fit continue in another one, after the id."""
+    rows = [["-" if c is None else str(c) for c in _cells(member)] for member in status.members]
+    widths = [max(map(cell_len, column)) + 2 for column in zip(_COLUMNS, *rows, strict=True)]
+    parts = [[0, 1]]
+    for column in range(2, len(_COLUMNS)):
+        if sum(widths[i] for i in (*parts[-1], column)) > max_width:
+            parts.append([0])
+        parts[-1].append(column)
+    for part in parts:
+        width = sum(widths[i] for i in part)  # without it, rich would cut the numbers
+        table = Table(box=box.SIMPLE_HEAD, pad_edge=False, collapse_padding=True, width=width)
+        for name in (_COLUMNS[i] for i in part):
+            table.add_column(name, justify="left" if name in ("address", "role") else "right")
+        for member, row in zip(status.members, rows, strict=True):
+            style = "red" if member.error else "bold" if member.node_id == status.leader_id else ""
+            table.add_row(*(row[i] for i in part), style=style)
+        yield table
 
 
 def _cells(member: MemberStatus) -> tuple[object, ...]:

@@ -113,3 +113,14 @@ def test_the_table_has_no_escapes_and_cuts_no_number() -> None:
 def test_invalid_responses(change: dict[str, object]) -> None:
     with pytest.raises(MalformedMessage):
         report(1, **change)
+
+
+@pytest.mark.parametrize(("width", "tables"), [(80, 2), (140, 1)])
+def test_the_table_fits_the_terminal(width: int, tables: int) -> None:
+    status, out = observe(report(2, last_index=10**9)).status(0), io.StringIO()
+    status.members[0].address = address = "raftify-0.raftify.default.svc:7171"
+    terminal = Console(file=out, width=width, height=24, force_terminal=True, color_system=None)
+    show_status(terminal, status)
+    assert max(map(len, out.getvalue().splitlines())) <= width
+    words = out.getvalue().split()
+    assert [*map(words.count, ("id", address, str(10**9), "cert"))] == [tables, 1, 1, 1]
