@@ -8,6 +8,7 @@ import signal
 import sys
 import time
 from collections.abc import Iterator
+from contextlib import suppress
 from dataclasses import asdict
 from typing import TYPE_CHECKING, Final
 
@@ -129,19 +130,24 @@ async def _observe(arguments: argparse.Namespace) -> ClusterStatus:
                 announced.add((first.kind, first.node_id))
                 print(f"waiting: {first.text}", file=sys.stderr)
             await asyncio.sleep(0.1)
-        while True:
-            if arguments.raw:
-                print_json(asdict(status))
-            else:
-                with console:  # one write, so that the screen does not flicker
-                    if arguments.watch:
-                        console.clear()
-                    show_status(console, status)
-            if not arguments.watch:
-                return status
-            sys.stdout.flush()
+        while arguments.watch:
+            _print(console, status, arguments)
             await asyncio.sleep(1)
             status = await poller.status()
+    with suppress(BrokenPipeError):  # `main` would return 0, which means healthy
+        _print(console, status, arguments)
+    return status
+
+
+def _print(console: Console, status: ClusterStatus, arguments: argparse.Namespace) -> None:
+    if arguments.raw:
+        print_json(asdict(status))
+    else:
+        with console:  # one write, so that the screen does not flicker
+            if arguments.watch:
+                console.clear()
+            show_status(console, status)
+    sys.stdout.flush()
 
 
 def show_status(console: Console, status: ClusterStatus) -> None:

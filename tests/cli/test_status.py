@@ -6,14 +6,17 @@ import asyncio
 import json
 import shutil
 import signal
+import sys
 from pathlib import Path
+from subprocess import PIPE, Popen
 
 import pytest
 
 import raftify
-from tests.cli.cli_process import CliProcess
+from tests.cli.cli_process import ROOT, CliProcess
 from tests.console.processes import Servers
 from tests.integration.example_processes import read_until
+from tests.ports import free_address
 
 pytestmark = [pytest.mark.slow, pytest.mark.long, pytest.mark.timeout(180)]
 
@@ -56,3 +59,11 @@ async def test_status_during_failures(tmp_path: Path, cli: CliProcess) -> None:
         assert rows[one]["snapshot_age_seconds"] > 0
         assert rows[one]["data_bytes"] > 0
         assert rows[one]["version"] == raftify.__version__
+
+
+def test_a_closed_pipe_does_not_change_the_exit_code() -> None:
+    command = [sys.executable, "-m", "raftify.cli.main", "status", free_address()]
+    with Popen(command, stdout=PIPE, cwd=ROOT) as process:
+        assert process.stdout is not None
+        process.stdout.close()
+    assert process.returncode == 3
