@@ -149,6 +149,12 @@ class _Console:
 
 async def _message_of(poller: ClusterPoller) -> str:
     status, observed = await poller.status(), poller.observations
+    for problem in status.problems:
+        if problem.kind == "state machine":  # its exception can quote data, and there is no login
+            problem.text = (
+                f"the state machine of node {problem.node_id} has failed or is blocked: "
+                "`raftify-cli status` shows the cause"
+            )
     leader = observed.leader()
     message = {
         "time": asyncio.get_running_loop().time(),

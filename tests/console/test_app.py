@@ -13,7 +13,7 @@ from msgspec import json
 from raftify import Config
 from raftify.console.app import serve_console
 from raftify.peers import Address
-from tests.console.test_status import report
+from tests.console.test_status import event, report
 from tests.ports import free_address
 
 
@@ -56,3 +56,15 @@ async def test_pages_share_one_poller_that_stops_with_the_last(
         await closed.wait()
         closed.clear()
         assert connect.call_count == connections
+
+
+async def test_the_page_gets_no_exception_of_the_state_machine(
+    http: ClientSession, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    node, problem = AsyncMock(), event("state machine", 1, "KeyError: 'secret'")
+    node.debug_node.return_value = json.encode(report(1, problems=[problem]))
+    monkeypatch.setattr("raftify.console.poller.connect", Mock(return_value=node))
+    async with http.ws_connect("/live") as page:
+        message = await page.receive_str()
+    assert "secret" not in message
+    assert "the state machine of node 1 has failed" in message
