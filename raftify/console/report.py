@@ -75,6 +75,7 @@ class NodeReport(Struct):
     version: str = "0.1.0"  # the only release that does not send it
     data_bytes: _Number | None = None
     snapshot_age_seconds: _Seconds | None = None
+    has_last_snapshot_failed: bool = False
     without_leader_seconds: _Seconds | None = None
     last_contact_seconds: dict[_Number, _Seconds | None] = field(default_factory=dict)
     joining: tuple[_Number, ...] = ()

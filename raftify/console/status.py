@@ -299,6 +299,9 @@ def _own_problems(report: NodeReport, reports: dict[int, NodeReport]) -> Iterato
         if own.kind not in repeated:
             has_ended = own.kind == "event loop"  # otherwise the node would not answer
             yield ClusterProblem(own.kind, i, f"node {i}: {own.text}", own.seconds, has_ended)
+    if report.has_last_snapshot_failed:
+        text = f"the last snapshot of node {i} failed, so its log grows: see its log messages"
+        yield ClusterProblem("snapshot", i, text, is_warning=True)
     days = report.metrics.certificate_days_left
     if days is not None and days < 0:
         text = f"the certificate of node {i} has expired"

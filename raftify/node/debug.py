@@ -70,6 +70,7 @@ def describe_node(
         "randomized_election_timeout": raft.randomized_election_timeout,
         "membership": describe_membership(state.membership),
         "joining": [peer.node_id for peer in state.membership.peers.values() if peer.is_joining],
+        "has_last_snapshot_failed": state.has_last_snapshot_failed,
         "data_bytes": loop.quota.data_bytes(),
         "progress": _progress(raw),
         "waiting": {

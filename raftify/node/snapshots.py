@@ -259,6 +259,7 @@ class SnapshotManager:
             # Log writes do not depend on it. If the disk is broken, they fail themselves.
             self._retry_time = asyncio.get_running_loop().time() + _RETRY_SECONDS
             self._state.snapshot_failures += 1
+            self._state.has_last_snapshot_failed = True
             self._logger.warning("taking a snapshot failed: %s", error)
             _resolve(requests, error)
             return False
@@ -266,6 +267,8 @@ class SnapshotManager:
             # The node stops, and `fail_requests` fails them with the cause.
             self._requests = requests + self._requests
             raise
+        if snapshot is not None:
+            self._state.has_last_snapshot_failed = False
         _resolve(requests, snapshot)
         return snapshot is not None
 

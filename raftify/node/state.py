@@ -105,6 +105,7 @@ class NodeState:
         self.applied = 0
         #: Counters since the start, for the exporter.
         self.leader_changes = self.committed_as_leader = self.snapshot_failures = 0
+        self.has_last_snapshot_failed = False
         self.running = RunningState.NEW
         #: The event loop that the node runs on; None before `run`.
         self.loop: asyncio.AbstractEventLoop | None = None

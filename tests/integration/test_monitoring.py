@@ -31,8 +31,9 @@ from raftify import (
     export_metrics,
     serve_http,
 )
+from raftify.console.poller import ClusterPoller
 from raftify.coordination.store import KeyValueStore
-from raftify.errors import AddressInUse, ConfigError
+from raftify.errors import AddressInUse, ConfigError, StateMachineError
 from raftify.metrics.collector import METRICS
 from raftify.transport.authority import Authority
 from raftify.transport.tls import channel_credentials
@@ -265,3 +266,19 @@ async def test_mistakes_and_missing_extras_are_explained(monkeypatch: pytest.Mon
         monkeypatch.setitem(sys.modules, "aiohttp", None)
         with pytest.raises(ConfigError, match=r"raftify-py\[http\]"):
             await enter(serve_http(raft, http))
+
+
+async def test_the_status_warns_of_a_failed_snapshot(monkeypatch: pytest.MonkeyPatch) -> None:
+    async def has_warning() -> bool:
+        async with ClusterPoller([address], Config(), timeout=10) as poller:
+            return any(problem.kind == "snapshot" for problem in (await poller.status()).problems)
+
+    async with single(address := free_address()) as raft:
+        await raft.propose(b"x")
+        with monkeypatch.context() as patch:
+            patch.setattr(Counter, "snapshot", lambda _self: 1 / 0)
+            with pytest.raises(StateMachineError):
+                await raft.make_snapshot()
+        assert await has_warning()
+        await raft.make_snapshot()
+        assert not await has_warning()
