@@ -147,14 +147,14 @@ class Observations:
 
     def is_complete(self, now: float) -> bool:
         """Return True if enough responses have arrived for a first status."""
-        if self.leader() is None:
-            return self.addresses() <= self._results.keys()
-        reports = self.reports()
-        is_behind = any(map(self._is_behind, reports.values()))
-        if is_behind and now - self._commits[0][0] < _MAX_LAG_SECONDS:
+        reports, peers = self.reports(), self._membership.peers
+        # Wait for all seeds: the slowest can belong to another cluster.
+        needed = {*self.seeds, *(peer.address for i, peer in peers.items() if i not in reports)}
+        if not needed <= self._results.keys():
             return False
-        peers = self._membership.peers
-        return all(i in reports or peer.address in self._results for i, peer in peers.items())
+        if self.leader() is None or not any(map(self._is_behind, reports.values())):
+            return True
+        return now - self._commits[0][0] >= _MAX_LAG_SECONDS
 
     def _is_behind(self, report: NodeReport) -> bool:
         return bool(self._commits) and report.applied < self._commits[0][1]
@@ -299,6 +299,9 @@ def _own_problems(report: NodeReport, reports: dict[int, NodeReport]) -> Iterato
         if own.kind not in repeated:
             has_ended = own.kind == "event loop"  # otherwise the node would not answer
             yield ClusterProblem(own.kind, i, f"node {i}: {own.text}", own.seconds, has_ended)
+    if report.has_last_snapshot_failed:
+        text = f"the last snapshot of node {i} failed, so its log grows: see its log messages"
+        yield ClusterProblem("snapshot", i, text, is_warning=True)
     days = report.metrics.certificate_days_left
     if days is not None and days < 0:
         text = f"the certificate of node {i} has expired"

@@ -31,8 +31,9 @@ from raftify import (
     export_metrics,
     serve_http,
 )
+from raftify.console.poller import ClusterPoller
 from raftify.coordination.store import KeyValueStore
-from raftify.errors import AddressInUse, ConfigError
+from raftify.errors import AddressInUse, ConfigError, StateMachineError
 from raftify.metrics.collector import METRICS
 from raftify.transport.authority import Authority
 from raftify.transport.tls import channel_credentials
@@ -183,17 +184,23 @@ def test_the_guide_has_all_metrics_and_alerts() -> None:
     assert not [name for name in [*METRICS, *alerts] if f"`{name}`" not in guide]
 
 
-async def test_the_http_port_limits_its_connections() -> None:
-    http = free_address()
+@pytest.mark.parametrize("sent", [b"", b"GET /he", b"GET /healthz HTTP/1.1\r\nHost: a\r\n\r\n"])
+async def test_the_http_port_limits_its_connections(
+    sent: bytes, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("raftify.transport.http_listener._IDLE_SECONDS", 3600)
+    http, readers = free_address(), []
     async with single() as raft, serve_http(raft, http), AsyncExitStack() as stack:
-        for number in range(129):
+        for _ in range(140):
             reader, writer = await asyncio.open_connection(*http.split(":"))
             stack.callback(writer.close)
-            writer.write(b"POST /readyz HTTP/1.1\r\nHost: localhost\r\n\r\n")
-            line = b""
+            writer.write(sent)
+            readers.append(reader)
+        assert await get(http, "/healthz") == (200, "alive: yes\n")
+        for oldest in readers[:-127]:
             with suppress(ConnectionError):
-                line = await reader.readline()
-            assert (b" 405 " in line) == (number < 128)
+                await oldest.read()  # until the node closes it
+        assert not any(reader.at_eof() for reader in readers[-100:])
 
 
 @pytest.mark.long
@@ -259,3 +266,19 @@ async def test_mistakes_and_missing_extras_are_explained(monkeypatch: pytest.Mon
         monkeypatch.setitem(sys.modules, "aiohttp", None)
         with pytest.raises(ConfigError, match=r"raftify-py\[http\]"):
             await enter(serve_http(raft, http))
+
+
+async def test_the_status_warns_of_a_failed_snapshot(monkeypatch: pytest.MonkeyPatch) -> None:
+    async def has_warning() -> bool:
+        async with ClusterPoller([address], Config(), timeout=10) as poller:
+            return any(problem.kind == "snapshot" for problem in (await poller.status()).problems)
+
+    async with single(address := free_address()) as raft:
+        await raft.propose(b"x")
+        with monkeypatch.context() as patch:
+            patch.setattr(Counter, "snapshot", lambda _self: 1 / 0)
+            with pytest.raises(StateMachineError):
+                await raft.make_snapshot()
+        assert await has_warning()
+        await raft.make_snapshot()
+        assert not await has_warning()
