@@ -32,7 +32,7 @@ _BATCH_BYTES: Final = 1 << 20
 #: Maximum number of entries that wait in memory. The applier reads the others from the log.
 _MAX_QUEUED_ENTRIES = 1 << 16
 #: Seconds until entries that the storage is still fetching are read again.
-_FETCH_RETRY_INTERVAL: Final = 0.05
+FETCH_RETRY_INTERVAL: Final = 0.05
 #: Error numbers if the process or the system has too many open files.
 _NO_FILES: Final = (errno.EMFILE, errno.ENFILE)
 #: Seconds until a snapshot is opened again after such an error.
@@ -192,7 +192,7 @@ class Applier:
             try:
                 await self._rebuild(self._storage.latest_snapshot())
             except (Compacted, SnapshotOutOfDate, LogTemporarilyUnavailable):
-                await asyncio.sleep(_FETCH_RETRY_INTERVAL)  # usually, there is a newer snapshot
+                await asyncio.sleep(FETCH_RETRY_INTERVAL)  # usually, there is a newer snapshot
             else:
                 self._logger.warning("skipped entry %d: %s", index, runner.skips[index][1])
                 runner.resume()
@@ -221,7 +221,7 @@ class Applier:
                 low, self._target + 1, _BATCH_BYTES
             )
         except LogTemporarilyUnavailable:
-            await asyncio.sleep(_FETCH_RETRY_INTERVAL)
+            await asyncio.sleep(FETCH_RETRY_INTERVAL)
             return
         except Compacted as error:
             if self.expects_snapshot:

@@ -21,7 +21,7 @@ from raftify.errors import (
     StorageCorrupted,
     Unavailable,
 )
-from raftify.node.applier import state_machine_payload
+from raftify.node.applier import FETCH_RETRY_INTERVAL, state_machine_payload
 from raftify.node.context import NodeContext
 from raftify.node.leader_client import LeaderClient
 from raftify.node.snapshots import SnapshotManager
@@ -36,8 +36,6 @@ _IDLE_SECONDS: Final = 60.0
 _CHUNK_BYTES: Final = 1 << 20
 #: Limits the time for which reading the log blocks the event loop.
 _BATCH_ENTRIES: Final = 2048
-#: Seconds until entries that the storage is still fetching are read again.
-_FETCH_RETRY_INTERVAL: Final = 0.05
 
 
 class _Transfer:
@@ -191,7 +189,7 @@ class BackupSource:
                 try:
                     entries = storage.entries(index + 1, end, _CHUNK_BYTES)
                 except LogTemporarilyUnavailable:
-                    await asyncio.sleep(_FETCH_RETRY_INTERVAL)
+                    await asyncio.sleep(FETCH_RETRY_INTERVAL)
                     continue
                 if storage.term(last) != last_term:  # a stale backup has uncommitted entries
                     raise Unavailable(f"a new leader has replaced entry {last}")
