@@ -227,7 +227,7 @@ def _reason_to_set_aside(storage: StableStorage, *, rejoin: bool) -> str:
     if not rejoin:
         raise NodeRemoved(
             f"node {identity.node_id} was removed from the cluster. Its data is kept. To add the "
-            "machine again, start it with rejoin=True or with an empty directory"
+            "machine again, start it with --rejoin or rejoin=True, or with an empty directory"
         )
     return f"node {identity.node_id} was removed from the cluster"
 

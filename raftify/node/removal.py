@@ -187,8 +187,8 @@ def check_not_removed(node_id: int, state: NodeState, removal: VoterRemoval) -> 
     if known.was_removed(node_id) and not known.was_removed(state.node_id):
         raise NodeRemoved(
             f"node {node_id} was removed from the cluster; to add the machine again, start it "
-            "with rejoin=True, which keeps the old data in a subdirectory. A blocked machine "
-            "must be unblocked first",
+            "with --rejoin or rejoin=True, which keeps the old data in a subdirectory. A blocked "
+            "machine must be unblocked first",
             acked_by_quorum=removal.is_persisted_by_quorum(),
         )
 

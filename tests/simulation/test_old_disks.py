@@ -28,7 +28,7 @@ def test_a_removed_node_joins_again_only_with_rejoin() -> None:
         await a.raft.change_config(remove=[2])
         await b.ended()
         assert isinstance(b.failure, NodeRemoved)
-        with pytest.raises(NodeRemoved, match="rejoin=True"):
+        with pytest.raises(NodeRemoved, match="--rejoin or rejoin=True"):
             b.start()
         b.rejoin = True
         await start(b)
