@@ -14,9 +14,10 @@ import pytest
 from examples.sqlite_counters import SqliteCounters
 from raftify import Config, Raft, TlsConfig, connect
 from raftify.core.types import ConfChangeSingle, ConfChangeTransition, ConfChangeType, ConfChangeV2
-from raftify.errors import PeerRejected
+from raftify.errors import PeerRejected, SessionExpired
 from raftify.peers import Peer
 from raftify.records import encode_peers
+from raftify.sessions import OPEN_ENTRY, REQUEST, SESSION_PREFIX
 from raftify.storage import LogReader
 from raftify.transport.authority import Authority
 from raftify.transport.remote_node import GrpcRemoteNode
@@ -95,6 +96,31 @@ async def test_a_restore_with_the_other_backend(machines: Machines, old: str, ne
     await first.quit()
     assert await others[0].propose(b"a") == b"3"
     assert others[0].metrics().term > saved["term"] + 10**9
+
+
+async def test_requests_that_are_repeated_after_a_restore(machines: Machines) -> None:
+    def request(session: bytes, number: int) -> bytes:
+        return REQUEST.pack(SESSION_PREFIX, int.from_bytes(session), number, 0) + b"a"
+
+    del machines.addresses[1:]
+    (old,) = await machines.start_all("old")
+    session = await old.propose(OPEN_ENTRY)
+    await old.propose(request(session, 0))
+    await old.make_snapshot()
+    await old.propose(request(session, 1))
+    await machines.run("backup", machines.addresses[0], machines.file)
+    await old.propose(request(session, 2))
+    lost = [await old.propose(OPEN_ENTRY) for _ in range(10)]
+    await machines.stack.aclose()
+    await machines.restore("new0", machines.addresses[0])
+    (new,) = await machines.start_all("new")
+    assert await new.propose(b"a") == b"3"
+    # The first result is in the snapshot, the second in the log. The third request was lost.
+    assert [await new.propose(request(session, n)) for n in range(3)] == [b"1", b"2", b"4"]
+    # A client of a lost session must not receive the results of a new one.
+    assert await new.propose(OPEN_ENTRY) not in lost
+    with pytest.raises(SessionExpired):
+        await new.propose(request(lost[0], 0))
 
 
 async def test_a_backup_contains_no_store_ids(machines: Machines) -> None:
