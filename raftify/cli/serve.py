@@ -9,6 +9,7 @@ import os
 import signal
 import sys
 from contextlib import AsyncExitStack, nullcontext, suppress
+from pathlib import Path
 from typing import Any
 
 from raftify.cli.format import Decoders, import_callable
@@ -16,20 +17,21 @@ from raftify.cli.options import Commands, add_command
 from raftify.cli.output import print_result
 from raftify.config import Config
 from raftify.errors import (
+    CertificateRejected,
     CommittedLogConflict,
     ConfigError,
     DeadlineExceeded,
-    NodeRemoved,
+    PeerRejected,
     StorageError,
-    StoreIdMismatch,
 )
 from raftify.event_loop import new_event_loop
+from raftify.storage.backend import sync_directory
 
 _EPILOG = """\
 exit codes:
   0  stopped by SIGTERM or Ctrl-C, or the node has applied its own removal
   1  the node failed
-  2  invalid arguments or settings, unusable data, or the members report its removal
+  2  invalid arguments or settings, unusable data, or the cluster rejects this node
 """
 
 
@@ -78,6 +80,12 @@ def _serve(arguments: argparse.Namespace, _decoders: Decoders) -> None:
         raise ConfigError("--gateway belongs to the coordination service: omit it or the class")
     if arguments.console and arguments.http is None:
         raise ConfigError("--console needs a port: add --http HOST:PORT")
+    conflict = Path(arguments.data_dir, "CONFLICT").absolute()
+    if conflict.exists():
+        raise StorageError(
+            f"the node does not start while {conflict} exists. It stopped with "
+            f"CommittedLogConflict: {conflict.read_text('utf-8', 'replace')}"
+        )
     name = "raftify.coordination.state:Coordination" if arguments.state is None else arguments.state
     state = import_callable(name)  # first, because the module may configure logging
     logging.basicConfig(format="%(asctime)s %(levelname)s %(name)s: %(message)s")
@@ -85,8 +93,16 @@ def _serve(arguments: argparse.Namespace, _decoders: Decoders) -> None:
     with suppress(asyncio.CancelledError), asyncio.Runner(loop_factory=new_event_loop) as runner:
         try:
             runner.run(_run_node(state, config, arguments))
-        except (CommittedLogConflict, NodeRemoved, StoreIdMismatch) as error:
-            # Exit code 2 prevents a restart, after which a snapshot could replace this data.
+        except CommittedLogConflict as error:
+            # After a restart, a snapshot could replace this data. Kubernetes ignores the exit code.
+            with suppress(OSError, StorageError):
+                conflict.write_text(str(error), "utf-8")
+                sync_directory(conflict.parent)
+            raise StorageError(str(error)) from error
+        except CertificateRejected:
+            raise  # it can be the certificate of the leader, so a restart can help
+        except PeerRejected as error:
+            # Exit code 2: restarted members of a recovered cluster could elect their own leader.
             raise StorageError(str(error)) from error
 
 

@@ -7,6 +7,7 @@ A log directory contains:
     log.rocksdb/    the log of RocksDbStorage, instead of log.mdb
     snapshots/      snapshot files
     ORIGIN          reveals copies of the directory, see `origin.py`
+    CONFLICT        written by `raftify-cli serve` after CommittedLogConflict; prevents its start
     old-1/          a log that `set_aside_log` has moved, with its snapshots
     restore.new/    exists until `raftify-cli restore` is complete
 """

@@ -10,7 +10,7 @@ import pytest
 from examples.bank.v1 import Bank
 from raftify import Client
 from raftify.cli.main import main
-from raftify.errors import CommittedLogConflict, NodeRemoved, StoreIdMismatch
+from raftify.errors import CommittedLogConflict, NodeRemoved, PeerRejected, StoreIdMismatch
 from raftify.storage import LogReader
 from tests.cli.cli_process import CliProcess
 from tests.integration.example_processes import program, read_until
@@ -53,7 +53,7 @@ async def test_a_start_a_stop_and_the_exit_codes(tmp_path: Path, cli: CliProcess
     assert (code, "lacks fields or commands" in error) == (1, True), error
 
 
-@pytest.mark.parametrize("kind", [CommittedLogConflict, NodeRemoved, StoreIdMismatch])
+@pytest.mark.parametrize("kind", [NodeRemoved, PeerRejected, StoreIdMismatch])
 def test_data_that_needs_an_operator_has_exit_code_2(
     kind: type[Exception], monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
@@ -61,6 +61,19 @@ def test_data_that_needs_an_operator_has_exit_code_2(
     monkeypatch.setattr("raftify.cli.serve.logging", Mock())
     assert main(["serve", "--address=a:1", "--cluster=a:1", "--data-dir=data"]) == 2
     assert "the reason" in capsys.readouterr().err
+
+
+def test_a_log_conflict_prevents_restarts(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    run = AsyncMock(side_effect=[CommittedLogConflict("the reason"), None])
+    monkeypatch.setattr("raftify.cli.serve._run_node", run)
+    monkeypatch.setattr("raftify.cli.serve.logging", Mock())
+    serve = ["serve", "--address=a:1", "--cluster=a:1", f"--data-dir={tmp_path}"]
+    assert (main(serve), main(serve), run.call_count) == (2, 2, 1)
+    assert capsys.readouterr().err.count("the reason") == 2
+    (tmp_path / "CONFLICT").unlink()
+    assert main(serve) == 0
 
 
 async def test_other_commands_do_not_import_the_programming_model() -> None:
