@@ -41,8 +41,6 @@ spec:
   # With OrderedReady, the first pod would wait for the others forever.
   podManagementPolicy: Parallel
   updateStrategy: {type: RollingUpdate}
-  # Time for the DNS caches to learn the new address, before the next pod stops.
-  minReadySeconds: 30
   selector:
     matchLabels: {app: raftify}
   template:
@@ -92,18 +90,22 @@ spec:
           ports:
             - {name: grpc, containerPort: 7171}
             - {name: http, containerPort: 7180}
-          # Ten minutes to load a large state.
+          # It passes as soon as the HTTP port is open, before the state is loaded.
           startupProbe:
             httpGet: {path: /healthz, port: http}
             periodSeconds: 2
             failureThreshold: 300
           # Not /readyz: a restart does not help a node without a leader.
+          # Five minutes, because loading a large state can block the event loop.
           livenessProbe:
             httpGet: {path: /healthz, port: http}
             timeoutSeconds: 5
-            failureThreshold: 6
+            failureThreshold: 30
           readinessProbe:
             httpGet: {path: /readyz, port: http}
+            # Time for the DNS caches to learn the new address, before the next pod stops.
+            # With Parallel, many releases ignore minReadySeconds (kubernetes#119234).
+            initialDelaySeconds: 30
             periodSeconds: 2
             timeoutSeconds: 2
           # No CPU limit: a throttled leader causes elections.
@@ -121,9 +123,10 @@ spec:
             - {name: certs-2, mountPath: /etc/raftify/raftify-2}
       volumes:
         - {name: tmp, emptyDir: {}}
-        - {name: certs-0, secret: {secretName: raftify-0}}
-        - {name: certs-1, secret: {secretName: raftify-1}}
-        - {name: certs-2, secret: {secretName: raftify-2}}
+        # 288 is mode 0440. The group is fsGroup.
+        - {name: certs-0, secret: {secretName: raftify-0, defaultMode: 288}}
+        - {name: certs-1, secret: {secretName: raftify-1, defaultMode: 288}}
+        - {name: certs-2, secret: {secretName: raftify-2, defaultMode: 288}}
   volumeClaimTemplates:
     - metadata:
         name: data
