@@ -40,7 +40,7 @@ PARALLEL := -n $(WORKERS) --dist loadfile --no-loadscope-reorder
 # time is spent on compiling this package. Therefore the bytecode is written to a separate folder.
 CACHED := PYTHONDONTWRITEBYTECODE= PYTHONPYCACHEPREFIX="$(CURDIR)/$(VENV)/bytecode"
 
-.PHONY: help setup demo test test-long test-unit test-compiled test-etcd-clients test-operations compile wheels golden lint check fix mutants sim sim-core sim-start sim-mutants protos bench bench-peers bench-scale bench-model bench-coordination bench-snapshots bench-core bench-sim bench-engine soak chaos cli release-check clean
+.PHONY: help setup demo test test-long test-unit test-compiled test-etcd-clients test-operations compile wheels golden lint check fix mutants sim sim-core sim-start sim-mutants docs protos bench bench-peers bench-scale bench-model bench-coordination bench-snapshots bench-core bench-sim bench-engine soak chaos cli release-check clean
 .DEFAULT_GOAL := help
 
 help: ## show this list
@@ -110,7 +110,6 @@ sim-start: $(RUN) ## randomized runs of first starts, restarts and lost disks on
 sim-mutants: $(DEV) ## mutation test: fault runs must find each fault; ARGS="snapshot" selects some
 	@$(BIN)/python -m scripts.simmutants --markdown docs/testing/mutation-results.md $(ARGS)
 
-.PHONY: docs
 docs: $(VENV)/.installed-docs ## build the documentation site into build/site; broken links fail the build
 	@RAFTIFY_PURE_PYTHON=1 $(BIN)/python -m scripts.docs_site
 

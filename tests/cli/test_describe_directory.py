@@ -274,14 +274,14 @@ def test_from_greater_than_to(sample: Path, capsys: Capture) -> None:
     assert err == "raftify-cli: error: --from 5 is greater than --to 3\n"
 
 
-def test_version_is_that_of_the_distribution(
-    capsys: Capture, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_version_is_that_of_the_distribution(capsys: Capture) -> None:
     project = tomllib.loads((ROOT / "pyproject.toml").read_text(encoding="utf-8"))["project"]
-    # The name of the distribution differs from that of the package.
-    monkeypatch.setattr("raftify.cli.main.version", {project["name"]: "1.2.3"}.__getitem__)
     modules = "compiled" if is_compiled() else "pure Python"
-    assert run(capsys, "--version") == (EXIT_OK, [f"raftify-cli 1.2.3 ({modules})"], "")
+    assert run(capsys, "--version") == (
+        EXIT_OK,
+        [f"raftify-cli {project['version']} ({modules})"],
+        "",
+    )
 
 
 def test_help(capsys: Capture) -> None:

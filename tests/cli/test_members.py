@@ -14,6 +14,12 @@ from tests.ports import free_address
 pytestmark = pytest.mark.slow
 
 
+@pytest.fixture(autouse=True)
+def ignore_pauses(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The nodes run in the test process, and would report its pauses on a busy machine."""
+    monkeypatch.setattr("raftify.node.health._KEEP_SECONDS", 0)
+
+
 async def test_create_and_change_a_cluster(tmp_path: Path, cli: CliProcess) -> None:
     async with LocalCluster(tmp_path, learner_max_lag=10) as cluster:
         nodes = [await cluster.waiting(i) for i in (1, 2, 3, 4)]
