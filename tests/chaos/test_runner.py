@@ -108,6 +108,7 @@ def test_report_contains_errors() -> None:
 @pytest.mark.slow
 @pytest.mark.timeout(180)
 @pytest.mark.parametrize("network", ["namespaces", "proxy"])
+@pytest.mark.long
 def test_short_run_passes(network: str, tmp_path: Path) -> None:
     """Kills and one-way partitions of three nodes. `make chaos` runs all faults."""
     command = [sys.executable, "-m", "tests.chaos", "--sizes", "3", "--cycles", "1"]

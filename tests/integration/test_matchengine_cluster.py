@@ -134,6 +134,7 @@ async def test_a_quick_benchmark(tmp_path: Path) -> None:
     assert names_in(tmp_path) == []
 
 
+@pytest.mark.long
 async def test_startup_errors_are_reported_in_one_line(tmp_path: Path) -> None:
     raft, http = (f"127.0.0.1:{port}" for port in free_ports(2))
     with socket.create_server(("127.0.0.1", 0)) as server:

@@ -115,6 +115,7 @@ def test_the_results_page_lists_faults_that_were_not_found() -> None:
     assert "| not found | 10 |  |" in table
 
 
+@pytest.mark.long
 def test_the_copy_for_mutants_has_all_imported_files(tmp_path: Path) -> None:
     mutants.copy_to(tmp_path)
     assert mutants.first_failure(tmp_path, ["--collect-only", "tests/core"]) is None

@@ -145,6 +145,7 @@ async def propose_many(
 
 @pytest.mark.parametrize("leads", [True, False])
 @simulated()
+@pytest.mark.long
 async def test_twenty_thousand_concurrent_proposals(cluster: SimulatedCluster, leads: bool) -> None:
     leader = await cluster.leader()
     node = leader if leads else next(n for n in cluster.running() if n is not leader)

@@ -5,6 +5,8 @@ from __future__ import annotations
 import asyncio
 from typing import ClassVar
 
+import pytest
+
 from raftify.errors import RaftifyError
 from raftify.testing.simulation import SimulatedCluster, SimulatedNode
 from tests.integration.machines import Tally
@@ -74,6 +76,7 @@ async def test_members_take_turns_and_the_leader_transfers_leadership(
 
 
 @simulated(machine=SlowSnapshots, snapshot_entries=200, snapshot_keep_entries=10)
+@pytest.mark.long
 async def test_an_absent_member_loses_its_turn(cluster: SimulatedCluster) -> None:
     leader = await cluster.leader()
     absent, other = [node for node in cluster.running() if node is not leader]
@@ -87,6 +90,7 @@ async def test_an_absent_member_loses_its_turn(cluster: SimulatedCluster) -> Non
 
 
 @simulated(machine=SlowSnapshots, snapshot_entries=50, snapshot_keep_entries=10)
+@pytest.mark.long
 async def test_all_members_take_snapshots_under_constant_load(cluster: SimulatedCluster) -> None:
     """A snapshot takes as long as writing the entries for the next one: a member always waits."""
     gap = await longest_gap(cluster, 40)
@@ -96,6 +100,7 @@ async def test_all_members_take_snapshots_under_constant_load(cluster: Simulated
 
 
 @simulated(machine=SlowSnapshots, snapshot_entries=200, snapshot_keep_entries=10)
+@pytest.mark.long
 async def test_a_member_joins_after_a_restart_without_a_pause(cluster: SimulatedCluster) -> None:
     """The leader needs a snapshot for it. The last one contains how long its pause was."""
     await longest_gap(cluster, 25)
@@ -112,6 +117,7 @@ async def test_a_member_joins_after_a_restart_without_a_pause(cluster: Simulated
 @simulated(
     machine=HangingSnapshots, snapshot_entries=200, snapshot_keep_entries=10, snapshot_timeout=20.0
 )
+@pytest.mark.long
 async def test_a_snapshot_that_hangs_loses_its_turn(cluster: SimulatedCluster) -> None:
     leader = await cluster.leader()
     hanging, other = [node for node in cluster.running() if node is not leader]

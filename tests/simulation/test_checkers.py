@@ -143,6 +143,7 @@ def leader_task_starts_on_followers(patch: pytest.MonkeyPatch) -> None:
         (leader_task_starts_on_followers, "starts (its|a second) task for term"),
     ],
 )
+@pytest.mark.long
 def test_broken_api_is_found(monkeypatch: pytest.MonkeyPatch, patch: Patch, message: str) -> None:
     patch(monkeypatch)
     with pytest.raises((SimulationFailed, InvariantFailure), match=message):

@@ -23,10 +23,11 @@ from tests.soak.target import Attack
     "attacks",
     [
         (*MALFORMED_REQUESTS, *INVALID_REQUESTS),
-        pytest.param(RESOURCE_EXHAUSTION, marks=pytest.mark.long),
+        RESOURCE_EXHAUSTION,
     ],
     ids=["content", "weight"],
 )
+@pytest.mark.long
 async def test_cluster_withstands_all_attacks(attacks: tuple[Attack, ...], tmp_path: Path) -> None:
     random = Random(4)
     # Twice the limit of `make soak`, because the machine also runs other tests.
