@@ -232,11 +232,11 @@ class Observations:
                     seconds = None
                 yield ClusterProblem("no answer", row.node_id, text, seconds)
         for _, report in sorted(reports.items()):
-            yield from _own_problems(report, reports)
+            yield from _own_problems(report, reports, self._label(report.node_id))
         changes = [time for time, kind, _ in self.events() if kind == "membership"]
         changed = now - changes[-1] if changes else None
         for node_id in leader.joining if leader else ():
-            text = f"node {node_id} is joining and is not a voter yet"
+            text = f"{self._label(node_id)} is joining and is not a voter yet"
             yield ClusterProblem("joining", node_id, text, changed)
         if self._membership.voters_outgoing:
             text = "a membership change is not finished: the configuration is joint"
@@ -248,6 +248,10 @@ class Observations:
                 yield ClusterProblem("other cluster", None, f"{address} belongs to another cluster")
             elif not isinstance(result, str) and not result.membership.peers:
                 yield ClusterProblem("joining", None, f"the node at {address} has not joined yet")
+
+    def _label(self, node_id: int) -> str:
+        peer = self._membership.peers.get(node_id)
+        return f"node {node_id} at {peer.address}" if peer else f"node {node_id}"
 
     def _max_regular_contact(self, now: float) -> float:
         """Return the age up to which the last contact with a node is the start of its failure.
@@ -268,13 +272,15 @@ class Observations:
         for i, report in sorted(self.reports().items()):
             progress = leader.metrics.peers.get(i)
             if (report.leader_id, report.term) != (leader.node_id, leader.term):
-                text = f"node {i} has no contact with the leader"
+                text = f"{self._label(i)} has no contact with the leader"
                 yield ClusterProblem("no contact", i, text, leader.contact_with(i))
             elif progress is not None and progress.state == "snapshot":
-                yield ClusterProblem("behind", i, f"node {i} is behind and receives a snapshot")
+                yield ClusterProblem(
+                    "behind", i, f"{self._label(i)} is behind and receives a snapshot"
+                )
             elif self._is_behind(report):
                 counts = f"{report.applied:,} of {leader.committed:,}"
-                text = f"node {i} is behind: it has applied {counts} entries"
+                text = f"{self._label(i)} is behind: it has applied {counts} entries"
                 yield ClusterProblem("behind", i, text)
 
 
@@ -289,23 +295,25 @@ def _missing_leader(reports: dict[int, NodeReport]) -> ClusterProblem:
     return ClusterProblem("no leader", None, "there is no leader, so no write is possible", seconds)
 
 
-def _own_problems(report: NodeReport, reports: dict[int, NodeReport]) -> Iterator[ClusterProblem]:
+def _own_problems(
+    report: NodeReport, reports: dict[int, NodeReport], node: str
+) -> Iterator[ClusterProblem]:
     """Yield the problems that a node knows itself, unless they repeat another problem."""
     i = report.node_id
     if report.running_state != "running":
-        yield ClusterProblem("not running", i, f"node {i} is {report.running_state}")
+        yield ClusterProblem("not running", i, f"{node} is {report.running_state}")
     repeated = {"leader", *(f"node {n}" for n in report.membership.peers if n not in reports)}
     for own in report.problems:
         if own.kind not in repeated:
             has_ended = own.kind == "event loop"  # otherwise the node would not answer
-            yield ClusterProblem(own.kind, i, f"node {i}: {own.text}", own.seconds, has_ended)
+            yield ClusterProblem(own.kind, i, f"{node}: {own.text}", own.seconds, has_ended)
     if report.has_last_snapshot_failed:
-        text = f"the last snapshot of node {i} failed, so its log grows: see its log messages"
+        text = f"the last snapshot of {node} failed, so its log grows: see its log messages"
         yield ClusterProblem("snapshot", i, text, is_warning=True)
     days = report.metrics.certificate_days_left
     if days is not None and days < 0:
-        text = f"the certificate of node {i} has expired"
+        text = f"the certificate of {node} has expired"
         yield ClusterProblem("certificate expired", i, text, -days * 86400)
     elif days is not None and days < _CERTIFICATE_WARNING_DAYS:
-        text = f"the certificate of node {i} expires in {days:.1f} days"
+        text = f"the certificate of {node} expires in {days:.1f} days"
         yield ClusterProblem("certificate", i, text, is_warning=True)

@@ -76,6 +76,7 @@ def test_warnings_are_healthy() -> None:
     changed = report(2, problems=[event("event loop", 3)], metrics={"certificate_days_left": 3})
     status = observe(changed).status(0)
     assert (status.healthy, len(status.problems)) == (True, 2)
+    assert all("node 2 at n:2" in problem.text for problem in status.problems)
 
 
 def test_a_slow_seed_can_belong_to_another_cluster() -> None:
