@@ -14,7 +14,7 @@ from raftify.errors import NotALogDirectory, Rejected
 from raftify.node.bootstrap import open_backend
 from raftify.peers import Address
 from raftify.storage import LogReader
-from raftify.storage.directory import ROCKSDB_NAME, has_log_set_aside, take_back_log
+from raftify.storage.directory import ROCKSDB_NAME, has_log_set_aside, logs_set_aside, take_back_log
 from raftify.storage.record_store import RecordStorage
 
 _EXPLANATION: Final = (
@@ -52,18 +52,21 @@ def add_recover(commands: Commands) -> None:
     recover.add_argument(
         "--last-entry",
         action="store_true",
-        help="only print the term and index of the last entry, to compare survivors",
+        help="only print the term and index of the last entry and the voters, to compare "
+        "survivors; 0 0 if there is no data. The node may be running",
     )
 
 
 def _recover(arguments: argparse.Namespace, _decoders: Decoders) -> None:
+    if arguments.last_entry:
+        term, index, voters = _last_entry(arguments.path)
+        text = " ".join([f"{term} {index}", *voters])
+        print_result({"term": term, "index": index, "voters": voters}, text, raw=arguments.raw)
+        return
     address = Address.parse(arguments.address) if arguments.address else ""
     storage = _open_storage(arguments.path)
     try:
         before = _describe(storage)
-        if arguments.last_entry:
-            print_result(before, f"{before['term']} {before['index']}", raw=arguments.raw)
-            return
         if not arguments.raw:
             _print_log(before)
         if not arguments.yes:
@@ -79,6 +82,19 @@ def _recover(arguments: argparse.Namespace, _decoders: Decoders) -> None:
         f"Node {after['node_id']} is the only member of the new cluster {after['cluster_uid']}. "
         f"Start it at {after['address']}."
     )
+
+
+def _last_entry(path: Path) -> tuple[int, int, list[str]]:
+    """Return the last term, last index and voter addresses of the log that would be recovered."""
+    if not path.exists() or not any(path.iterdir()):
+        return 0, 0, []
+    for directory in (path, *logs_set_aside(path)[-1:]):
+        with LogReader.open(directory) as log:
+            if index := log.last_index:
+                last = next(log.entries(max(index, log.first_index)), log.snapshot.metadata)
+                voters = map(log.membership.address_of, log.membership.conf_state.voters)
+                return last.term, index, sorted(map(str, voters))
+    return 0, 0, []
 
 
 def _open_storage(path: Path) -> RecordStorage:

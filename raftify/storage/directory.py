@@ -297,7 +297,7 @@ def take_back_log(path: Path) -> None:
     """
     lock = DirectoryLock(path / LOCK_FILE)
     try:
-        old = _logs_set_aside(path)[-1]
+        old = logs_set_aside(path)[-1]
         (path / DATA_FILE).unlink(missing_ok=True)
         shutil.rmtree(path / ROCKSDB_NAME, ignore_errors=True)
         if (old / SNAPSHOT_DIRECTORY).exists():
@@ -318,7 +318,7 @@ def has_log_set_aside(path: Path) -> bool:
 
     A node with such a directory was a member of a cluster, so it must not create a new one.
     """
-    return bool(_logs_set_aside(path))
+    return bool(logs_set_aside(path))
 
 
 def _subdirectories(path: Path) -> dict[int, Path]:
@@ -331,7 +331,7 @@ def _next_subdirectory(path: Path) -> Path:
     return path / f"{_SET_ASIDE_PREFIX}{max(_subdirectories(path), default=0) + 1}"
 
 
-def _logs_set_aside(path: Path) -> list[Path]:
+def logs_set_aside(path: Path) -> list[Path]:
     """Return the subdirectories with a log that was set aside, the oldest first."""
     return [
         old
@@ -343,7 +343,7 @@ def _logs_set_aside(path: Path) -> list[Path]:
 def _set_aside_snapshots(path: Path) -> None:
     """Move the snapshots after their log, unless this was done already."""
     source = path / SNAPSHOT_DIRECTORY
-    for old in _logs_set_aside(path)[-1:]:
+    for old in logs_set_aside(path)[-1:]:
         if not (old / SNAPSHOT_DIRECTORY).exists():
             source.mkdir(DIRECTORY_MODE, exist_ok=True)
             source.rename(old / SNAPSHOT_DIRECTORY)

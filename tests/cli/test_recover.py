@@ -273,6 +273,21 @@ def test_a_compacted_high_term_is_reset(tmp_path: Path, capsys: Capture) -> None
 def test_last_entry_does_not_recover(tmp_path: Path, capsys: Capture) -> None:
     create_survivor(tmp_path, term=9)
     assert main(["recover", str(tmp_path), "--last-entry", "--yes"]) == EXIT_OK
-    assert capsys.readouterr() == ("3 7\n", "")
     with LogReader.open(tmp_path) as log:
         assert log.hard_state == HardState(9, 2, 4)
+        voters = [log.membership.peers[i].address for i in log.membership.conf_state.voters]
+    assert capsys.readouterr() == (f"3 7 {' '.join(voters)}\n", "")
+
+
+def test_last_entry_is_zero_only_without_data(tmp_path: Path, capsys: Capture) -> None:
+    def output(path: Path) -> str:
+        main(["recover", str(path), "--last-entry"])
+        return capsys.readouterr().out
+
+    assert output(tmp_path) == output(tmp_path / "missing") == "0 0\n"
+    (tmp_path / "unknown").touch()
+    assert not output(tmp_path)
+    open_storage(tmp_path).close()
+    assert output(tmp_path) == "0 0\n"
+    create_survivor(tmp_path / "old-1", term=9)
+    assert output(tmp_path).startswith("3 7 ")

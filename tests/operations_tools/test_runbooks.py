@@ -32,6 +32,8 @@ exec env -i PATH="$PATH" MACHINE="$PWD" PIP_NO_INDEX=1 PIP_COMPILE=0 \\
   nsenter -t "$(cat pid)" -m -p sh -c "$*"
 """
 _NEW_DISK = "mount -t tmpfs -o size=200m disk /var/lib/raftify"
+_STATE = "ls -i /var/lib/raftify; cat /etc/raftify/*.env; ls -L /proc/$(cat /etc/*.pid)/exe"
+_STOPPED = "STOPPED: the runbook is not complete\n"
 
 
 def sections(page: str) -> dict[str, str]:
@@ -78,6 +80,18 @@ class Cluster:
         before = script("Before each runbook", NODES=" ".join(self.nodes))
         return self.site.operator.run(before + commands, code=code)
 
+    def confirmed(self, title: str, **variables: str) -> str:
+        return self.shell("exec <<< yes\n" + script(title, 0, **variables))
+
+    def refuses(self, title: str, reason: str, before: str = "", **variables: str) -> None:
+        """Check that a runbook stops, and changes no process, directory or setting."""
+        state = f"for h in {' '.join(self.site.machines)}; do ssh $h '{_STATE}'; done; true"
+        expected = self.shell(state)
+        output = self.shell(f"{before}\n{script(title, 0, **variables)}", code=1)
+        assert reason in output
+        assert output.endswith(_STOPPED)
+        assert self.shell(state) == expected
+
     def writing(self, *others: str) -> AbstractContextManager[None]:
         return self.site.writing([f"{n}:7171" for n in (*self.nodes, *others)], "certs/shop")
 
@@ -123,6 +137,14 @@ def test_each_runbook_is_short_and_has_a_test() -> None:
         assert f"test_{title.lower().replace(' ', '_')}" in globals()
 
 
+@pytest.mark.parametrize("name", ["INT", "HUP", "TERM"])
+def test_a_signal_is_not_reported_as_done(name: str) -> None:
+    block = f"(set -eu; begin; {{ kill -{name} $BASHPID; true; }} > /dev/null)"
+    command = ["env", "--default-signal", "bash", "-c", script("Before each runbook") + block]
+    result = subprocess.run(command, capture_output=True, text=True, check=False)
+    assert (result.returncode, result.stdout, result.stderr) == (1, "", _STOPPED)
+
+
 def test_change_settings(cluster: Cluster) -> None:
     cluster.shell("echo HTTP=0.0.0.0:7181 | ssh node1 'cat > /etc/raftify/settings.env'")
     with cluster.writing():
@@ -135,8 +157,12 @@ def test_dead_disk(cluster: Cluster) -> None:
     with cluster.writing():
         cluster.lose_disks("node1")
         cluster.shell("ssh node3 systemctl kill -s KILL raftify; ssh node3 shred $DATA/log.mdb")
-        assert "STOPPED" in cluster.shell(script("Lost majority", SURVIVORS="node2"), code=1)
-        cluster.shell(script("Dead disk", NODE="node1 node3"))
+        cluster.refuses("Dead disk", "node2 is running", NODE="node1 node2")
+        cluster.refuses("Dead disk", "node3 can have the only", "ssh node3 touch $DATA/CONFLICT")
+        cluster.shell("ssh node3 rm $DATA/CONFLICT")
+        cluster.refuses("Lost majority", "There is a leader", RAFTIFY_ADDRESS="node9:7171")
+        output = cluster.shell(script("Dead disk", NODE="node1 node3"))
+        assert re.search(r"node3: .*/data\.old-\d{8}T\d{6}Z", output)
     assert {n for n, i in cluster.voters().items() if i != before[n]} == {"node1", "node3"}
 
 
@@ -165,6 +191,7 @@ def test_expired_certificate(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) 
         cluster.shell("for h in node1 node2 node3; do ssh $h systemctl restart raftify; done")
         assert "expired" in cluster.shell("! raftify-cli status --certs certs/shop")
         assert "expired" in cluster.shell("! raftify-cli status")
+        cluster.refuses("Lost majority", "A majority has its data", "exec <<< yes")
         cluster.shell(script("Expired certificate"))
 
 
@@ -176,14 +203,23 @@ def test_lost_majority(cluster: Cluster) -> None:
         cluster.site.wait_for_writes()
         cluster.lose_disks("node3", "node4", "node5")
         cluster.shell("ssh node5 systemctl start raftify")
-        assert "No leader." in cluster.shell(script("Dead disk", NODE="node1"), code=1)
-        cluster.shell(script("Lost majority"))
+        wait_until(lambda: "a new node" in cluster.shell("! raftify-cli status"), "node5 runs")
+        cluster.refuses("Dead disk", "No leader.", NODE="node2")
+        cluster.refuses("Lost majority", "the log of offline", NODES="offline node2")
+        cluster.refuses("Lost majority", "data of node1 node3 node4 node5 perm", NODES="node2")
+        cluster.confirmed("Lost majority", NODES="node1 node2 node3 node5")
+        assert "node4" not in cluster.shell("ssh node1 cat /etc/raftify/cluster.env")
+        cluster.shell(script("Dead disk", NODE="node4"))
     assert cluster.voters()["node1"] == before["node1"]
 
 
 def test_upgrade(cluster: Cluster) -> None:
     before, version = cluster.voters(), cluster.build_wheel("Upgrade")
     with cluster.writing():
+        cluster.refuses("Upgrade", "already run", WHEEL="raftify_py-0.2.0-py3-none-any.whl")
+        cluster.refuses("Upgrade", "Go back", WHEEL="raftify_py-0.1.0-py3-none-any.whl")
+        broken = "raftify_py-9.0-py3-none-any.whl"
+        cluster.refuses("Upgrade", "is invalid", f"touch {broken}", WHEEL=broken)
         cluster.shell(script("Upgrade"))
         cluster.shell(re.findall(r"run `(raftify-cli .*?)`", SECTIONS["Upgrade"])[0])
     assert cluster.shell("raftify-cli status --timeout 10 --json").count(f'"{version}"') == 5
@@ -194,11 +230,15 @@ def test_restore_a_backup(cluster: Cluster) -> None:
     with cluster.writing():
         saved = cluster.site.acknowledged.read_text()
         cluster.shell("raftify-cli backup monday.backup; head -c -1 monday.backup > cut.backup")
-        cluster.shell(script("Restore a backup", BACKUP="cut.backup") + "[ $? != 0 ] && healthy")
+        cut = script("Restore a backup", BACKUP="cut.backup")
+        cluster.shell(f"exec <<< yes\n{cut}[ $? != 0 ] && healthy")
+        cluster.refuses("Restore a backup", "the cluster has a leader")
+        cluster.refuses("Restore a backup", "must be a number", "exec <<< yes", EARLIER="one")
     cluster.site.acknowledged.write_text(saved)
     cluster.lose_disks(*cluster.nodes[:4])
-    cluster.shell(script("Restore a backup"))
+    cluster.confirmed("Restore a backup")
     with cluster.writing():
+        cluster.refuses("Restore a backup", "increase EARLIER", "exec <<< yes")
         assert sorted(cluster.voters()) == cluster.nodes
 
 
@@ -206,10 +246,17 @@ def test_move_to_new_machines(cluster: Cluster) -> None:
     new = [f"node{i}" for i in range(6, 11)]
     cluster.shell(script("Install the machines", NEW=" ".join(new)))
     with cluster.writing(*new):
-        cluster.shell(script("Move to new machines"))
+        move = "Move to new machines"
+        cluster.refuses(move, "from 5 to 1 members", TARGET="node6")
+        fault = 'raftify-cli() { [[ $* != *remove*node3 ]] && command raftify-cli "$@"; }\n'
+        cluster.shell(fault + script(move), code=1)
+        assert "Remove: node3 node4 node5\n" in cluster.confirmed(move)
         for node in cluster.nodes:
             cluster.site.machines[node].run("systemctl is-active raftify", code=3)
         cluster.nodes = new
         cluster.lose_disks("node6")  # it needs the new addresses to join again
         cluster.shell(script("Dead disk", NODE="node6"))
-    assert set(cluster.voters()) == set(new)
+        assert set(cluster.voters()) == set(new)
+        target = " ".join([*new, "node1"])
+        cluster.refuses(move, "run: set_aside node1", TARGET=target)
+        cluster.shell("set_aside node1\n" + script(move, TARGET=target))
