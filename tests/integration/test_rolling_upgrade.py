@@ -71,9 +71,9 @@ async def write_with_client_of(release: Path, cluster: ProcessCluster, cwd: Path
     return output.decode().split()[0]
 
 
-async def releases_in_status(node: NodeProcess) -> list[str | None]:
+async def releases_in_status(node: NodeProcess) -> dict[int, str | None]:
     async with ClusterPoller([node.address], raftify.Config(), timeout=20) as poller:
-        return [member.version for member in (await poller.status()).members]
+        return {member.node_id: member.version for member in (await poller.status()).members}
 
 
 async def error_at_start(node: NodeProcess) -> str:
@@ -135,7 +135,8 @@ async def test_rolling_upgrade_with_a_kill_and_a_rollback(previous: Path, tmp_pa
             dumps = await cluster.dumps()
             releases = [dump["release"] for dump in dumps]
             assert releases == ["0.1.0", raftify.__version__, "0.1.0"]
-            assert await releases_in_status(first) == releases
+            ids = [node.node_id for node in cluster.nodes]  # they joined concurrently
+            assert await releases_in_status(first) == dict(zip(ids, releases, strict=True))
             # The node restored its own snapshot at the start, and then one from a new leader.
             assert dumps[0]["restored"] >= 2
 
