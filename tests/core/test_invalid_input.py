@@ -398,3 +398,9 @@ def test_changes_of_node_0_are_ignored() -> None:
 def test_a_node_needs_an_id() -> None:
     with pytest.raises(RaftifyError, match="id must not be 0"):
         config(0).validate()
+
+
+def test_a_first_entry_of_term_0_is_rejected() -> None:
+    raw = new_follower()
+    with rejects(raw, MalformedMessage, "invalid terms"):
+        raw.step(Message(MessageType.APPEND, from_=2, term=2, entries=[Entry(term=0, index=1)]))
