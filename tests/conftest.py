@@ -3,10 +3,13 @@
 from __future__ import annotations
 
 import os
+import threading
+from collections.abc import Iterator
 
 import pytest
 from hypothesis import HealthCheck, settings
 
+from raftify.blocking import loop_thread
 from raftify.compiled import COMPILED_DIR_VARIABLE, is_compiled
 
 # These tests need external programs. They run only if the command line names their folder.
@@ -36,3 +39,16 @@ def _no_profile() -> None:
     """A command without an address must not reach the developer's own cluster."""
     os.environ.pop("RAFTIFY_ADDRESS", None)
     os.environ["RAFTIFY_PROFILE"] = os.devnull
+
+
+@pytest.fixture(autouse=True, scope="module")
+def _stop_the_blocking_api() -> Iterator[None]:
+    """End its thread. Later tests count threads, fork, and use gRPC on their own event loops."""
+    yield
+    for thread in threading.enumerate():
+        if thread.name == loop_thread._LOOP_THREAD:
+            loop = loop_thread._PROCESS.loop()
+            loop.call_soon_threadsafe(loop.stop)
+            thread.join()
+            loop.close()
+            loop_thread._PROCESS.reset()

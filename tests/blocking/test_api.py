@@ -62,18 +62,6 @@ class Nested(State):
         blocking.Client(Nested, cluster=address).call(Nested.call_back, address)
 
 
-@pytest.fixture(scope="module", autouse=True)
-def stop_the_event_loop() -> Iterator[None]:
-    """Other tests count threads, and use gRPC on their own event loops."""
-    yield
-    loop = loop_thread._PROCESS.loop()
-    [thread] = [t for t in threading.enumerate() if t.name == "raftify-event-loop"]
-    loop.call_soon_threadsafe(loop.stop)
-    thread.join()
-    loop.close()
-    loop_thread._PROCESS.reset()
-
-
 @pytest.fixture
 def options(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> dict[str, Any]:
     monkeypatch.setattr("raftify.node.cluster_finder._LISTEN", 0.15)
