@@ -43,6 +43,7 @@ class SnapshotTurns:
     ) -> None:
         config = context.config
         self._state = context.state
+        self._raft = context.raw.raft
         self._activity = context.activity
         self._background = context.background
         self._runner = runner
@@ -142,7 +143,8 @@ class SnapshotTurns:
                 if await self._ask():
                     return
             elif loop.time() >= others_first_until and self._request(state.node_id):
-                if may_transfer and self._expected_pause(is_urgent=is_urgent) > self._limit:
+                is_long = self._expected_pause(is_urgent=is_urgent) > self._limit
+                if may_transfer and is_long and not self._is_requested():
                     may_transfer = False
                     await self._transfer_leadership()
                 if self._state.is_leader:  # also if no other voter can take over
@@ -150,6 +152,16 @@ class SnapshotTurns:
                 self._held_until = 0.0
                 continue
             await asyncio.sleep(_ASK_INTERVAL)
+
+    def _is_requested(self) -> bool:
+        """Return True if a follower needs a snapshot of its whole log, to replace its state.
+
+        Each new leader adds an entry to that log, so after a transfer the snapshot is too old.
+        """
+        return any(
+            progress.pending_request_snapshot and not self._activity.is_inactive(node_id)
+            for node_id, progress in self._raft.tracker.progress.items()
+        )
 
     async def _transfer_leadership(self) -> None:
         """Prefer the member with the newest snapshot: it does not need another one soon."""

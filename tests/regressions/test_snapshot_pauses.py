@@ -127,3 +127,18 @@ async def test_a_snapshot_that_hangs_loses_its_turn(cluster: SimulatedCluster) -
     await longest_gap(cluster, 70)
     assert snapshots([hanging]) == before
     assert min(snapshots([leader, other])) > 400
+
+
+@simulated(machine=SlowSnapshots, snapshot_entries=0)
+async def test_the_leader_takes_a_requested_snapshot_itself(cluster: SimulatedCluster) -> None:
+    """After each transfer, the follower needed a newer snapshot with the new leader's entry."""
+    for node in cluster.running():
+        await node.raft.make_snapshot()
+    leader = await cluster.leader()
+    await leader.raft.propose(b"x")
+    await cluster.converge()
+    follower = next(node for node in cluster.running() if node is not leader)
+    before = follower.raft.metrics()
+    await follower.call(lambda _: follower.runtime.api.request_snapshot(timeout=1))
+    await cluster.until(lambda: follower.raft.metrics().snapshot > before.snapshot)
+    assert follower.raft.metrics().term == before.term
