@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Container
 from typing import Any, Final
 
 from msgspec import Struct
@@ -21,7 +21,7 @@ class Schema(Struct, frozen=True):
     Attributes:
         version: that of the last migration, or 1. It is 0 until a new cluster has a schema.
         fields: by the name of each class in the state.
-        commands: the parameters by `Method.key`. A cluster also keeps earlier keys of a command.
+        commands: `Method.inputs` by `Method.key`. A cluster also keeps earlier keys of a command.
         replaced: those earlier keys.
     """
 
@@ -35,13 +35,13 @@ class Schema(Struct, frozen=True):
         is_equal = self.version == other.version and self.fields == other.fields
         return is_equal and other.commands.keys() <= self.commands.keys()
 
-    def followed_by(self, new: Schema) -> Schema:
-        """Return the schema of the cluster after an upgrade to the class with the schema `new`."""
+    def followed_by(self, new: Schema, dropped: Container[str]) -> Schema:
+        """Return the schema after an upgrade to a class that does not accept the keys `dropped`."""
         names = {*map(command_name, new.commands)}
         earlier = {
             k: v
             for k, v in self.commands.items()
-            if command_name(k) in names and k not in new.commands
+            if command_name(k) in names and k not in new.commands and k not in dropped
         }
         return Schema(new.version, new.fields, earlier | new.commands, (*earlier,))
 
@@ -97,7 +97,7 @@ class Definition:
                 for name, found in self.classes.items()
                 if found in in_state and (names := field_names(found)) is not None
             },
-            {method.key: [*method.parameters] for method in self.commands.values()},
+            {method.key: [*method.inputs] for method in self.commands.values()},
         )
 
     def _add(self, name: str, marker: Marker, checker: HintChecker) -> None:
@@ -115,6 +115,16 @@ class Definition:
             for base in self.kind.__mro__
             for name, method in methods.items()
             if name in vars(base)
+        }
+
+    def conflicts_with(self, schema: Schema) -> dict[str, str]:
+        """Return the keys in `schema` whose arguments this class cannot accept, with the reason."""
+        return {
+            key: conflict
+            for key, inputs in schema.commands.items()
+            if (method := self.commands.get(command_name(key)))
+            and key != method.key
+            and (conflict := method.conflict_with(inputs))
         }
 
     def check_supports(self, schema: Schema) -> None:
@@ -139,4 +149,9 @@ class Definition:
             raise ConfigError(
                 f"the cluster uses newer parameters of {self.name}.{command_name(min(old))}: "
                 "install the newer program. To return to the old parameters, add a migration"
+            )
+        if own.version == schema.version and (conflicts := self.conflicts_with(schema)):
+            raise ConfigError(
+                f"{min(conflicts.values())}, so it cannot accept the calls that the cluster uses: "
+                "add a command with another name instead; see docs/guide/versions.md"
             )

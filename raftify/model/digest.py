@@ -8,7 +8,7 @@ from collections.abc import Collection, Iterator
 from datetime import date, time
 from enum import Enum
 from hashlib import blake2b
-from itertools import chain, islice
+from itertools import chain, islice, takewhile
 from typing import Any, Final
 
 from raftify.model.hints import CONTAINERS, SCALARS, STATE_CONTAINERS, field_names
@@ -53,6 +53,9 @@ class _Hasher:
         checksum, count = blake2b(digest_size=16), 0
         #: The objects from `root` to the current value by their id, with their remaining items.
         path: dict[int, Iterator[Any]] = {0: iter([root])}
+        #: The objects that lead to a cycle, with a number. Each is visited once, because there can
+        #: be very many paths. Other objects count each time: members may share constants or not.
+        cyclic: dict[int, int] = {}
         while path and count < limit:
             value = next(path[next(reversed(path))], _END)
             if value is _END:
@@ -60,8 +63,10 @@ class _Hasher:
                 continue
             if type(value) in SCALARS or isinstance(value, Enum):
                 data = _scalar(value, (limit - count) * _VALUE_BYTES)
-            elif id(value) in path:
-                data = b"cycle"
+            elif id(value) in path or id(value) in cyclic:
+                for key in [*takewhile(lambda key: key not in cyclic, reversed(path))]:
+                    cyclic[key] = len(cyclic)
+                data = b"cycle %d" % cyclic[id(value)]
             elif isinstance(value, set | frozenset):
                 # A part of a set would depend on the hash seed, so a large one has only its size.
                 each = (limit - count) // max(len(value), 1)

@@ -11,8 +11,8 @@ from typing import Any, Final, Literal, NoReturn, get_type_hints
 
 from msgspec import DecodeError, Raw, msgpack
 
-from raftify.errors import ConfigError
-from raftify.model.hints import SCALARS, HintChecker
+from raftify.errors import ConfigError, RejectEntry
+from raftify.model.hints import SCALARS, HintChecker, nested_fields
 
 #: Exceptions that can depend on the machine, so that only some members raise them.
 MACHINE_ERRORS: Final = (MemoryError, RecursionError, OSError)
@@ -53,8 +53,10 @@ class Method:
         self._positional = sum(p.kind is not p.KEYWORD_ONLY for p in parameters)
         #: The number of arguments if all can be passed by position, else -1.
         self._count = len(parameters) if self._positional == len(parameters) else -1
-        plain, hints = (get_type_hints(marker.function, include_extras=e) for e in (False, True))
+        hints = get_type_hints(marker.function, include_extras=True)
         self._decoders: dict[str, Callable[[Any], Any]] = {}
+        #: For the parameters and their fields, such as "job.id": whether a caller can omit it.
+        self.inputs: dict[str, bool] = {}
         description = ""
         for parameter in parameters:
             place = f"the parameter `{parameter.name}` of {self.label}"
@@ -62,8 +64,10 @@ class Method:
                 raise ConfigError(f"{place} has a `*`: use a list or a dict")
             if parameter.name not in hints:
                 raise ConfigError(f"{place} has no type hint: add one")
-            description += f"{parameter.name}:{checker.describe(plain[parameter.name], place)};"
+            description += f"{parameter.name}:{checker.describe(hints[parameter.name], place)};"
             self._decoders[parameter.name] = _decoder(hints[parameter.name], place)
+            self.inputs[parameter.name] = parameter.default is not parameter.empty
+            self.inputs.update(nested_fields(hints[parameter.name], parameter.name))
         #: The type of each parameter.
         self.parameters: dict[str, Any] = {name: hints[name] for name in self._decoders}
         self.key = f"{name}:{zlib.crc32(description.encode()):08x}"
@@ -71,7 +75,7 @@ class Method:
         self._prefix = f"{self.key} ".encode()
         self.decode_arguments = _decoder(GenericAlias(tuple, (*self.parameters.values(),)), name)
         place = f"the result of {self.label}"
-        checker.describe(plain.get("return", Any), place)
+        checker.describe(hints.get("return", Any), place)
         self.decode_result = _decoder(hints.get("return", Any), place)
         #: Takes the state and all arguments by position.
         self.invoke = self.function if self._count >= 0 else self._invoke_with_keywords
@@ -84,6 +88,8 @@ class Method:
                 decoded = self.decode_arguments(data)
                 if self._has_classes:
                     _check_unchanged(args, decoded)
+                if len(data) > MAX_DEPTH:
+                    check_depth(data)
             except Exception:  # noqa: BLE001, S110 - `encode_each` finds the argument
                 pass
             else:
@@ -104,9 +110,19 @@ class Method:
                 decoded = self._decoders[name](encoded[name])
                 if self._has_classes:
                     _check_unchanged(value, decoded)
+                check_depth(encode_value([encoded[name]]))
             except Exception as error:  # noqa: BLE001 - `__post_init__` can raise any
                 raise ConfigError(f"invalid argument `{name}` of {self.label}: {error}") from None
         return encoded
+
+    def conflict_with(self, inputs: Sequence[str]) -> str:
+        """Return why members could disagree on a call of a version with these `inputs`, or ""."""
+        if lost := {*inputs} - self.inputs.keys():
+            return f"{self.label} lacks the parameter `{min(lost)}`"
+        for name, has_default in self.inputs.items():
+            if not has_default and name not in inputs and name.rpartition(".")[0] in ("", *inputs):
+                return f"the new parameter `{name}` of {self.label} needs a constant default"
+        return ""
 
     def decode_each(self, encoded: Mapping[str, Raw]) -> list[Any]:
         """Return the arguments of a caller that can have another version of this method."""
@@ -127,8 +143,13 @@ class Method:
         return self.function(state, *values[:count], **dict(keywords))
 
 
-def is_too_deep(encoded: bytes) -> bool:
-    """Return True if a MessagePack value has more than `MAX_DEPTH` levels."""
+def check_depth(encoded: bytes) -> None:
+    """Raise RejectEntry if a MessagePack value has more than `MAX_DEPTH` levels."""
+    if _is_too_deep(encoded):
+        raise RejectEntry(f"the arguments have more than {MAX_DEPTH} levels of nesting")
+
+
+def _is_too_deep(encoded: bytes) -> bool:
     if len(encoded.translate(None, _OTHER_BYTES)) <= MAX_DEPTH:
         return False
     try:
@@ -150,14 +171,14 @@ def is_too_deep(encoded: bytes) -> bool:
 def _check_unchanged(sent: Any, received: Any) -> None:
     """Raise ValueError if decoding has changed a dataclass in `sent`."""
     kind = type(sent)
-    if is_dataclass(received) and is_dataclass(sent):
+    if is_dataclass(received):
         if type(received) is not kind:
             raise ValueError(f"a {kind.__name__} would arrive as a {type(received).__name__}")
         for field in fields(sent):
             _check_unchanged(getattr(sent, field.name, None), getattr(received, field.name, None))
     elif isinstance(sent, dict) and isinstance(received, dict):
-        for key in sent.keys() & received.keys():
-            _check_unchanged(sent[key], received[key])
+        for pair in zip(sent.values(), received.values(), strict=False):
+            _check_unchanged(*pair)
     elif isinstance(sent, list | tuple) and isinstance(received, list | tuple):
         for pair in zip(sent, received, strict=True):
             _check_unchanged(*pair)

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import gc
 import logging
+import traceback
 from collections import defaultdict
 from collections.abc import Callable, Sequence
 from threading import current_thread, main_thread
@@ -16,7 +18,7 @@ from raftify.model.changes import Change, ChangeBuffer
 from raftify.model.definition import NO_SCHEMA, ROOT, Schema, command_name
 from raftify.model.digest import sample_digest
 from raftify.model.hints import DEFAULTDICT_ERROR
-from raftify.model.methods import MACHINE_ERRORS, MAX_DEPTH, Method, encode_value, is_too_deep
+from raftify.model.methods import MACHINE_ERRORS, MAX_DEPTH, Method, check_depth, encode_value
 from raftify.model.results import (
     NOT_ENABLED,
     NOT_STARTED,
@@ -87,12 +89,12 @@ class Replica(StreamingStateMachine, Generic[S]):
         method = self._enabled.get(key)
         if method is None and key.decode(errors="replace") not in self.schema.commands:
             if self.entry_is_from_leader and data.startswith(_UPGRADE):
-                return self._upgrade(*msgpack.decode(encoded, type=tuple[Schema, bytes]))
+                return self._upgrade(*msgpack.decode(encoded, type=tuple[Schema, set[str], bytes]))
             return NOT_ENABLED if self.schema.version else NOT_STARTED
         CURRENT.scope = self
         try:
-            if len(encoded) > MAX_DEPTH and is_too_deep(encoded):
-                raise RejectEntry(f"the arguments have more than {MAX_DEPTH} levels of nesting")
+            if len(encoded) > MAX_DEPTH:
+                check_depth(encoded)
             if method is None:
                 method, arguments = self._decode_other_version(key.decode(), encoded)
             else:
@@ -106,6 +108,7 @@ class Replica(StreamingStateMachine, Generic[S]):
             self.changes.add(self.entry_index, data, result)
         except MACHINE_ERRORS as error:
             label = f"{self.definition.name}.{command_name(key.decode())}"
+            self._free_memory(error)
             self._log_once(label, error)
             raise ReplicaFailure(f"{label} raised {type(error).__name__}") from error
         finally:
@@ -128,10 +131,26 @@ class Replica(StreamingStateMachine, Generic[S]):
             return encode_exception(error, method, self.definition)
         try:
             return encode_value(value)
+        except passed:
+            raise
         except Exception as error:  # noqa: BLE001 - passed to the caller
             return encode_failure(
                 f"{method.label} has run, but its result cannot be encoded: {describe_error(error)}"
             )
+
+    def _free_memory(self, error: BaseException | None) -> None:
+        """After a MemoryError, free the state and the variables of the failed function.
+
+        gRPC aborts the process if it gets no memory. After ReplicaFailure, the node restores the
+        state before it uses it again.
+        """
+        if isinstance(error, MemoryError):
+            while error is not None:  # without memory, parts of the traceback are in other errors
+                traceback.clear_frames(error.__traceback__)
+                error = error.__context__
+            del self.state
+            gc.collect()
+            self._replace(self.definition.kind(), self.schema)
 
     def _log_once(self, label: str, error: BaseException) -> None:
         if (label, type(error)) not in self._logged:
@@ -146,12 +165,15 @@ class Replica(StreamingStateMachine, Generic[S]):
         method = self.definition.commands.get(command_name(key))
         if method is None:
             raise ReplicaFailure(f"{self.definition.name} has no command {command_name(key)}")
+        inputs = self.schema.commands[key]
         try:
             values = msgpack.decode(encoded, type=list[Raw])
-            named = dict(zip(self.schema.commands[key], values, strict=True))
+            named = dict(zip((name for name in inputs if "." not in name), values, strict=True))
         except (DecodeError, ValueError) as error:  # invalid in each version
             raise RejectEntry(f"invalid arguments of {method.label}: {error}") from None
         try:
+            if key != method.key and (conflict := method.conflict_with(inputs)):
+                raise ConfigError(conflict)  # noqa: TRY301 - like an error of the decoder
             return method, method.decode_each(named)
         except Exception as error:
             # A rejection would lose a write that a member with the other version has applied.
@@ -186,9 +208,12 @@ class Replica(StreamingStateMachine, Generic[S]):
             added = {*own.fields[ROOT]} - {*self.schema.fields[ROOT]}
             initial = {n: getattr(initial, n) for n in sorted(added) if hasattr(initial, n)}
         data = pickling.dumps(initial, self.definition)
-        return _UPGRADE + msgpack.encode((own, data if len(data) <= _MAX_INITIAL_BYTES else b""))
+        data = data if len(data) <= _MAX_INITIAL_BYTES else b""
+        return _UPGRADE + msgpack.encode(
+            (own, [*self.definition.conflicts_with(self.schema)], data)
+        )
 
-    def _upgrade(self, new: Schema, initial: bytes) -> bytes:
+    def _upgrade(self, new: Schema, dropped: set[str], initial: bytes) -> bytes:
         old, definition = self.schema, self.definition
         if old.includes(new):
             return b""
@@ -196,12 +221,13 @@ class Replica(StreamingStateMachine, Generic[S]):
             definition.check_supports(new)
             self._replace(pickling.loads(initial, definition, new) if initial else self.state, new)
             return b""
-        new = old.followed_by(new)
+        new = old.followed_by(new, dropped)
         try:
             definition.check_supports(new)  # does not stop the node: the entry may be skipped
             with using(self._context_at(self.entry_index, new.version)):
                 state = self._migrate(old, new, initial)
         except Exception as error:
+            self._free_memory(error)
             self._log_once(f"the upgrade of {definition.name}", error)
             raise ReplicaFailure(
                 f"the upgrade of {definition.name} raised {describe_error(error)}"

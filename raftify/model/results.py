@@ -73,7 +73,11 @@ def decode_result(data: bytes, method: Method, definition: Definition) -> Any:
     args, attributes = (message,), {}
     with suppress(Exception):  # it is empty, or has a class of a newer version
         args, attributes = pickling.loads(content, definition)
-    raise _rebuild(kind, args, attributes)
+    try:
+        rebuilt = _rebuild(kind, args, attributes)
+    except Exception:  # noqa: BLE001 - `__new__` needs other arguments, as in an ExceptionGroup
+        raise failed(message) from None
+    raise rebuilt
 
 
 def _rebuild(kind: type[Exception], args: tuple[Any, ...], attributes: dict[str, Any]) -> Exception:

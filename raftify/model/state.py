@@ -7,7 +7,7 @@ import functools
 import inspect
 import threading
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Hashable, Iterator
 from contextlib import contextmanager, suppress
 from dataclasses import MISSING, Field, dataclass, field, fields
 from datetime import UTC, datetime
@@ -47,17 +47,6 @@ class State:
         super().__init_subclass__(**arguments)
         if "__dataclass_fields__" in vars(cls):
             return  # `@dataclass(slots=True)` creates the class a second time
-        for name, value in vars(cls).items():
-            is_mutable = isinstance(value, list | dict | set)
-            if (
-                is_mutable
-                and name not in inspect.get_annotations(cls)
-                and not name.isupper()
-                and not name.startswith("__")
-            ):
-                raise ConfigError(
-                    f"{cls.__name__}.{name} has no type hint, so it is not replicated"
-                )
         declared = {n: copy.copy(v) for n, v in vars(cls).items() if isinstance(v, Field)}
         try:
             kind: Any = dataclass(cls)
@@ -69,8 +58,26 @@ class State:
         for found in fields(kind):
             if found.init and found.default is MISSING and found.default_factory is MISSING:
                 raise ConfigError(f"{cls.__name__}.{found.name} needs a default for a new cluster")
+        _check_class_attributes(kind)
         with suppress(NameError):
             Definition(cls)
+
+
+def _check_class_attributes(kind: Any) -> None:
+    """Raise ConfigError for a mutable attribute that is not a field: snapshots would omit it."""
+    for base in kind.__mro__:
+        for name, value in vars(base).items():
+            is_declared = name in kind.__dataclass_fields__ or "ClassVar" in str(
+                inspect.get_annotations(base).get(name)
+            )
+            if not (
+                isinstance(value, Hashable) or is_declared or name.isupper() or name[:2] == "__"
+            ):
+                reason = "it has no type hint" if issubclass(base, State) else "it is not a field"
+                raise ConfigError(
+                    f"{base.__name__}.{name} is not replicated, because {reason}: declare it in "
+                    "a State class, with a type hint and `field(default_factory=...)`"
+                )
 
 
 def definition_of(kind: object) -> Definition:
@@ -187,6 +194,11 @@ def _check_marker(marker: Marker) -> None:
     ):
         raise ConfigError(f"raises must be a tuple of exception classes, not {raises!r:.60}")
     for kind in marker.raises:
+        if any(other is not kind and other.__name__ == kind.__name__ for other in marker.raises):
+            raise ConfigError(
+                f"two classes in `raises` of {function.__qualname__} have the same name "
+                f"{kind.__name__}, so a caller cannot distinguish them: rename one"
+            )
         if issubclass(kind, StopIteration):
             raise ConfigError("a coroutine cannot raise StopIteration: use another exception")
         if marker.kind == "command" and issubclass(kind, MACHINE_ERRORS):

@@ -4,6 +4,7 @@ import os
 import pickle
 import subprocess
 import sys
+import weakref
 from collections import Counter, deque
 from collections.abc import Callable
 from dataclasses import dataclass, field
@@ -12,6 +13,7 @@ from decimal import Decimal
 from enum import Enum, Flag
 from pathlib import Path
 from typing import Any, Literal, NamedTuple, NewType, TypedDict
+from unittest.mock import Mock
 from uuid import UUID
 from zoneinfo import ZoneInfo
 
@@ -19,7 +21,7 @@ import pytest
 
 from examples.children import TOP
 from raftify import CommandFailed, ReservedId, State, command, context
-from raftify.errors import ConfigError, RejectEntry
+from raftify.errors import ConfigError, RejectEntry, ReplicaFailure
 from raftify.model import pickling
 from raftify.model.digest import digest_of, sample_digest
 from raftify.model.replica import Replica
@@ -119,17 +121,20 @@ def test_unsupported_types_fail_when_the_class_is_defined(hint: Any) -> None:
         ("x: dataclasses.make_dataclass('E', [], bases=(Exception,)) = None", "cannot be repl"),
         ("x: list[int] = []", "default_factory"),
         ("x = {}", "no type hint"),
+        ("x = collections.deque()", "no type hint"),
+        ("pass\nclass B:\n x: list[int] = []\nclass C(B, A): ...", "B.x is not replicated"),
         ("@command\n def f(self, x): ...", "`x` of A.f has no type hint"),
         ("@command\n def f(self, *x: int): ...", "use a list"),
         ("@command\n async def f(self): ...", "without `async`"),
         ("@command(raises=KeyError)\n def f(self): ...", "tuple of exception"),
         ("@command(raises=(TimeoutError,))\n def f(self): ...", "differ between machines"),
+        ("@command(raises=(csv.Error, copy.Error))\n def f(self): ...", "same name"),
         ("@functools.cache\n @command\n def f(self): ...", "first decorator"),
         ("@migration(version=1)\n def f(self): ...", "2 or higher"),
     ],
 )
 def test_mistakes_in_a_class(body: str, message: str) -> None:
-    modules = "collections, dataclasses, enum, functools"
+    modules = "collections, copy, csv, dataclasses, enum, functools"
     with pytest.raises(ConfigError, match=message):
         exec(f"import {modules}\nfrom raftify import *\nclass A(State):\n {body}", {})
 
@@ -239,7 +244,13 @@ class Price:
 
 
 @pytest.mark.parametrize(
-    ("hint", "value"), [(Price, Price(1)), (Tree, type("Oak", (Tree,), {})([]))]
+    ("hint", "value"),
+    [
+        (Price, Price(1)),
+        (Tree, type("Oak", (Tree,), {})([])),
+        (Key, {"name": "a"}),  # each member would compute the defaults of omitted fields
+        (dict[UUID, Key], {str(UUID(int=7)): {"name": "a"}}),
+    ],
 )
 def test_an_argument_that_would_change_is_invalid(hint: Any, value: object) -> None:
     with pytest.raises(ConfigError, match=r"argument `item` .* would"):
@@ -253,3 +264,68 @@ def test_deep_arguments_are_rejected(depth: int) -> None:
     key = replica.definition.commands["put"].key.encode()
     with pytest.raises(RejectEntry, match="levels of nesting"):
         replica.apply(key + b" " + b"\x91" * depth + b"\x01")
+
+
+def test_the_caller_rejects_a_deep_argument() -> None:
+    value: list[object] = []
+    for _ in range(100):
+        value = [value]
+    with pytest.raises(ConfigError, match=r"argument `item` .* levels of nesting"):
+        call(started(box_of(Any)), "put", value)
+
+
+def test_the_checksum_of_many_cycles() -> None:
+    """Visiting each path would take 30! steps."""
+    replica, trees = started(box_of(Tree)), [Tree([]) for _ in range(30)]
+    for tree in (*trees, root := Tree([])):
+        tree.children += trees
+    replica.state.items.append(root)
+    before = digest_of(restored(replica))
+    trees[7].children[3] = trees[4]
+    assert digest_of(replica.state) != before
+
+
+def test_the_checksum_ignores_whether_a_constant_is_shared() -> None:
+    key = Key("a")
+    assert digest_of([key, key]) == digest_of([Key("a"), Key("a")])
+
+
+class Raising(State):
+    @command(raises=(Exception,))
+    def group(self) -> None:
+        raise ExceptionGroup("several", [ValueError(1)])
+
+
+def test_an_exception_that_cannot_be_created_again() -> None:
+    with pytest.raises(CommandFailed, match="ExceptionGroup: several"):
+        call(started(Raising), "group")
+
+
+class Growing(State):
+    trees: list[Tree] = field(default_factory=list)
+
+    @command
+    def grow(self) -> None:
+        in_state, in_frame = Tree([]), Tree([])
+        in_state.children.append(in_state)
+        self.trees.append(in_state)
+        ALLOCATED[:] = map(weakref.ref, (in_state, in_frame))
+        raise MemoryError
+
+
+ALLOCATED: list[weakref.ref[Tree]] = []
+
+
+def test_a_memory_error_frees_the_memory_of_the_command() -> None:
+    """Otherwise gRPC has no memory, and aborts the process while the members decide."""
+    replica = started(Growing)
+    with pytest.raises(ReplicaFailure, match=r"Growing\.grow raised MemoryError") as caught:
+        call(replica, "grow")
+    assert [reference() for reference in ALLOCATED] == [None, None], caught
+
+
+def test_a_memory_error_in_the_encoder_is_not_a_result(monkeypatch: pytest.MonkeyPatch) -> None:
+    replica = started(Bank)
+    monkeypatch.setattr("raftify.model.replica.encode_value", Mock(side_effect=MemoryError))
+    with pytest.raises(ReplicaFailure):
+        call(replica, "deposit", "ann", 1)

@@ -36,7 +36,7 @@ class Journal(State):
         return len(self.lines)
 
     @command
-    def risky(self, error: str = "MemoryError") -> int:
+    def risky(self, error: str = "OSError") -> int:
         self.add("begin")
         if any(node.machine.state is self for node in WEAK):
             raise {e.__name__: e for e in (MemoryError, RecursionError, OSError)}[error]

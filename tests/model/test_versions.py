@@ -3,17 +3,26 @@
 from __future__ import annotations
 
 import asyncio
-from dataclasses import dataclass, field
-from typing import Any
+from dataclasses import dataclass, field, make_dataclass
+from types import GenericAlias
+from typing import Annotated, Any, NotRequired, TypedDict
 from uuid import UUID, uuid4
 
 import pytest
+from msgspec import Meta
 
 from raftify import State, command, context, migration
-from raftify.errors import RejectEntry, StateMachineError, UnsupportedCommand
+from raftify.errors import (
+    ConfigError,
+    RejectEntry,
+    ReplicaFailure,
+    StateMachineError,
+    UnsupportedCommand,
+)
+from raftify.model.replica import Replica
 from raftify.sessions import LEADER_HEADER
 from raftify.testing.simulation.callers import SimulatedClient
-from tests.model.states import Members, replicated
+from tests.model.states import Members, replicated, started
 
 
 class Old:
@@ -180,3 +189,91 @@ async def test_the_first_reads_see_the_defaults_of_the_leader(members: Members) 
         return caller.with_options(stale=True).read(lambda state: state.origin)
 
     assert len({*await asyncio.gather(*(c.run(origin) for c in members.callers.values()))}) == 1
+
+
+class Renamed(First):
+    @command
+    def add(self, user: str) -> int:
+        return super().add(user)
+
+
+class RenamedByMigration(Renamed):
+    @migration(version=2)
+    def rename(self) -> None:
+        pass
+
+
+@replicated(First, 1)
+async def test_a_removed_parameter_needs_a_migration(members: Members) -> None:
+    (node,) = await members.roles()
+    await members.call(node, First.add, "a")
+    await node.raft.make_snapshot()
+    await members.restart(node, Renamed)
+    with pytest.raises(StateMachineError, match=r"Renamed\.add lacks the parameter `name`"):
+        await node.outcome()
+    await members.restart(node, RenamedByMigration)
+    assert await members.call(node, RenamedByMigration.add, "b") == 2
+    with pytest.raises(UnsupportedCommand):
+        await SimulatedClient(First, members.cluster).call(First.add, "c")
+
+
+def receiver_of(hint: Any, **members: object) -> Any:
+    def put(self: Any, item: Any) -> None:
+        self.received = item
+
+    put.__annotations__["item"] = hint
+    return type("Receiver", (State,), {"put": command(put), **members})
+
+
+def received_by(kind: type[State], old_hint: Any, value: object) -> Any:
+    """Return the argument that `kind` gets in a cluster whose command has `old_hint`."""
+    old, new = started(receiver_of(old_hint)), Replica[Any](kind)
+    new.restore(old.snapshot())
+    new.apply(old.definition.commands["put"].encode_call([value], {}))
+    return new.state.received
+
+
+def user_with(*fields: Any) -> Any:
+    return make_dataclass("User", fields, frozen=True)
+
+
+class WithKey(TypedDict):
+    name: NotRequired[str]
+
+
+class WithoutKey(TypedDict):
+    pass
+
+
+ANN = user_with(("name", str))("ann")
+WITH_ID = user_with(("name", str), ("id", UUID, field(default_factory=uuid4)))
+
+
+@pytest.mark.parametrize(
+    ("old", "new", "value", "message"),
+    [
+        (type(ANN), WITH_ID, ANN, r"`item\.id` of Receiver\.put needs a constant default"),
+        (GenericAlias(set, type(ANN)), GenericAlias(set, WITH_ID), {ANN}, r"`item\.id`"),
+        (type(ANN), user_with(("title", str, "")), ANN, r"lacks the parameter `item\.name`"),
+        (WithKey, WithoutKey, {"name": "ann"}, r"lacks the parameter `item\.name`"),
+    ],
+)
+def test_another_version_never_changes_an_argument(
+    old: Any, new: Any, value: object, message: str
+) -> None:
+    """A member with the old class can have acknowledged the write."""
+    with pytest.raises(ConfigError, match=message):
+        received_by(receiver_of(new), old, value)
+    with pytest.raises(ReplicaFailure, match=message):
+        received_by(receiver_of(new, upgrade=migration(version=2)(lambda _: None)), old, value)
+
+
+def test_a_new_constraint_does_not_reject_an_old_entry() -> None:
+    short = Annotated[str, Meta(max_length=1)]
+    for old, new, value in ((str, short, "ann"), (type(ANN), user_with(("name", short)), ANN)):
+        with pytest.raises(ReplicaFailure, match="arguments of its other version"):
+            received_by(receiver_of(new), old, value)
+
+
+def test_a_new_field_of_an_argument_gets_its_default() -> None:
+    assert received_by(receiver_of(User), Old.User, Old.User("ann")) == User("ann", [])
