@@ -22,9 +22,9 @@ def pytest_addoption(parser: pytest.Parser) -> None:
 
 def pytest_generate_tests(metafunc: pytest.Metafunc) -> None:
     options = metafunc.config.option
-    metafunc.parametrize(
-        "system", options.rounds * ([*SERVERS] if options.with_etcd else ["raftify"])
-    )
+    if "system" in metafunc.fixturenames:
+        systems = [*SERVERS] if options.with_etcd else ["raftify"]
+        metafunc.parametrize("system", options.rounds * systems)
 
 
 def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter) -> None:

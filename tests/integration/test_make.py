@@ -6,6 +6,7 @@ import re
 import shutil
 import stat
 import subprocess
+import sys
 from pathlib import Path
 
 import pytest
@@ -61,3 +62,10 @@ def test_setup_uses_existing_extras() -> None:
     used = {name for names in re.findall(r"\.\[([\w,]+)\]", script) for name in names.split(",")}
     assert used == {"bench", "fast", "tls", "dev", "docs"}
     assert all(f"\n{name} = [" in project for name in used)
+
+
+@pytest.mark.long
+def test_the_tests_with_etcd_clients_can_be_collected() -> None:
+    """CI does not run them, because they need Go, PostgreSQL and Patroni."""
+    command = [sys.executable, "-m", "pytest", "--collect-only", "-q", "tests/etcd_clients"]
+    subprocess.run(command, cwd=TOP, check=True)
