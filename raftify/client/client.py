@@ -271,6 +271,8 @@ class RaftServiceClient(MembershipChanges):
                 if view is not None and view.membership.peers:
                     return view
                 new_node = view or new_node
+            # The next round begins with a search, which also finds a recovered cluster.
+            endpoints.forget_leader(endpoints.leader_address)
             if new_node is not None:
                 return new_node
             rejection = endpoints.rejection_by_all(started)
