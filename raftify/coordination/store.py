@@ -50,6 +50,9 @@ _PAGE_BYTES: Final = 1 << 20
 #: value and `_KEY_BYTES`.
 _RESULT_BYTES: Final = 7 << 20
 _KEY_BYTES: Final = 56
+#: A transaction can examine each key and each event twice, and so many more. No other request runs
+#: meanwhile, so leases could neither be renewed nor expire.
+_EXTRA_VISITS: Final = 250_000
 MAX_TTL: Final = 9e9
 #: A recovered cluster skips these revisions, because the lost members may have used them.
 _RECOVERY_STEP: Final = 10**9
@@ -76,9 +79,17 @@ class StoredLease:
 class _TxnPlan:
     """The keys that the operations so far will write, and an upper bound of their results."""
 
+    remaining_visits: int
     puts: list[StoredKey] = field(default_factory=list)
     deletes: list[slice] = field(default_factory=list)
     result_bytes: int = 0
+
+    def visit(self, count: int) -> None:
+        self.remaining_visits -= count
+        if self.remaining_visits < 0:
+            raise InvalidRequest(
+                "the txn examines too many keys, so it was not executed: use smaller ranges"
+            )
 
     def count(self, kvs: Iterable[StoredKey]) -> None:
         self.result_bytes += sum(_KEY_BYTES + len(kv.key) + len(kv.value) for kv in kvs)
@@ -141,7 +152,7 @@ class KeyValueStore(State):
     @command(raises=(StoreError,))
     def txn(self, request: Txn) -> OpResult:
         validate(request)
-        run = self._plan(request, _TxnPlan())
+        run = self._plan(request, self._new_plan())
         return run(self._next_revision())
 
     @query(raises=(StoreError,))
@@ -150,11 +161,14 @@ class KeyValueStore(State):
         validate(request)
         if not request.is_read_only:
             raise InvalidRequest("a transaction with writes is not a read")
-        return self._plan(request, _TxnPlan())(self.revision)
+        return self._plan(request, self._new_plan())(self.revision)
+
+    def _new_plan(self) -> _TxnPlan:
+        return _TxnPlan(2 * (len(self.values) + len(self.history)) + _EXTRA_VISITS)
 
     def _plan(self, txn: Txn, plan: _TxnPlan) -> Callable[[int], OpResult]:
         """Check everything in the current state. Return a function of the new revision."""
-        succeeded = all(map(self._holds, txn.compare))
+        succeeded = all(self._holds(compare, plan) for compare in txn.compare)
         steps = [self._plan_op(op, plan) for op in (txn.success if succeeded else txn.failure)]
 
         def run(revision: int) -> OpResult:
@@ -183,6 +197,12 @@ class KeyValueStore(State):
     def _plan_range(self, request: Range, plan: _TxnPlan) -> Callable[[int], OpResult]:
         self._check_revision(request.revision)
         span = self._span(request.key, request.end)
+        if request.revision > 0:
+            plan.visit(len(self.history) - self._position(request.revision + 1))
+        if not request.count_only:
+            size = span.stop - span.start
+            is_limited = request.limit > 0 and _is_plain(request)
+            plan.visit(min(size, request.limit) if is_limited else size)
         puts = [kv for kv in plan.puts if in_range(kv.key, request.key, request.end)]
         changes = len(puts) + sum(
             max(min(span.stop, each.stop) - max(span.start, each.start), 0) for each in plan.deletes
@@ -197,8 +217,9 @@ class KeyValueStore(State):
             plan.count([*puts, *self._range(request._replace(limit=limit)).kvs])
         return lambda _: self._range(request)
 
-    def _holds(self, compare: Compare) -> bool:
+    def _holds(self, compare: Compare, plan: _TxnPlan) -> bool:
         found = [self.values[key] for key in self.sorted_keys[self._span(compare.key, compare.end)]]
+        plan.visit(len(found))
         if not found and compare.target == "value":
             return False
         test = _OPERATORS[compare.operator]
@@ -221,8 +242,8 @@ class KeyValueStore(State):
         total += sum((kv is not None) - (key in self.values) for key, kv in old.items())
         if request.count_only:
             return OpResult(self.revision, total=total)
-        min_mod, max_mod, min_create, max_create = bounds = request[-4:]
-        is_plain = request.sort_by == "key" and not (request.descending or any(bounds))
+        min_mod, max_mod, min_create, max_create = request[-4:]
+        is_plain = _is_plain(request)
         if limit and is_plain:
             span = slice(span.start, min(span.stop, span.start + limit + 1 + len(old)))
         found = [self.values[key] for key in self.sorted_keys[span] if key not in old]
@@ -367,7 +388,7 @@ class KeyValueStore(State):
         if lease_id in self.leases:
             raise LeaseExists("lease already exists")
         while not lease_id or lease_id in self.leases:
-            lease_id = context().random.getrandbits(63)
+            lease_id = context().random.getrandbits(62)  # below the ids of the primitives' leases
         lease = self.leases[lease_id] = StoredLease(ttl, context().elapsed + ttl)
         heapq.heappush(self.deadlines, (lease.deadline, lease_id))
         return LeaseInfo(self.revision, lease_id, ttl, ttl)
@@ -424,6 +445,11 @@ class KeyValueStore(State):
         if lease_id not in self.leases:
             raise LeaseNotFound("requested lease not found")
         return self.leases[lease_id]
+
+
+def _is_plain(request: Range) -> bool:
+    """Return True if the result is in the order of the keys, and has no filter."""
+    return request.sort_by == "key" and not (request.descending or any(request[-4:]))
 
 
 def _size_of(event: KeyEvent) -> int:

@@ -14,6 +14,7 @@ from raftify import Node
 from raftify.coordination import store, watches
 from raftify.coordination.operations import (
     ALL,
+    Compare,
     DeleteRange,
     InvalidRequest,
     Put,
@@ -179,6 +180,29 @@ def test_a_txn_with_a_large_result_has_no_effect(
         with pytest.raises(InvalidRequest, match="set a limit"):
             run(txn)
     assert (state.revision, state.compacted, len(state.history)) == (3, 0, 2)
+
+
+@pytest.mark.parametrize(
+    "part",
+    [
+        Compare(b"0", "version", ">", 0, end=ALL),
+        Range(b"0", ALL, limit=1, sort_by="create_revision"),
+        Range(b"0", revision=1),
+    ],
+)
+def test_the_work_of_a_txn_is_limited(part: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+    def repeated(item: Any, count: int) -> Txn:
+        is_range = isinstance(item, Range)
+        return Txn(success=(TxnOp(item),) * count) if is_range else Txn(compare=(item,) * count)
+
+    monkeypatch.setattr(store, "_EXTRA_VISITS", 0)
+    state = KeyValueStore()
+    for number in range(100):
+        state.put(Put(b"%d" % number))
+    assert state.read_txn(repeated(part, 2)).succeeded
+    assert state.read_txn(repeated(Range(b"0", ALL, limit=1), 128)).succeeded
+    with pytest.raises(InvalidRequest, match="examines too many keys"):
+        state.read_txn(repeated(part, 5))
 
 
 def test_old_ranges_and_the_size_follow_all_writes() -> None:
