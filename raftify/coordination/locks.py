@@ -115,7 +115,8 @@ class Lock:
                     await asyncio.wait([releasing], timeout=seconds)
                     is_kept = not releasing.done() or releasing.result()
                 if not is_kept:
-                    _LOGGER.warning("lost the lease of %r with token %d", self._name, lease.token)
+                    what = "the lease of" if has_run else "its place among the waiters for"
+                    _LOGGER.warning("lost %s %r with token %d", what, self._name, lease.token)
             if not has_run:  # an overload can be the reason for the loss
                 await limit.sleep(backoff.next_delay(self._ttl))
         if raises and not is_kept:

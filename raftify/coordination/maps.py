@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import json
 from collections.abc import AsyncGenerator, Awaitable, Callable
 from contextlib import suppress
 from dataclasses import dataclass
@@ -60,6 +61,11 @@ class JsonCodec(Generic[V]):
     def encode(self, value: V) -> bytes:
         try:
             self._decoder.decode(data := msgspec.json.encode(value))
+            # In JSON, bytes would pass for a string, and infinity for None.
+            plain = msgspec.to_builtins(value, builtin_types=(bytes, bytearray), str_keys=True)
+            msgspec.convert(plain, self._decoder.type, str_keys=True)
+            if b"null" in data:
+                json.dumps(msgspec.to_builtins(value, str_keys=True), allow_nan=False)
         except (TypeError, ValueError, RecursionError, msgspec.MsgspecError) as error:
             raise ConfigError(f"the value does not have the declared type: {error}") from None
         if len(data) > _MAX_VALUE_BYTES:
@@ -227,17 +233,26 @@ class Map(Generic[V]):
                 By default, the watch begins with the iteration, not with this call.
 
         Raises:
-            ChangesLost: the store no longer has the next change. Continue with `snapshot`.
+            ChangesLost: the store no longer has the next change, or has not reached `after`.
+                Continue with `snapshot`.
             Overloaded: the member has too many watches. Resume later.
             RaftifyError: see `Cluster`.
         """
         connection, key = self._connection, self._key(prefix, "prefix")
         if after is None:
-            after = await connection.caller.read(Coordination.current_revision)
-        if isinstance(after, Event):
-            start, last_key = check_int("after.version", after.version, 1), after.key
+            start, last_key = await connection.caller.read(Coordination.current_revision) + 1, None
         else:
-            start, last_key = check_int("after", after) + 1, None
+            if isinstance(after, Event):
+                start = version = check_int("after.version", after.version, 1)
+                last_key = after.key
+            else:
+                version = check_int("after", after)
+                start, last_key = version + 1, None
+            if version > await connection.read_with_retries(Coordination.current_revision):
+                raise ChangesLost(
+                    f"the cluster has not reached version {version}, which may be from an earlier "
+                    "cluster: call `snapshot`, and watch after its version"
+                )
         try:
             with connection.events.watch(key, prefix_end(key), start) as stream:
                 while True:

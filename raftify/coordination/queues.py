@@ -41,14 +41,20 @@ class Queue(Generic[V]):
         self._prefix = prefix_of("queues", name)
         self._max_attempts = check_int("max_attempts", max_attempts, 1)
         self._retry_delay = check_seconds("retry_delay", retry_delay)
+        self._ready = self._range_of(b"ready/")
+        #: While the queue is empty: the delays with which the next `take` continues.
+        self._idle: tuple[Backoff, float] | None = None
+
+    def _range_of(self, part: bytes) -> Range:
+        return Range(self._prefix + part, prefix_end(self._prefix + part), count_only=True)
 
     @property
     def dead_letters(self) -> Map[V]:
         """The items whose last attempt has failed. They stay until you delete them."""
         return Map(self._connection, self._prefix + b"dead/", self._codec)
 
-    async def put(self, item: V, /, *, key: str | None = None, delay: float = 0.0) -> None:
-        """Add an item of at most 1.5 MB.
+    async def put(self, item: V, /, *, key: str | None = None, delay: float = 0.0) -> bool:
+        """Add an item of at most 1.5 MB. Return False if the call had no effect because of `key`.
 
         Args:
             key: the call has no effect while an item with this key is waiting or taken.
@@ -60,7 +66,16 @@ class Queue(Generic[V]):
         if key is not None and not text("key", key):
             raise ConfigError("key must not be empty: use None for an item without a key")
         arguments = self._name, self._codec.encode(item), key or "", check_seconds("delay", delay)
-        await call(self._connection.caller, Coordination.enqueue, *arguments)
+        return await call(self._connection.caller, Coordination.enqueue, *arguments)
+
+    async def size(self) -> int:
+        """Return the number of items that are ready, delayed or taken, without dead letters.
+
+        Raises:
+            RaftifyError: see `Cluster`.
+        """
+        items = self._range_of(b"items/")
+        return (await self._connection.caller.read(Coordination.range, items)).total
 
     @asynccontextmanager
     async def take(self, *, ttl: float = 30.0, wait: float | None = None) -> AsyncIterator[Job[V]]:
@@ -90,10 +105,15 @@ class Queue(Generic[V]):
                 caller, Coordination.finish, job.timer, job.revision, how, delay
             )
 
-        backoff, max_delay = Backoff(connection.random), 0.0
+        backoff, max_delay = self._idle or (Backoff(connection.random), 0.0)
+        if self._idle and not (found := await caller.read(Coordination.range, self._ready)).total:
+            await self._wait_for_item(found.revision, limit, max_delay)
+            max_delay = backoff.next_delay()
         while True:
             request = call(connection.caller, Coordination.take, *arguments)
-            if (job := await connection.acquire(request, finish)).timer:
+            job = await connection.acquire(request, finish)
+            self._idle = None if job.timer else (backoff, max_delay)
+            if job.timer:
                 break
             await self._wait_for_item(job.revision, limit, max_delay)
             max_delay = backoff.next_delay()
@@ -111,11 +131,10 @@ class Queue(Generic[V]):
 
     async def _wait_for_item(self, revision: int, limit: WaitLimit, max_delay: float) -> None:
         """Wait without a write. After a random delay, most workers see that the item is taken."""
-        connection, key = self._connection, self._prefix + b"ready/"
-        ready = Range(key, prefix_end(key), count_only=True)
+        connection, ready = self._connection, self._ready
         while True:
             async with limit.applied():
-                events = await connection.next_events(key, ready.end, revision)
+                events = await connection.next_events(ready.key, ready.end, revision)
             if events and not max_delay:
                 return
             await limit.sleep(connection.random.uniform(0, max_delay))

@@ -20,6 +20,7 @@ from raftify.errors import (
     Overloaded,
     PeerRejected,
     PermissionDenied,
+    ProposalTooLarge,
     RaftifyError,
 )
 from raftify.transport.handshake import caller_metadata
@@ -30,10 +31,16 @@ from raftify.wire import etcd_pb2 as pb
 _METHOD: Final = "/etcdserverpb.Watch/Watch"
 #: A watch with more unread bytes pauses, and later receives its events from the history.
 _MAX_UNREAD_BYTES: Final = 1 << 20
-#: Seconds between two requests for the revision, from which idle watches can resume.
-_PROGRESS_INTERVAL: Final = 0.5
+#: Seconds between two requests for the revision, from which idle watches can resume. Each costs
+#: the member about as much as a write. A stream without a watch for this time ends.
+_PROGRESS_INTERVAL: Final = 5.0
+_MAX_RANGE_BYTES: Final = 1 << 20
 _RETRY_INTERVAL: Final = 0.1
 _PROGRESS: Final = pb.WatchRequest(progress_request={}).SerializeToString()
+
+
+class _Unused(Exception):
+    """Ends a stream that has no watches."""
 
 
 class RemoteEvents:
@@ -48,10 +55,14 @@ class RemoteEvents:
         self._requests: asyncio.Queue[bytes] = asyncio.Queue()
         self._task: asyncio.Task[None] | None = None
         self._progress: asyncio.TimerHandle | None = None
+        #: A watch was added since the last progress response.
+        self._was_used = False
         self._is_closed = False
 
     @contextmanager
     def watch(self, key: bytes, end: bytes, start: int) -> Iterator[RemoteWatch]:
+        if len(key) + len(end) > _MAX_RANGE_BYTES:  # the member would end the whole stream
+            raise ProposalTooLarge("the name or the prefix is too long for a watch: shorten it")
         watch = RemoteWatch(self, key, end, start)
         try:
             yield watch
@@ -68,7 +79,7 @@ class RemoteEvents:
     def add(self, watch: RemoteWatch) -> None:
         if self._is_closed:
             raise NodeStopped("the connection to the cluster was closed")
-        watch.id = next(self._ids)
+        watch.id, self._was_used = next(self._ids), True
         self._watches[watch.id] = watch
         request = pb.WatchCreateRequest(
             key=watch.key,
@@ -102,6 +113,9 @@ class RemoteEvents:
         while self._watches:
             try:
                 await self._stream(failed)
+            except _Unused:
+                self._reset()
+                continue
             except Exception as error:  # noqa: BLE001 - passed to the watches
                 logging.getLogger("raftify").info("the watches lost their connection: %s", error)
                 is_final = isinstance(error, CallNotImplemented | PermissionDenied | PeerRejected)
@@ -133,6 +147,9 @@ class RemoteEvents:
                 new.error = Overloaded(response.cancel_reason)
                 self._remove(new)
         elif response.watch_id < 0:
+            if not self._watches and not self._was_used:
+                raise _Unused
+            self._was_used = False
             for idle in self._watches.values():
                 if idle.is_created:
                     idle.start = max(idle.start, response.header.revision + 1)

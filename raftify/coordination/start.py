@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import os
-from collections.abc import AsyncIterator, Iterable, Sequence
+from collections.abc import AsyncIterator, Iterable, Iterator
 from contextlib import asynccontextmanager
 from typing import Any
 
@@ -20,7 +20,7 @@ from raftify.peers import Address
 
 
 def connect(
-    cluster: str | Sequence[str], /, *, timeout: float = 10.0, config: Config | None = None
+    cluster: str | Iterable[str], /, *, timeout: float = 10.0, config: Config | None = None
 ) -> Cluster:
     """Return a client of the coordination service, for a `with` block. Each process needs its own.
 
@@ -37,9 +37,10 @@ def connect(
     Raises:
         ConfigError: an argument is invalid.
     """
+    addresses: Any = [*cluster] if isinstance(cluster, Iterator) else cluster
 
     def new_client() -> Client[Coordination]:
-        return Client(Coordination, cluster=cluster, config=config).with_options(timeout=timeout)
+        return Client(Coordination, cluster=addresses, config=config).with_options(timeout=timeout)
 
     @asynccontextmanager
     async def backend() -> AsyncIterator[tuple[Client[Coordination], RemoteEvents]]:

@@ -198,19 +198,21 @@ class Coordination(KeyValueStore):
     # -- queues -----------------------------------------------------------------------------
 
     @command(raises=(StoreError,))
-    def enqueue(self, name: str, value: bytes, key: str, delay: float) -> None:
+    def enqueue(self, name: str, value: bytes, key: str, delay: float) -> bool:
+        """Return False if the queue already has an item with `key`."""
         queue = prefix_of("queues", name)
         marker = queue + b"keys/" + key.encode()
         validate_put(Put(marker, value))
         _check_seconds(delay)
         if key and marker in self.values:
-            return
+            return False
         revision = self._next_revision()
         item_id = b"%019d/%s" % (revision, key.encode())
         if key:
             self._put(Put(marker), revision)
         self._put(Put(queue + b"items/" + item_id, value), revision)
         self._put(Put(_delayed(queue + b"ready/" + item_id, delay), b"0"), revision)
+        return True
 
     @command(raises=(StoreError,))
     def take(self, name: str, ttl: float, max_attempts: int) -> Delivery:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import inspect
+import math
 from collections import Counter
 from collections.abc import Awaitable, Callable
 from contextlib import nullcontext, suppress
@@ -216,6 +217,52 @@ async def test_idle_workers_do_not_write_for_each_item(cluster: Cluster, probe: 
     await workers
     assert done == [*range(10)]
     assert probe.requests["take"] < 75
+
+
+@connected
+async def test_workers_that_repeat_a_short_wait_do_not_write(
+    cluster: Cluster, probe: Probe
+) -> None:
+    done: list[int] = []
+
+    async def work() -> None:
+        queue = cluster.queue("q", int)
+        while len(done) < 10:
+            with suppress(WaitTimeout):
+                done.append((await use(queue.take(wait=0.5))).item)
+
+    workers = asyncio.gather(*(work() for _ in range(15)))
+    for item in range(10):
+        await asyncio.sleep(0.6)
+        await cluster.queue("q", int).put(item)
+    await workers
+    assert done == [*range(10)]
+    assert probe.requests["take"] < 75
+
+
+@connected
+async def test_the_size_of_a_queue_and_the_result_of_put(cluster: Cluster, probe: Probe) -> None:
+    queue = cluster.queue("q", int)
+    with pytest.raises(WaitTimeout):
+        await use(queue.take(wait=0))
+    assert await queue.put(1, key="k")
+    async with queue.take(wait=0):
+        assert (await queue.put(1, key="k"), await queue.size()) == (False, 1)
+    assert await queue.size() == 0
+
+
+@connected
+async def test_values_that_json_would_change(cluster: Any, probe: Probe) -> None:
+    for kind, value in ((str, b"abc"), (float | None, math.inf), (list[float | None], [math.nan])):
+        with pytest.raises(ConfigError, match="declared type"):
+            await cluster.map("m", kind).set("k", value)
+
+
+@connected
+async def test_a_watch_after_a_version_of_another_cluster(cluster: Cluster, probe: Probe) -> None:
+    for version in (await cluster.map("m", int).set("k", 1) + 1, 2**63):
+        with pytest.raises(ChangesLost, match="has not reached"):
+            await anext(cluster.map("m", int).watch(after=version))
 
 
 @connected
