@@ -67,15 +67,19 @@ async def watches(run: Run) -> None:
     table = run.results.table(
         f"Puts of raftify with {count:,} watches on keys that do not change",
         "64 in flight. Each kind of watch has its own cluster. The watches use one stream to the "
-        "leader. The loss is the median of pairs of consecutive measurements in alternating order.",
+        "leader, or one for each 100 watches with many clients. The loss is the median of pairs "
+        "of consecutive measurements in alternating order.",
     )
     rows = []
     async with AsyncExitStack() as stack:
-        for kind in ("exact keys", "no watches", "mixed ranges"):
+        for kind in ("exact keys", "no watches", "mixed ranges", "many clients"):
             cluster = await stack.enter_async_context(
                 Service.open(SERVERS["raftify"], run.directory)
             )
-            if kind != "no watches":
+            if kind == "many clients":
+                await (await cluster.client()).call("add_watches", count, kind)
+                cluster.acknowledged += count // 100
+            elif kind != "no watches":
                 await (await cluster.go_client()).call("add_watches", count, kind)
             clients = {"Go": await cluster.go_client(), "Python": await cluster.client()}
             rows.append((kind, cluster, clients))
@@ -87,7 +91,7 @@ async def watches(run: Run) -> None:
                     table.record(f"{language} client, {kind}", values)
                     rates[kind].append(values[RATE])
                 rows.reverse()
-            for kind in ("exact keys", "mixed ranges"):
+            for kind in ("exact keys", "mixed ranges", "many clients"):
                 pairs = zip(rates[kind], rates["no watches"], strict=True)
                 loss = 100 * statistics.median(1 - rate / without for rate, without in pairs)
                 run.results.add_target(

@@ -11,7 +11,7 @@ import json
 import sys
 import threading
 import time
-from contextlib import closing
+from contextlib import AsyncExitStack, closing
 from http.client import HTTPConnection
 from unittest.mock import patch
 
@@ -22,6 +22,7 @@ from examples.children import serve_commands
 from raftify.cli.main import main
 
 _KEYS = 10_000
+_WATCHES_PER_CLIENT = 100
 
 
 def read_state(gateway: str) -> dict[str, int]:
@@ -59,7 +60,7 @@ def run_server(setup: Setup) -> int:
 
 
 async def run_client(setup: Setup) -> None:
-    async with raftify.connect(setup.addresses[setup.index]) as cluster:
+    async with raftify.connect(setup.addresses[setup.index]) as cluster, AsyncExitStack() as stack:
         values, watched = cluster.map("values", bytes), cluster.map("watched", bytes)
         keys = itertools.cycle(f"k{number:07}" for number in range(_KEYS))
 
@@ -82,7 +83,19 @@ async def run_client(setup: Setup) -> None:
             result["acknowledged"] += 1
             return result
 
-        await serve(lambda value: values.set(next(keys), value), lock, write_watched)
+        async def add_watches(count: int, _kind: str) -> None:
+            for _ in range(count // _WATCHES_PER_CLIENT):
+                other = await stack.enter_async_context(
+                    raftify.connect(setup.addresses[setup.index])
+                )
+                for number in range(_WATCHES_PER_CLIENT):
+                    watch = other.map("values", bytes).watch(prefix=f"k{number:07}/", after=0)
+                    stack.callback(asyncio.ensure_future(anext(watch)).cancel)
+                # The member registers the watches of a stream in their order.
+                await other.map("watched", bytes).set("key", PAYLOAD)
+                await anext(other.map("watched", bytes).watch(after=0))
+
+        await serve(lambda value: values.set(next(keys), value), lock, write_watched, add_watches)
 
 
 if __name__ == "__main__":
