@@ -3,11 +3,14 @@
 from __future__ import annotations
 
 import inspect
+import re
 from pathlib import Path
 
 import pytest
 
 import raftify
+from examples.children import TOP
+from raftify import errors
 from raftify.errors import ConfigError
 from tests.model.states import Bank
 from tests.ports import free_address
@@ -60,3 +63,10 @@ async def test_invalid_arguments(tmp_path: Path) -> None:
             for bad in (object(), "text", -1, float("nan"), [None], Bank()):
                 with pytest.raises(ConfigError):
                     await run(call, bad)
+
+
+def test_the_package_exports_the_errors_of_the_guide() -> None:
+    words = re.findall(r"`(\w+)`", (TOP / "docs/guide/replicated-objects.md").read_text())
+    assert {word for word in words if isinstance(vars(errors).get(word), type)} <= {
+        *raftify.__all__
+    }
