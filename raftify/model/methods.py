@@ -101,7 +101,9 @@ class Method:
         try:
             bound = self._signature.bind(*args, **kwargs)
         except TypeError as error:
-            raise ConfigError(f"invalid call of {self.label}: {error}") from None
+            options = ({"timeout", "stale"} & kwargs.keys()) - self.parameters.keys()
+            advice = f". Use with_options({min(options)}=...) before the call" if options else ""
+            raise ConfigError(f"invalid call of {self.label}: {error}{advice}") from None
         bound.apply_defaults()
         encoded = {}
         for name, value in bound.arguments.items():

@@ -53,6 +53,7 @@ async def test_mistakes_change_nothing(members: Members) -> None:
         (members.call(node, Bank.deposit, "ann", "5"), "argument `amount` of Bank.deposit"),
         (members.call(node, Bank.deposit, "ann", 1 << 64), "argument `amount`"),
         (members.call(node, Bank.deposit), "missing a required argument: 'account'"),
+        (members.call(node, Bank.deposit, "ann", timeout=3), r"with_options\(timeout="),
         (members.call(node, Bank.balance, "ann"), "use `read`"),
         (members.read(node, Bank.deposit, "ann"), "use `call`"),
         (members.read(node, lambda bank: bank.deposit("ann")), "directly on a replica"),
