@@ -47,6 +47,9 @@ class StateCaller(Generic[S]):
             raise ConfigError(f"config must be a Config, not {type(config).__name__}")
         self._commands = self._definition.by_function(self._definition.commands)
         self._queries = self._definition.by_function(self._definition.queries)
+        self._functions = {
+            f for base in state.__mro__ for f in vars(base).values() if inspect.isfunction(f)
+        }
         self._timeout: float | None = None
         self._is_stale = False
         self._origin = cast("Any", self)
@@ -159,7 +162,8 @@ class StateCaller(Generic[S]):
         Raises:
             Exception: one of the query's `raises`, or any exception of a function without @query.
             QueryFailed: the query raised another exception.
-            ConfigError: an argument is invalid, or a client got a function without @query.
+            ConfigError: an argument is invalid, a method of the class has no @query, or a client
+                got another function.
             NoLeader, DeadlineExceeded: no response within the timeout.
             NodeStopped: the node is not running.
         """
@@ -171,6 +175,11 @@ class StateCaller(Generic[S]):
         method = self._queries.get(key)
         if method is None:
             name = getattr(query, "__qualname__", "function")
+            if key in self._functions:
+                raise ConfigError(
+                    f"{name} has no @query: add it if the method only reads the state. Otherwise "
+                    "add @command, and use `call`"
+                )
             return await self._read_function(lambda state: query(state, *args, **kwargs), name)
         data = msgpack.encode((method.name, method.encode_each(args, kwargs)))
         response = await self._query(data, stale=self._is_stale)

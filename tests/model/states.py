@@ -58,6 +58,9 @@ class Bank(State):
     def balance(self, account: str) -> int:
         return self.accounts[account]
 
+    def undecorated(self) -> None:
+        self.accounts.clear()
+
 
 def started(kind: type[State]) -> Replica[Any]:
     """Return a replica that accepts commands, without a cluster."""

@@ -56,6 +56,7 @@ async def test_mistakes_change_nothing(members: Members) -> None:
         (members.call(node, Bank.deposit, "ann", timeout=3), r"with_options\(timeout="),
         (members.call(node, Bank.balance, "ann"), "use `read`"),
         (members.read(node, Bank.deposit, "ann"), "use `call`"),
+        (members.read(node, Bank.undecorated), "Bank.undecorated has no @query"),
         (members.read(node, lambda bank: bank.deposit("ann")), "directly on a replica"),
         (members.read(node, lambda bank: bank.accounts.keys()), "return a list"),
     ]:
