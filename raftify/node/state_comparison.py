@@ -26,9 +26,10 @@ _MAX_DIGESTS: Final = 4
 #: Seconds until the leader's snapshot is requested again.
 _REQUEST_INTERVAL: Final = 1.0
 _CAUSES: Final = (
-    "`apply` is not deterministic: typical causes are the order of a set, clocks, random numbers "
-    "and different versions of the program, or a read that changes the state. StateMachineSuite "
-    "and raftify.testing.check find most of them"
+    "A read has changed the state, or a command or `apply` is not deterministic: typical causes "
+    "are the order of a set, clocks, random numbers and different versions of the program. Test a "
+    "State class with raftify.testing.check or Node(..., debug=True), and another state machine "
+    "with StateMachineSuite"
 )
 
 
@@ -188,9 +189,9 @@ class StateComparison:
         await self._storage_worker.run(self._storage.invalidate)
         raise StateDiverged(
             f"the state machine of {self._state.label} differed from those of the majority at "
-            f"index {command.index}. {_CAUSES}. Correct `apply`, and start this node again: with "
-            "Raft.open it joins with a new id and receives the state from the others. Otherwise "
-            "start it with an empty directory",
+            f"index {command.index}. {_CAUSES}. Correct the program, and start this node again: "
+            "with Node, `raftify-cli serve` or Raft.open, it joins with a new id and receives the "
+            "state from the others. Otherwise start it with an empty directory",
             index=command.index,
         )
 

@@ -68,6 +68,5 @@ async def test_invalid_arguments(tmp_path: Path) -> None:
 
 def test_the_package_exports_the_errors_of_the_guide() -> None:
     words = re.findall(r"`(\w+)`", (TOP / "docs/guide/replicated-objects.md").read_text())
-    assert {word for word in words if isinstance(vars(errors).get(word), type)} <= {
-        *raftify.__all__
-    }
+    named = {w for w in words if getattr(vars(errors).get(w), "__module__", "") == errors.__name__}
+    assert named <= {*raftify.__all__}

@@ -93,7 +93,7 @@ async def test_a_member_with_another_state_stops(members: Members) -> None:
     *_, node = await members.roles()
     await members.call(node, Bank.deposit, "ann")
     await members.read(node, lambda bank: bank.accounts.update(ann=2))
-    with pytest.raises(StateDiverged):
+    with pytest.raises(StateDiverged, match=r"A read has changed the state.*debug=True.*with Node"):
         await asyncio.wait_for(node.outcome(), 5)
 
 
