@@ -171,7 +171,10 @@ class RejectEntry(Rejected):
 
 
 class UnsupportedCommand(Rejected):
-    """Not all members have this command with these parameters. Complete the rolling upgrade."""
+    """Not all members have this command with these parameters.
+
+    Complete the rolling upgrade, or check that the cluster runs the caller's class.
+    """
 
 
 class QueryFailed(Rejected):

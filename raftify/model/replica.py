@@ -278,7 +278,8 @@ class Replica(StreamingStateMachine, Generic[S]):
             method = self.definition.queries.get(name)
             if method is None:
                 return encode_failure(
-                    f"the node's version of {self.definition.name} has no query {name!r:.60}"
+                    f"the node's class {self.definition.name} has no query {name!r:.60}. The "
+                    "caller has another version of it, or another class: check the addresses"
                 )
             return self._run(method, method.decode_each(arguments), ())
 

@@ -62,8 +62,10 @@ def decode_result(data: bytes, method: Method, definition: Definition) -> Any:
         raise NoLeader("no leader has started the new cluster yet: try again")
     if data == NOT_ENABLED:
         raise UnsupportedCommand(
-            f"the cluster does not accept {method.label} with these parameters yet. All members "
-            f"must run with this version of {definition.name}; the leader's log names the others"
+            f"the cluster does not accept {method.label} with these parameters. All members must "
+            f"run this version of {definition.name}. Upgrade the leader if it has an old version; "
+            "an upgraded leader logs the remaining members. If no upgrade is in progress, the "
+            "cluster may run another class: check the addresses"
         )
     message, names, content = msgpack.decode(data[1:], type=tuple[str, list[str], bytes])
     known = {kind.__name__: kind for kind in (*_subclasses(method.raises), *method.raises)}

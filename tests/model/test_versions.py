@@ -14,6 +14,7 @@ from msgspec import Meta
 from raftify import State, command, context, migration
 from raftify.errors import (
     ConfigError,
+    QueryFailed,
     RejectEntry,
     ReplicaFailure,
     StateMachineError,
@@ -22,7 +23,7 @@ from raftify.errors import (
 from raftify.model.replica import Replica
 from raftify.sessions import LEADER_HEADER
 from raftify.testing.simulation.callers import SimulatedClient
-from tests.model.states import Members, replicated, started
+from tests.model.states import Bank, Members, replicated, started
 
 
 class Old:
@@ -122,6 +123,31 @@ async def test_a_rolling_upgrade(members: Members, caplog: pytest.LogCaptureFixt
     await members.restart(c, First)
     with pytest.raises(StateMachineError, match=r"uses version 2 .* install the newer program"):
         await c.outcome()
+
+
+@replicated(First)
+async def test_an_old_leader_is_named_as_a_cause(
+    members: Members, caplog: pytest.LogCaptureFixture
+) -> None:
+    leader, upgraded, old = await members.roles()
+    await members.call(leader, First.add, "a")
+    await members.restart(upgraded, Second)
+    with pytest.raises(UnsupportedCommand, match="Upgrade the leader if it has an old version"):
+        await members.call(upgraded, Second.pop)
+    await members.restart(leader, Second)
+    await leader.raft.ready()
+    if (current := await members.cluster.leader()) is old:
+        await current.raft.transfer_leader(leader.id)
+    await members.cluster.until(lambda: f"yet: node {old.id} has another version" in caplog.text)
+
+
+@replicated(First, 1)
+async def test_another_class_is_named_as_a_cause(members: Members) -> None:
+    client = SimulatedClient(Bank, members.cluster)
+    with pytest.raises(UnsupportedCommand, match="another class: check the addresses"):
+        await client.call(Bank.deposit, "ann")
+    with pytest.raises(QueryFailed, match=r"class First has no query .* another class"):
+        await client.read(Bank.balance, "ann")
 
 
 @replicated(Second, 1)
