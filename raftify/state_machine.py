@@ -128,7 +128,8 @@ class AbstractStateMachine(ABC):
         This method is optional. The members compare their checksums once a minute, and detect
         replicas that have diverged because `apply` is not deterministic. No entry is applied during
         the call, so it should take a few milliseconds at most: for a large state, update the
-        checksum in `apply`.
+        checksum in `apply`. Raise NotImplementedError to omit this member from one comparison, for
+        example during an upgrade.
         """
         raise NotImplementedError(f"{type(self).__name__} has no digest method")
 

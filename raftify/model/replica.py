@@ -285,9 +285,7 @@ class Replica(StreamingStateMachine, Generic[S]):
 
     def digest(self) -> bytes:
         if not self.schema.includes(self.definition.schema):
-            raise ConfigError(
-                f"the cluster does not use this version of {self.definition.name} yet"
-            )
+            raise NotImplementedError("the cluster does not use this version of the class yet")
         return sample_digest(self.state, self.entry_index)
 
     # -- snapshots --------------------------------------------------------------------------

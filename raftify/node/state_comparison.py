@@ -213,5 +213,6 @@ class StateComparison:
         try:
             return await self._runner.digest(index)
         except QueryFailed as error:
-            self._logger.warning("cannot compare the state of this node: %s", error)
+            if not isinstance(error.__cause__, NotImplementedError):
+                self._logger.warning("cannot compare the state of this node: %s", error)
             return b""

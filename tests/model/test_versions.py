@@ -120,6 +120,7 @@ async def test_a_rolling_upgrade(members: Members, caplog: pytest.LogCaptureFixt
         1,
     )
     assert "differ" not in caplog.text
+    assert "cannot compare" not in caplog.text
     await members.restart(c, First)
     with pytest.raises(StateMachineError, match=r"uses version 2 .* install the newer program"):
         await c.outcome()
