@@ -77,6 +77,8 @@ class AbstractStateMachine(ABC):
     #: True if the leader's own program proposed the entry that `apply` receives, with
     #: `raft.propose(raftify.sessions.LEADER_HEADER + data, term=term)`. Clients cannot do this.
     entry_is_from_leader: bool = False
+    #: Replaces the name of this class in error messages, for example if it wraps another class.
+    name_in_errors: str = ""
 
     @abstractmethod
     def apply(self, data: bytes) -> bytes | Awaitable[bytes]:

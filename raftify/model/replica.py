@@ -50,6 +50,7 @@ class Replica(StreamingStateMachine, Generic[S]):
 
     def __init__(self, kind: type[S], logger: logging.Logger | None = None) -> None:
         self.definition = definition_of(kind)
+        self.name_in_errors = self.definition.name
         self.changes = ChangeBuffer()
         #: Reads of this process, by the secret query that runs them.
         self.local_reads: dict[bytes, Callable[[], None]] = {}

@@ -395,8 +395,11 @@ class StateMachineRunner:
         except Exception as error:
             raise self._failure(operation, index, error) from error
 
+    def _name(self) -> str:
+        return self.state_machine.name_in_errors or type(self.state_machine).__name__
+
     def _failure(self, operation: str, index: int, error: Exception) -> StateMachineError:
-        name = type(self.state_machine).__name__
+        name = self._name()
         frames = traceback.extract_tb(error.__traceback__)
         if operation == "apply" and frames and not isinstance(error, ConfigError):
             # The text of the exception often contains the entry, and clients receive this message.
@@ -478,7 +481,7 @@ class StateMachineRunner:
         """Convert what a method has returned or raised."""
         if isinstance(result, bytes | bytearray | memoryview):
             return bytes(result)
-        name = f"{operation} of {type(self.state_machine).__name__}"
+        name = f"{operation} of {self._name()}"
         if not isinstance(result, Exception):
             return QueryFailed(f"{name} returned {type(result).__name__}, not bytes")
         failure = QueryFailed(f"{name} raised {type(result).__name__}: {result}")

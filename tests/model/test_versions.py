@@ -180,7 +180,7 @@ async def test_a_removed_field_stops_the_node(members: Members, has_snapshot: bo
         await node.raft.make_snapshot()
     for kind in (First, Second):  # an unrelated migration is not sufficient
         await members.restart(node, kind)
-        with pytest.raises(StateMachineError, match="that the cluster uses: count"):
+        with pytest.raises(StateMachineError, match=f"of {kind.__name__} raised .* uses: count"):
             await node.outcome()
     await members.restart(node, WithoutField)
     await members.cluster.until(lambda: node.machine.schema.version == 2)
