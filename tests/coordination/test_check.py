@@ -68,8 +68,10 @@ def invariant(state: Coordination) -> None:
     assert all(state.values.get(key) == kv for key, kv in replayed.items())
 
 
+# One seed misses some commands, but it must run those of `WithWorkers`.
+@pytest.mark.filterwarnings(r"ignore:no generated call(?!.*\.(work|release_first)\b)")
 @pytest.mark.timeout(300)
-@pytest.mark.parametrize(("kind", "seed"), [(Coordination, 2), (WithWorkers, 1)])
+@pytest.mark.parametrize(("kind", "seed"), [(Coordination, 2), (WithWorkers, 0)])
 def test_generated_calls(kind: type[Coordination], seed: int) -> None:
     strategies = {"name": st.sampled_from(["a", "a/b"])}
     check(kind, seeds=[seed], strategies=strategies, invariant=invariant)

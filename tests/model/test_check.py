@@ -196,6 +196,22 @@ def test_an_invariant_fails_again_with_its_seed_and_holds_with_a_strategy() -> N
     check(Total, seeds=seeds, invariant=invariant, strategies={"add.amount": st.integers(0)})
 
 
+class Coded(Total):
+    @command(raises=(KeyError,))
+    def redeem(self, code: str) -> None:
+        if len(code) != 6:
+            raise KeyError(code)
+        self.value = 0
+
+
+@pytest.mark.long
+@pytest.mark.filterwarnings("error::UserWarning")
+def test_a_command_that_never_succeeds_is_reported() -> None:
+    with pytest.warns(UserWarning, match=r"no generated call of Coded\.redeem succ.*`strategies`"):
+        check(Coded, seeds=1)
+    check(Coded, seeds=1, strategies={"code": st.sampled_from(["a", "abcdef"])})
+
+
 @pytest.mark.long
 def test_a_seed_does_not_depend_on_earlier_seeds() -> None:
     assert check(Total, seeds=2)[1].digest == check(Total, seeds=[1])[0].digest

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import tempfile
+import warnings
 from collections.abc import Callable, Iterable
 from contextlib import closing
 from functools import partial
@@ -47,6 +48,7 @@ def check(
             check(Bank, seeds=100)
 
     docs/guide/testing-objects.md lists the checks. This function needs the extra `testing`.
+    It issues a UserWarning that names the commands of which no call succeeded.
 
     Args:
         seeds: the number of runs, or their seeds.
@@ -83,6 +85,16 @@ def check(
                 others = ", ..." if strategies or invariant else ""
                 repeat = f"check({definition.name}, seeds=[{seed}]{others})"
                 raise CheckFailed(_describe(finding, seed, repeat)) from finding.__cause__
+    if untested := [
+        m.label for n, m in definition.commands.items() if not specification.successes[n]
+    ]:
+        # No failure: a single seed can miss a command, and some commands need an earlier result.
+        warnings.warn(
+            f"no generated call of {', '.join(untested)} succeeded, so the code after the checks "
+            "of the arguments was not tested. Pass valid arguments with `strategies`, or use more "
+            "seeds",
+            stacklevel=2,
+        )
     return reports
 
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
@@ -110,6 +111,8 @@ class Specification:
         self.first_entry = replica.upgrade_entry()
         ReplicaInput("", self.first_entry, 0, EntryClocks(), is_from_leader=True).run(replica)
         self._initial = replica.snapshot()
+        #: The number of calls that did not raise, by the name of the method.
+        self.successes = Counter[str]()
 
     def restored(self, snapshot: bytes) -> QuietReplica:
         replica = QuietReplica(self.kind)
@@ -130,6 +133,7 @@ class Specification:
                 value = replica.undeclared or decoded(replica, request.name, result)
                 lines += [f"  | {step.call} -> {show(value)}", "  v", show(replica.state)]
                 _check_result(replica, step.call, value, before)
+                self.successes[request.name] += not isinstance(value, step.call.method.raises)
                 self._check_determinism(step, snapshots[-1], effects(replica, request.name, result))
                 snapshots.append(self._check_state(replica, f"after {step.call.method.label}"))
         except Finding as finding:
