@@ -6,8 +6,9 @@ from collections import Counter, OrderedDict, abc, defaultdict, deque
 from dataclasses import MISSING, fields, is_dataclass
 from datetime import date, datetime, time, timedelta
 from decimal import Decimal
-from enum import Enum
+from enum import Enum, EnumType
 from functools import cache
+from itertools import repeat
 from types import NoneType, UnionType
 from typing import (
     Annotated,
@@ -104,26 +105,39 @@ def is_immutable(value: Any) -> bool:
     return type(value) in SCALARS or isinstance(value, Enum)
 
 
-def wrong_containers(state: object) -> set[str]:
-    """Describe the containers in `state` whose type hint names another container."""
+def hint_violations(state: object) -> set[str]:
+    """Describe wrong containers, wrong values for enums, and undeclared attributes in `state`."""
     found, seen, hints_of = set[str](), set[int](), cache(get_type_hints)
     pending: list[tuple[Any, Any, str]] = [(state, Any, "")]
     while pending:
         value, hint, name = pending.pop()
         actual: type = type(value)
-        if actual in SCALARS or id(value) in seen:
-            continue
-        seen.add(id(value))
         if get_origin(hint) in (Union, UnionType) and get_args(hint)[1:] == (NoneType,):
             hint = get_args(hint)[0]
         kind, items = get_origin(hint) or hint, get_args(hint)
+        is_container = kind in (*CONTAINERS, *STATE_CONTAINERS) and actual not in SCALARS
+        is_checked = is_container or (isinstance(kind, EnumType) and value is not None)
+        if is_checked and not isinstance(value, kind):
+            found.add(f"`{name}` has a {actual.__name__} where its type hint has {kind.__name__}")
+            continue
+        if actual in SCALARS or id(value) in seen:
+            continue
+        seen.add(id(value))
         if names := field_names(actual):
             pending += [(getattr(value, n, None), hints_of(actual).get(n), n) for n in names]
-        elif kind in (*CONTAINERS, *STATE_CONTAINERS) and not isinstance(value, kind):
-            found.add(f"`{name}` has a {actual.__name__} where its type hint has {kind.__name__}")
-        elif items and kind in (dict, OrderedDict, list, deque):
-            values = value.values() if isinstance(value, dict) else value
-            pending += [(item, items[-1], name) for item in values]
+            # `__post_init__` and `cached_property` add attributes on purpose.
+            if value is not state and not hasattr(value, "__post_init__"):
+                found |= {
+                    f"`{actual.__name__}.{n}` is set, but is not a field"
+                    for n in getattr(value, "__dict__", ())
+                    if n not in names and n[:2] != "__" and not hasattr(actual, n)
+                }
+        elif is_container and items:
+            is_fixed = kind is tuple and items[-1] is not ...
+            hints = items if is_fixed else repeat(items[0])
+            pending += zip(value, hints, repeat(name), strict=False)
+            if isinstance(value, dict) and items[1:]:
+                pending += [(item, items[1], name) for item in value.values()]
     return found
 
 

@@ -23,7 +23,7 @@ from raftify.model.debug import (
 )
 from raftify.model.definition import ROOT, Schema, command_name
 from raftify.model.digest import digest_of
-from raftify.model.hints import wrong_containers
+from raftify.model.hints import hint_violations
 from raftify.model.replica import Replica
 from raftify.model.results import describe_error
 from raftify.model.stored_log import StoredLog
@@ -218,8 +218,8 @@ def _try_upgrade(old: Replica[Any], kind: Any, index: int) -> str | None:
         return str(error)
     except Exception as error:  # noqa: BLE001 - reported to the user
         return f"{step} raised {describe_error(error)}"
-    if wrong := wrong_containers(new.state) - wrong_containers(old.state):
-        return f"{min(wrong)}: convert it in a migration"
+    if wrong := hint_violations(new.state) - hint_violations(old.state):
+        return f"{min(wrong)}: correct it in a migration"
     if new.schema == old.schema:
         return None
     with closing(SecondProcess(kind, has_timeout=False)) as second:  # the state can be large

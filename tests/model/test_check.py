@@ -14,6 +14,7 @@ from dataclasses import dataclass, field
 from datetime import datetime, timedelta
 from decimal import Decimal
 from enum import Enum
+from functools import cached_property
 from pathlib import Path
 from typing import Annotated, Any, Literal
 from uuid import UUID, uuid4
@@ -26,6 +27,7 @@ from examples.children import TOP
 from raftify import Raft, State, command, context, query
 from raftify.client.session import Session
 from raftify.errors import ConfigError, NoLeader
+from raftify.model.hints import hint_violations
 from raftify.model.replica import Replica
 from raftify.sessions import SessionTable
 from raftify.subprocess_env import subprocess_environment
@@ -194,6 +196,57 @@ def test_an_invariant_fails_again_with_its_seed_and_holds_with_a_strategy() -> N
     seeds = [int(re.findall(r"Repeat seed (\d+)", text)[0])]
     assert failure(Total, seeds=seeds, invariant=invariant) == text
     check(Total, seeds=seeds, invariant=invariant, strategies={"add.amount": st.integers(0)})
+
+
+@dataclass
+class Paint:
+    color: Color | None = None
+    litres: float = 0
+
+    @cached_property
+    def label(self) -> str:
+        return "paint"
+
+
+@dataclass
+class Brush:
+    width: int = 1
+
+    def __post_init__(self) -> None:
+        self.area = self.width**2
+
+
+class Shop(State):
+    paints: dict[str, Paint] = field(default_factory=lambda: {"a": Paint()})
+    brush: Brush = field(default_factory=Brush)
+    pairs: set[tuple[int, Color]] = field(default_factory=set)
+    stock: dict[Color, tuple[Color, ...]] = field(default_factory=dict)
+
+    @command
+    def paint(self, attribute: str) -> None:
+        setattr(self.paints["a"], attribute, "red")
+
+
+@pytest.mark.long
+@pytest.mark.parametrize(
+    ("attribute", "message"),
+    [
+        ("color", "`color` has a str where its type hint has Color after Shop.paint"),
+        ("colour", "`Paint.colour` is set, but is not a field after Shop.paint"),
+    ],
+)
+def test_a_mistake_in_a_nested_dataclass_is_reported(attribute: str, message: str) -> None:
+    assert message in failure(Shop, seeds=1, strategies={"attribute": st.just(attribute)})
+
+
+def test_enums_are_checked_in_containers_without_false_alarms() -> None:
+    red = Color.RED
+    shop = Shop(pairs={(1, red)}, stock={red: (red, red)})
+    assert shop.paints["a"].label
+    assert not hint_violations(shop)
+    wrong: Any
+    for wrong in ({"pairs": {(1, 1)}}, {"stock": {1: ()}}, {"stock": {red: (red, 1)}}):
+        assert len(hint_violations(Shop(**wrong))) == 1
 
 
 class Coded(Total):

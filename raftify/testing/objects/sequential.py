@@ -22,6 +22,7 @@ from raftify.model.debug import (
     field_digests,
     result_digest,
 )
+from raftify.model.hints import hint_violations
 from raftify.model.methods import Method
 from raftify.model.replica import Replica
 from raftify.model.results import describe_error
@@ -162,6 +163,8 @@ class Specification:
             raise Finding("snapshot", f"a snapshot fails {when}: {error}") from error
         if parts := differences(field_digests(replica), field_digests(copy)):
             raise Finding("snapshot", f"a snapshot {when} does not restore {parts}")
+        if wrong := hint_violations(replica.state):
+            raise Finding("type hint", f"{min(wrong)} {when}")
         self._check_invariant(copy, when)
         return snapshot
 
