@@ -81,7 +81,7 @@ def _replay(arguments: argparse.Namespace, _decoders: Decoders) -> None:
     if arguments.until is None and log.undecided:
         print_warning(
             f"the log ends at index {index + log.undecided}, but the node has not stored yet "
-            f"whether the entries after {index} take effect"
+            f"whether the entries after {index} take effect. This is normal for a running node"
         )
     if comparison and comparison.has_problems:
         raise Rejected(f"{arguments.compare} cannot safely replace {arguments.state}")
@@ -98,7 +98,10 @@ def _lines(comparison: VersionComparison) -> Iterator[str]:
     if not difference:
         yield "results: equal"
     names = ", ".join(comparison.different_fields)
-    yield f"common fields: {f'different in {names}' if names else 'equal'}"
+    yield f"common fields: {f'different in {names}' if names else 'equal before the migration'}"
     yield f"upgrade to version {comparison.version}: {comparison.upgrade_error or 'succeeded'}"
+    if comparison.changed:
+        yield "the upgrade changes (the first places in each field):"
+        yield from (f"  {change}" for change in comparison.changed)
     if comparison.removed:
         yield f"the upgrade deletes: {', '.join(comparison.removed)}"

@@ -26,6 +26,7 @@ from raftify.model.digest import digest_of
 from raftify.model.hints import hint_violations
 from raftify.model.replica import Replica
 from raftify.model.results import describe_error
+from raftify.model.state_diff import ValueChange, changed_values
 from raftify.model.stored_log import StoredLog
 from raftify.node.state_machine_runner import StateMachineRunner
 from raftify.node.tasks import Executors
@@ -57,10 +58,11 @@ class VersionComparison:
     replay_error: str | None = None
     upgrade_error: str | None = None
     removed: list[str] = field(default_factory=list)
+    changed: list[ValueChange] = field(default_factory=list)
 
     @property
     def has_problems(self) -> bool:
-        return self != VersionComparison(self.version, removed=self.removed)
+        return self != VersionComparison(self.version, removed=self.removed, changed=self.changed)
 
 
 async def replay(
@@ -106,7 +108,9 @@ async def replay(
         comparison.replay_error = str(new.error)
     else:
         comparison.different_fields = _different_fields(old.replica, new.replica)
-        comparison.upgrade_error = _try_upgrade(old.replica, new_kind, until + 1)
+        comparison.upgrade_error = _try_upgrade(
+            old.replica, new_kind, until + 1, comparison.changed
+        )
         kept = new.replica.definition.schema.names()
         comparison.removed = sorted(old.replica.schema.names() - kept)
     return old.replica, comparison
@@ -203,11 +207,18 @@ def _different_fields(old: Replica[Any], new: Replica[Any]) -> list[str]:
     ]
 
 
-def _try_upgrade(old: Replica[Any], kind: Any, index: int) -> str | None:
-    """Start `kind` with a snapshot of `old`, and upgrade it as a leader. Return the problem."""
-    new, step = Replica(kind, _QUIET), "restoring a snapshot of the old class"
+def _try_upgrade(
+    old: Replica[Any], kind: Any, index: int, changed: list[ValueChange]
+) -> str | None:
+    """Start `kind` with a snapshot of `old`, and upgrade it as a leader. Return the problem.
+
+    The changes of the state are added to `changed`.
+    """
+    before, new = Replica(kind, _QUIET), Replica(kind, _QUIET)
+    step = "restoring a snapshot of the old class"
     try:
         new.restore(snapshot := old.snapshot())
+        before.restore(snapshot)
         step = "the snapshot of the new state"
         upgrade = ReplicaInput(
             "", new.upgrade_entry(), index, EntryClocks.of(old), is_from_leader=True
@@ -218,6 +229,7 @@ def _try_upgrade(old: Replica[Any], kind: Any, index: int) -> str | None:
         return str(error)
     except Exception as error:  # noqa: BLE001 - reported to the user
         return f"{step} raised {describe_error(error)}"
+    changed += changed_values(before.state, new.state)
     if wrong := hint_violations(new.state) - hint_violations(old.state):
         return f"{min(wrong)}: correct it in a migration"
     if new.schema == old.schema:

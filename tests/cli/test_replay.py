@@ -265,6 +265,7 @@ def test_new_fields_and_a_new_name_are_no_difference(
             "replay_error": None,
             "upgrade_error": None,
             "removed": [],
+            "changed": [{"place": "title", "old": "''", "new": "'d'"}],
         }
 
 
@@ -293,6 +294,23 @@ def test_removed_names_are_printed_and_old_failures_are_not(
     assert main(["replay", str(node.data), f"{__name__}:Notes", new]) == 0
     assert capsys.readouterr().out.endswith("succeeded\nthe upgrade deletes: title\n")
     assert not caplog.records
+
+
+class Wiping(Notes):
+    @migration(version=2)
+    def wipe(self) -> None:
+        self.notes.clear()
+
+
+@pytest.mark.long
+def test_the_changes_of_a_migration_are_printed(
+    node: Recorded, capsys: pytest.CaptureFixture[str]
+) -> None:
+    new = f"--compare={__name__}:Wiping"
+    assert main(["replay", str(node.data), f"{__name__}:Notes", new]) == 0
+    output = capsys.readouterr().out
+    assert "common fields: equal before the migration\n" in output
+    assert output.endswith("\n  notes: 6 items -> 0 items\n")
 
 
 class Status(Enum):
@@ -331,9 +349,9 @@ class WithoutEnum(State):
 def test_changed_types_need_a_migration() -> None:
     old = started(Lists)
     assert _different_fields(old, started(Deques)) == ["items"]
-    assert "objects of the class Status" in str(_try_upgrade(old, WithoutEnum, 9))
-    assert "has a list where its type hint has deque" in str(_try_upgrade(old, Deques, 9))
-    assert _try_upgrade(old, Converted, 9) is None
+    assert "objects of the class Status" in str(_try_upgrade(old, WithoutEnum, 9, []))
+    assert "has a list where its type hint has deque" in str(_try_upgrade(old, Deques, 9, []))
+    assert _try_upgrade(old, Converted, 9, []) is None
 
 
 def test_results_are_compared_by_value() -> None:
