@@ -249,6 +249,21 @@ def test_enums_are_checked_in_containers_without_false_alarms() -> None:
         assert len(hint_violations(Shop(**wrong))) == 1
 
 
+class Wide(State):
+    text: str = "x" * 300
+    counts: dict[str, int] = field(default_factory=lambda: {"a": 0})
+
+    @command
+    def add(self) -> None:
+        self.counts["a"] += 1
+
+
+@pytest.mark.long
+def test_the_changes_of_a_long_state_are_shown() -> None:
+    text = failure(Wide, seeds=1, invariant=lambda wide: wide.counts["a"] < 2)
+    assert re.findall("changed (.*)", text) == ["counts['a']: 0 -> 1", "counts['a']: 1 -> 2"]
+
+
 class Coded(Total):
     @command(raises=(KeyError,))
     def redeem(self, code: str) -> None:

@@ -6,6 +6,7 @@ from collections import Counter
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
+from itertools import pairwise
 from typing import Any, NamedTuple
 
 from msgspec import msgpack
@@ -27,7 +28,7 @@ from raftify.model.methods import Method
 from raftify.model.replica import Replica
 from raftify.model.results import describe_error
 from raftify.model.state import State
-from raftify.text import short_line
+from raftify.model.state_diff import changed_values, short_repr
 
 
 class Finding(Exception):
@@ -41,11 +42,7 @@ class Finding(Exception):
 
 
 def show(value: object) -> str:
-    if isinstance(value, Exception):
-        return f"raises {describe_error(value)}"
-    with suppress(Exception):  # for example, an int with too many digits
-        return short_line(repr(value), 200)
-    return type(value).__name__
+    return f"raises {describe_error(value)}" if isinstance(value, Exception) else short_repr(value)
 
 
 @dataclass(frozen=True)
@@ -124,7 +121,7 @@ class Specification:
         """Return the snapshots before the first step and after each step, or raise Finding."""
         replica, snapshots = self.restored(self._initial), [self._initial]
         self._second.restore(self._initial)
-        lines = [show(replica.state)]
+        calls = []
         try:
             self._check_invariant(self.restored(self._initial), "in the initial state")
             for step in steps:
@@ -132,13 +129,14 @@ class Specification:
                 with suppress(ReplicaFailure):  # `undeclared` has the cause
                     result = request.run(replica)
                 value = replica.undeclared or decoded(replica, request.name, result)
-                lines += [f"  | {step.call} -> {show(value)}", "  v", show(replica.state)]
+                calls.append(f"{step.call} -> {show(value)}")
                 _check_result(replica, step.call, value, before)
                 self.successes[request.name] += not isinstance(value, step.call.method.raises)
                 self._check_determinism(step, snapshots[-1], effects(replica, request.name, result))
                 snapshots.append(self._check_state(replica, f"after {step.call.method.label}"))
         except Finding as finding:
-            finding.calls = lines
+            states = [self.restored(snapshot).state for snapshot in snapshots[: len(calls)]]
+            finding.calls = _diagram([*states, replica.state], calls)
             raise
         return snapshots
 
@@ -175,6 +173,15 @@ class Specification:
             raise Finding("invariant", f"the invariant {show(error)} {when}") from error
         if holds is not None and not holds:
             raise Finding("invariant", f"the invariant is false {when}")
+
+
+def _diagram(states: list[State], calls: list[str]) -> list[str]:
+    lines = [show(states[0])]
+    for call, (old, new) in zip(calls, pairwise(states), strict=True):
+        lines += [f"  | {call}", "  v", show(new)]
+        if lines[-1].endswith("..."):
+            lines += [f"  changed {change}" for change in changed_values(old, new)]
+    return lines
 
 
 def _check_result(
