@@ -77,6 +77,8 @@ class AbstractStateMachine(ABC):
     #: True if the leader's own program proposed the entry that `apply` receives, with
     #: `raft.propose(raftify.sessions.LEADER_HEADER + data, term=term)`. Clients cannot do this.
     entry_is_from_leader: bool = False
+    #: Replaces the name of this class in error messages, for example if it wraps another class.
+    name_in_errors: str = ""
 
     @abstractmethod
     def apply(self, data: bytes) -> bytes | Awaitable[bytes]:
@@ -128,7 +130,8 @@ class AbstractStateMachine(ABC):
         This method is optional. The members compare their checksums once a minute, and detect
         replicas that have diverged because `apply` is not deterministic. No entry is applied during
         the call, so it should take a few milliseconds at most: for a large state, update the
-        checksum in `apply`.
+        checksum in `apply`. Raise NotImplementedError to omit this member from one comparison, for
+        example during an upgrade.
         """
         raise NotImplementedError(f"{type(self).__name__} has no digest method")
 

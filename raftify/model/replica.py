@@ -50,6 +50,7 @@ class Replica(StreamingStateMachine, Generic[S]):
 
     def __init__(self, kind: type[S], logger: logging.Logger | None = None) -> None:
         self.definition = definition_of(kind)
+        self.name_in_errors = self.definition.name
         self.changes = ChangeBuffer()
         #: Reads of this process, by the secret query that runs them.
         self.local_reads: dict[bytes, Callable[[], None]] = {}
@@ -278,15 +279,14 @@ class Replica(StreamingStateMachine, Generic[S]):
             method = self.definition.queries.get(name)
             if method is None:
                 return encode_failure(
-                    f"the node's version of {self.definition.name} has no query {name!r:.60}"
+                    f"the node's class {self.definition.name} has no query {name!r:.60}. The "
+                    "caller has another version of it, or another class: check the addresses"
                 )
             return self._run(method, method.decode_each(arguments), ())
 
     def digest(self) -> bytes:
         if not self.schema.includes(self.definition.schema):
-            raise ConfigError(
-                f"the cluster does not use this version of {self.definition.name} yet"
-            )
+            raise NotImplementedError("the cluster does not use this version of the class yet")
         return sample_digest(self.state, self.entry_index)
 
     # -- snapshots --------------------------------------------------------------------------

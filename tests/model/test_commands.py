@@ -53,8 +53,10 @@ async def test_mistakes_change_nothing(members: Members) -> None:
         (members.call(node, Bank.deposit, "ann", "5"), "argument `amount` of Bank.deposit"),
         (members.call(node, Bank.deposit, "ann", 1 << 64), "argument `amount`"),
         (members.call(node, Bank.deposit), "missing a required argument: 'account'"),
+        (members.call(node, Bank.deposit, "ann", timeout=3), r"with_options\(timeout="),
         (members.call(node, Bank.balance, "ann"), "use `read`"),
         (members.read(node, Bank.deposit, "ann"), "use `call`"),
+        (members.read(node, Bank.undecorated), "Bank.undecorated has no @query"),
         (members.read(node, lambda bank: bank.deposit("ann")), "directly on a replica"),
         (members.read(node, lambda bank: bank.accounts.keys()), "return a list"),
     ]:
@@ -91,7 +93,7 @@ async def test_a_member_with_another_state_stops(members: Members) -> None:
     *_, node = await members.roles()
     await members.call(node, Bank.deposit, "ann")
     await members.read(node, lambda bank: bank.accounts.update(ann=2))
-    with pytest.raises(StateDiverged):
+    with pytest.raises(StateDiverged, match=r"A read has changed the state.*debug=True.*with Node"):
         await asyncio.wait_for(node.outcome(), 5)
 
 
