@@ -12,7 +12,7 @@ from contextlib import contextmanager, suppress
 from dataclasses import MISSING, Field, dataclass, field, fields
 from datetime import UTC, datetime
 from random import Random
-from typing import Any, Final, Never, Protocol, TypeVar, dataclass_transform, overload
+from typing import Any, Final, Protocol, TypeVar, dataclass_transform, overload
 from weakref import WeakValueDictionary
 
 from raftify.errors import ConfigError
@@ -135,7 +135,7 @@ def query(method: Any = None, /, *, raises: tuple[type[Exception], ...] = ()) ->
     return _mark(Marker("query", method, raises))
 
 
-def migration(*invalid: Never, version: int = 0, removes: tuple[str, ...] = ()) -> Callable[[F], F]:
+def migration(*, version: int, removes: tuple[str, ...] = ()) -> Callable[[F], F]:
     """Mark a method without parameters that converts the state of the previous version.
 
     It runs once on each member, at the same log index, when all members have this version of the
@@ -146,8 +146,6 @@ def migration(*invalid: Never, version: int = 0, removes: tuple[str, ...] = ()) 
         removes: the fields and commands of the previous version that this class no longer has,
             such as "balance" or "Job.owner". Their data is lost, and this method cannot read it.
     """
-    if invalid:
-        raise ConfigError("@migration needs its version as a keyword: write @migration(version=2)")
     if type(version) is not int or version < 2:
         raise ConfigError(f"the version of a migration must be 2 or higher, not {version!r:.60}")
     if type(removes) is not tuple or not all(isinstance(name, str) for name in removes):

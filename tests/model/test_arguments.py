@@ -43,7 +43,6 @@ CALLS = [
     "command(bad)",
     "query(bad)",
     "command(raises=bad)(lambda self: 0)",
-    "migration(bad)",
     "migration(version=bad)",
     "migration(version=2, removes=bad)",
 ]
