@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 import os
+import sys
 import threading
 from collections.abc import Iterator
 
 import pytest
 from hypothesis import HealthCheck, settings
 
-from raftify.blocking import loop_thread
 from raftify.compiled import COMPILED_DIR_VARIABLE, is_compiled
 
 # These tests need external programs. They run only if the command line names their folder.
@@ -45,8 +45,10 @@ def _no_profile() -> None:
 def _stop_the_blocking_api() -> Iterator[None]:
     """End its thread. Later tests count threads, fork, and use gRPC on their own event loops."""
     yield
+    # An import would fail in `make mutants`, which copies only the core.
+    loop_thread = sys.modules.get("raftify.blocking.loop_thread")
     for thread in threading.enumerate():
-        if thread.name == loop_thread._LOOP_THREAD:
+        if loop_thread and thread.name == loop_thread._LOOP_THREAD:
             loop = loop_thread._PROCESS.loop()
             loop.call_soon_threadsafe(loop.stop)
             thread.join()
