@@ -89,7 +89,7 @@ class Cluster:
         expected = self.shell(state)
         output = self.shell(f"{before}\n{script(title, 0, **variables)}", code=1)
         assert reason in output
-        assert output.endswith(_STOPPED)
+        assert output.splitlines()[-1].startswith(_STOPPED.strip())
         assert self.shell(state) == expected
 
     def writing(self, *others: str) -> AbstractContextManager[None]:
@@ -143,6 +143,19 @@ def test_a_signal_is_not_reported_as_done(name: str) -> None:
     command = ["env", "--default-signal", "bash", "-c", script("Before each runbook") + block]
     result = subprocess.run(command, capture_output=True, text=True, check=False)
     assert (result.returncode, result.stdout, result.stderr) == (1, "", _STOPPED)
+
+
+def test_stopped_shows_the_failed_command_in_an_interactive_shell() -> None:
+    block = "check() { test $1 = a; }\n(set -eu; begin; for h in a b c; do check $h; done)\n"
+    result = subprocess.run(
+        ["env", "PS1=", "PS2=", "HISTFILE=", "bash", "--norc", "--noediting", "-i"],
+        input=f"exec 2>&1\n{script('Before each runbook')}{block}",
+        capture_output=True,
+        text=True,
+        check=False,
+        start_new_session=True,
+    )
+    assert result.stdout == f"{_STOPPED.strip()}. Failed: test $1 = a (h=b)\nexit\n"
 
 
 def test_change_settings(cluster: Cluster) -> None:
