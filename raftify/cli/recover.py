@@ -23,7 +23,7 @@ _EXPLANATION: Final = (
     "- Writes that only the lost nodes have stored are missing. If there are several survivors, "
     "continue with the one whose last entry has the highest term, then the highest index.\n"
     "- Entries after the commit index are kept. Some of them may never have been acknowledged.\n"
-    "- The other members must never start again."
+    "- The other members must never start again with their old data."
 )
 
 

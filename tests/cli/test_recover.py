@@ -104,6 +104,7 @@ def test_the_operator_must_confirm(
     out, err = capsys.readouterr()
     assert "Are all other members permanently stopped?" in err
     assert "2 at 127.0.0.1:7172, 3 at 127.0.0.1:7173" in " ".join(out.split())
+    assert "never start again with their old data" in " ".join(out.split())
     with LogReader.open(tmp_path) as log:
         if answer == "yes\n":
             assert code == EXIT_OK

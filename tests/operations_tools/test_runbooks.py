@@ -170,7 +170,8 @@ def test_dead_disk(cluster: Cluster) -> None:
     with cluster.writing():
         cluster.lose_disks("node1")
         cluster.shell("ssh node3 systemctl kill -s KILL raftify; ssh node3 shred $DATA/log.mdb")
-        cluster.refuses("Dead disk", "node2 is running", NODE="node1 node2")
+        cluster.refuses("Dead disk", "node2 is running. Is it", NODE="node1 node2")
+        cluster.refuses("Dead disk", "offline is unreachable", NODE="node1 offline")
         cluster.refuses("Dead disk", "node3 can have the only", "ssh node3 touch $DATA/CONFLICT")
         cluster.shell("ssh node3 rm $DATA/CONFLICT")
         cluster.refuses("Lost majority", "There is a leader", RAFTIFY_ADDRESS="node9:7171")
