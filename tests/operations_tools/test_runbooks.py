@@ -206,6 +206,9 @@ def test_expired_certificate(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) 
         assert "expired" in cluster.shell("! raftify-cli status --certs certs/shop")
         assert "expired" in cluster.shell("! raftify-cli status")
         cluster.refuses("Lost majority", "A majority has its data", "exec <<< yes")
+        nodes = " ".join(["offline", *cluster.nodes])
+        assert "Skipped: offline." in cluster.shell(script("Expired certificate", NODES=nodes), 1)
+        cluster.shell("healthy")
         cluster.shell(script("Expired certificate"))
 
 
