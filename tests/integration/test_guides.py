@@ -33,6 +33,7 @@ TESTED_ELSEWHERE = {
     "chaos.md",
     "blocking.md",
     "pysyncobj.md",
+    "recipes.md",
     "storage.md",
     "testing-objects.md",
 }

@@ -158,6 +158,11 @@ def test_stopped_shows_the_failed_command_in_an_interactive_shell() -> None:
     assert result.stdout == f"{_STOPPED.strip()}. Failed: test $1 = a (h=b)\nexit\n"
 
 
+def test_connect_a_program(cluster: Cluster) -> None:
+    (program,) = re.findall(r"```python\n(.*?)```", SECTIONS["Connect a program"], re.DOTALL)
+    cluster.shell(f"{script('Connect a program')}python << 'END'\n{program}END")
+
+
 def test_change_settings(cluster: Cluster) -> None:
     cluster.shell("echo HTTP=0.0.0.0:7181 | ssh node1 'cat > /etc/raftify/settings.env'")
     with cluster.writing():
