@@ -273,6 +273,10 @@ def test_move_to_new_machines(cluster: Cluster) -> None:
     with cluster.writing(*new):
         move = "Move to new machines"
         cluster.refuses(move, "from 5 to 1 members", TARGET="node6")
+        cluster.shell("ssh node2 systemctl kill -s KILL raftify")
+        cluster.refuses(move, "Start the node on node2. If the machine is dead")
+        cluster.shell(re.findall("run: (.*)", cluster.shell(script(move), code=1))[0])
+        cluster.nodes.remove("node2")
         fault = 'raftify-cli() { [[ $* != *remove*node3 ]] && command raftify-cli "$@"; }\n'
         cluster.shell(fault + script(move), code=1)
         assert "Remove: node3 node4 node5\n" in cluster.confirmed(move)
