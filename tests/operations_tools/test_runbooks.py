@@ -99,6 +99,11 @@ class Cluster:
         status = json.loads(self.shell("raftify-cli status --voters 5 --timeout 10 --json"))
         return {member["name"]: member["node_id"] for member in status["members"]}
 
+    def recoveries(self) -> int:
+        """Return the number of restores and recoveries that the term shows."""
+        status = json.loads(self.shell("raftify-cli status --timeout 10 --json"))
+        return int(status["members"][0]["term"]) // 10**9
+
     def lose_disks(self, *nodes: str) -> None:
         for node in nodes:
             self.site.machines[node].run(f"systemctl kill -s KILL raftify && {_NEW_DISK}")
@@ -236,6 +241,7 @@ def test_lost_majority(cluster: Cluster) -> None:
         assert "node4" not in cluster.shell("ssh node1 cat /etc/raftify/cluster.env")
         cluster.shell(script("Dead disk", NODE="node4"))
     assert cluster.voters()["node1"] == before["node1"]
+    assert int(cluster.shell("tail -1 restores.txt")) // 10**9 == cluster.recoveries() > 0
 
 
 def test_upgrade(cluster: Cluster) -> None:
@@ -261,10 +267,23 @@ def test_restore_a_backup(cluster: Cluster) -> None:
         cluster.refuses("Restore a backup", "must be a number", "exec <<< yes", EARLIER="one")
     cluster.site.acknowledged.write_text(saved)
     cluster.lose_disks(*cluster.nodes[:4])
+    cluster.shell("ssh node1 'cat /dev/zero > /var/lib/raftify/dump'", code=1)
+    cluster.refuses("Restore a backup", "Cannot restore on node1", "exec <<< yes")
+    cluster.lose_disks("node1")
     cluster.confirmed("Restore a backup")
     with cluster.writing():
-        cluster.refuses("Restore a backup", "increase EARLIER", "exec <<< yes")
         assert sorted(cluster.voters()) == cluster.nodes
+
+
+def test_a_second_restore_repeats_no_term(cluster: Cluster) -> None:
+    before = cluster.recoveries()
+    cluster.shell("raftify-cli backup monday.backup")
+    for count in (1, 2):
+        cluster.shell("rm -f restores.txt")  # only the machines have the term
+        cluster.confirmed("Restore a backup")
+        assert cluster.recoveries() == before + count
+    only_the_file = "NODES= BACKUP=monday.backup EARLIER={}; raise_earlier; echo $EARLIER"
+    assert [cluster.shell(only_the_file.format(n)) for n in (0, 5)] == ["2\n", "5\n"]
 
 
 def test_move_to_new_machines(cluster: Cluster) -> None:
