@@ -33,7 +33,6 @@ _SNAPSHOT_STEP: Final = 1 << 20
 REPORTS: Final = frozenset(
     {MessageType.APPEND_RESPONSE, MessageType.HEARTBEAT_RESPONSE, MessageType.REQUEST_VOTE_RESPONSE}
 )
-_REMEDY: Final = "free disk space or increase Config.lmdb_map_size"
 
 
 class StorageQuota:
@@ -56,6 +55,8 @@ class StorageQuota:
         #: The number of each Ready that is being written, and `_admitted` at that time.
         self._in_flight: deque[tuple[int, int]] = deque()
         self._is_full = False
+        #: True if `Config.lmdb_map_size` leaves less space than the disk.
+        self._is_limited_by_map = False
         #: The size of the last entry that did not fit, and when that was.
         self._wanted, self._refused_at = 0, float("-inf")
         #: True if the leader had sent that entry. This node then takes no later ones either.
@@ -98,6 +99,10 @@ class StorageQuota:
     def _is_short(self) -> bool:
         return self._is_full or self._measured < self._wanted
 
+    @property
+    def _remedy(self) -> str:
+        return "increase Config.lmdb_map_size" if self._is_limited_by_map else "free disk space"
+
     def usage(self) -> tuple[int, int]:
         """Return the size of the log and the space for entries, from the last measurement."""
         return self._space.log_bytes, max(self._measured, 0)
@@ -107,11 +112,15 @@ class StorageQuota:
         if not self._is_short:
             return ""
         space = self._space
-        limit = "" if space.max_log_bytes == UNLIMITED else f" of {space.max_log_bytes:,}"
+        cause = (
+            f"the log has {space.log_bytes:,} of {space.max_log_bytes:,} bytes"
+            if self._is_limited_by_map
+            else f"the disk has only {space.disk_free_bytes:,} free bytes for the log, the next "
+            "snapshot and a reserve"
+        )
         return (
-            "the storage quota is exceeded, so this node refuses writes of clients: the log has "
-            f"{space.log_bytes:,}{limit} bytes, and the disk has {space.disk_free_bytes:,} free "
-            f"bytes for the log, the next snapshot and a reserve. If this lasts, {_REMEDY}"
+            f"the storage quota is exceeded: {cause}. If this lasts, {self._remedy}. Writes "
+            "continue while a majority has space"
         )
 
     async def run(self, transfer: LeaderTransfer) -> None:
@@ -143,11 +152,9 @@ class StorageQuota:
         # An entry needs space in the log. It may also enlarge the state, which is on the disk twice
         # while one snapshot replaces another.
         disk = space.disk_free_bytes - reserve - snapshot.size_bytes - 2 * space.log_bytes
-        self._measured = min(
-            space.max_log_bytes - reserve - space.log_bytes,
-            (disk + space.reusable_bytes) // 3,
-            disk // 2,
-        )
+        on_disk = min((disk + space.reusable_bytes) // 3, disk // 2)
+        in_map = space.max_log_bytes - reserve - space.log_bytes
+        self._measured, self._is_limited_by_map = min(on_disk, in_map), in_map < on_disk
         # With a single limit, each small change of the free space could change the state.
         self._is_full = self._measured < reserve // (8 if self._is_full else 16)
         if self._has_refused_snapshot:
@@ -208,14 +215,23 @@ class StorageQuota:
             # A compaction cannot help an entry that is larger than the space of the whole log.
             if count == 1 and size <= self._measured + self._space.log_bytes:
                 self._refuse(size, is_proposal=True)
-            raise _exceeded({core.id})
+            raise self._exceeded({core.id}, self._remedy)
         # The reports of a quorum include all committed entries.
         size += core.uncommitted_size() + (log.last_index() - log.committed) * _ENTRY_OVERHEAD
         if size > min(self._reports.values(), default=UNLIMITED):
             active, fitting = self._peers_with(0), self._peers_with(size)
             has_quorum = core.tracker.has_quorum
             if has_quorum({core.id, *active}) and not has_quorum({core.id, *fitting}):
-                raise _exceeded(active - fitting)
+                # The reports do not contain the cause.
+                raise self._exceeded(active - fitting, "see the cause in `raftify-cli status`")
+
+    def _exceeded(self, node_ids: set[int], remedy: str) -> QuotaExceeded:
+        address_of = self._context.state.membership.address_of
+        nodes = ", ".join(f"node {i} at {address_of(i)}" for i in sorted(node_ids))
+        return QuotaExceeded(
+            f"the proposal exceeds the storage quota of {nodes}; nothing was appended. Retry "
+            f"later: a snapshot may free space. If this lasts, use smaller entries, or {remedy}"
+        )
 
     def admit(self, size: int, count: int) -> None:
         """Record that `count` entries with this total size were appended."""
@@ -288,11 +304,3 @@ class _LimitedSink:
             self._allowed = min(self._check_disk(len(data)), _SNAPSHOT_STEP)
         self._allowed -= len(data)
         return self._sink.write(data)
-
-
-def _exceeded(node_ids: set[int]) -> QuotaExceeded:
-    nodes = ", ".join(f"node {i}" for i in sorted(node_ids))
-    return QuotaExceeded(
-        f"the proposal exceeds the storage quota of {nodes}; nothing was appended. Retry later: a "
-        f"snapshot may free space. If this lasts, use smaller entries, {_REMEDY}"
-    )

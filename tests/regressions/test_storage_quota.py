@@ -77,8 +77,9 @@ async def test_a_full_cluster_rejects_only_proposals(
     one, two, three = await start(cluster, *sizes)
     written = await burst(one) + await burst(two)
     await cluster.until(lambda: is_reported(two) and is_reported(three))
+    remedy = "free disk space" if sizes[0] == SMALL else "see the cause in `raftify-cli status`"
     async with cluster.client() as client:
-        with pytest.raises(QuotaExceeded, match=r"quota of node .* free disk space"):
+        with pytest.raises(QuotaExceeded, match=rf"quota of node \d at \S+:\d.* or {remedy}$"):
             await client.propose(ENTRY)
         for node in (one, two, three):
             node.crash()
@@ -93,6 +94,21 @@ async def test_a_full_cluster_rejects_only_proposals(
     one.storage.size_bytes = two.storage.size_bytes = LARGE
     await cluster.until(lambda: not is_reported(one) and not is_reported(two))
     await write(cluster, [ENTRY])
+
+
+@pytest.mark.parametrize("limit", ["disk", "map"])
+@simulated(0, snapshot_entries=0, snapshot_bytes=0)
+async def test_the_messages_name_only_the_cause(cluster: SimulatedCluster, limit: str) -> None:
+    cluster.config = replace(cluster.config, lmdb_map_size=SMALL if limit == "map" else LARGE)
+    [node] = await start(cluster, SMALL if limit == "disk" else LARGE)
+    await burst(node)
+    await cluster.until(lambda: is_reported(node))
+    with pytest.raises(QuotaExceeded) as error:
+        await node.raft.propose(ENTRY)
+    problems = str(node.raft.metrics().problems)
+    assert "Writes continue while a majority has space" in problems
+    for text in (problems, str(error.value)):
+        assert [word for word in ("disk", "map") if word in text] == [limit]
 
 
 @pytest.mark.parametrize("limit", ["disk", "map"])
