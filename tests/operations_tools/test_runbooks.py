@@ -89,7 +89,7 @@ class Cluster:
         expected = self.shell(state)
         output = self.shell(f"{before}\n{script(title, 0, **variables)}", code=1)
         assert reason in output
-        assert output.endswith(_STOPPED)
+        assert output.splitlines()[-1].startswith(_STOPPED.strip())
         assert self.shell(state) == expected
 
     def writing(self, *others: str) -> AbstractContextManager[None]:
@@ -98,6 +98,11 @@ class Cluster:
     def voters(self) -> dict[str, int]:
         status = json.loads(self.shell("raftify-cli status --voters 5 --timeout 10 --json"))
         return {member["name"]: member["node_id"] for member in status["members"]}
+
+    def recoveries(self) -> int:
+        """Return the number of restores and recoveries that the term shows."""
+        status = json.loads(self.shell("raftify-cli status --timeout 10 --json"))
+        return int(status["members"][0]["term"]) // 10**9
 
     def lose_disks(self, *nodes: str) -> None:
         for node in nodes:
@@ -145,6 +150,24 @@ def test_a_signal_is_not_reported_as_done(name: str) -> None:
     assert (result.returncode, result.stdout, result.stderr) == (1, "", _STOPPED)
 
 
+def test_stopped_shows_the_failed_command_in_an_interactive_shell() -> None:
+    block = "check() { test $1 = a; }\n(set -eu; begin; for h in a b c; do check $h; done)\n"
+    result = subprocess.run(
+        ["env", "PS1=", "PS2=", "HISTFILE=", "bash", "--norc", "--noediting", "-i"],
+        input=f"exec 2>&1\n{script('Before each runbook')}{block}",
+        capture_output=True,
+        text=True,
+        check=False,
+        start_new_session=True,
+    )
+    assert result.stdout == f"{_STOPPED.strip()}. Failed: test $1 = a (h=b)\nexit\n"
+
+
+def test_connect_a_program(cluster: Cluster) -> None:
+    (program,) = re.findall(r"```python\n(.*?)```", SECTIONS["Connect a program"], re.DOTALL)
+    cluster.shell(f"{script('Connect a program')}python << 'END'\n{program}END")
+
+
 def test_change_settings(cluster: Cluster) -> None:
     cluster.shell("echo HTTP=0.0.0.0:7181 | ssh node1 'cat > /etc/raftify/settings.env'")
     with cluster.writing():
@@ -157,7 +180,9 @@ def test_dead_disk(cluster: Cluster) -> None:
     with cluster.writing():
         cluster.lose_disks("node1")
         cluster.shell("ssh node3 systemctl kill -s KILL raftify; ssh node3 shred $DATA/log.mdb")
-        cluster.refuses("Dead disk", "node2 is running", NODE="node1 node2")
+        cluster.refuses("Dead disk", "node2 is running. Is it", NODE="node1 node2")
+        cluster.refuses("Dead disk", "offline is unreachable", NODE="node1 offline")
+        assert "run: set_aside node3" in cluster.shell("last_entry node3", code=1)
         cluster.refuses("Dead disk", "node3 can have the only", "ssh node3 touch $DATA/CONFLICT")
         cluster.shell("ssh node3 rm $DATA/CONFLICT")
         cluster.refuses("Lost majority", "There is a leader", RAFTIFY_ADDRESS="node9:7171")
@@ -189,9 +214,14 @@ def test_expired_certificate(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) 
         cluster.shell("for h in $NODES; do send_certs $h; done; raftify-cli status || true")
         wait_until(lambda: time.time() > expiry, "the certificates expire")
         cluster.shell("for h in node1 node2 node3; do ssh $h systemctl restart raftify; done")
-        assert "expired" in cluster.shell("! raftify-cli status --certs certs/shop")
-        assert "expired" in cluster.shell("! raftify-cli status")
+        output = cluster.shell("! raftify-cli status --certs certs/shop")
+        assert re.search("is not valid for ca_cert .*: certificate has expired", output)
+        output = cluster.shell("! raftify-cli status")
+        assert re.search("tls: the verification of cert .* failed: certificate has expired", output)
         cluster.refuses("Lost majority", "A majority has its data", "exec <<< yes")
+        nodes = " ".join(["offline", *cluster.nodes])
+        assert "Skipped: offline." in cluster.shell(script("Expired certificate", NODES=nodes), 1)
+        cluster.shell("healthy")
         cluster.shell(script("Expired certificate"))
 
 
@@ -211,6 +241,7 @@ def test_lost_majority(cluster: Cluster) -> None:
         assert "node4" not in cluster.shell("ssh node1 cat /etc/raftify/cluster.env")
         cluster.shell(script("Dead disk", NODE="node4"))
     assert cluster.voters()["node1"] == before["node1"]
+    assert int(cluster.shell("tail -1 restores.txt")) // 10**9 == cluster.recoveries() > 0
 
 
 def test_upgrade(cluster: Cluster) -> None:
@@ -236,10 +267,23 @@ def test_restore_a_backup(cluster: Cluster) -> None:
         cluster.refuses("Restore a backup", "must be a number", "exec <<< yes", EARLIER="one")
     cluster.site.acknowledged.write_text(saved)
     cluster.lose_disks(*cluster.nodes[:4])
+    cluster.shell("ssh node1 'cat /dev/zero > /var/lib/raftify/dump'", code=1)
+    cluster.refuses("Restore a backup", "Cannot restore on node1", "exec <<< yes")
+    cluster.lose_disks("node1")
     cluster.confirmed("Restore a backup")
     with cluster.writing():
-        cluster.refuses("Restore a backup", "increase EARLIER", "exec <<< yes")
         assert sorted(cluster.voters()) == cluster.nodes
+
+
+def test_a_second_restore_repeats_no_term(cluster: Cluster) -> None:
+    before = cluster.recoveries()
+    cluster.shell("raftify-cli backup monday.backup")
+    for count in (1, 2):
+        cluster.shell("rm -f restores.txt")  # only the machines have the term
+        cluster.confirmed("Restore a backup")
+        assert cluster.recoveries() == before + count
+    only_the_file = "NODES= BACKUP=monday.backup EARLIER={}; raise_earlier; echo $EARLIER"
+    assert [cluster.shell(only_the_file.format(n)) for n in (0, 5)] == ["2\n", "5\n"]
 
 
 def test_move_to_new_machines(cluster: Cluster) -> None:
@@ -248,6 +292,10 @@ def test_move_to_new_machines(cluster: Cluster) -> None:
     with cluster.writing(*new):
         move = "Move to new machines"
         cluster.refuses(move, "from 5 to 1 members", TARGET="node6")
+        cluster.shell("ssh node2 systemctl kill -s KILL raftify")
+        cluster.refuses(move, "Start the node on node2. If the machine is dead")
+        cluster.shell(re.findall("run: (.*)", cluster.shell(script(move), code=1))[0])
+        cluster.nodes.remove("node2")
         fault = 'raftify-cli() { [[ $* != *remove*node3 ]] && command raftify-cli "$@"; }\n'
         cluster.shell(fault + script(move), code=1)
         assert "Remove: node3 node4 node5\n" in cluster.confirmed(move)
