@@ -76,7 +76,7 @@ class ClusterFinder:
     - The node is new, and so are all others: they create a cluster (`_create_or_wait`).
     - Otherwise it waits, and logs the reason.
 
-    Independently of this, `_fence` looks for other clusters that contain this machine.
+    Independently of this, `_fence` looks for predecessors and other clusters with this machine.
 
     `on_failed(error)` is called if the node must stop.
     """
@@ -118,7 +118,7 @@ class ClusterFinder:
         self._join_at = 0.0
         self._conflict_since: float | None = None
         self._has_warned = False
-        #: The UIDs of other clusters that were reported because they contain this machine.
+        #: The UIDs of other clusters that were reported, but do not stop this node from leading.
         self._reported_clusters: set[str] = set()
         self._has_found_cluster = False
         self._task: asyncio.Task[None] | None = None
@@ -420,7 +420,12 @@ class ClusterFinder:
             p.address for p in voters if p.node_id not in present and p.address not in answers
         ]
         needed = len(voters) // 2 + 1
-        if voters and len(voters) - len(empty) < needed:
+        if self._state.rival_uid not in ("", _UNKNOWN):
+            self._wait_for(
+                "an operator: it does not lead because of another cluster with the same name",
+                needs_operator=True,
+            )
+        elif voters and len(voters) - len(empty) < needed:
             self._wait_for(
                 f"a majority that is lost: the disks of {', '.join(empty)} are empty, and {needed} "
                 f"of {len(voters)} voters are needed. If the original disks cannot be attached "
@@ -572,7 +577,7 @@ class ClusterFinder:
         """Stop leading while another cluster, to which this machine belongs, has as many nodes.
 
         This happens if a node lost its disk while all other members were down, and created a new
-        cluster. Clients would write to both.
+        cluster, or if the old members still run after a recovery. Clients would write to both.
         """
         state, own_uid = self._state, self._state.cluster_uid
         has_work = answers or state.rival_uid or self._reported_clusters
@@ -583,11 +588,13 @@ class ClusterFinder:
         nodes = {own_uid: {self.discovery.process_id}}
         claiming: set[str] = set()
         stores = {_store(peer) for peer in state.membership.peers.values()}
+        predecessors = state.membership.predecessor_uids
         for answer in answers.values():
-            # A new node may belong to this cluster, and need this node as the leader.
-            uid = own_uid if _store(answer.node) in stores else answer.membership.cluster_uid
+            uid, peers = answer.membership.cluster_uid, answer.membership.peers.values()
+            if uid not in predecessors and _store(answer.node) in stores:
+                uid = own_uid  # a new node may belong to this cluster, and need this leader
             nodes.setdefault(uid, set()).add(answer.process_id)
-            if uid != own_uid and any(map(self._is_same_machine, answer.membership.peers.values())):
+            if uid in predecessors or (uid != own_uid and any(map(self._is_same_machine, peers))):
                 claiming.add(uid)
         supporters = len(nodes[own_uid])
         if state.is_leader:
@@ -597,27 +604,15 @@ class ClusterFinder:
         rival = next((uid for uid in credible if len(nodes[uid]) >= supporters), "")
         reported, self._reported_clusters = self._reported_clusters, claiming - {rival}
         for uid in sorted(self._reported_clusters - reported):
-            addresses = [a for a, x in answers.items() if x.membership.cluster_uid == uid]
-            self._logger.error(
-                "another cluster with the same name (%s) also contains this machine, but fewer "
-                "nodes answer for it at known addresses: stop its nodes at %s",
-                uid, ", ".join(sorted(addresses)),
-            )  # fmt: skip
+            self._report(uid, answers, is_rival=False)
         if not rival and state.rival_uid == _UNKNOWN:
             if asyncio.get_running_loop().time() - self._started_at >= _LISTEN_BEFORE_LEADING:
                 state.rival_uid = ""
                 self._raft_loop.campaign_when_idle()
             return
         if rival and rival != state.rival_uid:
-            self._logger.error(
-                "this machine also belongs to another cluster with the same name (%s, %d nodes "
-                "answer): node %d does not lead and accepts no writes. If its data directory was "
-                "missing at the last start, stop it and start it with the old directory; or stop "
-                "the nodes of the other cluster",
-                rival, len(nodes[rival]), state.node_id,
-            )  # fmt: skip
+            self._report(rival, answers, is_rival=True)
         elif state.rival_uid and not rival:
-            predecessors = state.membership.predecessor_uids
             is_alone = state.membership.conf_state.voters == (state.node_id,)
             if is_alone and state.rival_uid not in predecessors:
                 return  # The other cluster is only down, and its clients may come back.
@@ -625,6 +620,25 @@ class ClusterFinder:
         state.rival_uid = rival
         if rival and state.is_leader:
             self._context.queue.put_call(self._context.raw.step_down)
+
+    def _report(self, uid: str, answers: Mapping[str, DiscoveryAnswer], *, is_rival: bool) -> None:
+        where = ", ".join(sorted(a for a, x in answers.items() if x.membership.cluster_uid == uid))
+        effect = f"node {self._state.node_id} does not lead and accepts no writes"
+        if uid in self._state.membership.predecessor_uids:
+            text = f"this cluster was recovered, but old members still run at {where}: stop them"
+            text += f". Until then, {effect}" if is_rival else ""
+        elif is_rival:
+            text = (
+                f"this machine also belongs to another cluster with the same name ({uid}, at "
+                f"{where}): {effect}. If its data directory was missing at the last start, stop it "
+                "and start it with the old directory; or stop the nodes of the other cluster"
+            )
+        else:
+            text = (
+                f"another cluster with the same name ({uid}) also contains this machine, but fewer "
+                f"nodes answer for it at known addresses: stop its nodes at {where}"
+            )
+        self._logger.error("%s", text)
 
     def _credible_clusters(self, answers: Mapping[str, DiscoveryAnswer]) -> set[str]:
         """Return the UIDs of the clusters that can stop this node from leading.

@@ -92,8 +92,8 @@ class NodeState:
         self.expects_proof = False
         #: What a node without a leader waits for, for messages to the user.
         self.waiting_for = ""
-        #: The UID of another cluster to which this machine belongs. While it is set, the node does
-        #: not lead.
+        #: The UID of another cluster to which this machine belongs, or of a predecessor that still
+        #: runs. While it is set, the node does not lead.
         self.rival_uid = ""
         self.role = Role.FOLLOWER
         self.term = 0

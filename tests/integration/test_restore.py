@@ -14,7 +14,7 @@ import pytest
 from examples.sqlite_counters import SqliteCounters
 from raftify import Config, Raft, TlsConfig, connect
 from raftify.core.types import ConfChangeSingle, ConfChangeTransition, ConfChangeType, ConfChangeV2
-from raftify.errors import PeerRejected, SessionExpired
+from raftify.errors import DeadlineExceeded, PeerRejected, SessionExpired
 from raftify.peers import Peer
 from raftify.records import encode_peers
 from raftify.sessions import OPEN_ENTRY, REQUEST, SESSION_PREFIX
@@ -194,12 +194,19 @@ async def test_a_drill_with_the_production_list(machines: Machines) -> None:
     await machines.run("backup", machines.addresses[0], machines.file)
     await machines.restore("drill", address)
     drill = await machines.start("drill", address)
-    assert await drill.propose(b"a", timeout=30) == b"2"
+    with pytest.raises(DeadlineExceeded, match="another cluster with the same name"):
+        await drill.ready(timeout=5)
     await production.pop(0).quit()  # a machine that loses its disk must not join the drill
     production.append(await machines.start("replaced", machines.addresses[0]))
     await production[2].ready(timeout=60)
     assert [await node.propose(b"a") for node in production] == [b"2", b"3", b"4"]
     assert len(drill.metrics().membership.peers) == 1
+
+    await drill.quit()
+    machines.addresses = [address]  # as the guide says
+    drill = await machines.start("drill", address)
+    assert await drill.propose(b"a", timeout=30) == b"2"
+    assert await production[0].propose(b"a") == b"5"
 
 
 async def test_old_members_stop_after_a_restore(machines: Machines) -> None:

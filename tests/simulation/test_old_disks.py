@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import logging
 
 import pytest
 
@@ -16,6 +17,7 @@ from tests.simulation.lifecycle import (
     add_machines,
     can_write,
     ready,
+    set_known,
     start,
     voters,
 )
@@ -101,11 +103,11 @@ def test_no_acknowledged_write_is_lost_with_an_old_disk() -> None:
     simulate(scenario, machine=Journal)
 
 
-def recover(machine: Machine) -> None:
+def recover(machine: Machine, address: str = "") -> None:
     """Run `raftify-cli recover` on the disk of a stopped machine."""
     storage = machine.storage.open()
     assert isinstance(storage, RecordStorage)
-    storage.recover()
+    storage.recover(address)
     storage.close()
 
 
@@ -172,6 +174,76 @@ def test_a_copy_that_was_recovered_elsewhere_changes_nothing(claims_address: boo
         assert all(machine.running for machine in (a, b, c))
         assert await can_write(a)
         assert voters(a) == {"n1", "n2", "n3"}
+
+    simulate(scenario, machine=Journal)
+
+
+@pytest.mark.parametrize("name", ["", "A"])
+def test_a_node_recovered_at_a_new_address_waits_until_the_old_members_stop(
+    name: str, caplog: pytest.LogCaptureFixture
+) -> None:
+    async def scenario(cluster: SimulatedCluster[Journal]) -> None:
+        a, b, c = machines = add_machines(cluster)
+        set_known([a], machines, name=name)
+        await start(a, b, c)
+        a.crash()
+        a.address = "n1:7001"
+        recover(a, a.address)
+        set_known([a], machines, name=name)
+        a.start()
+        with pytest.raises(DeadlineExceeded, match="another cluster with the same name"):
+            await a.raft.ready(timeout=20)
+        assert "old members still run at n" in caplog.text
+        assert not await can_write(a)
+        assert await can_write(b)
+        b.crash()
+        assert not await can_write(a, timeout=20)
+        c.crash()
+        await ready(a)
+        assert await can_write(a)
+
+    simulate(scenario, machine=Journal, logger=logging.getLogger("tests.start"))
+
+
+def test_fewer_old_members_are_only_reported(caplog: pytest.LogCaptureFixture) -> None:
+    async def scenario(cluster: SimulatedCluster[Journal]) -> None:
+        a, b, c = machines = add_machines(cluster)
+        await start(a, b, c)
+        for machine in machines:
+            machine.crash()
+        a.address = "n1:7001"
+        recover(a, a.address)
+        b.address = "n2:7001"
+        b.storage.wipe()
+        set_known([a, b], machines)
+        await start(a, b)
+        c.start()
+        await cluster.until(lambda: "old members still run at n3:7000" in caplog.text)
+        assert await can_write(a)
+
+    simulate(scenario, machine=Journal, logger=logging.getLogger("tests.start"))
+
+
+@pytest.mark.parametrize("production", ["A", "ABC"])
+@pytest.mark.parametrize("is_drill", [False, True])
+def test_a_recovered_copy_accepts_writes_only_without_the_production_list(
+    production: str, is_drill: bool
+) -> None:
+    """The restore drill of docs/guide/backup.md has only its own address as `cluster`."""
+
+    async def scenario(cluster: SimulatedCluster[Journal]) -> None:
+        *members, test = add_machines(cluster, production + "T", known=production)
+        await start(*members)
+        await members[0].stop()
+        test.storage.restore(members[0].storage.backup())
+        await start(members[0])
+        recover(test, test.address)
+        set_known([test], [test] if is_drill else members)
+        test.start()
+        await asyncio.sleep(20)
+        assert await can_write(test) == is_drill
+        for member in members:
+            assert await can_write(member)
 
     simulate(scenario, machine=Journal)
 
