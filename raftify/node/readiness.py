@@ -3,15 +3,16 @@
 from __future__ import annotations
 
 import asyncio
+import json
 from contextlib import suppress
 from typing import Final
 
-from raftify.errors import Overloaded, RaftifyError
+from raftify.errors import MalformedMessage, Overloaded, RaftifyError
 from raftify.node.context import NodeContext
 from raftify.node.leader_client import LeaderClient
 from raftify.node.metrics import MetricsCollector
 from raftify.node.state import RunningState
-from raftify.transport.interface import Health
+from raftify.transport.interface import Health, NodeApi
 
 #: Election timeouts without a message after which the leader, or its quorum, counts as lost.
 _MAX_SILENCE: Final = 2
@@ -102,14 +103,20 @@ class Readiness:
                 await asyncio.sleep(self._election_timeout)
 
     async def _read_index(self) -> int:
-        try:
-            return await self._leader.call(
-                lambda leader, remaining: leader.read_index(timeout=remaining),
-                timeout=_MAX_SILENCE * self._election_timeout,
-                what="the health check",
-                repeatable=True,
-            )
-        except Overloaded:
-            if not self._is_confirmed():
-                raise
-            return self._state.committed  # an overload must not make all nodes unready together
+        return await self._leader.call(
+            _commit_index,
+            timeout=_MAX_SILENCE * self._election_timeout,
+            what="the health check",
+            repeatable=True,
+        )
+
+
+async def _commit_index(leader: NodeApi, timeout: float) -> int:
+    """Return a read index, or the unconfirmed commit index of a leader with too many reads."""
+    with suppress(Overloaded):  # an overload must not make all nodes unready together
+        return await leader.read_index(timeout=timeout)
+    report = await leader.debug_node(timeout=timeout)
+    try:
+        return int(json.loads(report)["committed"])
+    except (ValueError, LookupError, TypeError) as error:
+        raise MalformedMessage("the leader has not reported its commit index") from error

@@ -81,6 +81,28 @@ def test_an_overloaded_leader_makes_no_node_unready(monkeypatch: pytest.MonkeyPa
     simulate(scenario, machine=Counter, seed=1)
 
 
+def test_an_overloaded_leader_does_not_keep_a_node_ready_that_gets_no_entries(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    """As a follower that waits for a snapshot, it receives only heartbeats."""
+
+    async def refuse(*, timeout: float) -> int:
+        raise Overloaded("too many requests")
+
+    async def scenario(cluster: SimulatedCluster[Counter]) -> None:
+        leader, follower, learner = await start(cluster)
+        monkeypatch.setattr(leader.runtime.api, "read_index", refuse)
+        progress = leader.runtime.context.raw.raft.tracker.progress[follower.id]
+        progress.become_snapshot(10**6)
+        await leader.raft.propose(b"x")
+        await asyncio.sleep(7)
+        assert follower.runtime.state.applied < leader.runtime.state.applied
+        assert [*map(bool, await health(follower))] == [False, False, True]
+        assert await health(leader) == await health(learner) == HEALTHY
+
+    simulate(scenario, machine=Counter, seed=1)
+
+
 def test_latencies_are_measured_by_batch_and_only_after_a_debug_call() -> None:
     async def scenario(cluster: SimulatedCluster[Counter]) -> None:
         await cluster.start(1)
