@@ -25,7 +25,7 @@ from raftify.cli.options import (
     log_index,
     positive_seconds,
 )
-from raftify.cli.output import format_bytes, print_result, print_warning
+from raftify.cli.output import discard_output, format_bytes, print_result, print_warning
 from raftify.cli.progress import ProgressReport
 from raftify.errors import (
     CallNotImplemented,
@@ -40,7 +40,13 @@ from raftify.errors import (
 from raftify.node.restore import restore_backup
 from raftify.peers import Address
 from raftify.storage.backend import from_os_error, make_directories, sync_directory
-from raftify.storage.backup_file import BackupHeader, VerifiedBackup, find_header, read_backup
+from raftify.storage.backup_file import (
+    BackupHeader,
+    VerifiedBackup,
+    find_complete_header,
+    find_header,
+    read_backup,
+)
 from raftify.transport.interface import NodeApi
 from raftify.transport.remote_node import GrpcRemoteNode
 
@@ -114,6 +120,11 @@ def _backup(arguments: argparse.Namespace, _decoders: Decoders) -> None:
     except asyncio.CancelledError:
         if not arguments.every:
             raise Rejected("the backup was stopped before it was complete") from None
+    except BrokenPipeError:
+        if not arguments.every:
+            raise
+        discard_output()
+        raise Rejected("the schedule has ended, because its output was closed") from None
 
 
 async def _run_backups(arguments: argparse.Namespace) -> None:
@@ -208,23 +219,40 @@ async def _save(arguments: argparse.Namespace) -> None:
         _check_replaces(backup.header, path)
         partial.replace(path)
         sync_directory(directory)
-        if arguments.keep:
-            _delete_old(path, prefix, arguments.keep)
+    if arguments.keep:
+        _delete_old(path, prefix, arguments.keep)
     _print_backup(f"Saved {path}", path, backup, raw=arguments.raw)
     sys.stdout.flush()
 
 
-def _delete_old(newest: Path, prefix: str, keep: int) -> None:
-    """Delete older backups of the same cluster. The index decides, because clocks can be wrong."""
-    others = [
-        (header.last_index, path)
-        for path in newest.parent.iterdir()
-        if path != newest
-        and re.fullmatch(prefix + _NAME_PATTERN, path.name)
-        and (header := find_header(path))
-    ]
-    for _, path in sorted(others, reverse=True)[keep - 1 :]:
-        path.unlink(missing_ok=True)
+def _delete_old(saved: Path, prefix: str, keep: int) -> None:
+    """Delete older backups of the same cluster. The index decides, because clocks can be wrong.
+
+    All processes use the same order, so two schedules never delete the newest backup.
+    """
+    backups = []
+    for path in saved.parent.glob(prefix + "*"):
+        if re.fullmatch(prefix + _NAME_PATTERN, path.name):
+            with _skip_on_error(path):
+                modified = path.stat().st_mtime_ns
+                if header := find_complete_header(path):
+                    backups.append((header.last_index, modified, path))
+                else:
+                    print_warning(f"--keep ignores {path}: it is not a complete backup")
+    for *_, path in sorted(backups, reverse=True)[keep:]:
+        if path != saved:
+            with _skip_on_error(path):
+                path.unlink()
+
+
+@contextmanager
+def _skip_on_error(path: Path) -> Iterator[None]:
+    """An old file must not fail the backup: a schedule would repeat it until the disk is full."""
+    try:
+        with suppress(FileNotFoundError):  # another schedule has deleted it
+            yield
+    except OSError as error:
+        print_warning(f"--keep ignores {path}: {error.strerror}")
 
 
 async def _download_from_any(

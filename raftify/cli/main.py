@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import argparse
 import io
-import os
 import sys
 from collections.abc import Sequence
 from contextlib import suppress
@@ -16,6 +15,7 @@ from raftify.cli.completion import add_completion
 from raftify.cli.describe import add_describe
 from raftify.cli.format import Decoders, MachineDecoder
 from raftify.cli.options import EPILOG
+from raftify.cli.output import discard_output
 from raftify.cli.profile import ProfileParser
 from raftify.cli.recover import add_recover
 from raftify.cli.replay import add_replay
@@ -81,9 +81,7 @@ def main(
         is_unknown = arguments.changes and isinstance(error, OutcomeUnknown)
         return _fail(prog, error, EXIT_FAILED, _OUTCOME_UNKNOWN if is_unknown else "")
     except BrokenPipeError:
-        # The reader, for example `head`, has closed the pipe. Discard the rest of the buffer, or
-        # Python prints an error at exit.
-        os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())
+        discard_output()  # the reader, for example `head`, has closed the pipe
     except OSError as error:
         return _fail(prog, error, EXIT_USAGE)
     except KeyboardInterrupt:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import os
 import sys
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Any, cast
@@ -37,6 +38,11 @@ def make_console() -> Console:
     return PipedConsole(
         file=sys.stdout, markup=False, highlight=False, emoji=False, soft_wrap=False
     )
+
+
+def discard_output() -> None:
+    """Discard standard output after a BrokenPipeError, or Python prints an error at exit."""
+    os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())
 
 
 def print_warning(text: str) -> None:

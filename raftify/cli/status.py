@@ -130,12 +130,12 @@ async def _observe(arguments: argparse.Namespace) -> ClusterStatus:
                 announced.add((first.kind, first.node_id))
                 print(f"waiting: {first.text}", file=sys.stderr)
             await asyncio.sleep(0.1)
-        while arguments.watch:
+        with suppress(BrokenPipeError):  # `main` would return 0, which means healthy
             _print(console, status, arguments)
-            await asyncio.sleep(1)
-            status = await poller.status()
-    with suppress(BrokenPipeError):  # `main` would return 0, which means healthy
-        _print(console, status, arguments)
+            while arguments.watch:
+                await asyncio.sleep(1)
+                status = await poller.status()
+                _print(console, status, arguments)
     return status
 
 

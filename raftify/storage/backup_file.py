@@ -107,6 +107,20 @@ def find_header(path: Path) -> BackupHeader | None:
             return None
 
 
+def find_complete_header(path: Path) -> BackupHeader | None:
+    """Like `find_header`, but also None if the file is truncated. It reads only the sizes."""
+    if (header := find_header(path)) is None:
+        return None
+    position = len(MAGIC)
+    end = path.stat().st_size - header.snapshot.size_bytes - sha256().digest_size
+    with path.open("rb") as file:
+        while position + _FRAME.size <= end:
+            file.seek(position)
+            size = int.from_bytes(file.read(_FRAME.size // 2), "little")
+            position += _FRAME.size + size
+    return header if position == end else None
+
+
 def read_backup(
     path: Path,
     on_progress: Callable[[int, int], object],

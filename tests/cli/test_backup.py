@@ -17,6 +17,7 @@ from unittest.mock import AsyncMock, patch
 
 import pytest
 
+from raftify.cli.backup import _delete_old
 from raftify.cli.main import main
 from raftify.cli.progress import ProgressReport
 from raftify.core.types import Entry
@@ -130,6 +131,51 @@ def test_retention_after_the_clock_was_ahead(tmp_path: Path, file: Path) -> None
     for data in newer:
         assert backup([whole(data)], tmp_path, "--keep=2") == 0
     assert {path.read_bytes() for path in tmp_path.iterdir()} == {*newer}
+
+
+@pytest.mark.parametrize("method", ["open", "unlink"])
+def test_a_file_of_another_user_does_not_stop_the_retention(
+    tmp_path: Path, file: Path, capsys: Capture, method: str
+) -> None:
+    foreign = file.rename(tmp_path / "raftify-old-20000101T000000.000000Z.backup")
+    original = getattr(Path, method)
+
+    def refuse(path: Path, *arguments: object, **keywords: object) -> object:
+        if path == foreign:
+            raise PermissionError(13, "Permission denied", str(path))
+        return original(path, *arguments, **keywords)
+
+    with patch.object(Path, method, refuse):
+        for index in (7, 8, 9):
+            assert backup([whole(sample(index=index))], tmp_path, "--keep=1") == 0
+    assert {path.read_bytes() for path in tmp_path.iterdir()} == {sample(), sample(index=9)}
+    assert foreign.name in capsys.readouterr().err
+
+
+def test_two_schedules_in_one_directory_keep_a_backup(tmp_path: Path) -> None:
+    with patch("raftify.cli.backup._delete_old") as delete:
+        for _ in range(2):
+            assert backup([GOOD], tmp_path, "--keep=1") == 0
+    for call in delete.call_args_list:  # both have saved their file before one deletes
+        _delete_old(*call.args)
+    assert [path.read_bytes() for path in tmp_path.iterdir()] == [sample()]
+
+
+@pytest.mark.parametrize("missing", [1, 37, 40])
+def test_a_truncated_file_does_not_count_as_a_backup(tmp_path: Path, missing: int) -> None:
+    assert backup([GOOD], tmp_path, "--keep=2") == 0
+    truncated = sample(index=7)[:-missing]
+    (tmp_path / "raftify-old-20000101T000000.000000Z.backup").write_bytes(truncated)
+    assert backup([whole(sample(index=8))], tmp_path, "--keep=2") == 0
+    assert {p.read_bytes() for p in tmp_path.iterdir()} == {sample(), truncated, sample(index=8)}
+
+
+def test_a_schedule_fails_if_its_output_is_closed(tmp_path: Path, capsys: Capture) -> None:
+    reader, writer = os.pipe()
+    os.close(reader)
+    with os.fdopen(writer, "w") as pipe, patch("sys.stdout", pipe):
+        assert backup([GOOD], tmp_path, "--every=0.001") == 1
+    assert "output was closed" in capsys.readouterr().err
 
 
 def test_a_file_is_not_replaced_by_less_data(file: Path) -> None:

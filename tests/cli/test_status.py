@@ -61,8 +61,9 @@ async def test_status_during_failures(tmp_path: Path, cli: CliProcess) -> None:
         assert rows[one]["version"] == raftify.__version__
 
 
-def test_a_closed_pipe_does_not_change_the_exit_code() -> None:
-    command = [sys.executable, "-m", "raftify.cli.main", "status", free_address()]
+@pytest.mark.parametrize("options", [[], ["--watch"]])
+def test_a_closed_pipe_does_not_change_the_exit_code(options: list[str]) -> None:
+    command = [sys.executable, "-m", "raftify.cli.main", "status", free_address(), *options]
     with Popen(command, stdout=PIPE, cwd=ROOT) as process:
         assert process.stdout is not None
         process.stdout.close()
