@@ -37,6 +37,7 @@ from raftify.errors import (
     StorageCorrupted,
     Unavailable,
 )
+from raftify.node.arguments import reachable_address
 from raftify.node.restore import restore_backup
 from raftify.peers import Address
 from raftify.storage.backend import from_os_error, make_directories, sync_directory
@@ -306,7 +307,7 @@ def _verify(arguments: argparse.Namespace, _decoders: Decoders) -> None:
 
 
 def _restore(arguments: argparse.Namespace, _decoders: Decoders) -> None:
-    path, address = arguments.path, Address.parse(arguments.address)
+    path, address = arguments.path, reachable_address("--address", arguments.address)
     with ProgressReport() as progress:
         backup = read_backup(path, progress.step("verifying"))
         membership = restore_backup(

@@ -94,7 +94,8 @@ def make_parser(prog: str = PROGRAM) -> argparse.ArgumentParser:
         prog=prog,
         description="Run and inspect the nodes of a raftify cluster, change its members and "
         "transfer\nleadership. `status`, `describe`, `replay` and `member list` change nothing.",
-        epilog=f"`{prog} COMMAND --help` shows the options of a command.\n\n{EPILOG}",
+        epilog=f"`{prog} COMMAND --help` shows the options of a command.\n\n{EPILOG}"
+        "  3  only `status`: no leader answers\n",
         formatter_class=argparse.RawDescriptionHelpFormatter,
     )
     modules = "compiled" if is_compiled() else "pure Python"

@@ -11,10 +11,16 @@ from raftify.cli.format import Decoders
 from raftify.cli.options import Commands, add_command
 from raftify.cli.output import key_value_table, make_console, print_json, print_result
 from raftify.errors import NotALogDirectory, Rejected
+from raftify.node.arguments import reachable_address
 from raftify.node.bootstrap import open_backend
-from raftify.peers import Address
 from raftify.storage import LogReader
-from raftify.storage.directory import ROCKSDB_NAME, has_log_set_aside, logs_set_aside, take_back_log
+from raftify.storage.directory import (
+    CONFLICT_FILE,
+    ROCKSDB_NAME,
+    has_log_set_aside,
+    logs_set_aside,
+    take_back_log,
+)
 from raftify.storage.record_store import RecordStorage
 
 _EXPLANATION: Final = (
@@ -63,7 +69,7 @@ def _recover(arguments: argparse.Namespace, _decoders: Decoders) -> None:
         text = " ".join([f"{term} {index}", *voters])
         print_result({"term": term, "index": index, "voters": voters}, text, raw=arguments.raw)
         return
-    address = Address.parse(arguments.address) if arguments.address else ""
+    address = reachable_address("--address", arguments.address) if arguments.address else ""
     storage = _open_storage(arguments.path)
     try:
         before = _describe(storage)
@@ -72,6 +78,7 @@ def _recover(arguments: argparse.Namespace, _decoders: Decoders) -> None:
         if not arguments.yes:
             _confirm()
         storage.recover(address)
+        (arguments.path / CONFLICT_FILE).unlink(missing_ok=True)  # this log is now the valid one
         after = _describe(storage)
     finally:
         storage.close()
@@ -86,7 +93,7 @@ def _recover(arguments: argparse.Namespace, _decoders: Decoders) -> None:
 
 def _last_entry(path: Path) -> tuple[int, int, list[str]]:
     """Return the last term, last index and voter addresses of the log that would be recovered."""
-    if not path.exists() or not any(path.iterdir()):
+    if not path.exists() or all(child.name == "lost+found" for child in path.iterdir()):
         return 0, 0, []
     for directory in (path, *logs_set_aside(path)[-1:]):
         with LogReader.open(directory) as log:

@@ -26,6 +26,7 @@ from raftify.errors import (
 )
 from raftify.event_loop import new_event_loop
 from raftify.storage.backend import sync_directory
+from raftify.storage.directory import CONFLICT_FILE
 
 _EPILOG = """\
 exit codes:
@@ -80,10 +81,12 @@ def _serve(arguments: argparse.Namespace, _decoders: Decoders) -> None:
         raise ConfigError("--gateway belongs to the coordination service: omit it or the class")
     if arguments.console and arguments.http is None:
         raise ConfigError("--console needs a port: add --http HOST:PORT")
-    conflict = Path(arguments.data_dir, "CONFLICT").absolute()
+    conflict = Path(arguments.data_dir, CONFLICT_FILE).absolute()
     if conflict.exists():
         raise StorageError(
-            f"the node does not start while {conflict} exists. It stopped with "
+            f"the node does not start while {conflict} exists. Copy the directory, because it can "
+            "have the only copy of some writes. Then start with an empty one, or continue with "
+            "this data with `raftify-cli recover`; see docs/guide/recovery.md. It stopped with "
             f"CommittedLogConflict: {conflict.read_text('utf-8', 'replace')}"
         )
     name = "raftify.coordination.state:Coordination" if arguments.state is None else arguments.state

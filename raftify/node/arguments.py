@@ -44,7 +44,7 @@ def check_machine(
     """Check the arguments that `bootstrap` and `open` have in common; return the parsed address."""
     if not isinstance(config, Config):
         raise ConfigError(f"config must be a Config, not {type(config).__name__}")
-    parsed = _reachable(address_name, address)
+    parsed = reachable_address(address_name, address)
     if not isinstance(machine, AbstractStateMachine):
         raise ConfigError(
             f"{machine_name} must be an AbstractStateMachine, not {type(machine).__name__}"
@@ -52,7 +52,7 @@ def check_machine(
     return parsed
 
 
-def _reachable(argument: str, address: str) -> Address:
+def reachable_address(argument: str, address: str) -> Address:
     """Parse an address to which other nodes connect."""
     parsed = Address.parse(address)
     if parsed.host in ("0.0.0.0", "[::]"):  # noqa: S104 - rejected, not bound
@@ -74,7 +74,7 @@ def create_transport(
     listen = address if listen_address is None else Address.parse(listen_address)
     if peer_address is None:
         return GrpcTransport(listen, config, logger)
-    peer = _reachable("peer_address", peer_address)
+    peer = reachable_address("peer_address", peer_address)
     for_peers = peer if listen_address is None else f"{listen.host}:{peer.port}"
     if peer == address or for_peers == listen:
         raise ConfigError(f"peer_address {peer} is the port for clients: choose another port")

@@ -56,6 +56,7 @@ if sys.platform == "win32":
 else:
     import fcntl
 
+CONFLICT_FILE: Final = "CONFLICT"
 LOCK_FILE: Final = "LOCK"
 SNAPSHOT_DIRECTORY: Final = "snapshots"
 ROCKSDB_NAME: Final = "log.rocksdb"

@@ -248,6 +248,7 @@ def test_root_restores_for_the_owner_of_a_mount_point(file: Path) -> None:
 def test_invalid_arguments(tmp_path: Path, file: Path) -> None:
     assert restore(file, tmp_path) == 2
     assert restore(file, tmp_path / "data", "--earlier-restores=69") == 2
+    assert restore(file, tmp_path / "data", "--address=0.0.0.0:7171") == 2
     file.write_text("notes")
     for options in ([], ["--keep=0"], ["--keep=1", "--stale"]):
         assert backup([], tmp_path, *options) == 2

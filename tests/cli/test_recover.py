@@ -270,6 +270,15 @@ def test_a_compacted_high_term_is_reset(tmp_path: Path, capsys: Capture) -> None
         assert log.hard_state.term == MAX_RECOVERED_TERM + RECOVERY_TERM_STEP
 
 
+def test_recover_ends_a_log_conflict(tmp_path: Path) -> None:
+    create_survivor(tmp_path, term=9)
+    (conflict := tmp_path / "CONFLICT").write_text("entry 7 differs")
+    assert main(["recover", str(tmp_path), "--yes", "--address=0.0.0.0:7171"]) == 2
+    assert conflict.exists()
+    assert main(["recover", str(tmp_path), "--yes"]) == EXIT_OK
+    assert not conflict.exists()
+
+
 def test_last_entry_does_not_recover(tmp_path: Path, capsys: Capture) -> None:
     create_survivor(tmp_path, term=9)
     assert main(["recover", str(tmp_path), "--last-entry", "--yes"]) == EXIT_OK
@@ -285,6 +294,8 @@ def test_last_entry_is_zero_only_without_data(tmp_path: Path, capsys: Capture) -
         return capsys.readouterr().out
 
     assert output(tmp_path) == output(tmp_path / "missing") == "0 0\n"
+    (tmp_path / "lost+found").mkdir()
+    assert output(tmp_path) == "0 0\n"
     (tmp_path / "unknown").touch()
     assert not output(tmp_path)
     open_storage(tmp_path).close()
