@@ -9,6 +9,13 @@ groups:
         annotations:
           summary: Prometheus cannot scrape the node
           description: Check the process, its log and the network.
+      - alert: RaftifyClusterDown
+        expr: max by (job) (up{job=~".*raftify.*"}) == 0 or absent(up{job=~".*raftify.*"})
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: Prometheus cannot scrape any node of the cluster
+          description: Run raftify-cli status, and start the nodes.
       - alert: RaftifyNoLeader
         expr: max by (job, cluster_id) (raftify_has_leader) == 0
         for: 1m
@@ -38,12 +45,19 @@ groups:
           summary: The leader changes often
           description: Check the network, the disks and the duration of snapshots, or increase the election timeout.
       - alert: RaftifyNodeProblem
-        expr: raftify_problem == 1
+        expr: raftify_problem{kind!="event_loop"} == 1
         for: 2m
         labels: {severity: critical}
         annotations:
           summary: The node is blocked or has no space
           description: The label kind names the cause, and raftify-cli status explains it.
+      - alert: RaftifyEventLoopBlocked
+        expr: raftify_problem{kind="event_loop"} == 1
+        for: 2m
+        labels: {severity: warning}
+        annotations:
+          summary: The event loop of the node is blocked repeatedly
+          description: Run blocking calls with asyncio.to_thread, and check the CPU load.
       - alert: RaftifyStorageLow
         expr: max_over_time(raftify_quota_available_bytes[10m]) < 256 * 1024 * 1024
         for: 5m

@@ -16,6 +16,23 @@ tests:
               description: Check the process, its log and the network.
   - interval: 1m
     input_series:
+      - {series: 'up{job="raftify-good",instance="a"}', values: '1x40 stale'}
+      - {series: 'up{job="raftify-good",instance="b"}', values: '0x40 stale'}
+      - {series: 'up{job="raftify-bad",instance="a"}', values: '0x40 stale'}
+    alert_rule_test:
+      - {alertname: RaftifyClusterDown, eval_time: 0m}
+      - alertname: RaftifyClusterDown
+        eval_time: 30m
+        exp_alerts:
+          - exp_labels: {job: raftify-bad, severity: critical}
+            exp_annotations: &down
+              summary: Prometheus cannot scrape any node of the cluster
+              description: Run raftify-cli status, and start the nodes.
+      - eval_time: 50m  # the service discovery finds no node
+        alertname: RaftifyClusterDown
+        exp_alerts: [{exp_labels: {severity: critical}, exp_annotations: *down}]
+  - interval: 1m
+    input_series:
       - {series: 'raftify_has_leader{job="raftify",cluster_id="good"}', values: '1x60'}
       - {series: 'raftify_has_leader{job="raftify",cluster_id="bad"}', values: '0x60'}
       - {series: 'raftify_has_leader{job="raftify",cluster_id="good",instance="isolated"}', values: '0x60'}
@@ -71,6 +88,7 @@ tests:
     input_series:
       - {series: 'raftify_problem{job="raftify",cluster_id="good"}', values: '0x28 1 1 0x30'}
       - {series: 'raftify_problem{job="raftify",cluster_id="bad"}', values: '1x60'}
+      - {series: 'raftify_problem{job="raftify",cluster_id="slow",kind="event_loop"}', values: '1x60'}
     alert_rule_test:
       - {alertname: RaftifyNodeProblem, eval_time: 1m}
       - alertname: RaftifyNodeProblem
@@ -80,6 +98,14 @@ tests:
             exp_annotations:
               summary: The node is blocked or has no space
               description: The label kind names the cause, and raftify-cli status explains it.
+      - {alertname: RaftifyEventLoopBlocked, eval_time: 1m}
+      - alertname: RaftifyEventLoopBlocked
+        eval_time: 30m
+        exp_alerts:
+          - exp_labels: {job: raftify, cluster_id: slow, kind: event_loop, severity: warning}
+            exp_annotations:
+              summary: The event loop of the node is blocked repeatedly
+              description: Run blocking calls with asyncio.to_thread, and check the CPU load.
   - interval: 1m
     input_series:
       - {series: 'raftify_quota_available_bytes{job="raftify",cluster_id="good"}', values: '900000000x22 1000x38'}
