@@ -1,4 +1,4 @@
-"""The console in Chromium. With `-s`, the tests print the time until a failure is shown."""
+"""The console in Chromium."""
 
 from __future__ import annotations
 
@@ -6,6 +6,7 @@ import re
 import signal
 import time
 from pathlib import Path
+from statistics import median
 
 from axe_playwright_python.async_playwright import Axe
 from playwright.async_api import Page, expect
@@ -36,18 +37,20 @@ async def test_the_page_shows_failures(tmp_path: Path) -> None:
         console, url = await servers.console()
         await page.goto(url)
         headline = page.locator("#headline")
-        for fault in (signal.SIGSTOP, signal.SIGKILL) * 3:
+        delays: dict[signal.Signals, list[float]] = {signal.SIGSTOP: [], signal.SIGKILL: []}
+        for fault in [*delays] * 3:
             await expect(headline).to_have_text("Healthy")
             leader = await page.locator("[data-kind=leader] .identity p").inner_text()
             await page.evaluate(OBSERVE, f"{leader} does not answer")
             start = time.time()
             servers.nodes[leader].send_signal(fault)
-            print(f"{fault.name}: {await page.evaluate('shown') - start:.2f} s")  # noqa: T201
+            delays[fault].append(await page.evaluate("shown") - start)
             await expect(headline).to_have_text("1 problem")
             if fault is signal.SIGSTOP:
                 servers.nodes[leader].send_signal(signal.SIGCONT)
             else:
                 await servers.spawn(leader)
+        assert max(map(median, delays.values())) < 1, delays
         await expect(page.locator("#events li").nth(6)).to_contain_text("leads in term")
         console.send_signal(signal.SIGSTOP)
         await expect(headline).to_have_text("No connection")
