@@ -27,6 +27,13 @@ def short_line(text: str, max_bytes: int = _MAX_ERROR_BYTES) -> str:
     return data.decode(errors="ignore")
 
 
+def format_days(days: float) -> str:
+    """Return a duration in days, hours or minutes."""
+    if days >= 1:
+        return f"{days:.1f} days"
+    return f"{days * 24:.1f} hours" if days * 24 >= 1 else f"{days * 1440:.0f} min"
+
+
 class _LineLogger(logging.LoggerAdapter[logging.Logger]):
     def log(self, level: int, msg: object, *args: object, **kwargs: Any) -> None:
         if self.isEnabledFor(level):

@@ -30,10 +30,9 @@ class ClusterPoller:
     ) -> None:
         if isinstance(addresses, str) or not addresses:
             raise ConfigError("addresses must be a list with the host:port of at least one member")
-        self.observations = Observations([Address.parse(address) for address in addresses])
+        self.observations = Observations([*map(Address.parse, addresses)], cluster_id)
         self._config = config
         self._timeout = timeout
-        self._cluster_id = cluster_id
         self._tasks: dict[str, asyncio.Task[None]] = {}
         self._complete = asyncio.Event()
 
@@ -66,7 +65,7 @@ class ClusterPoller:
 
     async def _poll(self, address: str) -> None:
         loop, observations = asyncio.get_running_loop(), self.observations
-        node = connect(address, self._config, cluster_id=self._cluster_id)
+        node = connect(address, self._config)
         try:
             while address in observations.addresses():
                 result: NodeReport | str

@@ -70,6 +70,7 @@ class NodeReport(Struct):
     applied: _Number
     membership: ReportedMembership
     running_state: str = "running"
+    waiting_for: str = ""
     cluster_id: str = ""
     cluster_fingerprint: str = ""
     version: str = "0.1.0"  # the only release that does not send it

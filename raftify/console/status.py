@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
+import re
 from collections import deque
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field
 from typing import Final
 
 from raftify.console.report import NodeReport, ReportedMembership, ReportedPeer
-from raftify.text import short_line
+from raftify.text import format_days, short_line
 
 #: A member has caught up if it has applied all entries that were committed this many seconds ago.
 #: A limit in entries would be too high for an idle cluster, or too low for a busy one.
@@ -17,6 +18,9 @@ _CERTIFICATE_WARNING_DAYS: Final = 14
 #: Typical limit of the time between the failure of a leader and the next election.
 _ELECTION_SECONDS: Final = 10.0
 _MAX_EVENTS: Final = 50
+#: See `classify_connection_error`. Other errors can say the same about the caller's certificate.
+_EXPIRED: Final = re.compile("is not valid for ca_cert .*certificate has expired")
+_NEW_NODE: Final = "a new node is there"
 
 
 @dataclass(slots=True)
@@ -71,6 +75,8 @@ class Observations:
     """The latest responses of a cluster. Times are seconds on a monotonic clock."""
 
     seeds: Sequence[str]
+    #: Nodes with another `Config.cluster_id` belong to another cluster. Empty: any.
+    cluster_id: str = ""
     expected_voters: int | None = None
     #: The report with the newest membership. It remains when its node stops.
     _newest: NodeReport | None = None
@@ -92,14 +98,33 @@ class Observations:
     def record(self, address: str, result: NodeReport | str, now: float) -> None:
         """Record the report of the node at `address`, or why there is none."""
         self._results[address] = now, result
-        if isinstance(result, str) or not result.membership.peers:
-            return
-        if self._newest is None or not result.has_cluster_of(self._newest):
-            if address not in self.seeds or any(map(self._report_at, self.seeds)):
-                return
-            self._newest = result  # the first response, or the cluster was recovered
+        chosen = self._choose_cluster()
+        if chosen and not (self._newest and chosen.has_cluster_of(self._newest)):
+            self._newest = chosen  # the first responses, or the cluster was recovered
             self._commits.clear()
             self._events.clear()
+            for each in [*self._results]:
+                self._use_report(each)
+        else:
+            self._use_report(address)
+
+    def _choose_cluster(self) -> NodeReport | None:
+        """Return a report of the cluster with the most seeds, then of that with the first seed."""
+        reports = [
+            r
+            for r in map(self._result_at, self.seeds)
+            if not isinstance(r, str) and r.membership.peers and self._has_wanted_id(r)
+        ]
+        return max(reports, key=lambda r: sum(map(r.has_cluster_of, reports)), default=None)
+
+    def _has_wanted_id(self, report: NodeReport) -> bool:
+        return self.cluster_id in ("", report.cluster_id)
+
+    def _use_report(self, address: str) -> None:
+        result = self._report_at(address)
+        if result is None or not result.membership.peers:
+            return
+        now = self._results[address][0]
         if result.membership.index > self._membership.index:
             self._newest = result
         self._results = {a: self._results[a] for a in self.addresses() & self._results.keys()}
@@ -164,6 +189,10 @@ class Observations:
         reports, leader = self.reports(), self.leader()
         peers = sorted(self._membership.peers.items())
         members = [self._member(i, peer, reports, leader) for i, peer in peers]
+        max_contact = self._max_regular_contact(now)
+        for row in members:
+            if (row.error or not leader) and (row.last_contact_seconds or 0) > max_contact:
+                row.last_contact_seconds = None
         problems = sorted(self._problems(members, now), key=lambda problem: problem.is_warning)
         earlier, self._starts = self._starts, {}
         for problem in problems:
@@ -200,7 +229,7 @@ class Observations:
             result = self._result_at(peer.address)
             if not isinstance(result, str):
                 is_foreign = self._report_at(peer.address) is None
-                result = f"a {'node of another cluster' if is_foreign else 'new node'} is there"
+                result = "a node of another cluster is there" if is_foreign else _NEW_NODE
             row.error = short_line(result)
             return row
         is_learner = node_id in self._membership.learners
@@ -217,20 +246,16 @@ class Observations:
         reports, leader = self.reports(), self.leader()
         seeds = {address: self._result_at(address) for address in self.seeds}
         if not reports:
-            texts = {a: r if isinstance(r, str) else "not a member" for a, r in seeds.items()}
-            reasons = (text if a in text else f"{a}: {text}" for a, text in texts.items())
+            reasons = map(self._why_no_member, seeds)
             yield ClusterProblem("no answer", None, f"no member answers: {'; '.join(reasons)}")
             return
-        missing = None if leader else _missing_leader(reports)
+        missing = None if leader else _missing_leader(reports, members)
         if missing:
             yield missing
         for row in members:
             if row.error is not None and not (missing and missing.node_id == row.node_id):
-                text = f"node {row.node_id} at {row.address} does not answer"
-                seconds = row.last_contact_seconds
-                if seconds is not None and seconds > self._max_regular_contact(now):
-                    seconds = None
-                yield ClusterProblem("no answer", row.node_id, text, seconds)
+                text = f"node {row.node_id} at {row.address} {_absence(row)}"
+                yield ClusterProblem("no answer", row.node_id, text, row.last_contact_seconds)
         for _, report in sorted(reports.items()):
             yield from _own_problems(report, reports, self._label(report.node_id))
         changes = [time for time, kind, _ in self.events() if kind == "membership"]
@@ -243,11 +268,23 @@ class Observations:
             yield ClusterProblem("joint", None, text, changed)
         if leader is not None:
             yield from self._replication_problems(leader)
+        emptied = {row.address for row in members if row.error == _NEW_NODE}
         for address, result in seeds.items():
-            if not isinstance(result, str) and self._report_at(address) is None:
+            if isinstance(result, str):
+                continue
+            if self._report_at(address) is None:
                 yield ClusterProblem("other cluster", None, f"{address} belongs to another cluster")
-            elif not isinstance(result, str) and not result.membership.peers:
-                yield ClusterProblem("joining", None, f"the node at {address} has not joined yet")
+            elif not result.membership.peers and address not in emptied:
+                text = f"the node at {address} has not joined yet{_waiting(result)}"
+                yield ClusterProblem("joining", None, text)
+
+    def _why_no_member(self, address: str) -> str:
+        result = self._result_at(address)
+        if isinstance(result, str):
+            return result if address in result else f"{address}: {result}"
+        if not self._has_wanted_id(result):
+            return f"{address}: belongs to cluster {result.cluster_id!r}"
+        return f"{address}: not a member{_waiting(result)}"
 
     def _label(self, node_id: int) -> str:
         peer = self._membership.peers.get(node_id)
@@ -284,15 +321,35 @@ class Observations:
                 yield ClusterProblem("behind", i, text)
 
 
-def _missing_leader(reports: dict[int, NodeReport]) -> ClusterProblem:
+def _waiting(report: NodeReport) -> str:
+    return f", waits for {report.waiting_for}" if report.waiting_for else ""
+
+
+def _absence(row: MemberStatus) -> str:
+    """Return the problem of a member that has sent no report."""
+    if row.error == _NEW_NODE:
+        return "has started with an empty data directory"
+    if _EXPIRED.search(row.error or ""):
+        return "has an expired certificate: renew it, and do not restart the node"
+    return "does not answer"
+
+
+def _missing_leader(
+    reports: dict[int, NodeReport], members: Sequence[MemberStatus]
+) -> ClusterProblem:
     latest = max(reports.values(), key=lambda report: (report.term, report.leader_id))
-    i, peers = latest.leader_id, latest.membership.peers
-    if i in peers and i not in reports:
-        text = f"leader {i} at {peers[i].address} does not answer"
+    i, rows = latest.leader_id, {row.node_id: row for row in members}
+    if i in rows and i not in reports:
+        text = f"leader {i} at {rows[i].address} {_absence(rows[i])}"
         return ClusterProblem("no leader", i, text, latest.contact_with(i))
     ages = (report.without_leader_seconds for report in reports.values())
     seconds = min((age for age in ages if age is not None), default=None)
-    return ClusterProblem("no leader", None, "there is no leader, so no write is possible", seconds)
+    text = "there is no leader, so no write is possible"
+    for i, report in sorted(reports.items()):
+        if report.waiting_for and not report.waiting_for.startswith("a leader"):
+            text += f": node {i} at {rows[i].address} waits for {report.waiting_for}"
+            break
+    return ClusterProblem("no leader", None, text, seconds)
 
 
 def _own_problems(
@@ -315,5 +372,5 @@ def _own_problems(
         text = f"the certificate of {node} has expired"
         yield ClusterProblem("certificate expired", i, text, -days * 86400)
     elif days is not None and days < _CERTIFICATE_WARNING_DAYS:
-        text = f"the certificate of {node} expires in {days:.1f} days"
+        text = f"the certificate of {node} expires in {format_days(days)}"
         yield ClusterProblem("certificate", i, text, is_warning=True)

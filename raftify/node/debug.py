@@ -53,6 +53,7 @@ def describe_node(
         "version": VERSION,
         "address": state.address,
         "running_state": str(state.running),
+        "waiting_for": state.waiting_for,
         "role": raft.role.name.lower(),
         "term": raft.term,
         "vote": raft.vote,

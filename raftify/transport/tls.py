@@ -18,6 +18,7 @@ import grpc
 
 from raftify.config import TlsConfig
 from raftify.errors import ConfigError
+from raftify.text import format_days
 
 _BEGIN: Final = "-----BEGIN CERTIFICATE-----"
 _END: Final = "-----END CERTIFICATE-----"
@@ -318,7 +319,8 @@ class CertificateExpiryMonitor:
         days = days_left(self._tls, self._clock)
         if days is None or days > WARN_DAYS:
             return
-        when = f"expires in {days:.1f} days" if days > 0 else f"expired {-days:.1f} days ago"
+        duration = format_days(abs(days))
+        when = f"expires in {duration}" if days > 0 else f"expired {duration} ago"
         self._logger.warning(
             "tls: certificate %s or its issuer %s: replace the file (no restart needed)",
             self._tls.cert,

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import io
+import itertools
 import json
 
 import pytest
@@ -125,3 +126,69 @@ def test_the_table_fits_the_terminal(width: int, tables: int) -> None:
     assert max(map(len, out.getvalue().splitlines())) <= width
     words = out.getvalue().split()
     assert [*map(words.count, ("id", address, str(10**9), "cert"))] == [tables, 1, 1, 1]
+
+
+@pytest.mark.parametrize(
+    ("seeds", "members"), [("o:1 n:1 n:2", 3), ("n:1 o:1", 3), ("o:1 n:1", 1), ("x:1 n:1 o:1", 3)]
+)
+def test_most_seeds_and_then_the_first_one_select_the_cluster(seeds: str, members: int) -> None:
+    other = report(1, cluster_fingerprint="b", membership={"peers": {1: {"address": "o:1"}}})
+    results: dict[str, NodeReport | str] = {"o:1": other, "n:1": report(1), "n:2": report(2)}
+    for order in itertools.permutations(seeds.split()):
+        observed = Observations(seeds.split())
+        for address in order:
+            observed.record(address, results.get(address, "refused"), 0)
+        status = observed.status(0)
+        assert (len(status.members), status.problems[-1].kind) == (members, "other cluster")
+
+
+def test_a_seed_with_another_cluster_id_is_a_problem() -> None:
+    observed = Observations(["o:1", "n:1"], cluster_id="bank")
+    observed.record("o:1", report(1, cluster_id="shop"), 0)
+    assert "o:1: belongs to cluster 'shop'" in texts(observed)[0]
+    for i in (1, 2, 3):
+        observed.record(f"n:{i}", report(i, cluster_id="bank"), 0)
+    assert texts(observed) == ["o:1 belongs to another cluster"]
+
+
+def texts(observed: Observations) -> list[str]:
+    return [problem.text for problem in observed.status(0).problems]
+
+
+def test_the_status_says_what_the_nodes_wait_for() -> None:
+    observed = Observations(["n:1"])
+    observed.record("n:1", report(0, membership={}, waiting_for="an answer of n:2"), 0)
+    assert texts(observed) == ["no member answers: n:1: not a member, waits for an answer of n:2"]
+    waiting = enumerate(["a leader", "an operator", "a leader, and for an answer of n:4"], 1)
+    observed = observe(
+        *(report(i, role="follower", leader_id=0, waiting_for=w) for i, w in waiting)
+    )
+    assert texts(observed) == [
+        "there is no leader, so no write is possible: node 2 at n:2 waits for an operator"
+    ]
+
+
+@pytest.mark.parametrize("node_id", [1, 2])
+def test_a_member_with_an_empty_directory_is_one_problem(node_id: int) -> None:
+    observed = observe()
+    observed.seeds = ["n:1", "n:2", "n:3"]
+    observed.record(f"n:{node_id}", report(0, membership={}, cluster_fingerprint=""), 0)
+    (text,) = texts(observed)
+    assert text.endswith(f"{node_id} at n:{node_id} has started with an empty data directory")
+
+
+@pytest.mark.parametrize(("contact", "shown"), [(5, 5), (180, None)])
+def test_an_old_vote_is_not_shown_as_the_last_contact(contact: int, shown: int | None) -> None:
+    alone = {"leader_id": 0, "without_leader_seconds": 4, "last_contact_seconds": {2: contact}}
+    observed = observe(report(3, **alone))
+    for address in ("n:1", "n:2"):
+        observed.record(address, "refused", 0)
+    assert observed.status(0).members[1].last_contact_seconds == shown
+
+
+@pytest.mark.parametrize(("days", "text"), [(3, "3.0 days"), (0.5, "12.0 hours"), (0.01, "14 min")])
+def test_the_lifetime_of_a_certificate_has_a_suitable_unit(days: float, text: str) -> None:
+    assert (
+        f"expires in {text}"
+        in texts(observe(report(2, metrics={"certificate_days_left": days})))[0]
+    )
