@@ -29,6 +29,7 @@ from raftify.cli.options import (
     positive_seconds,
 )
 from raftify.cli.output import format_bytes, make_console, print_json, print_result
+from raftify.console import ANSWER_TIMEOUT
 from raftify.extras import require_extra
 from raftify.peers import Address
 
@@ -80,7 +81,7 @@ def add_web_console(commands: Commands) -> None:
         lambda arguments, _decoders: asyncio.run(_serve_console(arguments)),
         details="The page is read-only and has no login. --timeout applies to each member.",
     )
-    add_address(console, timeout=0.5)
+    add_address(console, timeout=ANSWER_TIMEOUT)
     console.add_argument(
         "--listen", default="127.0.0.1:7180", metavar="HOST:PORT", help="default: %(default)s"
     )

@@ -9,17 +9,19 @@ from contextlib import asynccontextmanager, suppress
 from importlib.resources import files
 from typing import Any, Final
 
-from aiohttp import web
+from aiohttp import WSMsgType, web
 from msgspec import json
 
 from raftify.config import Config
+from raftify.console import ANSWER_TIMEOUT
 from raftify.console.poller import ClusterPoller
 from raftify.peers import Address
 from raftify.transport.http_listener import serve_app
 
-#: Seconds. Their sum with `POLL_INTERVAL` is the time until a page shows a frozen node.
-ANSWER_TIMEOUT: Final = 0.5
+#: Seconds between two messages to a page, two pings, and two polls without a page.
 _SEND_INTERVAL: Final = 0.1
+_HEARTBEAT: Final = 10.0
+_IDLE_INTERVAL: Final = 60.0
 #: Health checks on the same port need connections, too.
 _MAX_PAGES: Final = 32
 _FILES: Final = {
@@ -45,7 +47,7 @@ def add_console(
     timeout: float = ANSWER_TIMEOUT,
     allowed_hosts: Collection[str] = (),
 ) -> None:
-    """Add the console to `app` at `/`. It asks the nodes only while a page is open.
+    """Add the console to `app` at `/`. Without an open page, it asks the nodes once a minute.
 
     Args:
         addresses: `host:port` of one or more members.
@@ -62,6 +64,7 @@ def add_console(
     console = _Console(poller, ["localhost", *allowed_hosts, *map(_host_of, addresses)])
     app.add_routes([web.get(path, console.file) for path in _FILES])
     app.add_routes([web.get("/live", console.live)])
+    app.on_startup.append(console.start)
     app.on_shutdown.append(console.close)
 
 
@@ -87,6 +90,7 @@ class _Console:
         #: The event is set when there is a new message. A slow page skips messages.
         self._pages: dict[web.WebSocketResponse, asyncio.Event] = {}
         self._message = ""
+        self._page_opened = asyncio.Event()
         self._task: asyncio.Task[None] | None = None
 
     def _check(self, request: web.Request) -> None:
@@ -112,14 +116,23 @@ class _Console:
         self._check(request)
         if len(self._pages) >= _MAX_PAGES:
             raise web.HTTPServiceUnavailable(text=f"{_MAX_PAGES} pages are open: close one")
-        page = web.WebSocketResponse(timeout=1, heartbeat=10, compress=False, max_msg_size=1024)
+        page = web.WebSocketResponse(
+            timeout=1, heartbeat=_HEARTBEAT, autoping=False, compress=False, max_msg_size=1024
+        )
         await page.prepare(request)
         self._pages[page] = asyncio.Event()
-        if self._task is None or self._task.done():
-            self._task = asyncio.create_task(self._publish())
+        self._page_opened.set()
+        await self.start(request.app)
         sending = asyncio.create_task(self._send(page, self._pages[page]))
         try:
-            await page.receive()  # a page sends nothing, so this is the end
+            # A page only answers pings. A flood of other frames would block the event loop.
+            now = asyncio.get_running_loop().time
+            while True:
+                earliest = now() + _HEARTBEAT / 2
+                if (await page.receive()).type is not WSMsgType.PONG or now() < earliest:
+                    break
+            if not page.closed and request.transport:
+                request.transport.abort()
         finally:
             del self._pages[page]
             sending.cancel()
@@ -131,14 +144,23 @@ class _Console:
                 has_message.clear()
                 await page.send_str(self._message)
 
+    async def start(self, _app: web.Application) -> None:
+        if self._task is None or self._task.done():
+            self._task = asyncio.create_task(self._publish())
+
     async def _publish(self) -> None:
-        while self._pages:  # a page can open while the poller stops
+        while True:
             async with self._poller:
+                await self._poller.status()  # learn the members while the given addresses answer
                 while self._pages:
                     self._message = await _message_of(self._poller)
                     for has_message in self._pages.values():
                         has_message.set()
                     await asyncio.sleep(_SEND_INTERVAL)
+                self._page_opened.clear()
+            with suppress(TimeoutError):
+                async with asyncio.timeout(_IDLE_INTERVAL):
+                    await self._page_opened.wait()
 
     async def close(self, _app: web.Application) -> None:
         await asyncio.gather(*(page.close(drain=False) for page in self._pages))

@@ -67,7 +67,8 @@ async def listen(
 @asynccontextmanager
 async def serve_app(app: web.Application, address: Address) -> AsyncIterator[None]:
     """Serve `app` without TLS inside the block. Raises as `listen` does."""
-    runner = web.AppRunner(app, **server_options(idle_seconds=_IDLE_SECONDS))
+    # aiohttp would read and discard a body. Many small chunks then block the event loop.
+    runner = web.AppRunner(app, lingering_time=0, **server_options(idle_seconds=_IDLE_SECONDS))
     await runner.setup()
     assert runner.server is not None
     try:

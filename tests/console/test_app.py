@@ -7,7 +7,7 @@ from collections.abc import AsyncIterator
 from unittest.mock import AsyncMock, Mock
 
 import pytest
-from aiohttp import ClientSession, WSServerHandshakeError
+from aiohttp import ClientSession, WSMsgType, WSServerHandshakeError
 from msgspec import json
 
 from raftify import Config
@@ -18,7 +18,20 @@ from tests.ports import free_address
 
 
 @pytest.fixture
-async def http() -> AsyncIterator[ClientSession]:
+def node(monkeypatch: pytest.MonkeyPatch) -> AsyncMock:
+    """Answers at all addresses. `closed` receives an item for each closed connection."""
+    node = AsyncMock(closed=asyncio.Queue())
+    node.debug_node.return_value = json.encode(
+        report(1, membership={"peers": {1: {"address": "n:1"}}})
+    )
+    node.close.side_effect = lambda: node.closed.put_nowait(None)
+    node.connect = Mock(return_value=node)
+    monkeypatch.setattr("raftify.console.poller.connect", node.connect)
+    return node
+
+
+@pytest.fixture
+async def http(node: AsyncMock) -> AsyncIterator[ClientSession]:
     address = Address(free_address())
     async with (
         serve_console(address, ["n:1"], Config(), allowed_hosts=["Ops.example"]),
@@ -38,32 +51,49 @@ async def test_other_web_sites_cannot_read_the_console(http: ClientSession) -> N
 
 
 async def test_pages_share_one_poller_that_stops_with_the_last(
-    http: ClientSession, monkeypatch: pytest.MonkeyPatch
+    http: ClientSession, node: AsyncMock
 ) -> None:
-    node, closed = AsyncMock(), asyncio.Event()
-    node.debug_node.return_value = json.encode(
-        report(1, membership={"peers": {1: {"address": "n:1"}}})
-    )
-    node.close.side_effect = closed.set
-    monkeypatch.setattr("raftify.console.poller.connect", connect := Mock(return_value=node))
-    for connections in (1, 2):
+    await node.closed.get()  # the poll at the start
+    for connections in (2, 3):
         pages = [await http.ws_connect("/live") for _ in range(32)]
         with pytest.raises(WSServerHandshakeError, match="503"):
             await http.ws_connect("/live")
         for page in pages:
             assert (await page.receive_json())["status"]["healthy"]
             await page.close()
-        await closed.wait()
-        closed.clear()
-        assert connect.call_count == connections
+        await node.closed.get()
+        assert node.connect.call_count == connections
+
+
+async def test_the_console_learns_the_members_without_a_page(
+    node: AsyncMock, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("raftify.console.app._IDLE_INTERVAL", 0.01)
+    async with serve_console(Address(free_address()), ["n:1"], Config()):
+        await node.closed.get()
+        node.debug_node.return_value = json.encode(report(1))
+        while "n:3" not in [call.args[0] for call in node.connect.call_args_list]:
+            await node.closed.get()
+
+
+async def test_a_page_that_answers_pings_stays_open(
+    http: ClientSession, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("raftify.console.app._HEARTBEAT", 0.5)
+    async with http.ws_connect("/live", autoping=False) as page:
+        for _ in range(2):
+            while (message := await page.receive()).type is WSMsgType.TEXT:
+                pass
+            assert message.type is WSMsgType.PING
+            await page.pong()
 
 
 async def test_the_page_gets_no_exception_of_the_state_machine(
-    http: ClientSession, monkeypatch: pytest.MonkeyPatch
+    http: ClientSession, node: AsyncMock
 ) -> None:
-    node, problem = AsyncMock(), event("state machine", 1, "KeyError: 'secret'")
+    await node.closed.get()
+    problem = event("state machine", 1, "KeyError: 'secret'")
     node.debug_node.return_value = json.encode(report(1, problems=[problem]))
-    monkeypatch.setattr("raftify.console.poller.connect", Mock(return_value=node))
     async with http.ws_connect("/live") as page:
         message = await page.receive_str()
     assert "secret" not in message
