@@ -14,7 +14,7 @@ from aiohttp.typedefs import Handler
 from raftify.console.app import add_console
 from raftify.errors import ConfigError
 from raftify.extras import require_extra
-from raftify.metrics.source import STARTING, MonitoredNode
+from raftify.metrics.source import MonitoredNode
 from raftify.peers import Address
 from raftify.transport.http_listener import serve_app
 from raftify.transport.interface import Health
@@ -37,7 +37,9 @@ async def serve_port(
 
 async def _healthz(node: MonitoredNode, _request: web.Request) -> web.Response:
     runtime = node.runtime()
-    reason = runtime.readiness.read().alive if runtime and runtime.state.has_ended() else ""
+    reason = "" if runtime else node.health_without_runtime().alive
+    if runtime and runtime.state.has_ended():
+        reason = runtime.readiness.read().alive
     return web.Response(text=_line("alive", reason), status=503 if reason else 200)
 
 
@@ -45,7 +47,7 @@ async def _readyz(node: MonitoredNode, request: web.Request) -> web.Response:
     name = request.query.get("check", "caught_up")
     if name not in Health._fields:
         return web.Response(text=f"check must be one of: {', '.join(Health._fields)}\n", status=400)
-    health, runtime = STARTING, node.runtime()
+    health, runtime = node.health_without_runtime(), node.runtime()
     if runtime and runtime.state.has_ended():
         health = runtime.readiness.read()
     elif runtime and (loop := runtime.state.loop):  # a blocking node has its own event loop

@@ -13,6 +13,7 @@ from raftify.raft import Raft
 from raftify.transport.interface import Health
 
 STARTING: Final = Health("", "the node is starting", "the node is starting")
+_FAILED: Final = Health(*["the node has failed to start"] * 3)
 
 
 class MonitoredNode:
@@ -31,6 +32,10 @@ class MonitoredNode:
         else:
             raise ConfigError(f"pass a Raft, a Node or the result of `serve`, not {node!r:.60}")
         self._target: Raft[Any] | Node[Any] = target
+
+    def health_without_runtime(self) -> Health:
+        node = self._target._origin if isinstance(self._target, Node) else None
+        return _FAILED if node and node._was_entered and node._block is None else STARTING
 
     def runtime(self) -> RaftNode[Any] | None:
         if isinstance(self._target, Raft):

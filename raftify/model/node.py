@@ -72,11 +72,13 @@ class Node(LocalCaller[S]):
         )  # fmt: skip
         self._block: AbstractAsyncContextManager[None] | None = None
         self._on_start: list[Callable[[], None]] = []
+        self._was_entered = False
 
     async def __aenter__(self) -> Self:
         if self._origin._block is not None:
             raise ConfigError("this node is running already: enter its `with` block only once")
         block = self._origin._block = self._run()
+        self._origin._was_entered = True
         try:
             await block.__aenter__()
         except BaseException:

@@ -6,7 +6,7 @@ import asyncio
 import re
 import sys
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import AsyncExitStack, suppress
+from contextlib import AsyncExitStack, closing, suppress
 from pathlib import Path
 from typing import Any
 
@@ -33,12 +33,20 @@ from raftify import (
 )
 from raftify.console.poller import ClusterPoller
 from raftify.coordination.store import KeyValueStore
-from raftify.errors import AddressInUse, ConfigError, StateMachineError
+from raftify.errors import (
+    AddressInUse,
+    ConfigError,
+    DeadlineExceeded,
+    RaftifyError,
+    StateMachineError,
+)
 from raftify.metrics.collector import METRICS
 from raftify.transport.authority import Authority
 from raftify.transport.tls import channel_credentials
+from tests.console.test_status import report
 from tests.model.quick_start import quick_start  # noqa: F401 - a fixture
 from tests.ports import free_address
+from tests.transport import certificates
 
 
 async def get(address: str, path: str) -> tuple[int, str]:
@@ -282,3 +290,79 @@ async def test_the_status_warns_of_a_failed_snapshot(monkeypatch: pytest.MonkeyP
         assert await has_warning()
         await raft.make_snapshot()
         assert not await has_warning()
+
+
+async def test_a_new_node_reports_what_it_waits_for(tmp_path: Path) -> None:
+    cluster = address, missing = [free_address(), free_address()]
+    async with Node(KeyValueStore, address=address, cluster=cluster, data_dir=tmp_path) as node:
+        state = node.raft._node.state
+        while not state.waiting_for:
+            with suppress(DeadlineExceeded):
+                await node.ready(timeout=0.1)
+        async with ClusterPoller([address], Config(), timeout=10) as poller:
+            (problem,) = (await poller.status()).problems
+    assert f"waits for an answer of {missing}" in problem.text
+
+
+async def test_the_status_names_the_expired_certificate_of_a_member(tmp_path: Path) -> None:
+    authority = certificates.Authority(tmp_path)
+    authority.issue("old", certificates.HOST, valid=-certificates.DAY)
+    address = free_address()
+    poller = ClusterPoller([address], Config(tls=authority.tls("admin")), timeout=10)
+    server = grpc.aio.server()  # a node does not start with such a certificate
+    pair = authority.key("old").read_bytes(), authority.cert("old").read_bytes()
+    server.add_secure_port(address, grpc.ssl_server_credentials([pair]))
+    await server.start()
+    async with poller:
+        await poller.status()
+    await server.stop(0)
+    members = {"peers": {1: {"address": "n:1"}, 2: {"address": address}}}
+    poller.observations.seeds = [address, "n:1"]
+    poller.observations.record("n:1", report(1, membership=members), 0)
+    (problem,) = poller.observations.status(0).problems
+    assert problem.text.startswith(f"node 2 at {address} has an expired certificate")
+
+
+async def test_a_node_that_failed_to_start_is_not_alive(tmp_path: Path) -> None:
+    address, http, path = free_address(), free_address(), tmp_path / "data"
+    node = Node(KeyValueStore, address=address, cluster=[address], data_dir=path)
+    path.touch()
+    async with serve_http(node, http), AsyncExitStack() as stack:
+        with pytest.raises(RaftifyError):
+            await stack.enter_async_context(node)
+        assert await statuses(http) == [503, 503, 503]
+        path.unlink()
+        await stack.enter_async_context(node)
+        assert (await statuses(http))[0] == 200
+
+
+WEBSOCKET = (
+    b"GET /live HTTP/1.1\r\nHost: localhost\r\nUpgrade: websocket\r\nConnection: Upgrade\r\n"
+    b"Sec-WebSocket-Key: dGhlIHNhbXBsZSBub25jZQ==\r\nSec-WebSocket-Version: 13\r\n\r\n"
+)
+CHUNKED = b"%s HTTP/1.1\r\nHost: a\r\nTransfer-Encoding: chunked\r\n\r\n"
+
+
+async def read_until_closed(address: str, request: bytes) -> bytes:
+    """Fails if the server waits for more data. aiohttp's own timeouts are 10 s or more."""
+    reader, writer = await asyncio.open_connection(*address.split(":"))
+    with closing(writer), suppress(ConnectionError):
+        writer.write(request)
+        return await asyncio.wait_for(reader.read(), 5)
+    return b""
+
+
+@pytest.mark.parametrize(
+    "data",
+    [
+        CHUNKED % b"GET /healthz" + b"1\r\na\r\n",
+        WEBSOCKET + b"\x89\x80\0\0\0\0",
+        WEBSOCKET + b"\x8a\x80\0\0\0\0",
+    ],
+    ids=["chunk", "ping", "pong"],
+)
+async def test_the_http_port_closes_a_connection_with_unexpected_data(data: bytes) -> None:
+    """A stream of such small parts would block the event loop."""
+    async with single() as raft, serve_http(raft, http := free_address(), console=True):
+        await read_until_closed(http, data)
+        assert await get(http, "/healthz") == (200, "alive: yes\n")
