@@ -198,12 +198,11 @@ class ClusterFinder:
 
     def _is_relevant(self, address: str, answer: DiscoveryAnswer) -> bool:
         """Return True if the answer is from the configured cluster, or one with this machine."""
-        peers = answer.membership.peers.values()
         return (
             self._find_own(answer.membership) is not None
             or answer.membership.cluster_uid == self._state.cluster_uid
             or address in self.discovery.addresses
-            or (self._settings.initial_peers is None and any(map(self._is_same_machine, peers)))
+            or (self._settings.initial_peers is None and self._has_this_machine(answer))
         )
 
     def _find_leader(
@@ -590,11 +589,11 @@ class ClusterFinder:
         stores = {_store(peer) for peer in state.membership.peers.values()}
         predecessors = state.membership.predecessor_uids
         for answer in answers.values():
-            uid, peers = answer.membership.cluster_uid, answer.membership.peers.values()
+            uid = answer.membership.cluster_uid
             if uid not in predecessors and _store(answer.node) in stores:
                 uid = own_uid  # a new node may belong to this cluster, and need this leader
             nodes.setdefault(uid, set()).add(answer.process_id)
-            if uid in predecessors or (uid != own_uid and any(map(self._is_same_machine, peers))):
+            if uid in predecessors or (uid != own_uid and self._has_this_machine(answer)):
                 claiming.add(uid)
         supporters = len(nodes[own_uid])
         if state.is_leader:
@@ -644,7 +643,7 @@ class ClusterFinder:
         """Return the UIDs of the clusters that can stop this node from leading.
 
         Any caller can invent a cluster. Only a node that could create its cluster without asking
-        other nodes depends on callers.
+        other nodes depends on callers, and only on those whose cluster contains this machine.
         """
         state = self._state
         is_alone = len(state.membership.conf_state.voters) == 1
@@ -652,12 +651,13 @@ class ClusterFinder:
         return {
             answer.membership.cluster_uid
             for address, answer in answers.items()
-            if trusts_callers or self.discovery.is_listed(address)
+            if self.discovery.is_listed(address)
+            or (trusts_callers and self._has_this_machine(answer))
         }
 
-    def _is_same_machine(self, peer: Peer) -> bool:
-        own = self.discovery.own_peer()
-        return peer.machine_name == own.machine_name or peer.address == own.address
+    def _has_this_machine(self, answer: DiscoveryAnswer) -> bool:
+        own, peers = self.discovery.own_peer(), answer.membership.peers.values()
+        return any(p.machine_name == own.machine_name or p.address == own.address for p in peers)
 
     def _check_successor(self, answers: Mapping[str, DiscoveryAnswer], own_uid: str) -> None:
         """Stop if `raftify-cli recover` has created a new cluster from this node's cluster.
