@@ -31,6 +31,8 @@ _METHODS: Final = {f"/v3/{method.url}": method for method in METHODS} | {
 _HTTP_STATUS: Final = {3: 400, 4: 504, 5: 404, 7: 403, 8: 429, 9: 400, 11: 400, 12: 501, 14: 503}
 #: Larger responses are converted on a thread.
 _MAX_INLINE_BYTES: Final = 64 << 10
+#: aiohttp reads the chunks of a body without a pause, so many of them block the event loop.
+_MAX_CHUNKS: Final = 4096
 #: Seconds, as for gRPC.
 _IDLE_TIMEOUT: Final = 120.0
 
@@ -73,12 +75,22 @@ class _HttpCall:
         if expects and self.request.version >= (1, 1) and self.request.transport:
             self.request.transport.write(b"HTTP/1.1 100 Continue\r\n\r\n")
         try:
-            body = await read_single(self.request.clone(client_max_size=2 * MAX_REQUEST_BYTES).read)
-        except web.HTTPRequestEntityTooLarge:
-            raise MalformedMessage("etcdserver: request is too large") from None
+            body = await read_single(self._read_body)
         except (web.RequestPayloadError, HttpProcessingError):
             raise MalformedMessage("the body is not valid HTTP") from None
         return from_json(_METHODS[self.request.path].request, body, MAX_FIELDS)
+
+    async def _read_body(self) -> bytes:
+        body, chunks = bytearray(), 0
+        while not self.request.content.at_eof():
+            data, is_end_of_chunk = await self.request.content.readchunk()
+            body += data
+            chunks += is_end_of_chunk
+            if len(body) > 2 * MAX_REQUEST_BYTES:
+                raise MalformedMessage("etcdserver: request is too large")
+            if chunks > _MAX_CHUNKS:
+                raise MalformedMessage(f"the body has more than {_MAX_CHUNKS} chunks")
+        return bytes(body)
 
     async def write(self, message: bytes) -> None:
         await self.stream.prepare(self.request)
@@ -90,7 +102,15 @@ class _HttpCall:
 
 
 async def _handle(member: EtcdMember, request: web.BaseRequest) -> web.StreamResponse:
-    call = _HttpCall(request)
+    response = await _respond_or_reject(member, _HttpCall(request))
+    if request.content_length is None and not request.content.is_eof():
+        await response.prepare(request)
+        await response.write_eof()
+        request.protocol.force_close()  # aiohttp would read the remaining chunks
+    return response
+
+
+async def _respond_or_reject(member: EtcdMember, call: _HttpCall) -> web.StreamResponse:
     try:
         with member.router.admit(call):
             return await _respond(member, call)

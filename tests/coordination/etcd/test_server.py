@@ -31,6 +31,7 @@ from raftify.transport.authority import Authority
 from raftify.transport.tls import channel_credentials
 from raftify.wire import etcd_pb2 as pb
 from tests.coordination.etcd.blocking_client import fails, op_get, op_put, stub
+from tests.integration.test_monitoring import CHUNKED, read_until_closed
 from tests.model.quick_start import quick_start  # noqa: F401 - a fixture
 from tests.ports import free_address
 
@@ -346,6 +347,14 @@ async def test_a_future_watch_does_not_stop_progress(server: Server) -> None:
 async def test_the_gateway_asks_for_an_announced_body(server: Server) -> None:
     await server.start()
     assert (await asyncio.wait_for(server.post("kv/txn", "{}", expect100=True), 10))[0] == 200
+
+
+@pytest.mark.long
+async def test_the_gateway_does_not_read_endless_chunks(server: Server) -> None:
+    await server.start()
+    assert (await server.post("kv/txn", "{}", chunked=True))[0] == 200
+    for line, count in ((b"GET /version", 1), (b"POST /v3/kv/txn", 5000)):
+        await read_until_closed(server.gateway, CHUNKED % line + b"1\r\n \r\n" * count)
 
 
 @pytest.mark.long
