@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Container
+from collections.abc import Callable
 from typing import Any, Final
 
 from msgspec import Struct
 
 from raftify.errors import ConfigError
 from raftify.model.hints import HintChecker, field_names
+from raftify.model.layouts import Layout, conflicts
 from raftify.model.methods import Marker, Method
 
 #: Replaces the name of the `State` class in schemas and snapshots, so that it can be renamed.
@@ -21,29 +22,37 @@ class Schema(Struct, frozen=True):
     Attributes:
         version: that of the last migration, or 1. It is 0 until a new cluster has a schema.
         fields: by the name of each class in the state.
-        commands: `Method.inputs` by `Method.key`. A cluster also keeps earlier keys of a command.
+        commands: the parameters by `Method.key`. A cluster also keeps earlier keys of a command.
         replaced: those earlier keys.
+        layouts: `Method.layouts` by the same keys.
+        removed: the names that migrations have removed. The earlier keys can still have them.
     """
 
     version: int
     fields: dict[str, list[str]]
     commands: dict[str, list[str]]
     replaced: tuple[str, ...] = ()
+    layouts: dict[str, dict[str, Layout]] = {}
+    removed: tuple[str, ...] = ()
 
     def includes(self, other: Schema) -> bool:
         """Return True if the cluster with this schema uses everything in `other`."""
         is_equal = self.version == other.version and self.fields == other.fields
         return is_equal and other.commands.keys() <= self.commands.keys()
 
-    def followed_by(self, new: Schema, dropped: Container[str]) -> Schema:
-        """Return the schema after an upgrade to a class that does not accept the keys `dropped`."""
+    def followed_by(self, new: Schema) -> Schema:
+        """Return the schema of the cluster after an upgrade to the class with the schema `new`."""
         names = {*map(command_name, new.commands)}
         earlier = {
             k: v
             for k, v in self.commands.items()
-            if command_name(k) in names and k not in new.commands and k not in dropped
+            if command_name(k) in names and k not in new.commands
         }
-        return Schema(new.version, new.fields, earlier | new.commands, (*earlier,))
+        layouts = {k: v for k, v in self.layouts.items() if k in earlier} | new.layouts
+        removed = (*sorted({*self.removed, *new.removed}),)
+        return Schema(
+            new.version, new.fields, earlier | new.commands, (*earlier,), layouts, removed
+        )
 
     def names(self) -> set[str]:
         """Return the fields and commands, as `migration(removes=)` names them."""
@@ -97,7 +106,9 @@ class Definition:
                 for name, found in self.classes.items()
                 if found in in_state and (names := field_names(found)) is not None
             },
-            {method.key: [*method.inputs] for method in self.commands.values()},
+            {method.key: [*method.parameters] for method in self.commands.values()},
+            layouts={method.key: method.layouts for method in self.commands.values()},
+            removed=(*sorted(self._removed),),
         )
 
     def _add(self, name: str, marker: Marker, checker: HintChecker) -> None:
@@ -115,16 +126,6 @@ class Definition:
             for base in self.kind.__mro__
             for name, method in methods.items()
             if name in vars(base)
-        }
-
-    def conflicts_with(self, schema: Schema) -> dict[str, str]:
-        """Return the keys in `schema` whose arguments this class cannot accept, with the reason."""
-        return {
-            key: conflict
-            for key, inputs in schema.commands.items()
-            if (method := self.commands.get(command_name(key)))
-            and key != method.key
-            and (conflict := method.conflict_with(inputs))
         }
 
     def check_supports(self, schema: Schema) -> None:
@@ -150,8 +151,14 @@ class Definition:
                 f"the cluster uses newer parameters of {self.name}.{command_name(min(old))}: "
                 "install the newer program. To return to the old parameters, add a migration"
             )
-        if own.version == schema.version and (conflicts := self.conflicts_with(schema)):
-            raise ConfigError(
-                f"{min(conflicts.values())}, so it cannot accept the calls that the cluster uses: "
-                "add a command with another name instead; see docs/guide/versions.md"
-            )
+        for key, layouts in schema.layouts.items():
+            method = self.commands.get(command_name(key))
+            if method is None or method.key == key:
+                continue
+            if reason := min(
+                conflicts(layouts, method.layouts, {*own.removed, *schema.removed}), default=""
+            ):
+                raise ConfigError(
+                    f"{method.label} cannot accept the calls that the cluster uses: {reason}. "
+                    "Correct this, or add a command with another name; see docs/guide/versions.md"
+                )

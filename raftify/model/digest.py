@@ -40,10 +40,10 @@ def sample_digest(state: object, seed: int) -> bytes:
 
 
 class _Hasher:
-    """Visits each container from a position that depends on `offset`."""
+    """Visits each container from a position that depends on `offset`, which only samples have."""
 
     def __init__(self, offset: int, fields: dict[type, list[str]] | None = None) -> None:
-        self._offset = offset
+        self._offset, self._is_sample = offset, offset != 0
         self._set_depth = 0
         self._fields = dict(fields or {})
         self._typed = () if fields is None else (*CONTAINERS, *STATE_CONTAINERS)
@@ -53,8 +53,9 @@ class _Hasher:
         checksum, count = blake2b(digest_size=16), 0
         #: The objects from `root` to the current value by their id, with their remaining items.
         path: dict[int, Iterator[Any]] = {0: iter([root])}
-        #: The objects that lead to a cycle, with a number. Each is visited once, because there can
-        #: be very many paths. Other objects count each time: members may share constants or not.
+        #: The objects that lead to a cycle, with a number. A complete checksum visits each once,
+        #: because there can be very many paths. A sample visits them again: a restored member has
+        #: a copy of a module's constant where the other members have the constant itself.
         cyclic: dict[int, int] = {}
         while path and count < limit:
             value = next(path[next(reversed(path))], _END)
@@ -63,6 +64,8 @@ class _Hasher:
                 continue
             if type(value) in SCALARS or isinstance(value, Enum):
                 data = _scalar(value, (limit - count) * _VALUE_BYTES)
+            elif self._is_sample and id(value) in path:
+                data = b"cycle"
             elif id(value) in path or id(value) in cyclic:
                 for key in [*takewhile(lambda key: key not in cyclic, reversed(path))]:
                     cyclic[key] = len(cyclic)

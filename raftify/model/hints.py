@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import Counter, OrderedDict, abc, defaultdict, deque
-from dataclasses import MISSING, fields, is_dataclass
+from dataclasses import fields, is_dataclass
 from datetime import date, datetime, time, timedelta
 from decimal import Decimal
 from enum import Enum, EnumType
@@ -15,7 +15,6 @@ from typing import (
     Any,
     Final,
     Literal,
-    NotRequired,
     TypeVar,
     Union,
     get_args,
@@ -28,6 +27,7 @@ from uuid import UUID
 from msgspec import Meta
 
 from raftify.errors import ConfigError
+from raftify.model.layouts import Layout, layout_of
 
 SCALARS: Final = (
     NoneType,
@@ -63,37 +63,6 @@ def field_names(kind: type) -> tuple[str, ...] | None:
     if is_dataclass(kind):
         return tuple(field.name for field in fields(kind))
     return getattr(kind, "_fields", None) if issubclass(kind, tuple) else None
-
-
-def nested_fields(hint: Any, path: str, outer: tuple[Any, ...] = ()) -> dict[str, bool]:
-    """Return the fields of the classes in `hint`, and whether each has a constant default."""
-    kind, found = get_origin(hint) or hint, dict[str, bool]()
-    if hint in outer or kind is Literal:
-        return found
-    items = get_args(hint)[:1] if kind is Annotated else (*get_args(hint), _alias_of(kind))
-    for item in filter(None, items):
-        found |= nested_fields(item, path, (*outer, hint))
-    if is_dataclass(kind):
-        defaults = {
-            f.name: f.default is not MISSING or f.default_factory in CONTAINERS
-            for f in fields(kind)
-        }
-    elif is_typeddict(kind):
-        hints = get_type_hints(kind, include_extras=True)  # they can be strings in the class
-        defaults = {
-            n: n in kind.__optional_keys__ or get_origin(h) is NotRequired for n, h in hints.items()
-        }
-    else:
-        defaults = {n: n in kind._field_defaults for n in getattr(kind, "_fields", ())}
-    for name, has_default in defaults.items():
-        found[f"{path}.{name}"] = has_default
-        found |= nested_fields(get_type_hints(kind).get(name), f"{path}.{name}", (*outer, hint))
-    return found
-
-
-def _alias_of(kind: Any) -> Any:
-    # `NewType` has the first attribute, and the `type` statement of Python 3.12 the second.
-    return getattr(kind, "__supertype__", None) or getattr(kind, "__value__", None)
 
 
 def is_immutable(value: Any) -> bool:
@@ -151,6 +120,8 @@ class HintChecker:
         self.classes: dict[str, type] = {}
         #: True while the fields of the state are checked.
         self.is_state = True
+        #: Those of the described classes with fields, by their names. The caller can reset it.
+        self.layouts: dict[str, Layout] = {}
         self._path: list[object] = []
 
     def describe(self, hint: Any, place: str) -> str:
@@ -181,9 +152,11 @@ class HintChecker:
             return "|".join(sorted(self.describe(item, place) for item in get_args(hint)))
         if kind is Annotated or getattr(kind, "_name", "") in _QUALIFIERS:
             inner, *extras = get_args(hint)
-            limits = [getattr(e, n) for e in extras if isinstance(e, Meta) for n in _CONSTRAINTS]
-            return self.describe(inner, place) + (ascii(limits) if limits else "")
-        if alias := _alias_of(kind):
+            limits = [(n, getattr(e, n)) for e in extras if type(e) is Meta for n in _CONSTRAINTS]
+            text = "".join(f";{name}={limit!a}" for name, limit in limits if limit is not None)
+            return self.describe(inner, place) + text
+        # `NewType` has the first attribute, and the `type` statement of Python 3.12 the second.
+        if alias := getattr(kind, "__supertype__", None) or getattr(kind, "__value__", None):
             name = self.describe(alias, place)
         else:
             name = self._describe_class(kind, place)
@@ -220,9 +193,11 @@ class HintChecker:
                 "dataclasses and the standard containers"
             )
         hints = get_type_hints(kind, include_extras=True)
+        layout = self.layouts[kind.__name__] = layout_of(kind)
         parts = [
-            f"{name}:{self.describe(hints.get(name, Any), f'{kind.__name__}.{name}')}"
-            for name in (hints if names is None else names)
+            f"{name}{'?' * (name in layout.omitted)}:"
+            + self.describe(hints.get(name, Any), f"{kind.__name__}.{name}")
+            for name in layout.names
         ]
         return ("{%s}" if is_dataclass(kind) else "(%s)") % ",".join(parts)
 

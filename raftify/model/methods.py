@@ -12,7 +12,8 @@ from typing import Any, Final, Literal, NoReturn, get_type_hints
 from msgspec import DecodeError, Raw, msgpack
 
 from raftify.errors import ConfigError, RejectEntry
-from raftify.model.hints import SCALARS, HintChecker, nested_fields
+from raftify.model.hints import SCALARS, HintChecker
+from raftify.model.layouts import Layout
 
 #: Exceptions that can depend on the machine, so that only some members raise them.
 MACHINE_ERRORS: Final = (MemoryError, RecursionError, OSError)
@@ -55,9 +56,7 @@ class Method:
         self._count = len(parameters) if self._positional == len(parameters) else -1
         hints = get_type_hints(marker.function, include_extras=True)
         self._decoders: dict[str, Callable[[Any], Any]] = {}
-        #: For the parameters and their fields, such as "job.id": whether a caller can omit it.
-        self.inputs: dict[str, bool] = {}
-        description = ""
+        description, checker.layouts = "", {}
         for parameter in parameters:
             place = f"the parameter `{parameter.name}` of {self.label}"
             if parameter.kind in (parameter.VAR_POSITIONAL, parameter.VAR_KEYWORD):
@@ -66,8 +65,9 @@ class Method:
                 raise ConfigError(f"{place} has no type hint: add one")
             description += f"{parameter.name}:{checker.describe(hints[parameter.name], place)};"
             self._decoders[parameter.name] = _decoder(hints[parameter.name], place)
-            self.inputs[parameter.name] = parameter.default is not parameter.empty
-            self.inputs.update(nested_fields(hints[parameter.name], parameter.name))
+        required = [p.name for p in parameters if p.default is p.empty]
+        #: Those of the parameters by the name of this method, and those of their classes.
+        self.layouts = {name: Layout([*self._decoders], required), **checker.layouts}
         #: The type of each parameter.
         self.parameters: dict[str, Any] = {name: hints[name] for name in self._decoders}
         self.key = f"{name}:{zlib.crc32(description.encode()):08x}"
@@ -116,15 +116,6 @@ class Method:
             except Exception as error:  # noqa: BLE001 - `__post_init__` can raise any
                 raise ConfigError(f"invalid argument `{name}` of {self.label}: {error}") from None
         return encoded
-
-    def conflict_with(self, inputs: Sequence[str]) -> str:
-        """Return why members could disagree on a call of a version with these `inputs`, or ""."""
-        if lost := {*inputs} - self.inputs.keys():
-            return f"{self.label} lacks the parameter `{min(lost)}`"
-        for name, has_default in self.inputs.items():
-            if not has_default and name not in inputs and name.rpartition(".")[0] in ("", *inputs):
-                return f"the new parameter `{name}` of {self.label} needs a constant default"
-        return ""
 
     def decode_each(self, encoded: Mapping[str, Raw]) -> list[Any]:
         """Return the arguments of a caller that can have another version of this method."""
@@ -179,7 +170,9 @@ def _check_unchanged(sent: Any, received: Any) -> None:
         for field in fields(sent):
             _check_unchanged(getattr(sent, field.name, None), getattr(received, field.name, None))
     elif isinstance(sent, dict) and isinstance(received, dict):
-        for pair in zip(sent.values(), received.values(), strict=False):
+        # Decoding can convert the keys of a dict, and drop those of a TypedDict.
+        values = sent.values() if len(sent) == len(received) else map(sent.get, received)
+        for pair in zip(values, received.values(), strict=True):
             _check_unchanged(*pair)
     elif isinstance(sent, list | tuple) and isinstance(received, list | tuple):
         for pair in zip(sent, received, strict=True):

@@ -184,7 +184,7 @@ def entry_text(data: bytes) -> str | None:
         if key != b"schema":
             arguments = ", ".join(map(repr, msgpack.decode(encoded, type=list)))
             return f"{command_name(key.decode())}({arguments})"
-        schema, *_ = msgpack.decode(encoded, type=tuple[Schema, set[str], bytes])
+        schema, _ = msgpack.decode(encoded, type=tuple[Schema, bytes])
     except (DecodeError, TypeError, ValueError, OverflowError, RecursionError):
         return None
     return (

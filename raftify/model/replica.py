@@ -90,7 +90,7 @@ class Replica(StreamingStateMachine, Generic[S]):
         method = self._enabled.get(key)
         if method is None and key.decode(errors="replace") not in self.schema.commands:
             if self.entry_is_from_leader and data.startswith(_UPGRADE):
-                return self._upgrade(*msgpack.decode(encoded, type=tuple[Schema, set[str], bytes]))
+                return self._upgrade(*msgpack.decode(encoded, type=tuple[Schema, bytes]))
             return NOT_ENABLED if self.schema.version else NOT_STARTED
         CURRENT.scope = self
         try:
@@ -166,16 +166,16 @@ class Replica(StreamingStateMachine, Generic[S]):
         method = self.definition.commands.get(command_name(key))
         if method is None:
             raise ReplicaFailure(f"{self.definition.name} has no command {command_name(key)}")
-        inputs = self.schema.commands[key]
         try:
             values = msgpack.decode(encoded, type=list[Raw])
-            named = dict(zip((name for name in inputs if "." not in name), values, strict=True))
+            named = dict(zip(self.schema.commands[key], values, strict=True))
         except (DecodeError, ValueError) as error:  # invalid in each version
             raise RejectEntry(f"invalid arguments of {method.label}: {error}") from None
         try:
-            if key != method.key and (conflict := method.conflict_with(inputs)):
-                raise ConfigError(conflict)  # noqa: TRY301 - like an error of the decoder
-            return method, method.decode_each(named)
+            # `check_supports` has verified that a migration removes the other parameters.
+            return method, method.decode_each(
+                {name: value for name, value in named.items() if name in method.parameters}
+            )
         except Exception as error:
             # A rejection would lose a write that a member with the other version has applied.
             raise ReplicaFailure(
@@ -209,12 +209,9 @@ class Replica(StreamingStateMachine, Generic[S]):
             added = {*own.fields[ROOT]} - {*self.schema.fields[ROOT]}
             initial = {n: getattr(initial, n) for n in sorted(added) if hasattr(initial, n)}
         data = pickling.dumps(initial, self.definition)
-        data = data if len(data) <= _MAX_INITIAL_BYTES else b""
-        return _UPGRADE + msgpack.encode(
-            (own, [*self.definition.conflicts_with(self.schema)], data)
-        )
+        return _UPGRADE + msgpack.encode((own, data if len(data) <= _MAX_INITIAL_BYTES else b""))
 
-    def _upgrade(self, new: Schema, dropped: set[str], initial: bytes) -> bytes:
+    def _upgrade(self, new: Schema, initial: bytes) -> bytes:
         old, definition = self.schema, self.definition
         if old.includes(new):
             return b""
@@ -222,7 +219,7 @@ class Replica(StreamingStateMachine, Generic[S]):
             definition.check_supports(new)
             self._replace(pickling.loads(initial, definition, new) if initial else self.state, new)
             return b""
-        new = old.followed_by(new, dropped)
+        new = old.followed_by(new)
         try:
             definition.check_supports(new)  # does not stop the node: the entry may be skipped
             with using(self._context_at(self.entry_index, new.version)):

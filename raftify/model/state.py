@@ -12,6 +12,7 @@ from contextlib import contextmanager, suppress
 from dataclasses import MISSING, Field, dataclass, field, fields
 from datetime import UTC, datetime
 from random import Random
+from types import MappingProxyType
 from typing import Any, Final, Protocol, TypeVar, dataclass_transform, overload
 from weakref import WeakValueDictionary
 
@@ -65,18 +66,23 @@ class State:
 
 def _check_class_attributes(kind: Any) -> None:
     """Raise ConfigError for a mutable attribute that is not a field: snapshots would omit it."""
+    names = {found.name for found in fields(kind)}
     for base in kind.__mro__:
+        hints = inspect.get_annotations(base)
         for name, value in vars(base).items():
-            is_declared = name in kind.__dataclass_fields__ or "ClassVar" in str(
-                inspect.get_annotations(base).get(name)
+            is_constant = (
+                isinstance(value, Hashable | MappingProxyType)
+                or name.isupper()
+                or name.startswith("__")
+                or "ClassVar" in str(hints.get(name))
             )
-            if not (
-                isinstance(value, Hashable) or is_declared or name.isupper() or name[:2] == "__"
-            ):
+            is_field = name in names and (name in hints or not issubclass(base, State))
+            if not is_constant and not is_field:
                 reason = "it has no type hint" if issubclass(base, State) else "it is not a field"
                 raise ConfigError(
                     f"{base.__name__}.{name} is not replicated, because {reason}: declare it in "
-                    "a State class, with a type hint and `field(default_factory=...)`"
+                    "a State class, with a type hint and `field(default_factory=...)`. For a "
+                    "constant, use ClassVar or a name in upper case"
                 )
 
 
@@ -144,7 +150,8 @@ def migration(*, version: int, removes: tuple[str, ...] = ()) -> Callable[[F], F
     Args:
         version: the first migration has version 2, and each further one the next number.
         removes: the fields and commands of the previous version that this class no longer has,
-            such as "balance" or "Job.owner". Their data is lost, and this method cannot read it.
+            such as "balance" or "Job.owner", and its parameters, such as "transfer.note".
+            Their data is lost, and this method cannot read it.
     """
     if type(version) is not int or version < 2:
         raise ConfigError(f"the version of a migration must be 2 or higher, not {version!r:.60}")

@@ -122,6 +122,7 @@ def test_unsupported_types_fail_when_the_class_is_defined(hint: Any) -> None:
         ("x: list[int] = []", "default_factory"),
         ("x = {}", "no type hint"),
         ("x = collections.deque()", "no type hint"),
+        ("x: int = 0\nclass B(A):\n x = []", "B.x .* no type hint"),
         ("pass\nclass B:\n x: list[int] = []\nclass C(B, A): ...", "B.x is not replicated"),
         ("@command\n def f(self, x): ...", "`x` of A.f has no type hint"),
         ("@command\n def f(self, *x: int): ...", "use a list"),
@@ -288,6 +289,15 @@ def test_the_checksum_of_many_cycles() -> None:
 def test_the_checksum_ignores_whether_a_constant_is_shared() -> None:
     key = Key("a")
     assert digest_of([key, key]) == digest_of([Key("a"), Key("a")])
+
+
+def test_a_sample_ignores_whether_a_constant_with_a_cycle_is_shared() -> None:
+    first, second, box = Tree([]), Tree([]), box_of(Tree)
+    for tree in (first, second):
+        tree.children.append(tree)
+    shared, copied = box(), box()
+    vars(shared)["items"], vars(copied)["items"] = [first, first], [first, second]
+    assert sample_digest(shared, 1) == sample_digest(copied, 1)
 
 
 class Raising(State):

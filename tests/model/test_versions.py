@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 from dataclasses import dataclass, field, make_dataclass
 from types import GenericAlias
-from typing import Annotated, Any, NotRequired, TypedDict
+from typing import Annotated, Any, NamedTuple, NotRequired, TypedDict
 from uuid import UUID, uuid4
 
 import pytest
@@ -218,30 +218,31 @@ async def test_the_first_reads_see_the_defaults_of_the_leader(members: Members) 
     assert len({*await asyncio.gather(*(c.run(origin) for c in members.callers.values()))}) == 1
 
 
-class Renamed(First):
-    @command
-    def add(self, user: str) -> int:
-        return super().add(user)
-
-
-class RenamedByMigration(Renamed):
-    @migration(version=2)
-    def rename(self) -> None:
+class WithoutTitle(First):
+    @migration(version=2, removes=("add.title",))
+    def remove_title(self) -> None:
         pass
 
 
-@replicated(First, 1)
-async def test_a_removed_parameter_needs_a_migration(members: Members) -> None:
+class WithoutRemoves(First):
+    @migration(version=2)
+    def remove_title(self) -> None:
+        pass
+
+
+@replicated(WithTitle, 1)
+async def test_a_removed_parameter_must_be_declared(members: Members) -> None:
     (node,) = await members.roles()
-    await members.call(node, First.add, "a")
+    await members.call(node, WithTitle.add, "a")
+    for kind in (First, WithoutRemoves):
+        await members.restart(node, kind)
+        with pytest.raises(StateMachineError, match=r"`add\.title` is missing"):
+            await node.outcome()
+    await members.restart(node, WithoutTitle)
+    await members.cluster.until(lambda: node.machine.schema.version == 2)
     await node.raft.make_snapshot()
-    await members.restart(node, Renamed)
-    with pytest.raises(StateMachineError, match=r"Renamed\.add lacks the parameter `name`"):
-        await node.outcome()
-    await members.restart(node, RenamedByMigration)
-    assert await members.call(node, RenamedByMigration.add, "b") == 2
-    with pytest.raises(UnsupportedCommand):
-        await SimulatedClient(First, members.cluster).call(First.add, "c")
+    await members.restart(node, WithoutRemoves)  # the cluster remembers the removal
+    assert await SimulatedClient(WithTitle, members.cluster).call(WithTitle.add, "b") == 2
 
 
 def receiver_of(hint: Any, **members: object) -> Any:
@@ -268,31 +269,88 @@ class WithKey(TypedDict):
     name: NotRequired[str]
 
 
+class WithRequiredKey(TypedDict):
+    name: str
+
+
 class WithoutKey(TypedDict):
     pass
 
 
+class Pair(NamedTuple):
+    source: str
+    target: str
+
+
+class Swapped(NamedTuple):
+    target: str
+    source: str
+
+
+class Longer(NamedTuple):
+    source: str
+    target: str
+    note: str = ""
+
+
+@dataclass
+class Team:
+    id: int
+    name: str
+
+
 ANN = user_with(("name", str))("ann")
 WITH_ID = user_with(("name", str), ("id", UUID, field(default_factory=uuid4)))
+WITH_TAGS = user_with(("name", str), ("tags", list[str], field(default_factory=list[str])))
+NO_DEFAULT = r"`User\.id` needs a constant default"
 
 
 @pytest.mark.parametrize(
-    ("old", "new", "value", "message"),
+    ("old", "new", "message"),
     [
-        (type(ANN), WITH_ID, ANN, r"`item\.id` of Receiver\.put needs a constant default"),
-        (GenericAlias(set, type(ANN)), GenericAlias(set, WITH_ID), {ANN}, r"`item\.id`"),
-        (type(ANN), user_with(("title", str, "")), ANN, r"lacks the parameter `item\.name`"),
-        (WithKey, WithoutKey, {"name": "ann"}, r"lacks the parameter `item\.name`"),
+        (type(ANN), WITH_ID, NO_DEFAULT),
+        (GenericAlias(set, type(ANN)), GenericAlias(set, WITH_ID), NO_DEFAULT),
+        (GenericAlias(tuple, (type(ANN), Team)), GenericAlias(tuple, (WITH_ID, Team)), NO_DEFAULT),
+        (type(ANN), user_with(("title", str, "")), r"`User\.name` is missing"),
+        (type(ANN), str, "no longer contain the class User"),
+        (WithKey, WithoutKey, r"`WithKey\.name` is missing"),
+        (WithKey, WithRequiredKey, r"`WithKey\.name` needs"),
+        (Pair, Swapped, "only at its end"),
     ],
 )
-def test_another_version_never_changes_an_argument(
-    old: Any, new: Any, value: object, message: str
-) -> None:
+def test_another_version_never_changes_an_argument(old: Any, new: Any, message: str) -> None:
     """A member with the old class can have acknowledged the write."""
-    with pytest.raises(ConfigError, match=message):
-        received_by(receiver_of(new), old, value)
-    with pytest.raises(ReplicaFailure, match=message):
-        received_by(receiver_of(new, upgrade=migration(version=2)(lambda _: None)), old, value)
+    snapshot = started(receiver_of(old)).snapshot()
+    for members in ({}, {"upgrade": migration(version=2)(lambda _: None)}):
+        with pytest.raises(ConfigError, match=message):
+            Replica[Any](receiver_of(new, **members)).restore(snapshot)
+
+
+@pytest.mark.parametrize(
+    ("old", "new", "value", "expected"),
+    [
+        (type(ANN), WITH_TAGS, ANN, WITH_TAGS("ann")),
+        (str, str | Team, "ann", "ann"),
+        (int, Annotated[int, Meta(description="a number")], 1, 1),
+        (Pair, Longer, Pair("a", "b"), Longer("a", "b")),
+        (WithRequiredKey, WithKey, {"other": 1, "name": "a"}, {"name": "a"}),
+    ],
+)
+def test_compatible_changes_of_an_argument(old: Any, new: Any, value: Any, expected: Any) -> None:
+    assert received_by(receiver_of(new), old, value) == expected
+
+
+def test_a_migration_can_remove_a_field_of_an_argument() -> None:
+    upgrade = migration(version=2, removes=("User.id",))(lambda _: None)
+    assert received_by(receiver_of(type(ANN), upgrade=upgrade), WITH_ID, WITH_ID("ann")) == ANN
+
+
+def test_only_the_accepted_values_change_the_key_of_a_command() -> None:
+    def key(hint: Any) -> str:
+        return started(receiver_of(hint)).definition.commands["put"].key
+
+    assert key(int) == key(Annotated[int, Meta(description="a number")])
+    assert key(WithKey) != key(WithRequiredKey)
 
 
 def test_a_new_constraint_does_not_reject_an_old_entry() -> None:
@@ -300,7 +358,3 @@ def test_a_new_constraint_does_not_reject_an_old_entry() -> None:
     for old, new, value in ((str, short, "ann"), (type(ANN), user_with(("name", short)), ANN)):
         with pytest.raises(ReplicaFailure, match="arguments of its other version"):
             received_by(receiver_of(new), old, value)
-
-
-def test_a_new_field_of_an_argument_gets_its_default() -> None:
-    assert received_by(receiver_of(User), Old.User, Old.User("ann")) == User("ann", [])
