@@ -18,9 +18,11 @@ from raftify.console.poller import ClusterPoller
 from raftify.peers import Address
 from raftify.transport.http_listener import serve_app
 
-#: Seconds between two messages to a page, two pings, and two polls without a page.
+#: Seconds between two messages to a page.
 _SEND_INTERVAL: Final = 0.1
+#: Seconds between two pings.
 _HEARTBEAT: Final = 10.0
+#: Seconds between two polls while no page is open.
 _IDLE_INTERVAL: Final = 60.0
 #: Health checks on the same port need connections, too.
 _MAX_PAGES: Final = 32

@@ -42,7 +42,7 @@ class Queue(Generic[V]):
         self._max_attempts = check_int("max_attempts", max_attempts, 1)
         self._retry_delay = check_seconds("retry_delay", retry_delay)
         self._ready = self._range_of(b"ready/")
-        #: While the queue is empty: the delays with which the next `take` continues.
+        #: The backoff and the delay of the last `take`, if it found no item.
         self._idle: tuple[Backoff, float] | None = None
 
     def _range_of(self, part: bytes) -> Range:
@@ -106,7 +106,9 @@ class Queue(Generic[V]):
             )
 
         backoff, max_delay = self._idle or (Backoff(connection.random), 0.0)
-        if self._idle and not (found := await caller.read(Coordination.range, self._ready)).total:
+        # A single try always writes, because a read misses an item that has just become due.
+        reads_first = self._idle and wait != 0
+        if reads_first and not (found := await caller.read(Coordination.range, self._ready)).total:
             await self._wait_for_item(found.revision, limit, max_delay)
             max_delay = backoff.next_delay()
         while True:

@@ -50,7 +50,7 @@ _PAGE_BYTES: Final = 1 << 20
 #: value and `_KEY_BYTES`.
 _RESULT_BYTES: Final = 7 << 20
 _KEY_BYTES: Final = 56
-#: A transaction can examine each key and each event twice, and so many more. No other request runs
+#: A transaction can examine each key and each event twice, plus this number. No other request runs
 #: meanwhile, so leases could neither be renewed nor expire.
 _EXTRA_VISITS: Final = 250_000
 MAX_TTL: Final = 9e9

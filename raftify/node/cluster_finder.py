@@ -622,7 +622,10 @@ class ClusterFinder:
 
     def _report(self, uid: str, answers: Mapping[str, DiscoveryAnswer], *, is_rival: bool) -> None:
         where = ", ".join(sorted(a for a, x in answers.items() if x.membership.cluster_uid == uid))
-        effect = f"node {self._state.node_id} does not lead and accepts no writes"
+        state = self._state
+        effect = f"node {state.node_id} does not lead and accepts no writes"
+        if state.leader_id and not state.is_leader:
+            effect = f"node {state.node_id} does not become leader"
         if uid in self._state.membership.predecessor_uids:
             text = f"this cluster was recovered, but old members still run at {where}: stop them"
             text += f". Until then, {effect}" if is_rival else ""

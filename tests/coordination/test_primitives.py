@@ -252,6 +252,17 @@ async def test_the_size_of_a_queue_and_the_result_of_put(cluster: Cluster, probe
 
 
 @connected
+async def test_a_single_try_finds_an_item_that_is_just_due(cluster: Cluster, probe: Probe) -> None:
+    queue = cluster.queue("q", int)
+    for item in range(3):
+        await queue.put(item, delay=0.1)
+        with pytest.raises(WaitTimeout):
+            await use(queue.take(wait=0))
+        await asyncio.sleep(0.1)
+        assert (await use(queue.take(wait=0))).item == item
+
+
+@connected
 async def test_values_that_json_would_change(cluster: Any, probe: Probe) -> None:
     for kind, value in ((str, b"abc"), (float | None, math.inf), (list[float | None], [math.nan])):
         with pytest.raises(ConfigError, match="declared type"):
