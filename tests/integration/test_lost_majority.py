@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from raftify.cli.main import main
-from raftify.errors import StorageCopied, StorageIdentityMismatch
+from raftify.errors import NoLeader, StorageCopied, StorageIdentityMismatch
 from raftify.peers import Peers
 from raftify.storage.directory import set_aside_log
 from tests.integration.local_cluster import LocalCluster, LocalNode
@@ -64,8 +64,13 @@ async def test_the_survivor_continues_and_others_join(tmp_path: Path) -> None:
         await leader.raft.propose(b"without the survivor")
 
 
-async def test_a_recovered_copy_does_not_disturb_the_original_cluster(tmp_path: Path) -> None:
-    """It has the id of a running member, and its configuration names all members."""
+async def test_a_recovered_copy_does_not_disturb_the_original_cluster(
+    tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    """It has the id of a running member, and its configuration names all members.
+
+    It accepts no writes while these members answer, because clients could write to both clusters.
+    """
     async with LocalCluster(tmp_path / "production") as cluster:
         await cluster.static(3)
         await (await cluster.leader()).raft.propose(b"before")
@@ -79,15 +84,16 @@ async def test_a_recovered_copy_does_not_disturb_the_original_cluster(tmp_path: 
         peers = Peers({i: node.address for i, node in cluster.nodes.items()})
         async with LocalCluster(tmp_path / "test") as other:
             copied = other.start(2, address, tmp_path / "copy", initial_peers=peers)
-            await copied.raft.read_index(timeout=20)
-            await copied.raft.propose(b"test")
+            await copied.raft.wait(20).until(lambda _: "old members still run" in caplog.text)
+            with pytest.raises(NoLeader):
+                await copied.raft.propose(b"test", timeout=0.5)
             assert copied.raft.metrics().membership.member_ids() == {2}
             await (await cluster.leader()).raft.propose(b"production")
             await cluster.wait_until_applied()
             for node in cluster.nodes.values():
                 assert node.machine.order == ["before", "production"]
                 assert node.raft.metrics().membership.address_of(2) == stopped.address
-            assert copied.machine.order == ["before", "test"]
+            assert "test" not in copied.machine.order
 
 
 async def test_a_copied_log_is_rejected_until_it_is_recovered(tmp_path: Path) -> None:
