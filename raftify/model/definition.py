@@ -9,7 +9,7 @@ from msgspec import Struct
 
 from raftify.errors import ConfigError
 from raftify.model.hints import HintChecker, field_names
-from raftify.model.layouts import Layout, conflicts
+from raftify.model.layouts import ArgumentLayout, conflicts
 from raftify.model.methods import Marker, Method
 
 #: Replaces the name of the `State` class in schemas and snapshots, so that it can be renamed.
@@ -32,7 +32,7 @@ class Schema(Struct, frozen=True):
     fields: dict[str, list[str]]
     commands: dict[str, list[str]]
     replaced: tuple[str, ...] = ()
-    layouts: dict[str, dict[str, Layout]] = {}
+    layouts: dict[str, dict[str, ArgumentLayout]] = {}
     removed: tuple[str, ...] = ()
 
     def includes(self, other: Schema) -> bool:

@@ -27,7 +27,7 @@ from uuid import UUID
 from msgspec import Meta
 
 from raftify.errors import ConfigError
-from raftify.model.layouts import Layout, layout_of
+from raftify.model.layouts import ArgumentLayout, layout_of
 
 SCALARS: Final = (
     NoneType,
@@ -121,7 +121,7 @@ class HintChecker:
         #: True while the fields of the state are checked.
         self.is_state = True
         #: Those of the described classes with fields, by their names. The caller can reset it.
-        self.layouts: dict[str, Layout] = {}
+        self.layouts: dict[str, ArgumentLayout] = {}
         self._path: list[object] = []
 
     def describe(self, hint: Any, place: str) -> str:

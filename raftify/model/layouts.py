@@ -1,4 +1,4 @@
-"""Layout: decides whether a command can decode the arguments of its earlier versions."""
+"""ArgumentLayout: decides whether a command can decode the arguments of its earlier versions."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from typing import Annotated, Any, NotRequired, Required, get_args, get_origin, 
 from msgspec import Struct
 
 
-class Layout(Struct, frozen=True):
+class ArgumentLayout(Struct, frozen=True):
     """The parameters of a command, or the fields of a class in its arguments.
 
     Attributes:
@@ -24,7 +24,7 @@ class Layout(Struct, frozen=True):
     is_positional: bool = False
 
 
-def layout_of(kind: Any) -> Layout:
+def layout_of(kind: Any) -> ArgumentLayout:
     """Return the layout of a dataclass, a named tuple or a TypedDict."""
     if is_dataclass(kind):
         empty = (list, tuple, dict, set, frozenset)
@@ -34,10 +34,10 @@ def layout_of(kind: Any) -> Layout:
             if f.default is MISSING
             and (get_origin(f.default_factory) or f.default_factory) not in empty
         ]
-        return Layout([f.name for f in fields(kind)], required)
+        return ArgumentLayout([f.name for f in fields(kind)], required)
     if issubclass(kind, tuple):
         names, defaults = (getattr(kind, name) for name in ("_fields", "_field_defaults"))
-        return Layout([*names], [n for n in names if n not in defaults], is_positional=True)
+        return ArgumentLayout([*names], [n for n in names if n not in defaults], is_positional=True)
     hints, required = get_type_hints(kind, include_extras=True), []
     for name, hint in hints.items():
         # `__required_keys__` ignores a qualifier in a hint that is a string.
@@ -46,11 +46,11 @@ def layout_of(kind: Any) -> Layout:
             qualifier is not NotRequired and name in kind.__required_keys__
         ):
             required.append(name)
-    return Layout([*hints], required, tuple(name for name in hints if name not in required))
+    return ArgumentLayout([*hints], required, tuple(name for name in hints if name not in required))
 
 
 def conflicts(
-    old: Mapping[str, Layout], new: Mapping[str, Layout], removed: Container[str]
+    old: Mapping[str, ArgumentLayout], new: Mapping[str, ArgumentLayout], removed: Container[str]
 ) -> Iterator[str]:
     """Yield the reasons why a request with the layouts `old` would change if `new` decoded it.
 
@@ -64,7 +64,7 @@ def conflicts(
             yield min(found, default=f"its arguments no longer contain the class {owner}")
 
 
-def _conflict(owner: str, old: Layout, new: Layout, removed: Container[str]) -> str:
+def _conflict(owner: str, old: ArgumentLayout, new: ArgumentLayout, removed: Container[str]) -> str:
     if new.is_positional and new.names[: len(old.names)] != old.names:
         return f"the named tuple {owner} can get new fields only at its end"
     for name in old.names:

@@ -13,7 +13,7 @@ from msgspec import DecodeError, Raw, msgpack
 
 from raftify.errors import ConfigError, RejectEntry
 from raftify.model.hints import SCALARS, HintChecker
-from raftify.model.layouts import Layout
+from raftify.model.layouts import ArgumentLayout
 
 #: Exceptions that can depend on the machine, so that only some members raise them.
 MACHINE_ERRORS: Final = (MemoryError, RecursionError, OSError)
@@ -67,7 +67,7 @@ class Method:
             self._decoders[parameter.name] = _decoder(hints[parameter.name], place)
         required = [p.name for p in parameters if p.default is p.empty]
         #: Those of the parameters by the name of this method, and those of their classes.
-        self.layouts = {name: Layout([*self._decoders], required), **checker.layouts}
+        self.layouts = {name: ArgumentLayout([*self._decoders], required), **checker.layouts}
         #: The type of each parameter.
         self.parameters: dict[str, Any] = {name: hints[name] for name in self._decoders}
         self.key = f"{name}:{zlib.crc32(description.encode()):08x}"
