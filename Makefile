@@ -8,29 +8,11 @@ ARGS ?=
 SEEDS ?= 100
 SEED ?=
 WORKERS ?= 4
-COMPILED ?=
 
 # Each file marks an installed set of dependencies. It is updated when the dependencies change.
 RUN := $(VENV)/.installed-run
 DEV := $(VENV)/.installed-dev
 BENCH := $(VENV)/.installed-bench
-
-# With COMPILED=1, a target first updates the compiled modules, and then uses them in all of its processes.
-COMPILED_DIR := build/compiled
-ifeq ($(COMPILED),1)
-ifneq ($(filter %mutants,$(MAKECMDGOALS)),)
-$(error mutation tests edit the sources: run them without COMPILED=1)
-endif
-export RAFTIFY_COMPILED_DIR := $(CURDIR)/$(COMPILED_DIR)
-unexport RAFTIFY_PURE_PYTHON
-RUN += compile
-DEV += compile
-BENCH += compile
-endif
-COMPILED_TESTS := $(addprefix tests/,client config core model node storage testkit wire) \
-  $(patsubst %,tests/simulation/test_%.py,core_run found_bugs membership_changes) tests/regressions/test_invalid_*.py \
-  $(patsubst %,tests/integration/test_%.py,any_bytes bad_calls cluster compiled kill large_entries rolling_upgrade) \
-  tests/soak/test_arguments.py tests/soak/test_decoders.py tests/transport/test_garbage.py
 
 # There are more workers than cores on a small machine, because the tests spend half of their time waiting
 # (for elections, disks and processes). One worker runs all tests of a file, so shared fixtures are created
@@ -40,7 +22,7 @@ PARALLEL := -n $(WORKERS) --dist loadfile --no-loadscope-reorder
 # time is spent on compiling this package. Therefore the bytecode is written to a separate folder.
 CACHED := PYTHONDONTWRITEBYTECODE= PYTHONPYCACHEPREFIX="$(CURDIR)/$(VENV)/bytecode"
 
-.PHONY: help setup demo test test-long test-unit test-compiled test-etcd-clients test-operations compile wheels golden lint check fix mutants sim sim-core sim-start sim-mutants docs protos bench bench-peers bench-scale bench-model bench-coordination bench-snapshots bench-core bench-sim bench-engine soak chaos cli release-check clean
+.PHONY: help setup demo test test-long test-unit test-etcd-clients test-operations golden lint check fix mutants sim sim-core sim-start sim-mutants docs protos bench bench-peers bench-scale bench-model bench-coordination bench-snapshots bench-core bench-sim bench-engine soak chaos cli release-check clean
 .DEFAULT_GOAL := help
 
 help: ## show this list
@@ -60,9 +42,6 @@ test-long: $(DEV) ## run the tests that `make test` omits
 test-unit: lint ## lint, and the tests of the core, wire format, storage and configuration, in less than a minute
 	$(CACHED) $(BIN)/python -m pytest -n 2 --dist loadfile -m "not slow" tests/lint tests/core tests/wire tests/storage tests/config $(ARGS)
 
-test-compiled: compile ## run selected tests with the compiled modules, and compare simulation digests; needs a C compiler
-	RAFTIFY_COMPILED_DIR="$(CURDIR)/$(COMPILED_DIR)" $(CACHED) $(BIN)/python -m pytest $(PARALLEL) $(COMPILED_TESTS) $(ARGS)
-
 test-etcd-clients: $(DEV) build/patroni/bin/patroni ## run etcdctl, etcd's Go client and Patroni with faults; ARGS="--with-etcd" compares with etcd
 	$(CACHED) $(BIN)/python -m pytest tests/etcd_clients --timeout 600 $(ARGS)
 
@@ -72,12 +51,6 @@ test-operations: $(DEV) ## check the console and the files in deploy/ with exter
 build/patroni/bin/patroni:
 	$(PYTHON) -m venv build/patroni
 	build/patroni/bin/pip install --quiet --disable-pip-version-check "patroni[etcd3,psycopg2-binary]==4.1.5"
-
-compile: $(VENV)/.installed-dev ## compile the core with mypyc; other targets use the result with COMPILED=1
-	@$(BIN)/python scripts/compile_modules.py $(COMPILED_DIR)
-
-wheels: ## build the sdist, the pure wheel and the compiled wheel into dist
-	@PYTHON="$(PYTHON)" scripts/wheels.sh
 
 golden: $(DEV) ## update the expected output in tests/core/golden; review the difference
 	$(BIN)/python -m pytest tests/core/test_golden.py --rewrite-golden $(ARGS)
@@ -111,7 +84,7 @@ sim-mutants: $(DEV) ## mutation test: fault runs must find each fault; ARGS="sna
 	@$(BIN)/python -m scripts.simmutants --markdown docs/testing/mutation-results.md $(ARGS)
 
 docs: $(VENV)/.installed-docs ## build the documentation site into build/site; broken links fail the build
-	@RAFTIFY_PURE_PYTHON=1 $(BIN)/python -m scripts.docs_site
+	@$(BIN)/python -m scripts.docs_site
 
 protos: ## generate raftify/wire/*_pb2* from protos/
 	PYTHON="$(PYTHON)" scripts/protos.sh

@@ -10,7 +10,6 @@ import cProfile
 import sys
 import threading
 from contextlib import AsyncExitStack
-from importlib.machinery import EXTENSION_SUFFIXES
 from typing import Self
 
 from benchmarks.load import PAYLOAD, Round, run_round
@@ -28,12 +27,10 @@ from raftify import (
     StableStorage,
     create_client,
 )
-from raftify.core import raft_core
 from raftify.errors import OutcomeUnknown
 
 #: Number of entries in a call of `propose_many`.
 BATCH = 1000
-COMPILED = str(raft_core.__file__).endswith(tuple(EXTENSION_SUFFIXES))
 
 
 class Counter(AbstractStateMachine):
@@ -86,7 +83,6 @@ class Commands:
             "term": self._raft.metrics().term,
             "writes": counter.applied,
             "restored": counter.restored,
-            "compiled": COMPILED,
         }
 
     async def read(self, in_flight: int, seconds: float) -> Round:

@@ -40,8 +40,7 @@ async def measure_system(run: Run, system: System) -> None:
     async with Cluster.open(system.program, run.directory) as cluster:
         note = f"- **{system.title}**: {system.note}"
         state = await cluster.leader.call("state")
-        if "compiled" in state:  # a variant of raftify
-            note += " Compiled modules." if state["compiled"] else " Not compiled."
+        if "restored" in state:  # a variant of raftify
             leader, *followers = await cluster.idle_cpu(run.seconds)
             run.results.table(IDLE).add(
                 system.title, {"leader": leader, "follower": max(followers)}

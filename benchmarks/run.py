@@ -9,7 +9,6 @@ from contextlib import AbstractAsyncContextManager, contextmanager
 from pathlib import Path
 
 from benchmarks.driver import Cluster, InvalidRun, Program
-from benchmarks.node import COMPILED
 from benchmarks.results import Results
 from examples.children import TOP, ChildFailed
 
@@ -60,9 +59,7 @@ class Run:
         self.seconds: float = 0.02 if arguments.quick else arguments.seconds
         self.directory: Path = arguments.results.resolve()
         self._options = {"storage": arguments.storage} if "storage" in arguments else {}
-        self.results = Results(
-            rounds=self.rounds, seconds=self.seconds, compiled=COMPILED, **self._options
-        )
+        self.results = Results(rounds=self.rounds, seconds=self.seconds, **self._options)
         self.results.notes.append(_METHOD)
 
     def cluster(self, size: int = 3, **options: object) -> AbstractAsyncContextManager[Cluster]:

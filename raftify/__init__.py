@@ -5,7 +5,7 @@ Define a `State` class and run it with `Node`, or implement `AbstractStateMachin
 
 Layers, lowest first. A module imports only from lower layers:
 
-    compiled, text
+    text
     errors, event_loop, fork
     core, extras, latency
     wire
@@ -26,7 +26,6 @@ Layers, lowest first. A module imports only from lower layers:
 from importlib import import_module
 from typing import TYPE_CHECKING
 
-from raftify import compiled as compiled  # Must be first: it selects the modules
 from raftify.client import RaftServiceClient, create_client
 from raftify.client.session import Session
 from raftify.config import Config, TlsConfig

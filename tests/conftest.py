@@ -10,8 +10,6 @@ from collections.abc import Iterator
 import pytest
 from hypothesis import HealthCheck, settings
 
-from raftify.compiled import COMPILED_DIR_VARIABLE, is_compiled
-
 # These tests need external programs. They run only if the command line names their folder.
 collect_ignore = ["etcd_clients", "operations_tools"]
 
@@ -22,16 +20,6 @@ if "RAFTIFY_CONFORMANCE" in os.environ:
 # Tests do not measure time: the machine may be busy.
 settings.register_profile("raftify", deadline=None, suppress_health_check=[HealthCheck.too_slow])
 settings.load_profile("raftify")
-
-
-def pytest_configure() -> None:
-    if os.environ.get(COMPILED_DIR_VARIABLE) and not is_compiled():
-        raise pytest.UsageError(f"{COMPILED_DIR_VARIABLE} is set, but the pure modules are in use")
-
-
-def pytest_runtest_setup(item: pytest.Item) -> None:
-    if item.get_closest_marker("pure_python") and is_compiled():
-        pytest.skip("needs the pure Python modules")
 
 
 @pytest.fixture(autouse=True, scope="session")

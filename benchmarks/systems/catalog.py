@@ -12,7 +12,6 @@ from pathlib import Path
 
 from benchmarks.driver import InvalidRun, Program
 from benchmarks.load import IN_FLIGHT
-from benchmarks.node import COMPILED
 
 _SOURCES = Path(__file__).parent
 
@@ -53,12 +52,6 @@ SYSTEMS = {
         Program(options={"storage": "rocksdb"}),
         _BOTH,
         package="rocksdict",
-    ),
-    "pure": System(
-        "raftify, pure Python",
-        "LMDB, with RAFTIFY_PURE_PYTHON=1 in all processes.",
-        Program(["env", "RAFTIFY_PURE_PYTHON=1", *Program().command]),
-        _BOTH,
     ),
     "hashicorp": System(
         "hashicorp/raft",
@@ -119,7 +112,7 @@ def from_checkout(directory: Path) -> System:
         f"import runpy, sys; sys.path.insert(0, {str(directory)!r}); import raftify; "
         "sys.path.append(sys.path.pop(0)); runpy.run_module('benchmarks.node', run_name='__main__')"
     )
-    program = Program(["env", "RAFTIFY_PURE_PYTHON=1", sys.executable, "-c", start])
+    program = Program([sys.executable, "-c", start])
     return System(f"raftify in {directory.name}", "Another checkout, with LMDB.", program, _BOTH)
 
 
@@ -134,8 +127,6 @@ def prepare(system: System, directory: Path) -> System:
         Unavailable: a compiler or a package is missing.
         InvalidRun: the build has failed.
     """
-    if system is SYSTEMS["pure"] and not COMPILED:
-        raise Unavailable("raftify is not compiled, so all rows use the pure modules")
     if system.package and find_spec(system.package) is None:
         raise Unavailable(f"the package {system.package} is not installed")
     if not system.folder:

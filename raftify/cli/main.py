@@ -21,7 +21,6 @@ from raftify.cli.recover import add_recover
 from raftify.cli.replay import add_replay
 from raftify.cli.serve import add_serve
 from raftify.cli.status import add_status, add_web_console
-from raftify.compiled import is_compiled
 from raftify.errors import ConfigError, OutcomeUnknown, RaftifyError, StorageError
 from raftify.event_loop import tune_interpreter
 from raftify.node.debug import EntryDecoder
@@ -98,8 +97,7 @@ def make_parser(prog: str = PROGRAM) -> argparse.ArgumentParser:
         "  3  only `status`: no leader answers\n",
         formatter_class=argparse.RawDescriptionHelpFormatter,
     )
-    modules = "compiled" if is_compiled() else "pure Python"
-    parser.add_argument("--version", action="version", version=f"{prog} {VERSION} ({modules})")
+    parser.add_argument("--version", action="version", version=f"{prog} {VERSION}")
     commands = parser.add_subparsers(metavar="COMMAND", required=True)
     add_status(commands)
     add_web_console(commands)

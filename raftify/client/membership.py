@@ -155,10 +155,6 @@ def check_change(change: object) -> ConfChangeV2:
             raise ConfigError(f"change_type must be a ConfChangeType, not {kind!r:.60}")
         check_node_id(single.node_id)
         singles.append(single)
-    changes: object = change.changes
-    if isinstance(changes, tuple):
-        return change
-    # The compiled core accepts only a tuple.
     return ConfChangeV2(change.transition, tuple(singles), change.context)
 
 

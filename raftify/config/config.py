@@ -244,8 +244,8 @@ class Config:
             RAFTIFY_INITIAL_PEERS=1=10.0.0.1:7171,2=10.0.0.2:7171/learner
 
         Variables that Kubernetes sets for a service with the name "raftify" are ignored, such as
-        RAFTIFY_SERVICE_HOST and RAFTIFY_PORT. So are RAFTIFY_PURE_PYTHON, RAFTIFY_COMPILED_DIR,
-        RAFTIFY_ADDRESS and RAFTIFY_PROFILE. All other variables with the prefix must be settings.
+        RAFTIFY_SERVICE_HOST and RAFTIFY_PORT. So are RAFTIFY_ADDRESS and RAFTIFY_PROFILE.
+        All other variables with the prefix must be settings.
 
         Args:
             path: the TOML file; None reads only the environment.

@@ -16,19 +16,13 @@ from pathlib import Path
 from types import UnionType
 from typing import Any, Final, Union, get_args, get_origin, get_type_hints
 
-from raftify.compiled import COMPILED_DIR_VARIABLE, PURE_PYTHON_VARIABLE
 from raftify.errors import ConfigError
 from raftify.peers import InitialRole, Peer, Peers
 
 #: Variables of `raftify-cli`. A node can have them in its environment.
 ADDRESS_VARIABLE: Final = "RAFTIFY_ADDRESS"
 PROFILE_VARIABLE: Final = "RAFTIFY_PROFILE"
-_NO_SETTINGS: Final = (
-    PURE_PYTHON_VARIABLE,
-    COMPILED_DIR_VARIABLE,
-    ADDRESS_VARIABLE,
-    PROFILE_VARIABLE,
-)
+_NO_SETTINGS: Final = (ADDRESS_VARIABLE, PROFILE_VARIABLE)
 #: Separates a table from its setting in a variable name: RAFTIFY_RAFT_CONFIG__ELECTION_TICK.
 _TABLE_SEPARATOR: Final = "__"
 #: Variables that Kubernetes sets in every container for a service named like the prefix.

@@ -3,8 +3,6 @@
 They are slotted dataclasses that must be treated as immutable, because several components share
 them. They are not protobuf objects, whose fields take five times as long to read; `raftify.wire`
 converts between the two. Enum values are those of raft-rs's eraftpb.
-
-`Entry` and `Message` define `__init__`, because mypyc does not compile a generated one.
 """
 
 from __future__ import annotations
@@ -12,13 +10,6 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 from enum import IntEnum
 from typing import Final
-
-from raftify.core.conf_types import ConfChange as ConfChange
-from raftify.core.conf_types import ConfChangeSingle as ConfChangeSingle
-from raftify.core.conf_types import ConfChangeTransition as ConfChangeTransition
-from raftify.core.conf_types import ConfChangeType as ConfChangeType
-from raftify.core.conf_types import ConfChangeV2 as ConfChangeV2
-from raftify.core.conf_types import ConfState as ConfState
 
 #: Node id 0 means "none": no leader, or no vote.
 INVALID_ID: Final = 0
@@ -81,7 +72,76 @@ class Role(IntEnum):
     PRE_CANDIDATE = 3
 
 
-@dataclass(slots=True, init=False)
+class ConfChangeType(IntEnum):
+    """The change of one node: add a voter, remove the node, or add a learner.
+
+    ADD_NODE also promotes a learner, and ADD_LEARNER_NODE also demotes a voter.
+    """
+
+    ADD_NODE = 0
+    REMOVE_NODE = 1
+    ADD_LEARNER_NODE = 2
+
+
+class ConfChangeTransition(IntEnum):
+    """Whether a membership change uses a joint configuration, and how it ends (thesis section 4.3).
+
+    AUTO uses a joint configuration if the change has more than one step, and leaves it
+    automatically. IMPLICIT always uses one, and leaves it automatically. EXPLICIT always uses one,
+    which remains until a ConfChangeV2 without changes is proposed.
+    """
+
+    AUTO = 0
+    IMPLICIT = 1
+    EXPLICIT = 2
+
+
+@dataclass(slots=True)
+class ConfState:
+    """The membership at some index. It is joint while `voters_outgoing` is not empty.
+
+    `learners_next` are outgoing voters that become learners when the joint configuration ends.
+    `auto_leave` requests that the leader ends it automatically.
+    """
+
+    voters: tuple[int, ...] = ()
+    learners: tuple[int, ...] = ()
+    voters_outgoing: tuple[int, ...] = ()
+    learners_next: tuple[int, ...] = ()
+    auto_leave: bool = False
+
+
+@dataclass(slots=True)
+class ConfChangeSingle:
+    """The change of one node in a ConfChangeV2."""
+
+    change_type: ConfChangeType = ConfChangeType.ADD_NODE
+    node_id: int = 0
+
+
+@dataclass(slots=True)
+class ConfChange:
+    """A change of one node, in the original encoding. New code uses ConfChangeV2."""
+
+    id: int = 0
+    change_type: ConfChangeType = ConfChangeType.ADD_NODE
+    node_id: int = 0
+    context: bytes = b""
+
+
+@dataclass(slots=True)
+class ConfChangeV2:
+    """A change of any number of nodes. Several changes use a joint configuration.
+
+    An empty change leaves the joint configuration (thesis section 4.3).
+    """
+
+    transition: ConfChangeTransition = ConfChangeTransition.AUTO
+    changes: tuple[ConfChangeSingle, ...] = ()
+    context: bytes = b""
+
+
+@dataclass(slots=True)
 class Entry:
     """One log entry. `data` is the proposal, or an encoded ConfChange or ConfChangeV2.
 
@@ -95,22 +155,6 @@ class Entry:
     data: bytes = b""
     context: bytes = b""
     encoded: bytes | None = field(default=None, compare=False, repr=False)
-
-    def __init__(
-        self,
-        entry_type: EntryType = EntryType.NORMAL,
-        term: int = 0,
-        index: int = 0,
-        data: bytes = b"",
-        context: bytes = b"",
-        encoded: bytes | None = None,
-    ) -> None:
-        self.entry_type = entry_type
-        self.term = term
-        self.index = index
-        self.data = data
-        self.context = context
-        self.encoded = encoded
 
 
 @dataclass(slots=True)
@@ -158,7 +202,7 @@ class RaftState:
     conf_state: ConfState = field(default_factory=ConfState)
 
 
-@dataclass(slots=True, init=False)
+@dataclass(slots=True)
 class Message:
     """One Raft message. Its type defines which fields are used.
 
@@ -184,37 +228,3 @@ class Message:
     reject_hint: int = 0
     context: bytes = b""
     priority: int = 0
-
-    def __init__(
-        self,
-        msg_type: MessageType = MessageType.HUP,
-        to: int = 0,
-        from_: int = 0,
-        term: int = 0,
-        log_term: int = 0,
-        index: int = 0,
-        entries: list[Entry] | None = None,
-        commit: int = 0,
-        commit_term: int = 0,
-        snapshot: Snapshot | None = None,
-        request_snapshot: int = INVALID_INDEX,
-        reject: bool = False,  # noqa: FBT001, FBT002 - the signature of the dataclass
-        reject_hint: int = 0,
-        context: bytes = b"",
-        priority: int = 0,
-    ) -> None:
-        self.msg_type = msg_type
-        self.to = to
-        self.from_ = from_
-        self.term = term
-        self.log_term = log_term
-        self.index = index
-        self.entries = [] if entries is None else entries
-        self.commit = commit
-        self.commit_term = commit_term
-        self.snapshot = snapshot
-        self.request_snapshot = request_snapshot
-        self.reject = reject
-        self.reject_hint = reject_hint
-        self.context = context
-        self.priority = priority

@@ -13,7 +13,6 @@ import pytest
 from rich.cells import cell_len
 
 from raftify.cli.main import EXIT_FAILED, EXIT_OK, EXIT_USAGE, main
-from raftify.compiled import is_compiled
 from tests.cli.log_directories import create_long_log, create_sample_log, create_store
 from tests.cli.writer import writing
 
@@ -276,10 +275,9 @@ def test_from_greater_than_to(sample: Path, capsys: Capture) -> None:
 
 def test_version_is_that_of_the_distribution(capsys: Capture) -> None:
     project = tomllib.loads((ROOT / "pyproject.toml").read_text(encoding="utf-8"))["project"]
-    modules = "compiled" if is_compiled() else "pure Python"
     assert run(capsys, "--version") == (
         EXIT_OK,
-        [f"raftify-cli {project['version']} ({modules})"],
+        [f"raftify-cli {project['version']}"],
         "",
     )
 

@@ -151,7 +151,6 @@ def test_a_proposal_of_a_non_member_is_accepted() -> None:
 
 @pytest.mark.parametrize("number", [-1, 19, 255])
 @pytest.mark.parametrize("term", [0, 2, 7])
-@pytest.mark.pure_python
 def test_a_message_of_an_unknown_type_is_rejected(number: int, term: int) -> None:
     """A higher term is not accepted either, because the meaning of the message is unknown."""
     raw = new_leader()

@@ -8,18 +8,16 @@ from dataclasses import dataclass
 from typing import Any, Final
 
 from raftify import ConfChangeSingle, ConfChangeType, ConfChangeV2, Message, MessageType, Peer
-from raftify.compiled import is_compiled
 
 #: The setting `max_proposal_bytes` of the tested node.
 MAX_PROPOSAL_BYTES: Final = 1 << 16
 _HUGE: Final = 10**400
-#: A compiled `Message` cannot have these fields: its constructor raises TypeError.
-_MISTYPED_MESSAGES = () if is_compiled() else (
+_MISTYPED_MESSAGES = (
     Message(MessageType.HEARTBEAT, to="1", from_=2, term=1),  # type: ignore[arg-type]
     Message(MessageType.APPEND, to=1, from_=2, term=1, entries=7),  # type: ignore[arg-type]
     Message(MessageType.SNAPSHOT, to=1, from_=2, term=1, snapshot="x"),  # type: ignore[arg-type]
     Message(99, to=1, from_=2, term=1),  # type: ignore[arg-type]
-)  # fmt: skip
+)
 _SURROGATE: Final = "\ud800"
 
 

@@ -31,8 +31,6 @@ def environment_of(release: Path | None) -> dict[str, str]:
     environment = {**os.environ, "PYTHONPATH": os.pathsep.join([str(release), str(ROOT)])}
     # Use the bytecode that pip has written beside the modules.
     environment.pop("PYTHONPYCACHEPREFIX", None)
-    # These modules were compiled from the current code.
-    environment.pop("RAFTIFY_COMPILED_DIR", None)
     return environment
 
 

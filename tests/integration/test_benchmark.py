@@ -142,7 +142,6 @@ async def test_a_quick_run_writes_the_results(tmp_path: Path) -> None:
     assert [len(table["rows"]) for table in results["tables"].values()] == [8, 3, 4, 3, 3, 4]
     assert all(row[RATE][0] > 0 for row in results["tables"]["Writes"]["rows"].values())
     assert results["settings"]["raftify-py"] != "not installed"
-    assert results["settings"]["compiled"] in (True, False)
     assert "| local, 1,024 in flight |" in (tmp_path / "cluster.md").read_text()
     has_matplotlib = importlib.util.find_spec("matplotlib") is not None
     plot = ["cluster.png"] if has_matplotlib else []

@@ -16,7 +16,7 @@ PACKAGE = ROOT / "raftify"
 
 #: The layers, lowest first. Packages in the same layer must not import each other.
 LAYERS: list[set[str]] = [
-    {"compiled", "subprocess_env", "text", "version"},
+    {"subprocess_env", "text", "version"},
     {"errors", "event_loop", "fork"},
     {"core", "extras", "latency"},
     {"wire"},

@@ -51,7 +51,6 @@ def as_documented(value: object) -> str:
     return f"`{value}`" if value else "none"
 
 
-@pytest.mark.pure_python
 @pytest.mark.parametrize("kind", [Config, RaftConfig, TlsConfig])
 def test_each_setting_has_its_default_and_unit(kind: type) -> None:
     table = rows(kind.__name__)

@@ -318,7 +318,6 @@ def wrong_restore(patch: pytest.MonkeyPatch) -> None:
 
 
 @pytest.mark.long
-@pytest.mark.pure_python
 @pytest.mark.parametrize(
     ("damage", "message"),
     [

@@ -75,7 +75,6 @@ def test_second_change_waits_until_first_is_applied() -> None:
     assert all(remove_two(seed) for seed in range(6))
 
 
-@pytest.mark.pure_python
 def test_change_that_ends_before_it_is_applied_is_found(monkeypatch: pytest.MonkeyPatch) -> None:
     """The error occurs only if the leader persists the change later than the followers."""
 
