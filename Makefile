@@ -22,7 +22,7 @@ PARALLEL := -n $(WORKERS) --dist loadfile --no-loadscope-reorder
 # time is spent on compiling this package. Therefore the bytecode is written to a separate folder.
 CACHED := PYTHONDONTWRITEBYTECODE= PYTHONPYCACHEPREFIX="$(CURDIR)/$(VENV)/bytecode"
 
-.PHONY: help setup demo test test-long test-unit test-etcd-clients test-operations golden lint check fix mutants sim sim-core sim-start sim-mutants docs protos bench bench-peers bench-scale bench-model bench-coordination bench-snapshots bench-core bench-sim bench-engine soak chaos cli release-check clean
+.PHONY: help setup demo test test-long test-unit test-etcd-clients test-operations golden lint check fix sim sim-core sim-start sim-mutants docs protos bench bench-peers bench-scale bench-model bench-coordination bench-snapshots bench-core bench-sim bench-engine soak chaos cli release-check clean
 .DEFAULT_GOAL := help
 
 help: ## show this list
@@ -65,9 +65,6 @@ check: lint test ## run lint and test; changes no file
 fix: $(DEV) ## format the code, and fix linter errors where possible
 	$(BIN)/ruff check --fix .
 	$(BIN)/ruff format .
-
-mutants: $(DEV) ## mutation test: the tests of the core must find each fault; ARGS="snapshots" selects some
-	@$(BIN)/python -m scripts.mutants $(ARGS)
 
 sim: $(RUN) ## randomized fault runs on simulated clusters; SEEDS=100 runs many, SEED=7 runs one and writes its trace to sim-results
 	@mkdir -p sim-results

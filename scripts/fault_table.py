@@ -2,8 +2,7 @@
 
 Each `*.toml` of a folder has a list `fault`. An item has a `name`, an `origin` (a section of
 the paper or thesis, or an issue of a system that had this bug), a `file`, and the texts `old` and
-`new`.
-An optional list `also` has more edits. An optional list `tests` names the test files to run first.
+`new`. An optional list `also` has more edits.
 """
 
 from __future__ import annotations
@@ -55,13 +54,11 @@ class Fault:
 
     Args:
         edits: applied together, in this order.
-        tests: test files that are run first.
     """
 
     name: str
     origin: str
     edits: tuple[Edit, ...]
-    tests: tuple[str, ...] = ()
 
     @property
     def paths(self) -> list[Path]:
@@ -98,22 +95,17 @@ class Fault:
                 _write(folder / path, text)
 
 
-def load(folder: Path, package: Path) -> list[Fault]:
-    """Return the faults of all tables in `folder`, in the order of the files.
-
-    Args:
-        package: the folder that their file names are relative to, itself relative to the root.
-    """
+def load(folder: Path) -> list[Fault]:
+    """Return the faults of all tables in `folder`, in the order of the files."""
     faults = []
     for path in sorted(folder.glob("*.toml")):
         table = tomllib.loads(path.read_text())
-        tests = tuple(table.get("tests", ()))
         for one in table["fault"]:
             edits = [
-                Edit(package / each["file"], each["old"], each["new"])
+                Edit(Path("raftify", each["file"]), each["old"], each["new"])
                 for each in (one, *one.get("also", ()))
             ]
-            faults.append(Fault(one["name"], one["origin"], tuple(edits), tests))
+            faults.append(Fault(one["name"], one["origin"], tuple(edits)))
     return faults
 
 

@@ -33,7 +33,6 @@ def _no_profile() -> None:
 def _stop_the_blocking_api() -> Iterator[None]:
     """End its thread. Later tests count threads, fork, and use gRPC on their own event loops."""
     yield
-    # An import would fail in `make mutants`, which copies only the core.
     loop_thread = sys.modules.get("raftify.blocking.loop_thread")
     for thread in threading.enumerate():
         if loop_thread and thread.name == loop_thread._LOOP_THREAD:
