@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Collection
+from collections.abc import Callable, Collection
 from contextlib import suppress
 from typing import Final
 
@@ -19,7 +19,6 @@ from raftify.node.applier import Applier
 from raftify.node.context import NodeContext
 from raftify.node.leader_client import LeaderClient
 from raftify.node.leader_transfer import LeaderTransfer
-from raftify.node.proposals import RequestQueue
 from raftify.node.state_machine_runner import StateMachineRunner
 from raftify.records import EntryStatus, SkipEntry, encode_command
 
@@ -158,11 +157,11 @@ class FailedEntries:
                 )
             await asyncio.sleep(_INTERVAL)
 
-    async def decide_before_shutdown(self, requests: RequestQueue) -> None:
+    async def decide_before_shutdown(self, stop_requests: Callable[[], None]) -> None:
         """Apply or skip the whole log. After a restart, this leader could not skip its entries."""
         state, log = self._state, self._raw.raft.raft_log
         if self._runner.can_skip:
-            requests.is_stopping = True
+            stop_requests()
             with suppress(RaftifyError):
                 await state.wait_until(
                     lambda: not state.is_leader or state.applied >= log.last_index(),

@@ -8,6 +8,7 @@ import time
 from collections.abc import Callable, Collection, Coroutine, Iterable, Sequence
 from contextlib import suppress
 from dataclasses import replace
+from functools import partial
 from random import Random
 from typing import Any, Final, Generic
 
@@ -123,7 +124,12 @@ class RaftNode(Generic[Machine_co]):
         self._finder = ClusterFinder(
             self.context, cluster, self.raft_loop, self._monitor, random, self._on_rejected
         )
-        self._joining = JoiningMembers(self.context, self.api)
+        self._joining = JoiningMembers(
+            self.context,
+            partial(
+                self.api.execute_change, timeout=self.context.config.conf_change_request_timeout
+            ),
+        )
         self._health = HealthMonitor(
             self.context, self._runner, loop.writer.stalled_for, loop.quota.problem
         )
@@ -237,7 +243,7 @@ class RaftNode(Generic[Machine_co]):
             await run_shielded(self._shut_down())
         try:
             if handover and self.state.running is RunningState.RUNNING:
-                await self.api.failed_entries.decide_before_shutdown(self.raft_loop.requests)
+                await self.api.failed_entries.decide_before_shutdown(self.raft_loop.requests.stop)
                 await self.api.leader_transfer.transfer_before_shutdown()
         finally:
             self._stop.set()

@@ -3,12 +3,11 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Sequence
+from collections.abc import Awaitable, Callable, Sequence
 from typing import Final
 
 from raftify.core.types import ConfChangeSingle, ConfChangeType, ConfChangeV2
 from raftify.errors import RaftifyError
-from raftify.node.api import NodeService
 from raftify.node.context import NodeContext
 from raftify.peers import Peer
 
@@ -23,7 +22,9 @@ class JoiningMembers:
     cluster. If the machine has lost its disk, the same change removes its old id.
     """
 
-    def __init__(self, context: NodeContext, api: NodeService) -> None:
+    def __init__(
+        self, context: NodeContext, execute_change: Callable[[ConfChangeV2], Awaitable[object]]
+    ) -> None:
         self._state = context.state
         self._raft = context.raw.raft
         self._activity = context.activity
@@ -31,8 +32,7 @@ class JoiningMembers:
         self._background = context.background
         self._logger = context.logger
         self._max_lag = context.config.learner_max_lag
-        self._timeout = context.config.conf_change_request_timeout
-        self._api = api
+        self._execute_change = execute_change
         self._task: asyncio.Task[None] | None = None
         self._retry_at = 0.0
 
@@ -105,7 +105,7 @@ class JoiningMembers:
         """Change the membership. Return False if this leader or the next one must try again."""
         change = ConfChangeV2(changes=tuple(singles))
         try:
-            await self._api.execute_change(change, timeout=self._timeout)
+            await self._execute_change(change)
         except RaftifyError as error:
             self._retry_at = asyncio.get_running_loop().time() + _RETRY_DELAY
             self._logger.info("the change of a joining node must be repeated: %s", error)

@@ -65,7 +65,7 @@ class RequestQueue:
         self.proposals: EntryWaiters[bytes] = EntryWaiters("proposal")
         self.reads = ReadWaiters()
         #: The leader accepts no further proposals.
-        self.is_stopping = False
+        self._is_stopping = False
 
     def read(self, future: asyncio.Future[int], deadline: float) -> None:
         """Request a read index for `future`. All reads of one iteration share one round.
@@ -79,6 +79,10 @@ class RequestQueue:
             raise Overloaded(f"{self._max_reads} reads are pending already; retry more slowly")
         self._new_reads.append((future, deadline))
         self._queue.wake()
+
+    def stop(self) -> None:
+        """Reject all further proposals, because the node is about to stop."""
+        self._is_stopping = True
 
     def process(self) -> None:
         """Pass the queued requests to the core."""
@@ -123,7 +127,7 @@ class RequestQueue:
                 _fail(future, self._not_leader())
             queued.clear()
             return
-        if self.is_stopping:
+        if self._is_stopping:
             for _, future, _, _ in queued:
                 _fail(future, LeaderTransferring("the leader is stopping; nothing was appended"))
             queued.clear()

@@ -35,16 +35,13 @@ from raftify.storage import records
 from raftify.storage.backend import (
     RECOVERY_HINT,
     Environment,
-    LocalDirectory,
     Lock,
     from_os_error,
     make_directories,
     sync_directory,
 )
-from raftify.storage.lmdb.environment import DATA_FILE, LmdbEnvironment
-from raftify.storage.lmdb.pages import check_pages
 from raftify.storage.log_state import decode_descriptor
-from raftify.storage.origin import ORIGIN_FILE, Origin, OriginFile, is_copy, replace_origin
+from raftify.storage.origin import ORIGIN_FILE, Origin, is_copy, replace_origin
 from raftify.storage.permissions import (
     DIRECTORY_MODE,
     FILE_MODE,
@@ -59,6 +56,8 @@ else:
 CONFLICT_FILE: Final = "CONFLICT"
 LOCK_FILE: Final = "LOCK"
 SNAPSHOT_DIRECTORY: Final = "snapshots"
+#: Name of the LMDB file. LMDB adds a reader table with the suffix "-lock".
+DATA_FILE: Final = "log.mdb"
 ROCKSDB_NAME: Final = "log.rocksdb"
 #: Suffix of a new store until it is complete.
 NEW_SUFFIX: Final = ".new"
@@ -88,11 +87,6 @@ class LogDirectory:
     file_identity: FileIdentity | None = None
 
     @classmethod
-    def open(cls, path: Path, map_size: int) -> LogDirectory:
-        """Open or create a directory with an LMDB log; see `LmdbStorage.create`."""
-        return cls.open_with_lock(path, lambda lock: cls._open_lmdb(path, lock, map_size))
-
-    @classmethod
     def open_with_lock(
         cls, path: Path, open_directory: Callable[[Lock], LogDirectory]
     ) -> LogDirectory:
@@ -116,25 +110,6 @@ class LogDirectory:
             raise
 
     @classmethod
-    def _open_lmdb(cls, path: Path, lock: Lock, map_size: int) -> LogDirectory:
-        data_file = path / DATA_FILE
-        if not data_file.exists():
-            _create_lmdb(path, map_size)
-        # LMDB does not check its file. If a page is missing, it crashes the process.
-        check_pages(data_file)
-        environment = LmdbEnvironment(data_file, map_size=map_size)
-        try:
-            environment.open_databases(create=False)
-            files = SnapshotFiles(LocalDirectory(path / SNAPSHOT_DIRECTORY))
-            identity = FileIdentity.of(path, path / LOCK_FILE, data_file)
-            return cls.from_environment(
-                path, lock, environment, files, OriginFile(path), file_identity=identity
-            )
-        except BaseException:
-            environment.close()
-            raise
-
-    @classmethod
     def from_environment(
         cls,
         path: Path,
@@ -153,28 +128,6 @@ class LogDirectory:
         if not was_copied:
             contents = replace_origin(environment, contents, origin)
         return cls(path, lock, environment, contents, files, origin, was_copied, file_identity)
-
-
-def _create_lmdb(path: Path, map_size: int) -> None:
-    """Create an empty store.
-
-    The file is renamed to its final name when it is complete. A truncated file with this name is
-    therefore corrupted.
-    """
-    check_empty(path, DATA_FILE)
-    temporary = path / (DATA_FILE + NEW_SUFFIX)
-    lock_file = path / (temporary.name + "-lock")
-    temporary.unlink(missing_ok=True)
-    lock_file.unlink(missing_ok=True)
-    environment = LmdbEnvironment(temporary, map_size=map_size)
-    try:
-        environment.open_databases(create=True)
-        records.put_format(environment)
-    finally:
-        environment.close()
-    temporary.replace(path / DATA_FILE)
-    lock_file.unlink(missing_ok=True)
-    sync_directory(path)
 
 
 def check_empty(path: Path, name: str) -> None:

@@ -22,8 +22,7 @@ from raftify.peers import Membership
 from raftify.storage import entry_blocks, records
 from raftify.storage.backend import Environment, LocalDirectory, Transaction
 from raftify.storage.base import StoreIdentity
-from raftify.storage.directory import ROCKSDB_NAME, SNAPSHOT_DIRECTORY
-from raftify.storage.lmdb.environment import DATA_FILE
+from raftify.storage.directory import DATA_FILE, ROCKSDB_NAME, SNAPSHOT_DIRECTORY
 from raftify.storage.log_state import LogState, decode_descriptor
 from raftify.storage.readonly_view import LmdbView, LogView
 from raftify.storage.snapshot_files import SnapshotFiles, check_file

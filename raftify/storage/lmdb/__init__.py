@@ -7,8 +7,22 @@ from pathlib import Path
 from typing import Self
 
 from raftify.config import Config
-from raftify.storage.directory import LogDirectory
+from raftify.storage import records
+from raftify.storage.backend import LocalDirectory, Lock, sync_directory
+from raftify.storage.directory import (
+    DATA_FILE,
+    LOCK_FILE,
+    NEW_SUFFIX,
+    SNAPSHOT_DIRECTORY,
+    FileIdentity,
+    LogDirectory,
+    check_empty,
+)
+from raftify.storage.lmdb.environment import LmdbEnvironment
+from raftify.storage.lmdb.pages import check_pages
+from raftify.storage.origin import OriginFile
 from raftify.storage.record_store import RecordStorage
+from raftify.storage.snapshot_files import SnapshotFiles
 
 
 class LmdbStorage(RecordStorage):
@@ -46,4 +60,47 @@ class LmdbStorage(RecordStorage):
 
 
 def _open_directory(path: Path, config: Config) -> LogDirectory:
-    return LogDirectory.open(path, config.lmdb_map_size)
+    return LogDirectory.open_with_lock(
+        path, lambda lock: _open_database(path, lock, config.lmdb_map_size)
+    )
+
+
+def _open_database(path: Path, lock: Lock, map_size: int) -> LogDirectory:
+    data_file = path / DATA_FILE
+    if not data_file.exists():
+        _create_database(path, map_size)
+    # LMDB does not check its file. If a page is missing, it crashes the process.
+    check_pages(data_file)
+    environment = LmdbEnvironment(data_file, map_size=map_size)
+    try:
+        environment.open_databases(create=False)
+        files = SnapshotFiles(LocalDirectory(path / SNAPSHOT_DIRECTORY))
+        identity = FileIdentity.of(path, path / LOCK_FILE, data_file)
+        return LogDirectory.from_environment(
+            path, lock, environment, files, OriginFile(path), file_identity=identity
+        )
+    except BaseException:
+        environment.close()
+        raise
+
+
+def _create_database(path: Path, map_size: int) -> None:
+    """Create an empty store.
+
+    The file is renamed to its final name when it is complete. A truncated file with this name is
+    therefore corrupted.
+    """
+    check_empty(path, DATA_FILE)
+    temporary = path / (DATA_FILE + NEW_SUFFIX)
+    lock_file = path / (temporary.name + "-lock")
+    temporary.unlink(missing_ok=True)
+    lock_file.unlink(missing_ok=True)
+    environment = LmdbEnvironment(temporary, map_size=map_size)
+    try:
+        environment.open_databases(create=True)
+        records.put_format(environment)
+    finally:
+        environment.close()
+    temporary.replace(path / DATA_FILE)
+    lock_file.unlink(missing_ok=True)
+    sync_directory(path)

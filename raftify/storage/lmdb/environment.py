@@ -32,8 +32,6 @@ from raftify.storage.permissions import (
 )
 from raftify.storage.record_format import LOG_DB, META_DB
 
-#: Name of the LMDB file in a log directory. LMDB adds a reader table with the suffix "-lock".
-DATA_FILE: Final = "log.mdb"
 #: Additional map size that is available only to delete entries. LMDB also needs new pages for this,
 #: because it copies each page that it changes.
 _RESERVED_BYTES: Final = 16 << 20

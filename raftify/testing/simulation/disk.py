@@ -25,8 +25,7 @@ from raftify.records import decode_membership
 from raftify.storage import LmdbStorage, StableStorage, records
 from raftify.storage import record_format as schema
 from raftify.storage.backend import UNLIMITED, StorageSpace
-from raftify.storage.directory import SNAPSHOT_DIRECTORY, LogDirectory
-from raftify.storage.lmdb.environment import DATA_FILE
+from raftify.storage.directory import DATA_FILE, SNAPSHOT_DIRECTORY, LogDirectory
 from raftify.storage.log_state import LogState
 from raftify.storage.record_format import Origins
 from raftify.storage.snapshot_files import SnapshotFiles
