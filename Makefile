@@ -83,7 +83,7 @@ sim-mutants: $(DEV) ## mutation test: fault runs must find each fault; ARGS="sna
 docs: $(VENV)/.installed-docs ## build the documentation site into build/site; broken links fail the build
 	@$(BIN)/python -m scripts.docs_site
 
-protos: ## generate raftify/wire/*_pb2* from protos/
+protos: ## generate raftify/raft/wire/*_pb2* from protos/
 	PYTHON="$(PYTHON)" scripts/protos.sh
 
 bench: $(BENCH) ## measure writes, reads and CPU usage; ARGS="--profile" profiles the leader

@@ -51,7 +51,7 @@ def run_server(setup: Setup) -> int:
 
     commands = serve_commands({"cpu": cpu, "state": state})
     threading.Thread(target=asyncio.run, args=(commands,), daemon=True).start()
-    patch("raftify.cli.serve.print_result").start()  # the commands use the standard output
+    patch("raftify.cli.commands.serve.print_result").start()  # the commands use the standard output
     sys.argv[1:] = [
         "serve", "--address", address, "--cluster", ",".join(setup.addresses[:size]),
         "--data-dir", setup.directory, "--gateway", gateway,

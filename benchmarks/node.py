@@ -145,7 +145,7 @@ class Commands:
 
 def open_storage(setup: Setup, config: Config) -> StableStorage:
     if setup.options.get("storage") == "rocksdb":
-        from raftify.storage.rocksdb import RocksDbStorage  # noqa: PLC0415  # optional
+        from raftify.raft.storage.rocksdb import RocksDbStorage  # noqa: PLC0415  # optional
 
         return RocksDbStorage.create(setup.directory, config)
     return LmdbStorage.create(setup.directory, config)

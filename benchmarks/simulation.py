@@ -9,7 +9,7 @@ import asyncio
 import sys
 import time
 
-from raftify.state_machine import AbstractStateMachine
+from raftify.raft.state_machine import AbstractStateMachine
 from raftify.testing.invariants import AllInvariants
 from raftify.testing.simulation import SimulatedCluster, SimulationResult, simulate
 

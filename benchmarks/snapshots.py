@@ -21,7 +21,7 @@ from examples.children import TOP, Children, serve_commands
 from examples.process_cluster import ProcessCluster, run_node
 from raftify import AbstractStateMachine, Config, Raft, StreamingStateMachine, create_client
 from raftify.errors import RaftifyError
-from raftify.state_machine import BinaryWriter
+from raftify.raft.state_machine import BinaryWriter
 
 FORMS: Final = ("none", "simple", "split")
 _VALUE_BYTES: Final = 4000

@@ -20,7 +20,7 @@ from tempfile import TemporaryDirectory
 from typing import BinaryIO, Self
 
 from raftify import Raft, StreamingStateMachine
-from raftify.state_machine import BinaryWriter
+from raftify.raft.state_machine import BinaryWriter
 
 _TABLES = """
 CREATE TABLE IF NOT EXISTS counters (name TEXT PRIMARY KEY, value INTEGER NOT NULL);

@@ -26,9 +26,7 @@ Layers, lowest first. A module imports only from lower layers:
 from importlib import import_module
 from typing import TYPE_CHECKING
 
-from raftify.client import RaftServiceClient, create_client
-from raftify.client.session import Session
-from raftify.config import Config, TlsConfig
+from raftify.concurrency.event_loop import new_event_loop, tune_interpreter
 from raftify.core.config import RaftConfig, ReadOnlyOption
 from raftify.core.types import (
     ConfChangeSingle,
@@ -60,10 +58,13 @@ from raftify.errors import (
     VersionConflict,
     WaitTimeout,
 )
-from raftify.event_loop import new_event_loop, tune_interpreter
-from raftify.node.metrics import Metrics, PeerMetrics
-from raftify.node.state import RunningState
-from raftify.peers import (
+from raftify.raft.api.raft import Raft
+from raftify.raft.client import RaftServiceClient, create_client
+from raftify.raft.client.session import Session
+from raftify.raft.config import Config, TlsConfig
+from raftify.raft.node.shared.state import RunningState
+from raftify.raft.node.status.metrics import Metrics, PeerMetrics
+from raftify.raft.peers import (
     Address,
     ClusterJoinTicket,
     ClusterView,
@@ -73,24 +74,23 @@ from raftify.peers import (
     Peers,
     ReservedId,
 )
-from raftify.raft import Raft
-from raftify.state_machine import AbstractLogEntry, AbstractStateMachine, StreamingStateMachine
-from raftify.storage import LmdbStorage, MemStorage, StableStorage
+from raftify.raft.state_machine import AbstractLogEntry, AbstractStateMachine, StreamingStateMachine
+from raftify.raft.storage import LmdbStorage, MemStorage, StableStorage
 from raftify.version import VERSION as _VERSION
 
 #: The modules of the upper layers' names. They and their codec are imported on first use.
 _LAZY = {
     name: module
     for module, names in {
-        "console.server": ["serve_http"],
-        "coordination.cluster": ["Cluster"],
-        "coordination.leases": ["Lease"],
-        "coordination.locks": ["Election", "Lock"],
-        "coordination.maps": ["Event", "Item", "Map"],
-        "coordination.queues": ["Job", "Queue"],
+        "monitoring.http": ["serve_http"],
+        "coordination.primitives.cluster": ["Cluster"],
+        "coordination.primitives.leases": ["Lease"],
+        "coordination.primitives.locks": ["Election", "Lock"],
+        "coordination.primitives.maps": ["Event", "Item", "Map"],
+        "coordination.primitives.queues": ["Job", "Queue"],
         "coordination.start": ["connect", "serve"],
-        "metrics.export": ["export_metrics"],
-        "model.changes": ["Change"],
+        "monitoring.export": ["export_metrics"],
+        "model.replica.changes": ["Change"],
         "model.client": ["Client"],
         "model.node": ["Node"],
         "model.state": ["Context", "State", "command", "context", "migration", "query"],
@@ -99,18 +99,18 @@ _LAZY = {
 }
 
 if TYPE_CHECKING:
-    from raftify.console.server import serve_http
-    from raftify.coordination.cluster import Cluster
-    from raftify.coordination.leases import Lease
-    from raftify.coordination.locks import Election, Lock
-    from raftify.coordination.maps import Event, Item, Map
-    from raftify.coordination.queues import Job, Queue
+    from raftify.coordination.primitives.cluster import Cluster
+    from raftify.coordination.primitives.leases import Lease
+    from raftify.coordination.primitives.locks import Election, Lock
+    from raftify.coordination.primitives.maps import Event, Item, Map
+    from raftify.coordination.primitives.queues import Job, Queue
     from raftify.coordination.start import connect, serve
-    from raftify.metrics.export import export_metrics
-    from raftify.model.changes import Change
     from raftify.model.client import Client
     from raftify.model.node import Node
+    from raftify.model.replica.changes import Change
     from raftify.model.state import Context, State, command, context, migration, query
+    from raftify.monitoring.export import export_metrics
+    from raftify.monitoring.http import serve_http
 else:
 
     def __getattr__(name: str) -> object:

@@ -1,5 +1,5 @@
 #!/bin/sh
-# Regenerate raftify/wire/*_pb2* from protos/. The compiler version is old on purpose: code from a newer
+# Regenerate raftify/raft/wire/*_pb2* from protos/. The compiler version is old on purpose: code from a newer
 # one does not run with older protobuf runtimes, and warns about newer ones (decision 5).
 set -eu
 cd "$(dirname "$0")/.."
@@ -17,8 +17,9 @@ rm -f "$out/eraftpb_pb2_grpc.py" "$out/etcd_pb2_grpc.py"
 # protoc writes absolute imports; the stubs live inside a package.
 for file in "$out"/*; do
   sed -i.bak \
-    -e 's/^import eraftpb_pb2 as/from raftify.wire import eraftpb_pb2 as/' \
-    -e 's/^import raft_service_pb2 as/from raftify.wire import raft_service_pb2 as/' "$file"
+    -e 's/^import eraftpb_pb2 as/from raftify.raft.wire import eraftpb_pb2 as/' \
+    -e 's/^import raft_service_pb2 as/from raftify.raft.wire import raft_service_pb2 as/' "$file"
   rm -f "$file.bak"
 done
-cp "$out"/*_pb2* raftify/wire/
+mv "$out"/etcd_pb2* raftify/coordination/etcd/
+cp "$out"/*_pb2* raftify/raft/wire/

@@ -22,7 +22,7 @@ from rich.text import Text
 
 from examples.bank.v1 import Bank
 from raftify import Client, Config, TlsConfig, create_client
-from raftify.transport.authority import Authority
+from raftify.raft.transport.connection.authority import Authority
 from tests.console.processes import Servers
 from tests.integration.example_processes import read_until
 from tests.operations_tools.browser import open_page

@@ -7,8 +7,8 @@ import itertools
 from dataclasses import dataclass, field
 
 from raftify import create_client
-from raftify.client import RaftServiceClient
 from raftify.errors import OutcomeUnknown, RaftifyError
+from raftify.raft.client import RaftServiceClient
 
 WRITE_TIMEOUT_SECONDS = 5.0
 

@@ -12,7 +12,7 @@ from examples.matchengine.queries import handle_query
 from examples.matchengine.results import Reason, Rejected
 from examples.matchengine.snapshots import read_engine, write_engine
 from raftify import StreamingStateMachine
-from raftify.state_machine import BinaryWriter
+from raftify.raft.state_machine import BinaryWriter
 
 
 class MatchMachine(StreamingStateMachine):

@@ -16,7 +16,7 @@ from examples.matchengine.limits import Limits
 from examples.matchengine.orders import PlaceOrder, Side
 from examples.matchengine.results import Placed, Rejected, Status, decode_result
 from examples.matchengine.trades import Trade, TradeHistory
-from raftify.state_machine import BinaryWriter
+from raftify.raft.state_machine import BinaryWriter
 
 _MAGIC: Final = b"matchengine 1\n"
 #: Sequence, last trade; number of symbols, orders, completed ids, trades.

@@ -17,20 +17,21 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import NoReturn
 
-from raftify import client, leader_tasks, raft, wait
 from raftify.blocking import primitives
 from raftify.blocking.loop_thread import in_thread
 from raftify.blocking.wrappers import blocking_class, blocking_function, blocking_method
-from raftify.client import session
-from raftify.console import server
-from raftify.coordination import cluster, leases, locks, maps, queues
+from raftify.concurrency.tasks import ThreadWorker
 from raftify.coordination import start as service
-from raftify.coordination.maps import Event, Item
-from raftify.coordination.queues import Job
+from raftify.coordination.primitives import cluster, leases, locks, maps, queues
+from raftify.coordination.primitives.maps import Event, Item
+from raftify.coordination.primitives.queues import Job
 from raftify.errors import ConfigError
 from raftify.model import client as model_client
 from raftify.model import node
-from raftify.node.tasks import ThreadWorker
+from raftify.monitoring import http as server
+from raftify.raft import client
+from raftify.raft.api import leader_tasks, raft, wait
+from raftify.raft.client import session
 
 __all__ = [
     "Client",

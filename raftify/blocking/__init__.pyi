@@ -9,30 +9,30 @@ from contextlib import AbstractContextManager
 from random import Random
 from typing import Any, Concatenate, Generic, Literal, NoReturn, Self, overload
 
-from raftify.client.cluster_directory import Connect, EndpointTracker
-from raftify.client.membership import Members
-from raftify.config import Config
-from raftify.coordination.connection import Backend, Connection
-from raftify.coordination.leases import LeaseValidity
-from raftify.coordination.maps import D, Event, Item, JsonCodec, V
-from raftify.coordination.operations import StoredKey
-from raftify.coordination.queues import Job
+from raftify.coordination.primitives.connection import Backend, Connection
+from raftify.coordination.primitives.leases import LeaseValidity
+from raftify.coordination.primitives.maps import D, Event, Item, JsonCodec, V
+from raftify.coordination.primitives.queues import Job
+from raftify.coordination.store.operations import StoredKey
 from raftify.core.types import ConfChangeTransition, ConfChangeV2, Message
 from raftify.errors import RaftifyError
-from raftify.leader_tasks import LeaderCallback
 from raftify.model.caller import P, R
-from raftify.model.changes import Change
-from raftify.model.replica import Replica
+from raftify.model.replica.changes import Change
+from raftify.model.replica.replica import Replica
 from raftify.model.state import S
-from raftify.node.debug import EntryDecoder
-from raftify.node.metrics import Metrics
-from raftify.node.node import RaftNode
-from raftify.node.state import RuntimeConfig
-from raftify.peers import ClusterJoinTicket, ClusterView, InitialRole, Membership, Peer, Peers
-from raftify.state_machine import AbstractLogEntry, Machine, Machine_co
-from raftify.storage.base import StableStorage
-from raftify.transport.interface import Transport
-from raftify.transport.services import ServiceRouter
+from raftify.raft.api.leader_tasks import LeaderCallback
+from raftify.raft.client.endpoints import Connect, EndpointTracker
+from raftify.raft.client.membership import Members
+from raftify.raft.config import Config
+from raftify.raft.node.node import RaftNode
+from raftify.raft.node.shared.state import RuntimeConfig
+from raftify.raft.node.status.metrics import Metrics
+from raftify.raft.node.status.report import EntryDecoder
+from raftify.raft.peers import ClusterJoinTicket, ClusterView, InitialRole, Membership, Peer, Peers
+from raftify.raft.state_machine import AbstractLogEntry, Machine, Machine_co
+from raftify.raft.storage.interface import StableStorage
+from raftify.raft.transport.incoming.services import ServiceRouter
+from raftify.raft.transport.interface import Transport
 
 __all__ = [
     "Client",

@@ -14,12 +14,12 @@ from contextlib import AbstractAsyncContextManager, suppress
 from queue import Empty, SimpleQueue
 from typing import Any, Final
 
-from raftify.client import RaftServiceClient
-from raftify.client.arguments import check_plain_function
+from raftify.concurrency.event_loop import new_event_loop
+from raftify.concurrency.tasks import MACHINE_THREAD, ThreadWorker
 from raftify.errors import ConfigError, NodeStopped
-from raftify.event_loop import new_event_loop
-from raftify.node.tasks import MACHINE_THREAD, ThreadWorker
-from raftify.transport.channel import check_process
+from raftify.errors.arguments import check_plain_function
+from raftify.raft.client import RaftServiceClient
+from raftify.raft.transport.connection.channel import check_process
 
 _LOOP_THREAD: Final = "raftify-event-loop"
 #: Seconds after which a waiting thread notices a cancellation, or a signal that did not wake it.

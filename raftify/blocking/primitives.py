@@ -9,11 +9,11 @@ from typing import Any
 
 from raftify.blocking import loop_thread
 from raftify.blocking.wrappers import blocking_method, convert
-from raftify.client.arguments import check_plain_function
-from raftify.coordination.connection import is_temporary
-from raftify.coordination.leases import Lease
-from raftify.coordination.maps import Map, V
+from raftify.coordination.primitives.connection import is_temporary
+from raftify.coordination.primitives.leases import Lease
+from raftify.coordination.primitives.maps import Map, V
 from raftify.errors import RaftifyError
+from raftify.errors.arguments import check_plain_function
 from raftify.model.caller import R
 
 

@@ -12,9 +12,9 @@ from types import GenericAlias
 from typing import Any, Final
 
 from raftify.blocking.loop_thread import OpenBlock, close_when_freed, run
-from raftify.client import RaftServiceClient
 from raftify.model.client import Client
-from raftify.state_machine import AbstractStateMachine
+from raftify.raft.client import RaftServiceClient
+from raftify.raft.state_machine import AbstractStateMachine
 
 #: The blocking form of each asyncio class.
 FORMS: Final[dict[type, type[Wrapper]]] = {}

@@ -17,7 +17,11 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import BinaryIO, Final, TypeAlias, cast
 
-from raftify.core.confchange_codec import decode_conf_change, decode_conf_change_v2, into_v2
+from raftify.core.membership.confchange_codec import (
+    decode_conf_change,
+    decode_conf_change_v2,
+    into_v2,
+)
 from raftify.core.types import (
     ConfChangeTransition,
     ConfChangeType,
@@ -26,10 +30,18 @@ from raftify.core.types import (
     EntryType,
 )
 from raftify.errors import ConfigError, MalformedMessage
-from raftify.node.applier import EMPTY_PROPOSAL
-from raftify.node.debug import EntryDecoder, FormatResult, as_decoder, format_safely, reason_of
-from raftify.peers import Peer
-from raftify.records import (
+from raftify.raft.node.apply.applier import EMPTY_PROPOSAL
+from raftify.raft.node.status.report import (
+    EntryDecoder,
+    FormatResult,
+    as_decoder,
+    format_safely,
+    reason_of,
+)
+from raftify.raft.peers import Peer
+from raftify.raft.sessions import split_snapshot, without_header
+from raftify.raft.state_machine import AbstractStateMachine, StreamingStateMachine
+from raftify.raft.wire.records import (
     BlockMachines,
     CompareStates,
     ReserveId,
@@ -40,8 +52,6 @@ from raftify.records import (
     decode_command,
     decode_peers,
 )
-from raftify.sessions import split_snapshot, without_header
-from raftify.state_machine import AbstractStateMachine, StreamingStateMachine
 
 #: A state machine class, a function without parameters that returns an empty state machine, or a
 #: function that takes the bytes of the state.
@@ -221,7 +231,7 @@ def _view_proposal(data: bytes, preview_bytes: int | None, decoders: Decoders) -
     data = inner
     content, decoded = bytes_content(data), decoders.entry(data)
     if decoded is None and _STATE_ENTRY.match(data):
-        from raftify.model.replay import entry_text  # noqa: PLC0415 - it delays the start
+        from raftify.model.debugging.replay import entry_text  # noqa: PLC0415 - it delays the start
 
         if text := entry_text(data):
             return EntryView("normal", text, {**content, "entry": text})

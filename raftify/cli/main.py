@@ -8,23 +8,23 @@ import sys
 from collections.abc import Sequence
 from contextlib import suppress
 
-from raftify.cli.backup import add_backup
-from raftify.cli.certs import add_certs
-from raftify.cli.cluster import add_cluster, add_member
-from raftify.cli.completion import add_completion
-from raftify.cli.describe import add_describe
+from raftify.cli.commands.backup import add_backup
+from raftify.cli.commands.certs import add_certs
+from raftify.cli.commands.cluster import add_cluster, add_member
+from raftify.cli.commands.completion import add_completion
+from raftify.cli.commands.describe import add_describe
+from raftify.cli.commands.recover import add_recover
+from raftify.cli.commands.replay import add_replay
+from raftify.cli.commands.serve import add_serve
+from raftify.cli.commands.status import add_status, add_web_console
 from raftify.cli.format import Decoders, MachineDecoder
 from raftify.cli.options import EPILOG
 from raftify.cli.output import discard_output
 from raftify.cli.profile import ProfileParser
-from raftify.cli.recover import add_recover
-from raftify.cli.replay import add_replay
-from raftify.cli.serve import add_serve
-from raftify.cli.status import add_status, add_web_console
+from raftify.concurrency.event_loop import tune_interpreter
 from raftify.errors import ConfigError, OutcomeUnknown, RaftifyError, StorageError
-from raftify.event_loop import tune_interpreter
-from raftify.node.debug import EntryDecoder
-from raftify.text import printable
+from raftify.errors.text import printable
+from raftify.raft.node.status.report import EntryDecoder
 from raftify.version import VERSION
 
 PROGRAM = "raftify-cli"

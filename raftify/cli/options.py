@@ -10,11 +10,11 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Final, TypeAlias
 
 from raftify.cli.format import Decoders
-from raftify.client import RaftServiceClient, create_client
-from raftify.config import Config, TlsConfig
+from raftify.raft.client import RaftServiceClient, create_client
+from raftify.raft.config import Config, TlsConfig
 
 if TYPE_CHECKING:
-    from raftify.console.poller import ClusterPoller
+    from raftify.monitoring.poller import ClusterPoller
 
 EPILOG: Final = """\
 exit codes:
@@ -153,7 +153,7 @@ def open_poller(
     arguments: argparse.Namespace, addresses: list[str], timeout: float
 ) -> ClusterPoller:
     """Return a poller with the connection settings in the arguments of `add_address`."""
-    from raftify.console.poller import ClusterPoller  # noqa: PLC0415 - it delays the start
+    from raftify.monitoring.poller import ClusterPoller  # noqa: PLC0415 - it delays the start
 
     config = client_config(arguments)
     return ClusterPoller(addresses, config, timeout=timeout, cluster_id=arguments.cluster_id)

@@ -13,7 +13,7 @@ from rich.console import Console
 from rich.table import Table
 from rich.text import Text
 
-from raftify.text import printable
+from raftify.errors.text import printable
 
 #: A description of a node, log or membership. A node of another version may leave keys out.
 Json = Mapping[str, object]

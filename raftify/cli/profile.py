@@ -8,9 +8,9 @@ import re
 from pathlib import Path
 from typing import Any, Final
 
-from raftify.config.load import ADDRESS_VARIABLE, PROFILE_VARIABLE, read_toml
 from raftify.errors import ConfigError
-from raftify.text import printable
+from raftify.errors.text import printable
+from raftify.raft.config.load import ADDRESS_VARIABLE, PROFILE_VARIABLE, read_toml
 
 _PATHS: Final = ("certs", "ca_cert", "cert", "key")
 _KEYS: Final = ("address", "cluster_id", "server_name", *_PATHS)

@@ -10,7 +10,7 @@ from contextlib import suppress
 from typing import Final, Self
 
 from raftify.cli.output import format_bytes
-from raftify.text import printable
+from raftify.errors.text import printable
 
 #: Seconds until the first report; between two reports on a terminal; between two lines in a file.
 _DELAY: Final = 1.0

@@ -8,8 +8,8 @@ from contextlib import asynccontextmanager, suppress
 from functools import partial
 from typing import Any, Final
 
-from raftify.coordination.store import KeyValueStore
-from raftify.coordination.watches import WatchHub
+from raftify.coordination.store.key_values import KeyValueStore
+from raftify.coordination.store.watches import WatchHub
 from raftify.errors import LocalApplyPending, NodeStopped, OutcomeUnknown, Rejected
 from raftify.model.local import LocalCaller
 

@@ -7,16 +7,16 @@ from collections.abc import AsyncIterator, Iterable, Iterator
 from contextlib import asynccontextmanager
 from typing import Any
 
-from raftify.config import Config
-from raftify.coordination.cluster import Cluster
 from raftify.coordination.etcd.server import serve_etcd
 from raftify.coordination.member import run_member
-from raftify.coordination.remote import RemoteEvents
-from raftify.coordination.state import Coordination
-from raftify.coordination.watches import WatchHub
+from raftify.coordination.primitives.cluster import Cluster
+from raftify.coordination.primitives.remote_events import RemoteEvents
+from raftify.coordination.store.state import Coordination
+from raftify.coordination.store.watches import WatchHub
 from raftify.model.client import Client
 from raftify.model.node import Node
-from raftify.peers import Address
+from raftify.raft.config import Config
+from raftify.raft.peers import Address
 
 
 def connect(

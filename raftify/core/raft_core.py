@@ -11,12 +11,12 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Final
 
-from raftify.core.confchange import restore as restore_configuration
 from raftify.core.config import RaftConfig
-from raftify.core.log import RaftLog
+from raftify.core.log.raft_log import RaftLog
+from raftify.core.log.storage import Storage
+from raftify.core.membership.confchange import restore as restore_configuration
+from raftify.core.membership.tracker import ProgressTracker
 from raftify.core.read_only import ReadOnly, ReadState
-from raftify.core.storage import Storage
-from raftify.core.tracker import ProgressTracker
 from raftify.core.types import (
     INVALID_ID,
     INVALID_INDEX,

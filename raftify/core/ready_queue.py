@@ -5,9 +5,9 @@ from __future__ import annotations
 from collections import deque
 from dataclasses import dataclass
 
+from raftify.core.handlers.replication import on_persist_entries
 from raftify.core.raft_core import RaftCore
 from raftify.core.ready import LightReady, Ready
-from raftify.core.replication import on_persist_entries
 from raftify.core.types import Entry, HardState, Role
 from raftify.errors import InvariantViolation, LogTemporarilyUnavailable
 

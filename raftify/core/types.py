@@ -1,7 +1,7 @@
 """Types of the core: entries, messages, configurations and snapshots.
 
 They are slotted dataclasses that must be treated as immutable, because several components share
-them. They are not protobuf objects, whose fields take five times as long to read; `raftify.wire`
+them. They are not protobuf objects, whose fields take five times as long to read; `raftify.raft.wire`
 converts between the two. Enum values are those of raft-rs's eraftpb.
 """
 
@@ -145,7 +145,7 @@ class ConfChangeV2:
 class Entry:
     """One log entry. `data` is the proposal, or an encoded ConfChange or ConfChangeV2.
 
-    `context` is opaque to the core. `encoded` caches the protobuf encoding, which `raftify.wire`
+    `context` is opaque to the core. `encoded` caches the protobuf encoding, which `raftify.raft.wire`
     creates. After it is set, the other fields must not change.
     """
 

@@ -11,10 +11,6 @@ from typing import Any, Concatenate, Final, Generic, ParamSpec, Self, TypeVar, c
 
 from msgspec import msgpack
 
-from raftify.client import RaftServiceClient
-from raftify.client.arguments import check_bool, seconds
-from raftify.client.session import Session
-from raftify.config import Config
 from raftify.errors import (
     CommandFailed,
     ConfigError,
@@ -23,9 +19,13 @@ from raftify.errors import (
     NoLeader,
     RejectEntry,
 )
-from raftify.model.results import NOT_ENABLED, NOT_STARTED, decode_result
+from raftify.errors.arguments import check_bool, seconds
+from raftify.model.schema.results import NOT_ENABLED, NOT_STARTED, decode_result
 from raftify.model.state import S, definition_of
-from raftify.raft import Raft
+from raftify.raft.api.raft import Raft
+from raftify.raft.client import RaftServiceClient
+from raftify.raft.client.session import Session
+from raftify.raft.config import Config
 
 P = ParamSpec("P")
 R = TypeVar("R")

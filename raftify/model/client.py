@@ -5,10 +5,10 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Self
 
-from raftify.client import RaftServiceClient, create_client
-from raftify.config import Config
 from raftify.model.caller import StateCaller
 from raftify.model.state import S
+from raftify.raft.client import RaftServiceClient, create_client
+from raftify.raft.config import Config
 
 
 class Client(StateCaller[S]):

@@ -13,15 +13,15 @@ from typing import cast
 
 from msgspec import msgpack
 
-from raftify.client.arguments import check_int
-from raftify.config import Config
 from raftify.errors import ConfigError, DeadlineExceeded, NodeStopped, NoLeader
+from raftify.errors.arguments import check_int
 from raftify.model.caller import R, StateCaller
-from raftify.model.changes import Change
-from raftify.model.replica import Replica
+from raftify.model.replica.changes import Change
+from raftify.model.replica.replica import Replica
 from raftify.model.state import S
 from raftify.model.upgrades import upgrade_cluster
-from raftify.raft import Raft
+from raftify.raft.api.raft import Raft
+from raftify.raft.config import Config
 
 #: Seconds until a watch reads again after a timeout.
 _RETRY_INTERVAL = 0.1

@@ -11,16 +11,16 @@ from functools import partial
 from types import TracebackType
 from typing import Literal, Self
 
-from raftify.client.arguments import check_bool
-from raftify.config import Config
 from raftify.errors import ConfigError
-from raftify.model.debug import debug_replica
+from raftify.errors.arguments import check_bool
+from raftify.errors.text import line_logger
+from raftify.model.debugging.second_process import debug_replica
 from raftify.model.lifespan import on_stop_signal, run_in_background
 from raftify.model.local import LocalCaller
-from raftify.model.replica import Replica
+from raftify.model.replica.replica import Replica
 from raftify.model.state import S
-from raftify.raft import Raft
-from raftify.text import line_logger
+from raftify.raft.api.raft import Raft
+from raftify.raft.config import Config
 
 
 class Node(LocalCaller[S]):

@@ -17,8 +17,8 @@ from typing import Any, Final, Protocol, TypeVar, dataclass_transform, overload
 from weakref import WeakValueDictionary
 
 from raftify.errors import ConfigError
-from raftify.model.definition import Definition
-from raftify.model.methods import MACHINE_ERRORS, Marker
+from raftify.model.schema.definition import Definition
+from raftify.model.schema.methods import MACHINE_ERRORS, Marker
 
 F = TypeVar("F", bound=Callable[..., Any])
 S = TypeVar("S", bound="State")

@@ -9,10 +9,10 @@ from typing import Any, Final
 from msgspec import DecodeError, msgpack
 
 from raftify.errors import RaftifyError, RejectEntry
-from raftify.model.definition import Schema
-from raftify.model.replica import SCHEMA_QUERY, Replica
-from raftify.raft import Raft
-from raftify.sessions import LEADER_HEADER
+from raftify.model.replica.replica import SCHEMA_QUERY, Replica
+from raftify.model.schema.definition import Schema
+from raftify.raft.api.raft import Raft
+from raftify.raft.sessions import LEADER_HEADER
 
 #: Seconds between two questions to the members.
 _INTERVAL: Final = 0.5

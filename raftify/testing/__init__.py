@@ -20,19 +20,19 @@ from typing import TYPE_CHECKING
 if TYPE_CHECKING:
     from raftify.testing.memory_network import MemoryNetwork
     from raftify.testing.objects.runner import check
-    from raftify.testing.state_machine_suite import StateMachineSuite
-    from raftify.testing.storage_suite import (
+    from raftify.testing.suites.state_machine import StateMachineSuite
+    from raftify.testing.suites.storage import (
         CrashSafeStorageSuite,
         DurableStorageSuite,
         StorageSuite,
     )
 
 _MODULES = {
-    "CrashSafeStorageSuite": "storage_suite",
-    "DurableStorageSuite": "storage_suite",
+    "CrashSafeStorageSuite": "suites.storage",
+    "DurableStorageSuite": "suites.storage",
     "MemoryNetwork": "memory_network",
-    "StateMachineSuite": "state_machine_suite",
-    "StorageSuite": "storage_suite",
+    "StateMachineSuite": "suites.state_machine",
+    "StorageSuite": "suites.storage",
     "check": "objects.runner",
 }
 __all__ = [
@@ -46,7 +46,9 @@ __all__ = [
 
 # pytest explains a failed `assert` only in modules that were registered before their import.
 if _pytest := sys.modules.get("pytest"):
-    _pytest.register_assert_rewrite(f"{__name__}.state_machine_suite", f"{__name__}.storage_suite")
+    _pytest.register_assert_rewrite(
+        f"{__name__}.suites.state_machine", f"{__name__}.suites.storage"
+    )
 
 
 def __getattr__(name: str) -> object:

@@ -12,20 +12,20 @@ from contextlib import suppress
 from functools import partial
 from typing import Final
 
-from raftify.config import Config
 from raftify.core.types import Message, MessageType
 from raftify.errors import AddressInUse, NodeStopped, PeerRejected, PeerUnreachable, RaftifyError
-from raftify.peers import Peer
-from raftify.transport.interface import (
+from raftify.raft.config import Config
+from raftify.raft.peers import Peer
+from raftify.raft.transport.interface import (
     Handshake,
     PeerService,
     RemoteNode,
     Transport,
     check_cluster_uid,
 )
-from raftify.transport.remote_node import RpcClient
-from raftify.transport.rpcs import A, Q, Rpc
-from raftify.wire.codec import message_from_wire, message_to_wire
+from raftify.raft.transport.outgoing.remote_node import RpcClient
+from raftify.raft.transport.protocol.rpcs import A, Q, Rpc
+from raftify.raft.wire.codec import message_from_wire, message_to_wire
 
 
 class MemoryRemote(RpcClient):

@@ -24,7 +24,7 @@ from raftify import AbstractStateMachine, Change, Config, MemStorage, State, blo
 from raftify.blocking import loop_thread
 from raftify.blocking.wrappers import FORMS, blocking_function
 from raftify.errors import CommandFailed, ConfigError, NodeStopped, StateMachineError, StorageLocked
-from raftify.transport.channel import Dialer
+from raftify.raft.transport.connection.channel import Dialer
 from scripts import blocking_stub
 from tests.model.states import Bank, NotEnoughMoney
 from tests.ports import free_address
@@ -64,8 +64,8 @@ class Nested(State):
 
 @pytest.fixture
 def options(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> dict[str, Any]:
-    monkeypatch.setattr("raftify.node.cluster_finder._LISTEN", 0.15)
-    monkeypatch.setattr("raftify.node.cluster_finder._LISTEN_BEFORE_LEADING", 0)
+    monkeypatch.setattr("raftify.raft.node.start.cluster_finder._LISTEN", 0.15)
+    monkeypatch.setattr("raftify.raft.node.start.cluster_finder._LISTEN_BEFORE_LEADING", 0)
     address = free_address()
     return {"address": address, "cluster": [address], "data_dir": tmp_path, "config": CONFIG}
 

@@ -12,8 +12,8 @@ import pytest
 
 from raftify import blocking
 from raftify.blocking import loop_thread
-from raftify.coordination.operations import ALL, DeleteRange
-from raftify.coordination.state import Coordination
+from raftify.coordination.store.operations import ALL, DeleteRange
+from raftify.coordination.store.state import Coordination
 from raftify.errors import ConfigError, NoLeader, ProposalTooLarge
 from tests.coordination.members import single_node
 

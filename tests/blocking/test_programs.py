@@ -12,7 +12,7 @@ from textwrap import dedent
 import pytest
 
 from examples.children import TOP
-from raftify.subprocess_env import subprocess_environment
+from raftify.concurrency.subprocesses import subprocess_environment
 from tests.integration.test_guides import DOCS, SNIPPET
 from tests.ports import free_address
 
@@ -26,7 +26,7 @@ assert "raftify.blocking" not in sys.modules
 last = ExitStack()
 atexit.register(last.close)  # runs after the handler of raftify
 from raftify import blocking
-raftify.node.cluster_finder._LISTEN = 0.15  # a faster start
+raftify.raft.node.start.cluster_finder._LISTEN = 0.15  # a faster start
 
 class Count(raftify.State):
     value: int = 0

@@ -17,7 +17,7 @@ import tempfile
 from functools import partial
 from pathlib import Path
 
-from raftify.event_loop import new_event_loop
+from raftify.concurrency.event_loop import new_event_loop
 from tests.chaos.faults import FAULTS
 from tests.chaos.namespaces import NamespaceNetwork, enter
 from tests.chaos.network import Network

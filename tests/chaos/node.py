@@ -23,7 +23,7 @@ from examples.children import Handler, serve_commands
 from raftify import ClusterJoinTicket, Config, Raft, new_event_loop
 from raftify.core.config import RaftConfig
 from raftify.errors import RaftifyError
-from raftify.storage.lmdb import LmdbStorage
+from raftify.raft.storage.lmdb.storage import LmdbStorage
 from tests.chaos.exit_codes import NotJoined, exit_code
 from tests.chaos.node_parts import RoutedTransport, StallingStorage
 from tests.chaos.state_machine import Registers

@@ -11,7 +11,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 
 from examples.children import ChildFailed, Children
-from raftify.client import create_client
+from raftify.raft.client import create_client
 from raftify.testing.history import CheckResult, History, KeyValue, Outcome, check
 from raftify.testing.history.diagram import save_html
 from tests.chaos.cluster import Cluster

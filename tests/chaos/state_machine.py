@@ -6,7 +6,7 @@ import base64
 import json
 from typing import Self
 
-from raftify.state_machine import AbstractStateMachine
+from raftify.raft.state_machine import AbstractStateMachine
 
 #: Maximum value of a counter. Any value above 1 is already an error.
 _MAX_COUNT = 255

@@ -11,8 +11,8 @@ from collections import Counter
 from collections.abc import Awaitable
 
 from examples.children import ChildFailed
-from raftify.client import RaftServiceClient
 from raftify.errors import PeerUnreachable, RaftifyError, Rejected
+from raftify.raft.client import RaftServiceClient
 from raftify.testing.history import Call, History, KeyValue, Outcome, Recorder
 from tests.chaos.cluster import Cluster, Machine
 from tests.chaos.state_machine import Write

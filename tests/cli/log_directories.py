@@ -5,8 +5,7 @@ from __future__ import annotations
 from pathlib import Path
 from typing import Protocol
 
-from raftify.config import Config
-from raftify.core.confchange_codec import encode_conf_change_v2
+from raftify.core.membership.confchange_codec import encode_conf_change_v2
 from raftify.core.types import (
     ConfChangeSingle,
     ConfChangeType,
@@ -15,11 +14,12 @@ from raftify.core.types import (
     EntryType,
     HardState,
 )
-from raftify.peers import Membership, Peer, Peers
-from raftify.records import ReserveId, encode_command, encode_peers
-from raftify.storage import LmdbStorage
-from raftify.storage.base import StoreIdentity, WriteBatch
-from raftify.storage.record_store import RecordStorage
+from raftify.raft.config import Config
+from raftify.raft.peers import Membership, Peer, Peers
+from raftify.raft.storage import LmdbStorage
+from raftify.raft.storage.interface import StoreIdentity, WriteBatch
+from raftify.raft.storage.records.store import RecordStorage
+from raftify.raft.wire.records import ReserveId, encode_command, encode_peers
 
 ADDRESS = "127.0.0.1:60061"
 CONFIG = Config(lmdb_map_size=1 << 30)

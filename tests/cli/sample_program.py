@@ -7,7 +7,7 @@ from dataclasses import dataclass
 from typing import BinaryIO, Self
 
 from raftify import AbstractLogEntry, AbstractStateMachine, StreamingStateMachine
-from raftify.state_machine import BinaryWriter
+from raftify.raft.state_machine import BinaryWriter
 
 NOT_CALLABLE = 7
 

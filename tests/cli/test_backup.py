@@ -17,7 +17,7 @@ from unittest.mock import AsyncMock, patch
 
 import pytest
 
-from raftify.cli.backup import _delete_old
+from raftify.cli.commands.backup import _delete_old
 from raftify.cli.main import main
 from raftify.cli.progress import ProgressReport
 from raftify.core.types import Entry
@@ -29,10 +29,14 @@ from raftify.errors import (
     PeerUnreachable,
     StorageCorrupted,
 )
-from raftify.node.bootstrap import open_backend
-from raftify.peers import Membership, Peers
-from raftify.records import BackupChunk, SnapshotDescriptor
-from raftify.storage.backup_file import BackupHeader, encode_backup_entries, read_backup
+from raftify.raft.node.start.open_store import open_backend
+from raftify.raft.peers import Membership, Peers
+from raftify.raft.storage.history.backup_file import (
+    BackupHeader,
+    encode_backup_entries,
+    read_backup,
+)
+from raftify.raft.wire.records import BackupChunk, SnapshotDescriptor
 
 Capture = pytest.CaptureFixture[str]
 
@@ -62,7 +66,7 @@ def file(tmp_path: Path) -> Path:
 
 def backup(responses: Any, *arguments: object, address: str = "a:1") -> int:
     node = AsyncMock(backup=AsyncMock(side_effect=responses))
-    with patch("raftify.cli.backup.GrpcRemoteNode", return_value=node):
+    with patch("raftify.cli.commands.backup.GrpcRemoteNode", return_value=node):
         return main(["backup", address, *map(str, arguments)])
 
 
@@ -153,7 +157,7 @@ def test_a_file_of_another_user_does_not_stop_the_retention(
 
 
 def test_two_schedules_in_one_directory_keep_a_backup(tmp_path: Path) -> None:
-    with patch("raftify.cli.backup._delete_old") as delete:
+    with patch("raftify.cli.commands.backup._delete_old") as delete:
         for _ in range(2):
             assert backup([GOOD], tmp_path, "--keep=1") == 0
     for call in delete.call_args_list:  # both have saved their file before one deletes

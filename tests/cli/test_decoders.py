@@ -14,9 +14,9 @@ from examples.memstore.store import HashStore, SetCommand
 from raftify.cli.format import MachineDecoder
 from raftify.cli.main import EXIT_OK, EXIT_USAGE, main
 from raftify.core.types import ConfState, Entry, HardState, Snapshot, SnapshotMetadata
-from raftify.node.debug import EntryDecoder
-from raftify.records import SnapshotDescriptor
-from raftify.storage.base import WriteBatch
+from raftify.raft.node.status.report import EntryDecoder
+from raftify.raft.storage.interface import WriteBatch
+from raftify.raft.wire.records import SnapshotDescriptor
 from tests.cli import sample_program
 from tests.cli.log_directories import create_store
 from tests.cli.sample_program import TextCommand, TextStore

@@ -9,12 +9,12 @@ from pathlib import Path
 import pytest
 from rich.console import Console
 
-from raftify.cli.describe import show_metrics
+from raftify.cli.commands.describe import show_metrics
 from raftify.cli.format import Decoders, MachineDecoder
 from raftify.cli.main import EXIT_OK
 from raftify.errors import MalformedMessage
-from raftify.node.debug import describe_metrics
-from raftify.node.metrics import Metrics, PeerMetrics
+from raftify.raft.node.status.metrics import Metrics, PeerMetrics
+from raftify.raft.node.status.report import describe_metrics
 from tests.cli.cli_process import CliProcess
 from tests.client.fake_cluster import FakeCluster
 from tests.integration.local_cluster import LocalCluster

@@ -8,7 +8,7 @@ from typing import cast
 
 import pytest
 
-from raftify.cli import describe_directory
+from raftify.cli.commands import describe_directory
 
 
 @pytest.mark.parametrize(

@@ -17,7 +17,7 @@ pytestmark = pytest.mark.slow
 @pytest.fixture(autouse=True)
 def ignore_pauses(monkeypatch: pytest.MonkeyPatch) -> None:
     """The nodes run in the test process, and would report its pauses on a busy machine."""
-    monkeypatch.setattr("raftify.node.health._KEEP_SECONDS", 0)
+    monkeypatch.setattr("raftify.raft.node.status.problems._KEEP_SECONDS", 0)
 
 
 async def test_create_and_change_a_cluster(tmp_path: Path, cli: CliProcess) -> None:

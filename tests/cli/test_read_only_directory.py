@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 
 from raftify.cli.main import EXIT_OK, EXIT_USAGE, main
-from raftify.storage.directory import LOCK_FILE, DirectoryLock
+from raftify.raft.storage.records.directory import LOCK_FILE, DirectoryLock
 from tests.cli.log_directories import create_sample_log
 
 Capture = pytest.CaptureFixture[str]
@@ -61,7 +61,9 @@ def without_privileges() -> Iterator[None]:
 
 @pytest.mark.parametrize("what", ["logs", "metadata"])
 def test_rocksdb_needs_no_write_permission(capsys: Capture, what: str) -> None:
-    rocksdb = pytest.importorskip("raftify.storage.rocksdb", reason="needs raftify-py[rocksdb]")
+    rocksdb = pytest.importorskip(
+        "raftify.raft.storage.rocksdb", reason="needs raftify-py[rocksdb]"
+    )
     with tempfile.TemporaryDirectory(prefix="raftify-read-only-") as made:
         Path(made).chmod(0o755)
         path = Path(made) / "log"

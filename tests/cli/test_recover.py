@@ -17,11 +17,11 @@ import pytest
 from raftify.cli.main import EXIT_FAILED, EXIT_OK, EXIT_USAGE, main
 from raftify.core.types import Entry, EntryType, HardState
 from raftify.errors import InvariantViolation
-from raftify.peers import Membership, Peer, Peers
-from raftify.storage import LogReader, StoreIdentity
-from raftify.storage.base import WriteBatch
-from raftify.storage.directory import has_log_set_aside, set_aside_log, take_back_log
-from raftify.storage.log_state import MAX_RECOVERED_TERM, RECOVERY_TERM_STEP
+from raftify.raft.peers import Membership, Peer, Peers
+from raftify.raft.storage import LogReader, StoreIdentity
+from raftify.raft.storage.interface import WriteBatch
+from raftify.raft.storage.log_state import MAX_RECOVERED_TERM, RECOVERY_TERM_STEP
+from raftify.raft.storage.records.directory import has_log_set_aside, set_aside_log, take_back_log
 from tests.cli.log_directories import (
     OpenStorage,
     create_sample_log,
@@ -36,7 +36,7 @@ ADDRESSES = {1: "127.0.0.1:7171", 2: "127.0.0.1:7172", 3: "127.0.0.1:7173"}
 
 def _rocksdb(path: Path, *arguments: Any) -> Any:
     pytest.importorskip("rocksdict")
-    from raftify.storage.rocksdb import RocksDbStorage  # noqa: PLC0415 - an extra
+    from raftify.raft.storage.rocksdb import RocksDbStorage  # noqa: PLC0415 - an extra
 
     return RocksDbStorage.create(path, *arguments)
 

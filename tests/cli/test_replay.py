@@ -17,13 +17,13 @@ import pytest
 from raftify import CommandFailed, Config, Node, Raft, State, command, context, migration
 from raftify.cli.main import main
 from raftify.errors import Compacted
-from raftify.model.methods import encode_value
-from raftify.model.replay import _difference, _different_fields, _try_upgrade, json_value
-from raftify.model.replica import Replica
-from raftify.model.stored_log import StoredLog
-from raftify.node.bootstrap import open_backend
-from raftify.sessions import OPEN_ENTRY, REQUEST, SESSION_PREFIX
-from raftify.storage import LogReader
+from raftify.model.debugging.replay import _difference, _different_fields, _try_upgrade, json_value
+from raftify.model.debugging.stored_log import StoredLog
+from raftify.model.replica.replica import Replica
+from raftify.model.schema.methods import encode_value
+from raftify.raft.node.start.open_store import open_backend
+from raftify.raft.sessions import OPEN_ENTRY, REQUEST, SESSION_PREFIX
+from raftify.raft.storage import LogReader
 from tests.model.quick_start import quick_start  # noqa: F401 - a fixture
 from tests.model.states import started
 from tests.ports import free_address
@@ -256,7 +256,7 @@ def test_a_compaction_during_the_read(
 def test_new_fields_and_a_new_name_are_no_difference(
     node: Recorded, replay: Replay, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("raftify.model.stored_log._BATCH_BYTES", 100)
+    monkeypatch.setattr("raftify.model.debugging.stored_log._BATCH_BYTES", 100)
     for start in ("--from-snapshot", node.archive):
         assert replay(start, f"--compare={__name__}:Extended")["comparison"] == {
             "version": 2,

@@ -10,7 +10,7 @@ import pytest
 pytest.importorskip("rocksdict", reason="needs raftify-py[rocksdb]")
 
 from raftify.cli.main import EXIT_OK, EXIT_USAGE, main
-from raftify.storage.rocksdb import RocksDbStorage
+from raftify.raft.storage.rocksdb import RocksDbStorage
 from tests.cli.log_directories import create_sample_log
 from tests.cli.writer import writing
 

@@ -11,7 +11,7 @@ from examples.bank.v1 import Bank
 from raftify import Client
 from raftify.cli.main import main
 from raftify.errors import CommittedLogConflict, NodeRemoved, PeerRejected, StoreIdMismatch
-from raftify.storage import LogReader
+from raftify.raft.storage import LogReader
 from tests.cli.cli_process import CliProcess
 from tests.integration.example_processes import program, read_until
 from tests.ports import free_address
@@ -57,8 +57,10 @@ async def test_a_start_a_stop_and_the_exit_codes(tmp_path: Path, cli: CliProcess
 def test_data_that_needs_an_operator_has_exit_code_2(
     kind: type[Exception], monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    monkeypatch.setattr("raftify.cli.serve._run_node", AsyncMock(side_effect=kind("the reason")))
-    monkeypatch.setattr("raftify.cli.serve.logging", Mock())
+    monkeypatch.setattr(
+        "raftify.cli.commands.serve._run_node", AsyncMock(side_effect=kind("the reason"))
+    )
+    monkeypatch.setattr("raftify.cli.commands.serve.logging", Mock())
     assert main(["serve", "--address=a:1", "--cluster=a:1", "--data-dir=data"]) == 2
     assert "the reason" in capsys.readouterr().err
 
@@ -67,8 +69,8 @@ def test_a_log_conflict_prevents_restarts(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     run = AsyncMock(side_effect=[CommittedLogConflict("the reason"), None])
-    monkeypatch.setattr("raftify.cli.serve._run_node", run)
-    monkeypatch.setattr("raftify.cli.serve.logging", Mock())
+    monkeypatch.setattr("raftify.cli.commands.serve._run_node", run)
+    monkeypatch.setattr("raftify.cli.commands.serve.logging", Mock())
     serve = ["serve", "--address=a:1", "--cluster=a:1", f"--data-dir={tmp_path}"]
     assert (main(serve), main(serve), run.call_count) == (2, 2, 1)
     assert capsys.readouterr().err.count("the reason") == 2

@@ -9,9 +9,9 @@ from typing import cast
 import pytest
 from rich.console import Console
 
-from raftify.cli.describe import MAX_STATE_LENGTH, show_node
+from raftify.cli.commands.describe import MAX_STATE_LENGTH, show_node
 from raftify.errors import ConfigError
-from raftify.node.debug import with_decoded
+from raftify.raft.node.status.report import with_decoded
 from tests.cli.sample_program import TextCommand
 
 LEADER: dict[str, object] = {

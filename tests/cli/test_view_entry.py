@@ -7,7 +7,7 @@ import json
 import pytest
 
 from raftify.cli.format import bytes_content, preview, view_entry
-from raftify.core.confchange_codec import encode_conf_change, encode_conf_change_v2
+from raftify.core.membership.confchange_codec import encode_conf_change, encode_conf_change_v2
 from raftify.core.types import (
     ConfChange,
     ConfChangeSingle,
@@ -17,9 +17,15 @@ from raftify.core.types import (
     Entry,
     EntryType,
 )
-from raftify.node.applier import EMPTY_PROPOSAL
-from raftify.peers import Peer
-from raftify.records import ReserveId, SetAddresses, SetFeatureLevel, encode_command, encode_peers
+from raftify.raft.node.apply.applier import EMPTY_PROPOSAL
+from raftify.raft.peers import Peer
+from raftify.raft.wire.records import (
+    ReserveId,
+    SetAddresses,
+    SetFeatureLevel,
+    encode_command,
+    encode_peers,
+)
 from tests.model.states import Bank, started
 
 ADD, REMOVE, LEARN = (

@@ -14,7 +14,7 @@ from pathlib import Path
 from typing import IO
 
 from raftify.core.types import Entry
-from raftify.storage import LmdbStorage, WriteBatch
+from raftify.raft.storage import LmdbStorage, WriteBatch
 from tests.cli.log_directories import OpenStorage, open_storage
 
 
@@ -59,7 +59,7 @@ def writing(directory: Path, kind: str, *, burst: int) -> Iterator[Writer]:
 def run(directory: Path, kind: str, burst: int) -> None:
     create: OpenStorage = LmdbStorage.create
     if kind == "rocksdb":
-        from raftify.storage.rocksdb import RocksDbStorage  # noqa: PLC0415 - optional dependency
+        from raftify.raft.storage.rocksdb import RocksDbStorage  # noqa: PLC0415 - optional dependency
 
         create = RocksDbStorage.create
     storage = open_storage(directory, create)

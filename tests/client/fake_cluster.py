@@ -7,11 +7,11 @@ import random
 from collections import deque
 from collections.abc import Callable, Sequence
 
-from raftify.client import RaftServiceClient, create_client
-from raftify.config import Config
 from raftify.core.types import ConfChangeV2, ConfState, Message
 from raftify.errors import DeadlineExceeded, NotLeader, PeerRejected, PeerUnreachable, RaftifyError
-from raftify.peers import (
+from raftify.raft.client import RaftServiceClient, create_client
+from raftify.raft.config import Config
+from raftify.raft.peers import (
     ClusterJoinTicket,
     ClusterView,
     DiscoveryAnswer,
@@ -20,8 +20,8 @@ from raftify.peers import (
     Peers,
     ReservedId,
 )
-from raftify.records import BackupChunk, EntryStatus
-from raftify.transport.interface import Handshake
+from raftify.raft.transport.interface import Handshake
+from raftify.raft.wire.records import BackupChunk, EntryStatus
 
 Script = deque[RaftifyError | Callable[[], None]]
 

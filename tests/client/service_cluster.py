@@ -9,11 +9,11 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from contextlib import asynccontextmanager
 from typing import BinaryIO, TypeVar
 
-from raftify.config import Config
 from raftify.core.types import ConfChangeV2, ConfState, Message, Snapshot
 from raftify.errors import NotLeader, RaftifyError
-from raftify.latency import Latencies
-from raftify.peers import (
+from raftify.raft.config import Config
+from raftify.raft.latency import Latencies
+from raftify.raft.peers import (
     ClusterJoinTicket,
     ClusterView,
     DiscoveryAnswer,
@@ -22,10 +22,10 @@ from raftify.peers import (
     Peers,
     ReservedId,
 )
-from raftify.records import BackupChunk, EntryStatus, SnapshotSink
-from raftify.transport.grpc_transport import GrpcTransport
-from raftify.transport.interface import Handshake, Health, NodeApi
-from raftify.transport.roles import Caller, CallerRole
+from raftify.raft.transport.grpc_transport import GrpcTransport
+from raftify.raft.transport.interface import Handshake, Health, NodeApi
+from raftify.raft.transport.roles import Caller, CallerRole
+from raftify.raft.wire.records import BackupChunk, EntryStatus, SnapshotSink
 
 T = TypeVar("T")
 

@@ -8,7 +8,7 @@ from dataclasses import replace
 import pytest
 
 from raftify.errors import NoLeader, PeerRejected
-from raftify.storage.record_store import RecordStorage
+from raftify.raft.storage.records.store import RecordStorage
 from raftify.testing.simulation import SimulatedCluster, SimulatedNode, virtual_time
 from tests.client.fake_cluster import FakeCluster, address_of
 from tests.integration.machines import Tally

@@ -7,9 +7,6 @@ from collections.abc import Callable
 
 import pytest
 
-from raftify.client import RaftServiceClient
-from raftify.client.cluster_directory import PROBE_TIMEOUT, RETIREMENT, STOPPING_TIME
-from raftify.client.leader_call import MAX_DELAY
 from raftify.errors import (
     ConfChangeRejected,
     DeadlineExceeded,
@@ -30,6 +27,9 @@ from raftify.errors import (
     TransferRejected,
     TransportError,
 )
+from raftify.raft.client import RaftServiceClient
+from raftify.raft.client.endpoints import PROBE_TIMEOUT, RETIREMENT, STOPPING_TIME
+from raftify.raft.client.leader_call import MAX_DELAY
 from raftify.testing.simulation import virtual_time
 from tests.client.fake_cluster import FakeCluster, address_of, now
 

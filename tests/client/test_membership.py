@@ -19,7 +19,7 @@ from raftify.errors import (
     OutcomeUnknown,
     QueryFailed,
 )
-from raftify.records import decode_peers
+from raftify.raft.wire.records import decode_peers
 from raftify.testing.simulation import virtual_time
 from tests.client.fake_cluster import FakeCluster, address_of
 from tests.integration.local_cluster import LocalCluster, without_store_ids

@@ -8,7 +8,6 @@ import time
 
 import pytest
 
-from raftify.client import create_client
 from raftify.core.types import ConfChangeSingle, ConfChangeType, Message, MessageType
 from raftify.errors import (
     ConfChangeRejected,
@@ -19,8 +18,9 @@ from raftify.errors import (
     PeerUnreachable,
     ProposalTooLarge,
 )
-from raftify.peers import Peer
-from raftify.records import decode_peers
+from raftify.raft.client import create_client
+from raftify.raft.peers import Peer
+from raftify.raft.wire.records import decode_peers
 from tests.client.service_cluster import CLUSTER_ID, served_cluster
 
 #: In seconds. It is exceeded only in case of a bug.

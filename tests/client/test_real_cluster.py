@@ -11,13 +11,13 @@ from typing import Self
 
 import pytest
 
-from raftify.client import RaftServiceClient, create_client
-from raftify.config import Config
 from raftify.errors import OutcomeUnknown
-from raftify.peers import Peers
-from raftify.raft import Raft
-from raftify.state_machine import AbstractStateMachine
-from raftify.storage import MemStorage
+from raftify.raft.api.raft import Raft
+from raftify.raft.client import RaftServiceClient, create_client
+from raftify.raft.config import Config
+from raftify.raft.peers import Peers
+from raftify.raft.state_machine import AbstractStateMachine
+from raftify.raft.storage import MemStorage
 from tests.ports import free_ports
 
 pytestmark = pytest.mark.slow

@@ -6,13 +6,19 @@ import asyncio
 
 import pytest
 
-from raftify.client import RaftServiceClient
-from raftify.client.cluster_directory import RELAY_TIME
 from raftify.errors import NoLeader, NotLeader, OutcomeUnknown
-from raftify.testing.simulation import LinkConditions, SimulatedCluster, SimulatedNode, rpc
-from raftify.testing.simulation.network import Host
-from raftify.transport.handshake import CLUSTER_KEY, PROTOCOL_KEY, Metadata, caller_metadata
-from raftify.transport.interface import Handshake
+from raftify.raft.client import RaftServiceClient
+from raftify.raft.client.endpoints import RELAY_TIME
+from raftify.raft.transport.interface import Handshake
+from raftify.raft.transport.protocol.handshake import (
+    CLUSTER_KEY,
+    PROTOCOL_KEY,
+    Metadata,
+    caller_metadata,
+)
+from raftify.testing.simulation import LinkConditions, SimulatedCluster, SimulatedNode
+from raftify.testing.simulation.network import rpc
+from raftify.testing.simulation.network.network import Host
 from tests.integration.machines import PlainTally, Tally
 from tests.regressions.simulation import follower, simulated, tally
 

@@ -9,7 +9,6 @@ from typing import Self
 
 import pytest
 
-from raftify.client import create_client
 from raftify.core.types import (
     ConfChangeSingle,
     ConfChangeTransition,
@@ -25,9 +24,10 @@ from raftify.errors import (
     PeerUnreachable,
     RaftifyError,
 )
-from raftify.peers import Peer, Peers
-from raftify.records import decode_peers
-from raftify.state_machine import AbstractLogEntry
+from raftify.raft.client import create_client
+from raftify.raft.peers import Peer, Peers
+from raftify.raft.state_machine import AbstractLogEntry
+from raftify.raft.wire.records import decode_peers
 from raftify.testing.simulation import virtual_time
 from tests.client.fake_cluster import FakeCluster, address_of, now
 

@@ -13,7 +13,7 @@ from cryptography.hazmat.primitives.asymmetric import ec
 from hypothesis import given
 from hypothesis import strategies as st
 
-from raftify.transport.tls import first_expiry
+from raftify.raft.transport.connection.tls import first_expiry
 
 NOW = datetime(2026, 7, 1, 12, 30, 15, tzinfo=UTC)
 DAY = timedelta(days=1)

@@ -8,7 +8,7 @@ import pytest
 
 from raftify import Config, InitialRole, Peer, Peers, RaftConfig, ReadOnlyOption
 from raftify.errors import ConfigError, StorageError
-from raftify.storage.lmdb import LmdbStorage
+from raftify.raft.storage.lmdb.storage import LmdbStorage
 
 FILE = """
 cluster_id = "orders"

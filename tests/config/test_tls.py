@@ -10,7 +10,7 @@ import pytest
 
 from raftify import Config, TlsConfig
 from raftify.errors import ConfigError
-from raftify.transport.tls import files_of
+from raftify.raft.transport.connection.tls import files_of
 from tests.transport.certificates import DAY, HOST, Authority
 
 

@@ -11,8 +11,8 @@ from aiohttp import ClientSession, WSMsgType, WSServerHandshakeError
 from msgspec import json
 
 from raftify import Config
-from raftify.console.app import serve_console
-from raftify.peers import Address
+from raftify.monitoring.console import serve_console
+from raftify.raft.peers import Address
 from tests.console.test_status import event, report
 from tests.ports import free_address
 
@@ -26,7 +26,7 @@ def node(monkeypatch: pytest.MonkeyPatch) -> AsyncMock:
     )
     node.close.side_effect = lambda: node.closed.put_nowait(None)
     node.connect = Mock(return_value=node)
-    monkeypatch.setattr("raftify.console.poller.connect", node.connect)
+    monkeypatch.setattr("raftify.monitoring.poller.connect", node.connect)
     return node
 
 
@@ -68,7 +68,7 @@ async def test_pages_share_one_poller_that_stops_with_the_last(
 async def test_the_console_learns_the_members_without_a_page(
     node: AsyncMock, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("raftify.console.app._IDLE_INTERVAL", 0.01)
+    monkeypatch.setattr("raftify.monitoring.console._IDLE_INTERVAL", 0.01)
     async with serve_console(Address(free_address()), ["n:1"], Config()):
         await node.closed.get()
         node.debug_node.return_value = json.encode(report(1))
@@ -79,7 +79,7 @@ async def test_the_console_learns_the_members_without_a_page(
 async def test_a_page_that_answers_pings_stays_open(
     http: ClientSession, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("raftify.console.app._HEARTBEAT", 0.5)
+    monkeypatch.setattr("raftify.monitoring.console._HEARTBEAT", 0.5)
     async with http.ws_connect("/live", autoping=False) as page:
         for _ in range(2):
             while (message := await page.receive()).type is WSMsgType.TEXT:

@@ -9,10 +9,10 @@ import json
 import pytest
 from rich.console import Console
 
-from raftify.cli.status import show_status
-from raftify.console.report import NodeReport, decode_report
-from raftify.console.status import Observations
+from raftify.cli.commands.status import show_status
 from raftify.errors import MalformedMessage
+from raftify.monitoring.cluster_status import Observations
+from raftify.monitoring.report import NodeReport, decode_report
 
 MEMBERS = {"index": 1, "peers": {i: {"address": f"n:{i}"} for i in (1, 2, 3)}}
 

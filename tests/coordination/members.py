@@ -11,8 +11,8 @@ from unittest.mock import patch
 
 from raftify import Config, Node
 from raftify.coordination.member import run_member
-from raftify.coordination.state import Coordination
-from raftify.coordination.watches import WatchHub
+from raftify.coordination.store.state import Coordination
+from raftify.coordination.store.watches import WatchHub
 from raftify.testing.simulation.callers import SimulatedCaller
 from tests.ports import free_address
 
@@ -41,6 +41,8 @@ async def single_node(directory: Path) -> AsyncIterator[tuple[Node[Coordination]
     """A backend for `Cluster`."""
     me, config = free_address(), Config(tick_interval=0.01)
     node = Node(Coordination, address=me, cluster=[me], data_dir=directory, config=config)
-    with patch("raftify.node.cluster_finder._LISTEN", 0):  # it would delay the start by 3 s
+    with patch(
+        "raftify.raft.node.start.cluster_finder._LISTEN", 0
+    ):  # it would delay the start by 3 s
         async with node, run_member(node) as hub:
             yield node, hub

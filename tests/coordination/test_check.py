@@ -11,8 +11,8 @@ import pytest
 from hypothesis import strategies as st
 
 from raftify import Node, command, context
-from raftify.coordination.operations import StoredKey
-from raftify.coordination.state import Coordination, Delivery, lock_key
+from raftify.coordination.store.operations import StoredKey
+from raftify.coordination.store.state import Coordination, Delivery, lock_key
 from raftify.testing import check
 from tests.ports import free_address
 

@@ -12,9 +12,10 @@ import pytest
 
 from raftify import ChangesLost, Cluster, Lease, WaitTimeout, connect, create_client, serve
 from raftify.cli.main import main
-from raftify.coordination import remote, store
-from raftify.coordination.operations import DeleteRange
-from raftify.coordination.state import Coordination
+from raftify.coordination.primitives import remote_events as remote
+from raftify.coordination.store import key_values as store
+from raftify.coordination.store.operations import DeleteRange
+from raftify.coordination.store.state import Coordination
 from raftify.errors import ConfigError, NodeStopped, PeerRejected, ProposalTooLarge
 from tests.integration.example_processes import program, read_until
 from tests.model.quick_start import quick_start  # noqa: F401

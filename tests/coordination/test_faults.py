@@ -14,11 +14,12 @@ from typing import Any
 import pytest
 
 from raftify import ChangesLost, Cluster, Lease, RaftifyError, WaitTimeout
-from raftify.coordination import leases, store
-from raftify.coordination.operations import Compare, Put, Txn, TxnOp
-from raftify.coordination.state import Coordination
-from raftify.coordination.watches import WatchHub
-from raftify.storage.record_store import RecordStorage
+from raftify.coordination.primitives import leases
+from raftify.coordination.store import key_values as store
+from raftify.coordination.store.operations import Compare, Put, Txn, TxnOp
+from raftify.coordination.store.state import Coordination
+from raftify.coordination.store.watches import WatchHub
+from raftify.raft.storage.records.store import RecordStorage
 from raftify.testing.simulation.callers import SimulatedCaller
 from raftify.testing.simulation.node import SimulatedNode
 from tests.coordination.members import start_service

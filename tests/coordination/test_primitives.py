@@ -26,10 +26,11 @@ from raftify import (
     WaitTimeout,
     connect,
 )
-from raftify.coordination import leases, state
-from raftify.coordination.operations import ALL, DeleteRange, Put, Txn, TxnOp
-from raftify.coordination.state import Coordination
-from raftify.coordination.watches import LocalWatch
+from raftify.coordination.primitives import leases
+from raftify.coordination.store import state
+from raftify.coordination.store.operations import ALL, DeleteRange, Put, Txn, TxnOp
+from raftify.coordination.store.state import Coordination
+from raftify.coordination.store.watches import LocalWatch
 from raftify.errors import ConfigError, NodeStopped, Overloaded
 from raftify.testing.simulation.callers import SimulatedClient
 from tests.coordination.members import start_service

@@ -4,9 +4,9 @@ from bisect import bisect_left
 from random import Random
 from unittest.mock import patch
 
-from raftify.coordination import range_tree
-from raftify.coordination.operations import ALL, in_range
-from raftify.coordination.range_tree import KeyRange, matches, with_range, without_range
+from raftify.coordination.store import range_tree
+from raftify.coordination.store.operations import ALL, in_range
+from raftify.coordination.store.range_tree import KeyRange, matches, with_range, without_range
 
 
 def test_the_tree_finds_the_same_ranges_as_a_scan() -> None:

@@ -11,8 +11,10 @@ from typing import Any
 import pytest
 
 from raftify import Node
-from raftify.coordination import store, watches
-from raftify.coordination.operations import (
+from raftify.coordination.store import key_values as store
+from raftify.coordination.store import watches
+from raftify.coordination.store.key_values import KeyValueStore
+from raftify.coordination.store.operations import (
     ALL,
     Compare,
     DeleteRange,
@@ -24,7 +26,6 @@ from raftify.coordination.operations import (
     TxnOp,
     in_range,
 )
-from raftify.coordination.store import KeyValueStore
 from tests.coordination.members import start_service
 from tests.integration.example_processes import program
 from tests.model.states import Members, replicated

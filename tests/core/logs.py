@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from raftify.core.log import RaftLog
+from raftify.core.log.raft_log import RaftLog
 from raftify.core.types import ConfState, Snapshot, SnapshotMetadata
 from tests.core.memory_storage import MemoryStorage
 from tests.core.network import entries

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from raftify.core.log import RaftLog
+from raftify.core.log.raft_log import RaftLog
 from raftify.core.types import ConfState, HardState, Message, MessageType
 from raftify.errors import Compacted
 from tests.core.memory_storage import MemoryStorage

@@ -6,10 +6,10 @@ import copy
 
 import pytest
 
-from raftify.core.confchange import Changer, check_invariants, restore
-from raftify.core.quorum import JointConfig, MajorityConfig
+from raftify.core.membership.confchange import Changer, check_invariants, restore
+from raftify.core.membership.quorum import JointConfig, MajorityConfig
+from raftify.core.membership.tracker import Configuration, ProgressTracker
 from raftify.core.status import describe_configuration
-from raftify.core.tracker import Configuration, ProgressTracker
 from raftify.core.types import ConfChangeSingle, ConfChangeType, ConfState
 from raftify.errors import ConfChangeRejected, InvariantViolation
 

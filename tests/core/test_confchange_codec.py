@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from raftify.core.confchange_codec import (
+from raftify.core.membership.confchange_codec import (
     decode_conf_change,
     decode_conf_change_v2,
     encode_conf_change,

@@ -9,7 +9,7 @@ from google.protobuf.message import DecodeError, Message
 from hypothesis import given
 from hypothesis import strategies as st
 
-from raftify.core.confchange_codec import (
+from raftify.core.membership.confchange_codec import (
     decode_conf_change,
     decode_conf_change_v2,
     encode_conf_change,
@@ -26,7 +26,7 @@ from raftify.core.types import (
     ConfChangeV2,
 )
 from raftify.errors import MalformedMessage
-from raftify.wire import eraftpb_pb2 as epb
+from raftify.raft.wire import eraftpb_pb2 as epb
 
 # Values around each length of a varint.
 UINT64 = st.one_of(

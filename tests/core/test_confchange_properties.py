@@ -7,9 +7,9 @@ from itertools import chain, combinations
 from hypothesis import given
 from hypothesis import strategies as st
 
-from raftify.core.confchange import Changer, check_invariants, restore
+from raftify.core.membership.confchange import Changer, check_invariants, restore
+from raftify.core.membership.tracker import ProgressTracker
 from raftify.core.status import describe_configuration
-from raftify.core.tracker import ProgressTracker
 from raftify.core.types import ConfChangeSingle, ConfChangeType, ConfState
 from raftify.errors import ConfChangeRejected
 

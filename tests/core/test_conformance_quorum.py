@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from raftify.core.quorum import UNBOUNDED_INDEX, AckedIndex, JointConfig, MajorityConfig
+from raftify.core.membership.quorum import UNBOUNDED_INDEX, AckedIndex, JointConfig, MajorityConfig
 from tests.core.datadriven import Directive, conformance_files, run
 
 EMPTY = MajorityConfig()

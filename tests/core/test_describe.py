@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-from raftify.core.progress import Progress
-from raftify.core.quorum import JointConfig, MajorityConfig
+from raftify.core.membership.progress import Progress
+from raftify.core.membership.quorum import JointConfig, MajorityConfig
+from raftify.core.membership.tracker import Configuration
 from raftify.core.status import describe_conf_state, describe_configuration
-from raftify.core.tracker import Configuration
 from raftify.core.types import ConfState
 from tests.core.describe import describe_progress
 

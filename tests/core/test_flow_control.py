@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from raftify.core.progress import ProgressState
+from raftify.core.membership.progress import ProgressState
 from raftify.core.raft_core import UncommittedState
 from raftify.core.raw_node import RawNode
 from raftify.core.types import NO_LIMIT, Entry, EntryType, Message, MessageType

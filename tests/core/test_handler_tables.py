@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from raftify.core.handlers import BY_ROLE, IGNORED
+from raftify.core.handlers.table import BY_ROLE, IGNORED
 from raftify.core.raw_node import is_local_msg
 from raftify.core.types import Message, MessageType, Role
 from raftify.errors import MalformedMessage, StepLocalMessage, StepPeerNotFound

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from raftify.core.progress import Inflights
+from raftify.core.membership.progress import Inflights
 from raftify.errors import InvariantViolation
 
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from raftify.core.quorum import (
+from raftify.core.membership.quorum import (
     UNBOUNDED_INDEX,
     AckedIndex,
     JointConfig,

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from raftify.core.quorum import UNBOUNDED_INDEX, AckedIndex, MajorityConfig, VoteResult
+from raftify.core.membership.quorum import UNBOUNDED_INDEX, AckedIndex, MajorityConfig, VoteResult
 
 
 def majority(*voters: int) -> MajorityConfig:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from raftify.core.confchange_codec import encode_conf_change
+from raftify.core.membership.confchange_codec import encode_conf_change
 from raftify.core.types import (
     ConfChangeTransition,
     Entry,

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from raftify.core.election import CAMPAIGN_TRANSFER
+from raftify.core.handlers.election import CAMPAIGN_TRANSFER
 from raftify.core.types import HardState, Message, MessageType, Role
 from tests.core.network import (
     Network,

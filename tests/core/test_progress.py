@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from raftify.core.progress import Progress, ProgressState
+from raftify.core.membership.progress import Progress, ProgressState
 from raftify.core.types import INVALID_INDEX
 from raftify.errors import InvariantViolation
 

@@ -6,7 +6,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, invariant, precondition, rule
 
-from raftify.core.progress import Inflights, Progress, ProgressState
+from raftify.core.membership.progress import Inflights, Progress, ProgressState
 from raftify.core.types import INVALID_INDEX
 
 INDICES = st.integers(min_value=0, max_value=12)

@@ -7,7 +7,7 @@ from itertools import combinations, product
 from hypothesis import given
 from hypothesis import strategies as st
 
-from raftify.core.quorum import (
+from raftify.core.membership.quorum import (
     UNBOUNDED_INDEX,
     AckedIndex,
     JointConfig,

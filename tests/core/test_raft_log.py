@@ -6,7 +6,7 @@ from collections.abc import Callable
 
 import pytest
 
-from raftify.core.log import RaftLog
+from raftify.core.log.raft_log import RaftLog
 from raftify.errors import Compacted, InvariantViolation, StoreIdMismatch
 from tests.core.logs import log_after_snapshot, log_of, snapshot
 from tests.core.memory_storage import MemoryStorage

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from raftify.core.entry_size import entry_wire_size, fits, limit_size
-from raftify.core.log import RaftLog
+from raftify.core.log.entry_size import entry_wire_size, fits, limit_size
+from raftify.core.log.raft_log import RaftLog
 from raftify.core.types import (
     NO_LIMIT,
     Entry,
@@ -18,7 +18,7 @@ from raftify.errors import (
     SnapshotTemporarilyUnavailable,
     Unavailable,
 )
-from raftify.wire.codec import encode_entry
+from raftify.raft.wire.codec import encode_entry
 from tests.core.logs import log_after_snapshot, log_of, snapshot
 from tests.core.memory_storage import MemoryStorage
 from tests.core.network import all_entries, entries

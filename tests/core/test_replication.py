@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from raftify.core.progress import ProgressState
+from raftify.core.membership.progress import ProgressState
 from raftify.core.types import ConfChange, Entry, Message, MessageType, Role
 from raftify.errors import (
     Compacted,

@@ -6,7 +6,7 @@ from dataclasses import replace
 
 import pytest
 
-from raftify.core.progress import ProgressState
+from raftify.core.membership.progress import ProgressState
 from raftify.core.raw_node import RawNode, SnapshotStatus
 from raftify.core.types import (
     ConfState,

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import pytest
 
-from raftify.core.progress import ProgressState
+from raftify.core.handlers.snapshot import restore
+from raftify.core.membership.progress import ProgressState
 from raftify.core.raw_node import RawNode, SnapshotStatus
-from raftify.core.snapshot import restore
 from raftify.core.types import (
     ConfChange,
     ConfChangeType,

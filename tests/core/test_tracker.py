@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import pytest
 
-from raftify.core.progress import Progress, ProgressState
-from raftify.core.quorum import JointConfig, MajorityConfig, VoteResult
-from raftify.core.tracker import Configuration, MapChangeType, ProgressTracker
+from raftify.core.membership.progress import Progress, ProgressState
+from raftify.core.membership.quorum import JointConfig, MajorityConfig, VoteResult
+from raftify.core.membership.tracker import Configuration, MapChangeType, ProgressTracker
 from raftify.core.types import ConfState
 
 ADD = MapChangeType.ADD

@@ -9,14 +9,14 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any, Self
 
-from raftify.config import Config
 from raftify.core.config import RaftConfig
 from raftify.errors import RaftifyError
-from raftify.node.state import RunningState
-from raftify.peers import Membership, Peers, ReservedId
-from raftify.raft import Raft
-from raftify.storage.base import StableStorage
-from raftify.storage.lmdb import LmdbStorage
+from raftify.raft.api.raft import Raft
+from raftify.raft.config import Config
+from raftify.raft.node.shared.state import RunningState
+from raftify.raft.peers import Membership, Peers, ReservedId
+from raftify.raft.storage.interface import StableStorage
+from raftify.raft.storage.lmdb.storage import LmdbStorage
 from tests.integration.machines import Tally
 from tests.ports import free_address
 

@@ -6,7 +6,7 @@ import json
 from collections import Counter
 from typing import Self
 
-from raftify.state_machine import AbstractStateMachine
+from raftify.raft.state_machine import AbstractStateMachine
 
 
 class Tally(AbstractStateMachine):

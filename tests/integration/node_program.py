@@ -26,13 +26,13 @@ import sys
 from dataclasses import replace
 
 import raftify
-from raftify.config import Config, TlsConfig
+from raftify.concurrency.event_loop import new_event_loop
 from raftify.core.config import RaftConfig
 from raftify.errors import RaftifyError
-from raftify.event_loop import new_event_loop
-from raftify.peers import Peers
-from raftify.raft import Raft
-from raftify.storage.lmdb import LmdbStorage
+from raftify.raft.api.raft import Raft
+from raftify.raft.config import Config, TlsConfig
+from raftify.raft.peers import Peers
+from raftify.raft.storage.lmdb.storage import LmdbStorage
 from tests.integration.machines import Tally
 
 

@@ -11,9 +11,9 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any, Self
 
-from raftify.client import create_client
-from raftify.config import Config
 from raftify.errors import RaftifyError
+from raftify.raft.client import create_client
+from raftify.raft.config import Config
 from tests.ports import free_address
 
 ROOT = Path(__file__).resolve().parents[2]

@@ -14,12 +14,12 @@ import pytest
 
 from raftify import Config, RaftServiceClient, TlsConfig, create_client
 from raftify.errors import OutcomeUnknown, PermissionDenied
-from raftify.transport import channel as channels
-from raftify.transport import connect
-from raftify.transport.interface import RemoteNode
-from raftify.wire import eraftpb_pb2 as epb
-from raftify.wire import raft_service_pb2 as pb
-from raftify.wire.raft_service_pb2_grpc import RaftServiceStub
+from raftify.raft.transport import connect
+from raftify.raft.transport.connection import channel as channels
+from raftify.raft.transport.interface import RemoteNode
+from raftify.raft.wire import eraftpb_pb2 as epb
+from raftify.raft.wire import raft_service_pb2 as pb
+from raftify.raft.wire.raft_service_pb2_grpc import RaftServiceStub
 from tests.integration.local_cluster import LocalCluster, LocalNode
 from tests.integration.processes import ProcessCluster
 from tests.integration.test_tls import TlsCluster

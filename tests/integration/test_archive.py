@@ -11,7 +11,7 @@ import pytest
 from raftify import Config, Raft
 from raftify.cli.main import EXIT_OK, EXIT_USAGE, main
 from raftify.errors import StorageFull
-from raftify.storage.log_archive import ArchiveReader, LogArchive
+from raftify.raft.storage.history.log_archive import ArchiveReader, LogArchive
 from tests.integration.local_cluster import LocalCluster
 from tests.integration.machines import Tally
 from tests.ports import free_address

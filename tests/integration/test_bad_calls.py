@@ -23,11 +23,11 @@ from raftify import (
     RaftServiceClient,
     create_client,
 )
-from raftify.config import TlsConfig
 from raftify.core.config import RaftConfig
 from raftify.errors import ConfigError
-from raftify.storage import LogReader
-from raftify.wait import Wait
+from raftify.raft.api.wait import Wait
+from raftify.raft.config import TlsConfig
+from raftify.raft.storage import LogReader
 from tests.integration import bad_calls
 from tests.integration.bad_calls import (
     CLIENT,
@@ -126,7 +126,9 @@ async def test_functions_without_a_node(
     name: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.chdir(tmp_path)
-    rocksdb = pytest.importorskip("raftify.storage.rocksdb", reason="needs raftify-py[rocksdb]")
+    rocksdb = pytest.importorskip(
+        "raftify.raft.storage.rocksdb", reason="needs raftify-py[rocksdb]"
+    )
     functions: dict[str, Callable[..., Any]] = {
         "create_client": create_client,
         "Peers": Peers,

@@ -15,7 +15,7 @@ import pytest
 from examples.bank import v1, v2
 from raftify import Client, Config, State, TlsConfig, create_client
 from raftify.errors import PermissionDenied, UnsupportedCommand
-from raftify.transport.authority import Authority
+from raftify.raft.transport.connection.authority import Authority
 from tests.cli.cli_process import CliProcess
 from tests.integration.example_processes import program, read_until
 from tests.ports import free_address

@@ -8,7 +8,6 @@ from typing import Any
 
 import pytest
 
-from raftify.client import create_client
 from raftify.core.config import RaftConfig
 from raftify.core.types import ConfChangeSingle, ConfChangeType, ConfChangeV2
 from raftify.errors import (
@@ -24,8 +23,9 @@ from raftify.errors import (
     StoreIdMismatch,
     TransferRejected,
 )
-from raftify.peers import InitialRole, Peer, Peers, ReservedId
-from raftify.raft import Raft
+from raftify.raft.api.raft import Raft
+from raftify.raft.client import create_client
+from raftify.raft.peers import InitialRole, Peer, Peers, ReservedId
 from tests.integration.local_cluster import LocalCluster, make_config
 from tests.integration.machines import PlainTally, Tally
 from tests.ports import free_address

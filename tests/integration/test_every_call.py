@@ -15,10 +15,10 @@ from tests.integration.bad_calls import CLIENT, FUNCTIONS, LOG_READER, RAFT, WAI
 #: The packages that programs import. WITHOUT_ROWS lists the other modules with an `__all__`.
 PACKAGES: Final = (
     "raftify",
-    "raftify.client",
-    "raftify.config",
-    "raftify.storage",
-    "raftify.storage.rocksdb",
+    "raftify.raft.client",
+    "raftify.raft.config",
+    "raftify.raft.storage",
+    "raftify.raft.storage.rocksdb",
 )
 WITHOUT_ROWS: Final = {
     "raftify.core.*": "called only by the node; tested in tests/core/test_invalid_input.py",

@@ -9,7 +9,7 @@ import pytest
 
 from raftify import AbstractLogEntry, create_client
 from raftify.errors import ConfigError
-from raftify.node.debug import LAST_ENTRIES
+from raftify.raft.node.status.report import LAST_ENTRIES
 from tests.integration.local_cluster import LocalCluster
 
 

@@ -10,8 +10,8 @@ from pathlib import Path
 import pytest
 
 from raftify.errors import StorageError
-from raftify.node import node
-from raftify.storage.directory import FileIdentity
+from raftify.raft.node import node
+from raftify.raft.storage.records.directory import FileIdentity
 from tests.integration.local_cluster import LocalCluster
 
 pytestmark = pytest.mark.skipif(sys.platform == "win32", reason="Windows cannot delete open files")

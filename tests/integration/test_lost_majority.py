@@ -9,8 +9,8 @@ import pytest
 
 from raftify.cli.main import main
 from raftify.errors import NoLeader, StorageCopied, StorageIdentityMismatch
-from raftify.peers import Peers
-from raftify.storage.directory import set_aside_log
+from raftify.raft.peers import Peers
+from raftify.raft.storage.records.directory import set_aside_log
 from tests.integration.local_cluster import LocalCluster, LocalNode
 from tests.ports import free_address
 

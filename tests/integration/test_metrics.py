@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from raftify import Metrics, Role, RunningState
-from raftify.core.progress import ProgressState
+from raftify.core.membership.progress import ProgressState
 from raftify.errors import ConfigError, DeadlineExceeded, NodeStopped
 from tests.integration.local_cluster import LocalCluster, LocalNode
 

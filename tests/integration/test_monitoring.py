@@ -31,8 +31,7 @@ from raftify import (
     export_metrics,
     serve_http,
 )
-from raftify.console.poller import ClusterPoller
-from raftify.coordination.store import KeyValueStore
+from raftify.coordination.store.key_values import KeyValueStore
 from raftify.errors import (
     AddressInUse,
     ConfigError,
@@ -40,9 +39,10 @@ from raftify.errors import (
     RaftifyError,
     StateMachineError,
 )
-from raftify.metrics.collector import METRICS
-from raftify.transport.authority import Authority
-from raftify.transport.tls import channel_credentials
+from raftify.monitoring.poller import ClusterPoller
+from raftify.monitoring.prometheus import METRICS
+from raftify.raft.transport.connection.authority import Authority
+from raftify.raft.transport.connection.tls import channel_credentials
 from tests.console.test_status import report
 from tests.model.quick_start import quick_start  # noqa: F401 - a fixture
 from tests.ports import free_address
@@ -196,7 +196,7 @@ def test_the_guide_has_all_metrics_and_alerts() -> None:
 async def test_the_http_port_limits_its_connections(
     sent: bytes, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("raftify.transport.http_listener._IDLE_SECONDS", 3600)
+    monkeypatch.setattr("raftify.raft.transport.http_listener._IDLE_SECONDS", 3600)
     http, readers = free_address(), []
     async with single() as raft, serve_http(raft, http), AsyncExitStack() as stack:
         for _ in range(140):

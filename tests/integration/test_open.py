@@ -10,6 +10,7 @@ from typing import Any
 import pytest
 
 from raftify import Config, Peers, Raft
+from raftify.concurrency.tasks import InterruptedBlock
 from raftify.errors import (
     ConfigError,
     DeadlineExceeded,
@@ -17,7 +18,6 @@ from raftify.errors import (
     RaftifyError,
     StateMachineError,
 )
-from raftify.node.tasks import InterruptedBlock
 from tests.integration.machines import Tally
 from tests.ports import free_address
 

@@ -12,9 +12,9 @@ from pathlib import Path
 import pytest
 
 from examples.children import TOP
-from raftify.config import Config
-from raftify.transport import connect
-from raftify.transport.interface import RemoteNode
+from raftify.raft.config import Config
+from raftify.raft.transport import connect
+from raftify.raft.transport.interface import RemoteNode
 from tests.integration.example_processes import program
 from tests.ports import free_ports
 

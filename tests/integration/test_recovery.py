@@ -9,11 +9,11 @@ from pathlib import Path
 import pytest
 
 from raftify import LmdbStorage, Peers, Raft, ReservedId
-from raftify.config import Config
 from raftify.errors import ConfigError, RaftifyError, StateMachineError
-from raftify.node.bootstrap import open_or_initialize_storage
-from raftify.peers import Address
-from raftify.storage import MemStorage, StableStorage, WriteBatch
+from raftify.raft.config import Config
+from raftify.raft.node.start.open_store import open_or_initialize_storage
+from raftify.raft.peers import Address
+from raftify.raft.storage import MemStorage, StableStorage, WriteBatch
 from tests.integration.local_cluster import LocalCluster
 from tests.integration.machines import Tally
 from tests.ports import free_address

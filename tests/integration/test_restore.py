@@ -15,12 +15,12 @@ from examples.sqlite_counters import SqliteCounters
 from raftify import Config, Raft, TlsConfig, connect
 from raftify.core.types import ConfChangeSingle, ConfChangeTransition, ConfChangeType, ConfChangeV2
 from raftify.errors import DeadlineExceeded, PeerRejected, SessionExpired
-from raftify.peers import Peer
-from raftify.records import encode_peers
-from raftify.sessions import OPEN_ENTRY, REQUEST, SESSION_PREFIX
-from raftify.storage import LogReader
-from raftify.transport.authority import Authority
-from raftify.transport.remote_node import GrpcRemoteNode
+from raftify.raft.peers import Peer
+from raftify.raft.sessions import OPEN_ENTRY, REQUEST, SESSION_PREFIX
+from raftify.raft.storage import LogReader
+from raftify.raft.transport.connection.authority import Authority
+from raftify.raft.transport.outgoing.remote_node import GrpcRemoteNode
+from raftify.raft.wire.records import encode_peers
 from tests.cli.cli_process import CliProcess
 from tests.integration.example_processes import program, read_until
 from tests.ports import free_address
@@ -69,7 +69,7 @@ class Machines:
 
 @pytest.fixture
 async def machines(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Machines]:
-    monkeypatch.setattr("raftify.node.cluster_finder._LISTEN", 0.5)
+    monkeypatch.setattr("raftify.raft.node.start.cluster_finder._LISTEN", 0.5)
     async with CliProcess() as cli, AsyncExitStack() as stack:
         yield Machines(tmp_path, stack, cli)
 
@@ -159,7 +159,7 @@ async def test_a_backup_during_a_joint_configuration(machines: Machines) -> None
 async def test_snapshots_during_a_backup(
     machines: Machines, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("raftify.node.backups._CHUNK_BYTES", 64)
+    monkeypatch.setattr("raftify.raft.node.snapshots.backups._CHUNK_BYTES", 64)
     del machines.addresses[1:]
     (node,) = await machines.start_all("old", snapshot_keep_entries=0)
     remote = GrpcRemoteNode(machines.addresses[0], Config())

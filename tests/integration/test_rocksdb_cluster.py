@@ -11,8 +11,8 @@ pytest.importorskip("rocksdict", reason="needs raftify-py[rocksdb]")
 
 from raftify import Raft
 from raftify.errors import ConfigError
-from raftify.storage import StableStorage
-from raftify.storage.rocksdb import RocksDbStorage
+from raftify.raft.storage import StableStorage
+from raftify.raft.storage.rocksdb import RocksDbStorage
 from tests.integration.local_cluster import LocalCluster, make_config
 from tests.integration.machines import Tally
 from tests.ports import free_address

@@ -13,10 +13,10 @@ from pathlib import Path
 import pytest
 
 import raftify
-from raftify.client import create_client
-from raftify.console.poller import ClusterPoller
 from raftify.errors import UnsupportedFeatureLevel
-from raftify.peers import MAX_FEATURE_LEVEL
+from raftify.monitoring.poller import ClusterPoller
+from raftify.raft.client import create_client
+from raftify.raft.peers import MAX_FEATURE_LEVEL
 from tests.integration.processes import (
     ROOT,
     START_SECONDS,
@@ -32,7 +32,7 @@ pytestmark = [pytest.mark.slow, pytest.mark.timeout(120)]
 #: Prints the release, the result of a write and the number of members. Arguments: the addresses.
 CLIENT = """
 import asyncio, sys, raftify
-from raftify.client import create_client
+from raftify.raft.client import create_client
 
 async def main():
     async with create_client(sys.argv[1:], timeout=20) as client:

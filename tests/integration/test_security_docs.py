@@ -16,8 +16,9 @@ import pytest
 from raftify import Config, Raft, RaftServiceClient, TlsConfig, create_client
 from raftify.cli.main import EXIT_OK, EXIT_USAGE, main
 from raftify.errors import CertificateRejected, PermissionDenied, RaftifyError
-from raftify.transport import server, trust
-from raftify.transport.rpcs import RPCS
+from raftify.raft.transport.connection import trust
+from raftify.raft.transport.incoming import server
+from raftify.raft.transport.protocol.rpcs import RPCS
 from tests.integration.local_cluster import make_config
 from tests.integration.machines import Tally
 from tests.ports import free_address

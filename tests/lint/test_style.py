@@ -11,7 +11,7 @@ import pytest
 ROOT = Path(__file__).resolve().parents[2]
 MAX_FILE_LINES = 700
 #: Exceptions. The whole API of a node is in one file.
-LONGER_FILES = {"raftify/raft.py": 1000}
+LONGER_FILES = {"raftify/raft/api/raft.py": 1000}
 MAX_FUNCTION_LINES = 60
 
 

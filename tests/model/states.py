@@ -10,7 +10,7 @@ from datetime import datetime
 from typing import Any
 
 from raftify import Config, State, command, context, query
-from raftify.model.replica import Replica
+from raftify.model.replica.replica import Replica
 from raftify.testing.invariants import AllInvariants
 from raftify.testing.simulation import SimulatedCluster, SimulatedNode, simulate
 from raftify.testing.simulation.callers import SimulatedCaller

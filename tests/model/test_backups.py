@@ -13,7 +13,7 @@ import pytest
 from raftify import CommandFailed
 from raftify.cli.main import main
 from raftify.errors import Overloaded, Rejected
-from raftify.records import BackupChunk
+from raftify.raft.wire.records import BackupChunk
 from raftify.testing.simulation import SimulatedNode
 from tests.model.states import Members, replicated
 from tests.model.test_failed_entries import WEAK, Journal

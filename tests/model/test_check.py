@@ -25,12 +25,12 @@ from msgspec import Meta
 
 from examples.children import TOP
 from raftify import Raft, State, command, context, query
-from raftify.client.session import Session
+from raftify.concurrency.subprocesses import subprocess_environment
 from raftify.errors import ConfigError, NoLeader
-from raftify.model.hints import hint_violations
-from raftify.model.replica import Replica
-from raftify.sessions import SessionTable
-from raftify.subprocess_env import subprocess_environment
+from raftify.model.replica.replica import Replica
+from raftify.model.schema.hints import hint_violations
+from raftify.raft.client.session import Session
+from raftify.raft.sessions import SessionTable
 from raftify.testing import check
 from raftify.testing.history.session_checks import CheckFailed
 from raftify.testing.objects import runner
@@ -287,7 +287,7 @@ def test_a_seed_does_not_depend_on_earlier_seeds() -> None:
 
 @pytest.mark.long
 def test_a_snapshot_that_loses_data_is_reported(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("raftify.model.pickling.load", lambda *_: Total())
+    monkeypatch.setattr("raftify.model.schema.pickling.load", lambda *_: Total())
     assert "does not restore the field `value`" in failure(Total, seeds=1)
 
 

@@ -10,8 +10,8 @@ import pytest
 
 from raftify import Change, CommandFailed, context
 from raftify.errors import ChangesLost, ConfigError, RejectEntry, StateDiverged
-from raftify.model import changes
-from raftify.model.results import NOT_ENABLED
+from raftify.model.replica import changes
+from raftify.model.schema.results import NOT_ENABLED
 from raftify.testing.simulation import SimulatedNode
 from raftify.testing.simulation.callers import SimulatedClient
 from tests.model.states import Bank, Members, NoSuchAccount, NotEnoughMoney, replicated

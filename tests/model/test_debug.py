@@ -19,9 +19,9 @@ from uuid import UUID, uuid4
 import pytest
 
 from raftify import Node, State, command, context, migration, query
+from raftify.concurrency.subprocesses import subprocess_environment
 from raftify.errors import CommandFailed, ConfigError, QueryFailed, StateMachineError
-from raftify.model import debug
-from raftify.subprocess_env import subprocess_environment
+from raftify.model.debugging import second_process as debug
 from tests.model.states import started
 from tests.ports import free_ports
 

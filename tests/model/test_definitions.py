@@ -22,10 +22,10 @@ import pytest
 from examples.children import TOP
 from raftify import CommandFailed, ReservedId, State, command, context
 from raftify.errors import ConfigError, RejectEntry, ReplicaFailure
-from raftify.model import pickling
-from raftify.model.digest import digest_of, sample_digest
-from raftify.model.replica import Replica
-from raftify.model.results import decode_result
+from raftify.model.replica.digest import digest_of, sample_digest
+from raftify.model.replica.replica import Replica
+from raftify.model.schema import pickling
+from raftify.model.schema.results import decode_result
 from tests.model.states import Bank, started
 
 Colour = Enum("Colour", ["RED", "GREEN"])
@@ -212,7 +212,7 @@ def test_an_instance_is_an_ordinary_object() -> None:
 def test_the_codec_is_loaded_on_use_and_checksums_ignore_the_hash_seed() -> None:
     program = (
         "import sys, raftify; assert 'msgspec' not in sys.modules\n"
-        "from raftify.model.digest import digest_of; print(digest_of([set('abcdefgh')]).hex())"
+        "from raftify.model.replica.digest import digest_of; print(digest_of([set('abcdefgh')]).hex())"
     )
     environment = {**os.environ, "PYTHONHASHSEED": "12345"}
     output = subprocess.check_output([sys.executable, "-c", program], cwd=TOP, env=environment)
@@ -336,6 +336,6 @@ def test_a_memory_error_frees_the_memory_of_the_command() -> None:
 
 def test_a_memory_error_in_the_encoder_is_not_a_result(monkeypatch: pytest.MonkeyPatch) -> None:
     replica = started(Bank)
-    monkeypatch.setattr("raftify.model.replica.encode_value", Mock(side_effect=MemoryError))
+    monkeypatch.setattr("raftify.model.replica.replica.encode_value", Mock(side_effect=MemoryError))
     with pytest.raises(ReplicaFailure):
         call(replica, "deposit", "ann", 1)

@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from raftify.model.state_diff import changed_values
+from raftify.model.debugging.state_diff import changed_values
 
 
 @dataclass

@@ -20,8 +20,8 @@ from raftify.errors import (
     StateMachineError,
     UnsupportedCommand,
 )
-from raftify.model.replica import Replica
-from raftify.sessions import LEADER_HEADER
+from raftify.model.replica.replica import Replica
+from raftify.raft.sessions import LEADER_HEADER
 from raftify.testing.simulation.callers import SimulatedClient
 from tests.model.states import Bank, Members, replicated, started
 

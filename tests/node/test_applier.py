@@ -14,6 +14,7 @@ from unittest.mock import patch
 
 import pytest
 
+from raftify.concurrency.tasks import Executors, ThreadWorker
 from raftify.core.types import Entry, EntryType, Snapshot, SnapshotMetadata
 from raftify.errors import (
     Compacted,
@@ -23,12 +24,11 @@ from raftify.errors import (
     StateMachineError,
     StorageError,
 )
-from raftify.latency import Latencies
-from raftify.node.applier import EMPTY_PROPOSAL, Applier, state_machine_payload
-from raftify.node.state_machine_runner import StateMachineRunner
-from raftify.node.tasks import Executors, ThreadWorker
-from raftify.records import CompareStates, SnapshotDescriptor, StateCommand
-from raftify.state_machine import AbstractStateMachine
+from raftify.raft.latency import Latencies
+from raftify.raft.node.apply.applier import EMPTY_PROPOSAL, Applier, state_machine_payload
+from raftify.raft.node.apply.runner import StateMachineRunner
+from raftify.raft.state_machine import AbstractStateMachine
+from raftify.raft.wire.records import CompareStates, SnapshotDescriptor, StateCommand
 
 
 class Recorder(AbstractStateMachine):
@@ -252,7 +252,7 @@ class LogWithoutFiles(Log):
 
 
 async def test_a_restore_waits_for_a_free_file_descriptor(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("raftify.node.applier._OPEN_RETRY_INTERVAL", 0.01)
+    monkeypatch.setattr("raftify.raft.node.apply.applier._OPEN_RETRY_INTERVAL", 0.01)
     machine, log = Recorder(), LogWithoutFiles()
     log.files["snap"] = b"a,b"
     running = RunningApplier(log, machine)

@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 
 from raftify.errors import QueryFailed, StateMachineError
-from raftify.raft import Raft
+from raftify.raft.api.raft import Raft
 from tests.integration.local_cluster import make_config
 from tests.integration.machines import PlainTally, Tally
 from tests.ports import free_address

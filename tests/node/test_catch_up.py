@@ -8,9 +8,9 @@ from unittest.mock import patch
 import pytest
 
 from raftify import RaftConfig
-from raftify.node import catch_up
+from raftify.raft.node.loop import catch_up
 from raftify.testing.simulation import SimulatedCluster, SimulatedNode
-from raftify.testing.simulation.network import LinkConditions
+from raftify.testing.simulation.network.network import LinkConditions
 from tests.regressions.simulation import follower, simulated, tally
 
 SETTINGS = RaftConfig(max_size_per_msg=1000)

@@ -6,9 +6,9 @@ import pytest
 
 from raftify.core.types import ConfChangeSingle, ConfChangeType, ConfChangeV2, ConfState
 from raftify.errors import ConfChangeRejected, ConfigError, JoinRejected
-from raftify.node.conf_change import added_peers, normalize_conf_change
-from raftify.peers import Membership, Peer, Peers
-from raftify.records import decode_membership, encode_membership, encode_peers
+from raftify.raft.node.membership.checks import added_peers, normalize_conf_change
+from raftify.raft.peers import Membership, Peer, Peers
+from raftify.raft.wire.records import decode_membership, encode_membership, encode_peers
 
 
 def three() -> Membership:

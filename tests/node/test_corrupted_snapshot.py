@@ -10,11 +10,11 @@ from pathlib import Path
 
 import pytest
 
-from raftify.config import Config
-from raftify.peers import InitialRole, Peer, Peers
-from raftify.raft import Raft
-from raftify.state_machine import AbstractStateMachine
-from raftify.storage import LmdbStorage
+from raftify.raft.api.raft import Raft
+from raftify.raft.config import Config
+from raftify.raft.peers import InitialRole, Peer, Peers
+from raftify.raft.state_machine import AbstractStateMachine
+from raftify.raft.storage import LmdbStorage
 from tests.ports import free_port
 
 PATIENCE = 40.0

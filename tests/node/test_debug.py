@@ -6,8 +6,8 @@ from typing import cast
 
 from raftify.core.types import Entry
 from raftify.errors import Compacted, Unavailable
-from raftify.node.debug import last_entries
-from raftify.storage.base import StableStorage
+from raftify.raft.node.status.report import last_entries
+from raftify.raft.storage.interface import StableStorage
 
 
 class ChangingStorage:

@@ -9,8 +9,8 @@ import pytest
 
 from raftify.core.types import Entry
 from raftify.errors import LogTemporarilyUnavailable
-from raftify.node import applier
-from raftify.storage.record_store import RecordStorage
+from raftify.raft.node.apply import applier
+from raftify.raft.storage.records.store import RecordStorage
 from raftify.testing.simulation import SimulatedCluster
 from tests.integration.machines import Tally
 from tests.regressions.simulation import follower, simulated, tally

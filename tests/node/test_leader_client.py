@@ -16,8 +16,8 @@ from raftify.errors import (
     ProposalTooLarge,
     RaftifyError,
 )
+from raftify.raft.transport.interface import NodeApi
 from raftify.testing.simulation import SimulatedCluster
-from raftify.transport.interface import NodeApi
 from tests.integration.machines import Tally
 from tests.regressions.simulation import simulated
 

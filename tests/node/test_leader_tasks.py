@@ -9,15 +9,15 @@ from collections.abc import Awaitable, Callable
 from types import SimpleNamespace
 from typing import cast
 
-from raftify.config import Config
+from raftify.concurrency.tasks import BackgroundTasks
 from raftify.core.types import INVALID_ID, Role
-from raftify.leader_tasks import LeaderTask
-from raftify.node.node import RaftNode
-from raftify.node.state import NodeState, RunningState
-from raftify.node.tasks import BackgroundTasks
-from raftify.peers import Membership
-from raftify.raft import Raft
-from raftify.storage.base import StoreIdentity
+from raftify.raft.api.leader_tasks import LeaderTask
+from raftify.raft.api.raft import Raft
+from raftify.raft.config import Config
+from raftify.raft.node.node import RaftNode
+from raftify.raft.node.shared.state import NodeState, RunningState
+from raftify.raft.peers import Membership
+from raftify.raft.storage.interface import StoreIdentity
 from raftify.testing.simulation import SimulatedLoop
 
 

@@ -9,11 +9,11 @@ from typing import Any, cast
 
 import pytest
 
-from raftify.config import Config
 from raftify.errors import TransferRejected
-from raftify.node.context import NodeContext
-from raftify.node.leader_transfer import LeaderTransfer
-from raftify.node.loop_queue import RaftLoopExecutor
+from raftify.raft.config import Config
+from raftify.raft.node.leader.leader_transfer import LeaderTransfer
+from raftify.raft.node.shared.context import NodeContext
+from raftify.raft.node.shared.loop_queue import RaftLoopExecutor
 
 CONFIG = Config()
 TRANSFER_TIMEOUT = 2 * CONFIG.raft_config.election_tick * CONFIG.tick_interval

@@ -6,7 +6,7 @@ import pytest
 
 from raftify.errors import LocalApplyPending, OutcomeUnknown
 from raftify.testing.simulation import LinkConditions, SimulatedCluster
-from raftify.testing.simulation.rpc import SimulatedRemote
+from raftify.testing.simulation.network.rpc import SimulatedRemote
 from tests.integration.machines import Tally
 from tests.regressions.simulation import follower, membership, simulated, tally
 

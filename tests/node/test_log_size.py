@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 
-from raftify.node.snapshots import AppliedSizes
+from raftify.raft.node.snapshots.manager import AppliedSizes
 from raftify.testing.simulation import SimulatedCluster
 from tests.regressions.simulation import simulated
 

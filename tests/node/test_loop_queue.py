@@ -8,8 +8,8 @@ import pytest
 
 from raftify.core.types import Message, MessageType
 from raftify.errors import DeadlineExceeded
-from raftify.node.loop_queue import RaftLoopQueue
-from raftify.raft import Raft
+from raftify.raft.api.raft import Raft
+from raftify.raft.node.shared.loop_queue import RaftLoopQueue
 from raftify.testing.simulation import SimulatedCluster
 from tests.integration.machines import Tally
 from tests.regressions.simulation import simulated

@@ -9,12 +9,12 @@ from dataclasses import replace
 from types import SimpleNamespace
 from typing import Any
 
-from raftify.config import Config
+from raftify.concurrency.tasks import BackgroundTasks
 from raftify.core.config import RaftConfig
 from raftify.core.types import Message
-from raftify.node.membership_monitor import MembershipMonitor
-from raftify.node.tasks import BackgroundTasks
-from raftify.peers import Membership, Peer, Peers
+from raftify.raft.config import Config
+from raftify.raft.node.membership.monitor import MembershipMonitor
+from raftify.raft.peers import Membership, Peer, Peers
 from raftify.testing.fault_injection.kv_store import Store
 from raftify.testing.simulation import SimulatedCluster, simulate
 

@@ -17,9 +17,9 @@ from raftify.errors import (
     StateMachineError,
     StorageCorrupted,
 )
-from raftify.node.conf_change import ConfChangeApplier
-from raftify.peers import Membership, Peers
-from raftify.raft import Raft
+from raftify.raft.api.raft import Raft
+from raftify.raft.node.membership.checks import ConfChangeApplier
+from raftify.raft.peers import Membership, Peers
 from tests.integration.local_cluster import LocalCluster, LocalNode, make_config
 from tests.integration.machines import Tally
 from tests.ports import free_address

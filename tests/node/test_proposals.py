@@ -7,7 +7,7 @@ import asyncio
 import pytest
 
 from raftify.errors import DeadlineExceeded, LeadershipLost, NotLeader, ProposalDropped
-from raftify.node.proposals import EntryWaiters, ReadWaiters
+from raftify.raft.node.loop.proposals import EntryWaiters, ReadWaiters
 
 
 def make_future() -> asyncio.Future[bytes]:

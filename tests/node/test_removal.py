@@ -6,8 +6,8 @@ The result must not contain an id that a new node could have by then.
 from __future__ import annotations
 
 from raftify.core.types import ConfChangeSingle, ConfChangeType, ConfChangeV2, ConfState
-from raftify.node.removal import permanently_removed_ids
-from raftify.peers import Membership, Peers
+from raftify.raft.node.membership.removal import permanently_removed_ids
+from raftify.raft.peers import Membership, Peers
 
 BEFORE = Membership.of(Peers({i: f"n{i}:1" for i in (1, 2, 3)}), index=1)
 WITHOUT_3 = BEFORE.with_configuration(ConfState(voters=(1, 2)), (), index=2)

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from raftify.core.types import ConfState
-from raftify.peers import Membership, Peer
+from raftify.raft.peers import Membership, Peer
 
 
 def three_members() -> Membership:

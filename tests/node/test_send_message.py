@@ -8,16 +8,16 @@ from collections.abc import AsyncIterator
 
 import pytest
 
-from raftify.client import create_client
-from raftify.config import Config
 from raftify.core.types import Message, MessageType
 from raftify.errors import PeerRejected, PermissionDenied, StoreIdMismatch
-from raftify.peers import Peer
-from raftify.raft import Raft
-from raftify.state_machine import AbstractStateMachine
-from raftify.storage import MemStorage
-from raftify.transport import connect
-from raftify.transport.interface import RemoteNode
+from raftify.raft.api.raft import Raft
+from raftify.raft.client import create_client
+from raftify.raft.config import Config
+from raftify.raft.peers import Peer
+from raftify.raft.state_machine import AbstractStateMachine
+from raftify.raft.storage import MemStorage
+from raftify.raft.transport import connect
+from raftify.raft.transport.interface import RemoteNode
 from tests.ports import free_address, free_port
 
 PATIENCE = 20.0

@@ -10,7 +10,7 @@ from typing import Any
 
 import pytest
 
-from raftify import sessions
+from raftify.concurrency.tasks import Executors, ThreadWorker
 from raftify.errors import (
     DeadlineExceeded,
     NoLeader,
@@ -19,9 +19,9 @@ from raftify.errors import (
     SessionExpired,
     StorageCorrupted,
 )
-from raftify.node.state_machine_runner import StateMachineRunner
-from raftify.node.tasks import Executors, ThreadWorker
-from raftify.sessions import (
+from raftify.raft import sessions
+from raftify.raft.node.apply.runner import StateMachineRunner
+from raftify.raft.sessions import (
     OPEN_ENTRY,
     REQUEST,
     SESSION_PREFIX,

@@ -7,9 +7,9 @@ import asyncio
 import pytest
 
 from raftify.errors import ConfigError, DeadlineExceeded, NodeStopped
-from raftify.node.state import NodeState, RunningState
-from raftify.peers import Membership
-from raftify.storage.base import StoreIdentity
+from raftify.raft.node.shared.state import NodeState, RunningState
+from raftify.raft.peers import Membership
+from raftify.raft.storage.interface import StoreIdentity
 from raftify.testing.simulation import virtual_time
 
 

@@ -10,11 +10,11 @@ from typing import BinaryIO
 
 import pytest
 
+from raftify.concurrency.tasks import Executors, ThreadWorker
 from raftify.core.types import ConfState, SnapshotMetadata
 from raftify.errors import NodeStopped, StateMachineError
-from raftify.node.state_machine_runner import StateMachineRunner
-from raftify.node.tasks import Executors, ThreadWorker
-from raftify.state_machine import BinaryWriter, StreamingStateMachine
+from raftify.raft.node.apply.runner import StateMachineRunner
+from raftify.raft.state_machine import BinaryWriter, StreamingStateMachine
 from tests.integration.machines import PlainTally, Tally
 
 

@@ -13,8 +13,8 @@ from pathlib import Path
 from urllib.parse import quote
 
 from raftify import Config, TlsConfig, connect
-from raftify.metrics.collector import METRICS
-from raftify.transport.authority import Authority
+from raftify.monitoring.prometheus import METRICS
+from raftify.raft.transport.connection.authority import Authority
 from scripts import dashboard
 from tests.etcd_clients.harness import require, run, started, until
 from tests.integration.test_monitoring import get

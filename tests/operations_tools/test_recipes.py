@@ -18,7 +18,7 @@ from pathlib import Path
 import pytest
 import yaml
 
-from raftify.transport.authority import Authority
+from raftify.raft.transport.connection.authority import Authority
 from tests.operations_tools.machines import DEPLOY, ROOT, Machine, Site, wait_until
 
 pytestmark = pytest.mark.timeout(400)

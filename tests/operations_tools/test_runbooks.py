@@ -20,7 +20,7 @@ from pathlib import Path
 import pytest
 
 import raftify
-from raftify.transport import authority
+from raftify.raft.transport.connection import authority
 from tests.operations_tools.machines import DEPLOY, ROOT, Site, wait_until
 
 pytestmark = pytest.mark.timeout(400)

@@ -8,7 +8,7 @@ import zlib
 from collections.abc import Callable
 from typing import BinaryIO, Self
 
-from raftify.state_machine import BinaryWriter, StreamingStateMachine
+from raftify.raft.state_machine import BinaryWriter, StreamingStateMachine
 from tests.integration.machines import Tally
 
 MIB = 1 << 20

@@ -17,8 +17,8 @@ from raftify.core.types import (
     ConfState,
 )
 from raftify.errors import ConfChangeRejected, NodeRemoved, RaftifyError
-from raftify.node.conf_change import check_active_quorum
-from raftify.peers import Membership, Peer
+from raftify.raft.node.membership.checks import check_active_quorum
+from raftify.raft.peers import Membership, Peer
 from raftify.testing.simulation import SimulatedCluster, SimulatedNode
 from tests.regressions.simulation import membership, simulated
 

@@ -11,7 +11,6 @@ from contextlib import suppress
 
 import pytest
 
-from raftify.client import RaftServiceClient
 from raftify.errors import (
     ConfChangeRejected,
     NoLeader,
@@ -19,7 +18,8 @@ from raftify.errors import (
     PeerUnreachable,
     PendingConfChange,
 )
-from raftify.peers import Membership
+from raftify.raft.client import RaftServiceClient
+from raftify.raft.peers import Membership
 from raftify.testing.simulation import SimulatedCluster
 from tests.integration.local_cluster import without_store_ids
 from tests.regressions.simulation import simulated, tally

@@ -18,13 +18,18 @@ from raftify.errors import (
     RaftifyError,
     StoreIdMismatch,
 )
-from raftify.node.bootstrap import static_cluster_uid
-from raftify.node.peer_service import PeerServiceImpl
-from raftify.peers import InitialRole, Membership, Peer, Peers
-from raftify.records import decode_membership, encode_membership
+from raftify.raft.node.service.peer_service import PeerServiceImpl
+from raftify.raft.node.start.open_store import static_cluster_uid
+from raftify.raft.peers import InitialRole, Membership, Peer, Peers
+from raftify.raft.transport.interface import Handshake
+from raftify.raft.transport.protocol.handshake import (
+    caller_metadata,
+    check_caller,
+    peer_metadata,
+    read_handshake,
+)
+from raftify.raft.wire.records import decode_membership, encode_membership
 from raftify.testing.simulation import SimulatedCluster, SimulatedNode
-from raftify.transport.handshake import caller_metadata, check_caller, peer_metadata, read_handshake
-from raftify.transport.interface import Handshake
 from tests.integration.local_cluster import LocalCluster
 from tests.integration.machines import Tally
 from tests.ports import free_address

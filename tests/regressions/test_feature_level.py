@@ -19,10 +19,10 @@ from raftify.errors import (
     UnsupportedStorageVersion,
     is_retryable,
 )
-from raftify.peers import MAX_FEATURE_LEVEL, Membership
-from raftify.sessions import OPEN_ENTRY
-from raftify.testing.simulation import SimulatedCluster
-from raftify.transport.handshake import (
+from raftify.raft.peers import MAX_FEATURE_LEVEL, Membership
+from raftify.raft.sessions import OPEN_ENTRY
+from raftify.raft.transport.interface import Handshake
+from raftify.raft.transport.protocol.handshake import (
     MAX_PROTOCOL_KEY,
     PROTOCOL_KEY,
     caller_metadata,
@@ -30,8 +30,8 @@ from raftify.transport.handshake import (
     peer_metadata,
     read_handshake,
 )
-from raftify.transport.interface import Handshake
-from raftify.wire import raft_service_pb2 as pb
+from raftify.raft.wire import raft_service_pb2 as pb
+from raftify.testing.simulation import SimulatedCluster
 from tests.regressions.simulation import follower, membership, simulated
 from tests.regressions.test_cluster_uid import service_of
 

@@ -8,9 +8,9 @@ from pathlib import Path
 
 import pytest
 
-from raftify.client import create_client
-from raftify.peers import Peers
-from raftify.raft import Raft
+from raftify.raft.api.raft import Raft
+from raftify.raft.client import create_client
+from raftify.raft.peers import Peers
 from tests.integration.local_cluster import LocalCluster, LocalNode, make_config
 from tests.integration.machines import PlainTally
 from tests.ports import free_address

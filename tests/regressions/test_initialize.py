@@ -13,8 +13,8 @@ import pytest
 
 from raftify.core.types import Entry, Message, MessageType
 from raftify.errors import ConfChangeRejected, OutcomeUnknown, RaftifyError, StoreIdMismatch
-from raftify.peers import Membership, Peers
-from raftify.storage.log_state import bootstrap_state
+from raftify.raft.peers import Membership, Peers
+from raftify.raft.storage.log_state import bootstrap_state
 from raftify.testing.simulation import SimulatedCluster, SimulatedNode
 from tests.regressions.simulation import membership, simulated, tally
 

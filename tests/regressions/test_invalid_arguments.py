@@ -8,7 +8,6 @@ from typing import Any
 
 import pytest
 
-from raftify.client import create_client
 from raftify.core.types import ConfChangeSingle, ConfChangeType, ConfChangeV2
 from raftify.errors import (
     ConfChangeRejected,
@@ -20,9 +19,10 @@ from raftify.errors import (
     StorageLocked,
     TransferRejected,
 )
-from raftify.raft import Raft
-from raftify.storage.lmdb import LmdbStorage
-from raftify.storage.memory import MemStorage
+from raftify.raft.api.raft import Raft
+from raftify.raft.client import create_client
+from raftify.raft.storage.lmdb.storage import LmdbStorage
+from raftify.raft.storage.memory import MemStorage
 from tests.integration.local_cluster import LocalCluster, make_config
 from tests.integration.machines import Tally
 from tests.ports import free_address

@@ -10,10 +10,10 @@ import pytest
 
 from raftify import RejectEntry, create_client
 from raftify.errors import QueryFailed, RaftifyError, StateMachineError
+from raftify.raft.transport.connection.rpc_errors import typed_error_in
+from raftify.raft.wire import raft_service_pb2 as pb
 from raftify.testing.invariants import AllInvariants
 from raftify.testing.simulation import SimulatedCluster, simulate
-from raftify.transport.rpc_errors import typed_error_in
-from raftify.wire import raft_service_pb2 as pb
 from tests.integration.local_cluster import LocalCluster
 from tests.integration.machines import PlainTally, Tally
 from tests.regressions.simulation import follower, simulated, tally

@@ -11,7 +11,7 @@ from contextlib import suppress
 import pytest
 
 from raftify.errors import ConfigError, NodeStopped, TransferRejected
-from raftify.raft import Raft
+from raftify.raft.api.raft import Raft
 from raftify.testing.simulation import SimulatedCluster, SimulatedNode
 from tests.regressions.simulation import membership, simulated
 

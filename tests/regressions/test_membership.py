@@ -25,7 +25,7 @@ from raftify.errors import (
     PendingConfChange,
     RaftifyError,
 )
-from raftify.peers import Membership, Peers
+from raftify.raft.peers import Membership, Peers
 from raftify.testing.simulation import SimulatedCluster, SimulatedNode
 from tests.regressions.simulation import follower, membership, one, simulated, tally
 

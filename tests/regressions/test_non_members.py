@@ -17,15 +17,15 @@ from raftify.errors import (
     PermissionDenied,
     StoreIdMismatch,
 )
-from raftify.node.context import PeerAddresses
-from raftify.node.state import NodeState
-from raftify.peers import MAX_RESERVED_IDS, Address, Membership, Peer
-from raftify.raft import Raft
-from raftify.storage.base import StoreIdentity
+from raftify.raft.api.raft import Raft
+from raftify.raft.node.shared.context import PeerAddresses
+from raftify.raft.node.shared.state import NodeState
+from raftify.raft.peers import MAX_RESERVED_IDS, Address, Membership, Peer
+from raftify.raft.storage.interface import StoreIdentity
+from raftify.raft.transport.connection.rpc_errors import final_status, typed_error_in
+from raftify.raft.transport.interface import PeerService, RemoteNode, Transport
+from raftify.raft.wire import codec
 from raftify.testing.simulation import virtual_time
-from raftify.transport.interface import PeerService, RemoteNode, Transport
-from raftify.transport.rpc_errors import final_status, typed_error_in
-from raftify.wire import codec
 from tests.integration.local_cluster import LocalCluster, LocalNode
 from tests.ports import free_address
 from tests.soak.fuzz_data import field

@@ -16,8 +16,8 @@ from typing import Any
 
 import pytest
 
-from raftify.client import create_client
 from raftify.errors import OutcomeUnknown
+from raftify.raft.client import create_client
 from tests.integration.processes import NodeProcess, ProcessCluster
 from tests.integration.test_kill import check, write_while
 

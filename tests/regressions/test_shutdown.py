@@ -17,8 +17,8 @@ from pathlib import Path
 import pytest
 
 from raftify.errors import NodeStopped, OutcomeUnknown, RaftifyError
-from raftify.raft import Raft
-from raftify.storage.lmdb import LmdbStorage
+from raftify.raft.api.raft import Raft
+from raftify.raft.storage.lmdb.storage import LmdbStorage
 from raftify.testing.simulation import SimulatedCluster, SimulatedNode
 from tests.integration.local_cluster import LocalCluster, make_config
 from tests.integration.machines import Tally
@@ -206,8 +206,8 @@ from pathlib import Path
 from tests.integration.local_cluster import make_config
 from tests.ports import free_address
 from tests.integration.machines import Tally
-from raftify.raft import Raft
-from raftify.storage.lmdb import LmdbStorage
+from raftify.raft.api.raft import Raft
+from raftify.raft.storage.lmdb.storage import LmdbStorage
 
 async def main() -> None:
     # Disable the warnings of `-X dev` about slow callbacks, which depend on the load of the

@@ -8,7 +8,7 @@ from dataclasses import replace
 import pytest
 
 from raftify.errors import DeadlineExceeded
-from raftify.peers import Peers
+from raftify.raft.peers import Peers
 from raftify.testing.simulation import SimulatedCluster, simulate
 from tests.simulation.lifecycle import Journal, can_write, ready, voters
 

@@ -10,9 +10,9 @@ from pathlib import Path
 
 import pytest
 
-from raftify.client import create_client
 from raftify.core.types import Message
 from raftify.errors import OutcomeUnknown, QuotaExceeded, StorageFull
+from raftify.raft.client import create_client
 from raftify.testing.simulation import SimulatedCluster, SimulatedNode
 from tests.integration.machines import Tally
 from tests.integration.processes import ProcessCluster

@@ -11,8 +11,8 @@ from raftify.core.types import (
     ConfChangeV2,
 )
 from raftify.errors import ConfChangeRejected, DeadlineExceeded
-from raftify.peers import Peer
-from raftify.records import encode_peers
+from raftify.raft.peers import Peer
+from raftify.raft.wire.records import encode_peers
 from raftify.testing.simulation import SimulatedCluster, simulate
 from tests.simulation.lifecycle import Journal, can_write
 

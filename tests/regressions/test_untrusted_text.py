@@ -11,18 +11,18 @@ from pathlib import Path
 import pytest
 
 from raftify import Address, Config, Peer
-from raftify.cli.describe import show_metrics, show_node
-from raftify.cli.describe_directory import _print_table
+from raftify.cli.commands.describe import show_metrics, show_node
+from raftify.cli.commands.describe_directory import _print_table
 from raftify.cli.format import Decoders
 from raftify.cli.output import make_console, print_json, print_warning
 from raftify.core.types import Entry
 from raftify.errors import ConfigError, JoinRejected, MalformedMessage, NotLeader, PeerUnreachable
-from raftify.records import SetAddresses, SnapshotDescriptor, encode_command
+from raftify.raft.transport.connection.channel import Dialer
+from raftify.raft.transport.connection.rpc_errors import classify_connection_error
+from raftify.raft.wire import raft_service_pb2 as pb
+from raftify.raft.wire.codec import error_from_wire
+from raftify.raft.wire.records import SetAddresses, SnapshotDescriptor, encode_command
 from raftify.testing.simulation import SimulatedCluster
-from raftify.transport.channel import Dialer
-from raftify.transport.rpc_errors import classify_connection_error
-from raftify.wire import raft_service_pb2 as pb
-from raftify.wire.codec import error_from_wire
 from tests.regressions.simulation import simulated
 
 FORGED = "a\x1b[2J\x9b\u202e[/bold]\r\nforged"

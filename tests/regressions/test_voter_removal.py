@@ -19,9 +19,9 @@ from raftify.errors import (
     NotLeader,
     OutcomeUnknown,
 )
-from raftify.node.peer_service import PeerServiceImpl
-from raftify.node.removal import check_not_removed
-from raftify.peers import Membership
+from raftify.raft.node.membership.removal import check_not_removed
+from raftify.raft.node.service.peer_service import PeerServiceImpl
+from raftify.raft.peers import Membership
 from raftify.testing.simulation import LinkConditions, SimulatedCluster, SimulatedNode
 from tests.regressions.simulation import follower, membership, one, simulated
 from tests.regressions.test_cluster_uid import reject

@@ -13,7 +13,7 @@ from dataclasses import replace
 import pytest
 
 from raftify.errors import CommittedLogConflict
-from raftify.node.membership_monitor import MembershipMonitor
+from raftify.raft.node.membership.monitor import MembershipMonitor
 from raftify.testing.simulation import SimulatedCluster, SimulatedNode
 from tests.regressions.simulation import simulated
 

@@ -8,13 +8,18 @@ from random import Random
 
 from raftify.core.types import Entry, Message, MessageType
 from raftify.errors import NodeRemoved, RaftifyError
+from raftify.raft.transport.interface import Handshake, PeerService
+from raftify.raft.transport.protocol.handshake import (
+    peer_metadata,
+    read_handshake,
+    receiver_proof,
+    sender_proof,
+)
+from raftify.raft.wire.codec import decode_error, encode_error
 from raftify.testing.fault_injection.context import NotPossible, RunContext
 from raftify.testing.simulation import SimulatedCluster, SimulatedNode
-from raftify.testing.simulation.network import ConnectionBroken, Host, Port
-from raftify.testing.simulation.rpc import SimulatedRemote
-from raftify.transport.handshake import peer_metadata, read_handshake, receiver_proof, sender_proof
-from raftify.transport.interface import Handshake, PeerService
-from raftify.wire.codec import decode_error, encode_error
+from raftify.testing.simulation.network.network import ConnectionBroken, Host, Port
+from raftify.testing.simulation.network.rpc import SimulatedRemote
 
 HOST = Host("attacker", None)
 ADDRESS = "attacker:1"

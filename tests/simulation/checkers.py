@@ -10,10 +10,10 @@ from random import Random
 
 from raftify.core.types import Entry, Message, MessageType
 from raftify.errors import NodeRemoved, NotALogDirectory, RaftifyError
-from raftify.leader_tasks import LeaderTask
-from raftify.peers import Membership
-from raftify.storage.log_archive import ArchiveReader
-from raftify.storage.log_state import BOOTSTRAP_INDEX
+from raftify.raft.api.leader_tasks import LeaderTask
+from raftify.raft.peers import Membership
+from raftify.raft.storage.history.log_archive import ArchiveReader
+from raftify.raft.storage.log_state import BOOTSTRAP_INDEX
 from raftify.testing.fault_injection.context import Actor, RunContext, SimulationFailed
 from raftify.testing.fault_injection.runner import RECOVERY_TIMEOUT
 from raftify.testing.simulation.node import CRASH, SimulatedNode

@@ -6,14 +6,14 @@ import asyncio
 from collections.abc import Awaitable, Callable, Sequence
 from random import Random
 
-from raftify.core.progress import ProgressState
+from raftify.core.membership.progress import ProgressState
 from raftify.testing.fault_injection.context import (
     Actor,
     NotPossible,
     RunContext,
     sleep_until_end,
 )
-from raftify.testing.simulation.network import LinkConditions
+from raftify.testing.simulation.network.network import LinkConditions
 from raftify.testing.simulation.node import SimulatedNode
 from tests.simulation.requests import propose_many
 

@@ -9,8 +9,8 @@ from pathlib import Path
 from random import Random
 
 from raftify.errors import ConfigError, StorageError
-from raftify.node.bootstrap import open_or_initialize_storage
-from raftify.peers import Address
+from raftify.raft.node.start.open_store import open_or_initialize_storage
+from raftify.raft.peers import Address
 from raftify.testing.fault_injection.context import Actor, RunContext, SimulationFailed
 from raftify.testing.invariants import AllInvariants
 from raftify.testing.simulation.cluster import SimulatedCluster

@@ -7,8 +7,8 @@ import json
 from collections.abc import Iterable, Sequence
 
 from raftify.errors import RaftifyError
-from raftify.node.discovery import ClusterSettings
-from raftify.state_machine import AbstractStateMachine
+from raftify.raft.node.start.discovery import ClusterSettings
+from raftify.raft.state_machine import AbstractStateMachine
 from raftify.testing.simulation import SimulatedCluster, SimulatedNode
 
 

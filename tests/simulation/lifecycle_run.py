@@ -16,12 +16,12 @@ from random import Random
 
 from raftify.core.types import INVALID_INDEX
 from raftify.errors import RaftifyError
-from raftify.node.discovery import ClusterSettings
+from raftify.raft.node.start.discovery import ClusterSettings
 from raftify.testing.fault_injection.__main__ import main
 from raftify.testing.fault_injection.runner import RunReport
 from raftify.testing.invariants import AllInvariants, DurableOnQuorum
 from raftify.testing.simulation import LinkConditions, SimulatedCluster, Trace, simulate
-from raftify.testing.simulation.disk import DiskContent, DiskImage
+from raftify.testing.simulation.disk.disk import DiskContent, DiskImage
 from tests.simulation.lifecycle import Client, Journal, Machine, add_machines, ready
 
 #: Address with the DNS records of all machines.

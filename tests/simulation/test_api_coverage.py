@@ -8,10 +8,10 @@ from pathlib import Path
 
 import pytest
 
-from raftify.client.client import RaftServiceClient
-from raftify.raft import Raft
+from raftify.raft.api.raft import Raft
+from raftify.raft.api.wait import Wait
+from raftify.raft.client.client import RaftServiceClient
 from raftify.testing import fault_injection
-from raftify.wait import Wait
 from tests.simulation import watch_client
 
 #: The variables and attributes that hold objects of each class. `changes` is one of both.

@@ -19,11 +19,11 @@ from raftify.errors import (
     RaftifyError,
     StoreIdMismatch,
 )
-from raftify.node.discovery import Discovery
-from raftify.peers import DiscoveryAnswer, Peer, fingerprint
+from raftify.raft.node.start.discovery import Discovery
+from raftify.raft.peers import DiscoveryAnswer, Peer, fingerprint
+from raftify.raft.transport.interface import PeerService
 from raftify.testing.simulation import SimulatedCluster, SimulatedNode, simulate
-from raftify.testing.simulation.rpc import SimulatedRemote
-from raftify.transport.interface import PeerService
+from raftify.testing.simulation.network.rpc import SimulatedRemote
 from tests.regressions.simulation import follower, membership, simulated
 from tests.simulation.attacker import HOST, UNUSED_ID, deliver, forged_handshake, open_stream
 from tests.simulation.lifecycle import Client, Journal, add_machines, start, voters

@@ -11,16 +11,16 @@ from typing import Any
 import pytest
 
 from raftify.core.types import Entry
-from raftify.leader_tasks import LeaderTask
-from raftify.node.metrics import Metrics, MetricsCollector
-from raftify.node.state import NodeState
-from raftify.raft import Raft
-from raftify.storage.log_archive import LogArchive
+from raftify.raft.api.leader_tasks import LeaderTask
+from raftify.raft.api.raft import Raft
+from raftify.raft.api.wait import Wait, Watch
+from raftify.raft.node.shared.state import NodeState
+from raftify.raft.node.status.metrics import Metrics, MetricsCollector
+from raftify.raft.storage.history.log_archive import LogArchive
 from raftify.testing.fault_injection import SimulationFailed
 from raftify.testing.fault_injection.context import draw_run_config
 from raftify.testing.invariants.base import Configurations
 from raftify.testing.simulation import InvariantFailure
-from raftify.wait import Wait, Watch
 from tests.simulation.checkers import TermBoundProposalChecker
 from tests.simulation.full_run import run_seed
 from tests.testkit.views import FakeNode

@@ -8,7 +8,7 @@ from random import Random
 import pytest
 
 from raftify.errors import StoreIdMismatch
-from raftify.node.peer_service import PeerServiceImpl
+from raftify.raft.node.service.peer_service import PeerServiceImpl
 from raftify.testing.fault_injection import RunContext, SimulationFailed
 from raftify.testing.fault_injection.kv_store import Store
 from raftify.testing.simulation import SimulatedCluster, simulate

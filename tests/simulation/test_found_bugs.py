@@ -10,14 +10,14 @@ from typing import Any
 
 import pytest
 
-from raftify.config import Config
 from raftify.core.config import RaftConfig
 from raftify.core.types import ConfState
 from raftify.errors import NodeRemoved, RaftifyError
-from raftify.node.peer_service import PeerServiceImpl
-from raftify.node.state import NodeState
-from raftify.peers import Membership, Peer
-from raftify.storage.base import StoreIdentity
+from raftify.raft.config import Config
+from raftify.raft.node.service.peer_service import PeerServiceImpl
+from raftify.raft.node.shared.state import NodeState
+from raftify.raft.peers import Membership, Peer
+from raftify.raft.storage.interface import StoreIdentity
 from raftify.testing.fault_injection.kv_store import Store
 from raftify.testing.simulation import SimulatedCluster, simulate
 from tests.simulation.full_run import run_seed

@@ -9,12 +9,12 @@ from typing import Any
 
 import pytest
 
-from raftify import join_leave
-from raftify.config import Config
 from raftify.core.config import RaftConfig
 from raftify.core.types import ConfState
-from raftify.node import membership_monitor
-from raftify.peers import Membership, Peer
+from raftify.raft.api import join_leave
+from raftify.raft.config import Config
+from raftify.raft.node.membership import monitor as membership_monitor
+from raftify.raft.peers import Membership, Peer
 from raftify.testing.fault_injection import RunContext, SimulationFailed
 from raftify.testing.fault_injection.kv_store import Store
 from raftify.testing.simulation import InvariantFailure, SimulatedCluster, simulate

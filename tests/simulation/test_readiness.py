@@ -11,8 +11,8 @@ import pytest
 from benchmarks.node import Counter
 from raftify import Config, RaftConfig
 from raftify.errors import Overloaded
+from raftify.raft.transport.interface import Health
 from raftify.testing.simulation import SimulatedCluster, SimulatedNode, simulate
-from raftify.transport.interface import Health
 
 HEALTHY = Health("", "", "")
 

@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from raftify.config import Config
+from raftify.raft.config import Config
 from raftify.testing.fault_injection import KeyValueWorkload
 from raftify.testing.fault_injection.context import RunConfig, draw_node_config, draw_run_config
 from raftify.testing.fault_injection.kv_store import Store

@@ -12,12 +12,12 @@ from collections.abc import Awaitable, Callable
 
 import pytest
 
-from raftify.config import Config
 from raftify.errors import JoinRejected, NodeRemoved, PeerRejected, StorageError
-from raftify.node.api import NodeService
-from raftify.node.discovery import ClusterSettings, Discovery
-from raftify.peers import DiscoveryAnswer, Membership
-from raftify.storage.base import StoreIdentity
+from raftify.raft.config import Config
+from raftify.raft.node.service.node_service import NodeService
+from raftify.raft.node.start.discovery import ClusterSettings, Discovery
+from raftify.raft.peers import DiscoveryAnswer, Membership
+from raftify.raft.storage.interface import StoreIdentity
 from raftify.testing.simulation import LinkConditions, SimulatedCluster, simulate
 from tests.simulation.lifecycle import (
     Client,

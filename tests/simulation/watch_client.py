@@ -9,9 +9,9 @@ from random import Random
 from typing import Any
 
 from raftify.errors import ConfigError, DeadlineExceeded, RaftifyError
-from raftify.node.metrics import Metrics
-from raftify.node.state import RunningState
-from raftify.raft import Raft
+from raftify.raft.api.raft import Raft
+from raftify.raft.node.shared.state import RunningState
+from raftify.raft.node.status.metrics import Metrics
 from raftify.testing.fault_injection.context import Actor, RunContext, error_name, sleep_until_end
 from raftify.testing.simulation.node import SimulatedNode
 

@@ -14,7 +14,7 @@ import tempfile
 from pathlib import Path
 
 from examples.children import Children
-from raftify.event_loop import new_event_loop
+from raftify.concurrency.event_loop import new_event_loop
 from tests.chaos.state_machine import Write
 from tests.soak.arguments import positive
 from tests.soak.growth import MIN_SAMPLES, judge

@@ -17,9 +17,9 @@ from pathlib import Path
 from random import Random
 from typing import Any
 
-from raftify.client import create_client
 from raftify.errors import RaftifyError
-from raftify.peers import Peer
+from raftify.raft.client import create_client
+from raftify.raft.peers import Peer
 from tests.integration.processes import NodeProcess, ProcessCluster
 from tests.ports import free_address
 from tests.soak.memory_limits import ELECTION_TIMEOUT, SETTINGS, max_increase_mib, max_remaining_mib

@@ -32,8 +32,8 @@ from pathlib import Path
 from typing import Any
 
 from examples.children import Child, Children, free_ports
-from raftify.client import create_client
-from raftify.event_loop import new_event_loop
+from raftify.concurrency.event_loop import new_event_loop
+from raftify.raft.client import create_client
 from tests.soak import process_metrics
 from tests.soak.arguments import count, positive
 from tests.soak.growth import MIN_SAMPLES, Finding, judge, judge_restarts

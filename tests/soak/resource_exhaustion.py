@@ -10,10 +10,10 @@ from random import Random
 
 import grpc
 
-from raftify.config import Config
-from raftify.transport.handshake import Metadata
-from raftify.transport.rpc_errors import StreamEnded, write
-from raftify.wire import raft_service_pb2 as pb
+from raftify.raft.config import Config
+from raftify.raft.transport.connection.rpc_errors import StreamEnded, write
+from raftify.raft.transport.protocol.handshake import Metadata
+from raftify.raft.wire import raft_service_pb2 as pb
 from tests.soak.checksum import with_checksum
 from tests.soak.fuzz_data import field, varint
 from tests.soak.malformed_requests import forged_snapshot

@@ -34,10 +34,10 @@ from raftify.errors import (
     RejectEntry,
     StoreIdMismatch,
 )
-from raftify.transport.handshake import TO_KEY
-from raftify.transport.rpc_errors import write
-from raftify.wire import raft_service_pb2 as pb
-from raftify.wire.framing import pack_batch
+from raftify.raft.transport.connection.rpc_errors import write
+from raftify.raft.transport.protocol.handshake import TO_KEY
+from raftify.raft.wire import raft_service_pb2 as pb
+from raftify.raft.wire.framing import pack_batch
 from tests.ports import free_address
 from tests.soak.attacker import FORGED, OK, Attacker, Result, result_of
 from tests.soak.authorized_cluster import (

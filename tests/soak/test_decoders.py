@@ -11,20 +11,24 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from raftify.errors import ConfigError, MalformedMessage, PeerRejected
-from raftify.peers import Address
-from raftify.records import (
+from raftify.raft.peers import Address
+from raftify.raft.transport.interface import Handshake
+from raftify.raft.transport.protocol.handshake import (
+    check_caller,
+    handshake_of_call,
+    read_handshake,
+)
+from raftify.raft.wire import codec
+from raftify.raft.wire import eraftpb_pb2 as epb
+from raftify.raft.wire import raft_service_pb2 as pb
+from raftify.raft.wire.framing import pack_batch, snapshot_message, unpack_batch
+from raftify.raft.wire.records import (
     SnapshotDescriptor,
     decode_command,
     decode_membership,
     decode_peers,
     membership_from_wire,
 )
-from raftify.transport.handshake import check_caller, handshake_of_call, read_handshake
-from raftify.transport.interface import Handshake
-from raftify.wire import codec
-from raftify.wire import eraftpb_pb2 as epb
-from raftify.wire import raft_service_pb2 as pb
-from raftify.wire.framing import pack_batch, snapshot_message, unpack_batch
 from tests.soak.checksum import with_checksum
 from tests.soak.fuzz_data import fuzzed_message
 

@@ -7,7 +7,7 @@ import random
 from typing import cast
 
 from examples.children import Child, ChildFailed
-from raftify.client import RaftServiceClient
+from raftify.raft.client import RaftServiceClient
 from tests.soak.load import client_errors
 from tests.soak.traffic import Traffic
 

@@ -11,8 +11,8 @@ from time import perf_counter
 
 from benchmarks.load import percentile
 from examples.children import Child, ChildFailed
-from raftify.client import RaftServiceClient
 from raftify.errors import RaftifyError
+from raftify.raft.client import RaftServiceClient
 from tests.chaos.state_machine import Write
 from tests.soak.register_checker import RegisterChecker
 

@@ -19,8 +19,8 @@ from typing import Final
 
 from raftify.core.types import HardState
 from raftify.errors import StorageError
-from raftify.storage import LmdbStorage, LogReader, WriteBatch
-from raftify.wire.codec import encode_entry
+from raftify.raft.storage import LmdbStorage, LogReader, WriteBatch
+from raftify.raft.wire.codec import encode_entry
 from tests.storage.making import IDENTITY, MEMBERS, make_entries, make_snapshot
 from tests.storage.raw import records_of
 

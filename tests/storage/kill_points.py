@@ -23,10 +23,10 @@ from pathlib import Path
 from random import Random
 from typing import Final
 
-from raftify.config import Config
 from raftify.errors import StorageError
-from raftify.storage import LmdbStorage, LogReader, MemStorage, WriteBatch
-from raftify.testing.storage_suite.crash_cases import describe, take_step
+from raftify.raft.config import Config
+from raftify.raft.storage import LmdbStorage, LogReader, MemStorage, WriteBatch
+from raftify.testing.suites.crash_cases import describe, take_step
 from tests.soak.arguments import directory_and_seeds
 from tests.storage.making import IDENTITY, MEMBERS, make_entries
 

@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 from raftify.core.types import HardState
-from raftify.storage.base import StableStorage, WriteBatch
-from raftify.testing.storage_suite.log_cases import IDENTITY, MEMBERS, make_entries, make_snapshot
+from raftify.raft.storage.interface import StableStorage, WriteBatch
+from raftify.testing.suites.log_cases import IDENTITY, MEMBERS, make_entries, make_snapshot
 
 __all__ = ["IDENTITY", "MEMBERS", "fill", "make_entries", "make_snapshot"]
 

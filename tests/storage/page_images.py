@@ -19,10 +19,10 @@ from dataclasses import dataclass
 from pathlib import Path
 from random import Random
 
-from raftify.config import Config
 from raftify.errors import NotALogDirectory, StorageCorrupted
-from raftify.storage import LmdbStorage
-from raftify.testing.storage_suite.crash_cases import describe, take_step
+from raftify.raft.config import Config
+from raftify.raft.storage import LmdbStorage
+from raftify.testing.suites.crash_cases import describe, take_step
 from tests.soak.arguments import directory_and_seeds
 from tests.storage.damage import PLACE
 from tests.storage.making import IDENTITY, MEMBERS

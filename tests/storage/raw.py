@@ -7,8 +7,8 @@ from pathlib import Path
 
 import lmdb
 
-from raftify.storage import record_format as schema
-from raftify.storage.backend import Database
+from raftify.raft.storage.backend import Database
+from raftify.raft.storage.records import format as schema
 
 
 def put_raw(directory: Path, database: bytes, key: bytes, value: bytes | None) -> None:

@@ -7,8 +7,8 @@ from pathlib import Path
 
 import pytest
 
-from raftify.config import Config
-from raftify.storage import LmdbStorage, LogReader, MemStorage, StableStorage
+from raftify.raft.config import Config
+from raftify.raft.storage import LmdbStorage, LogReader, MemStorage, StableStorage
 from raftify.testing import CrashSafeStorageSuite, DurableStorageSuite, StorageSuite
 
 #: RAFTIFY_SOAK multiplies the number of killed writers, for long test runs.

@@ -12,15 +12,15 @@ from random import Random
 import pytest
 
 from raftify.errors import StorageCorrupted, StorageFull, StorageLocked
-from raftify.storage import LogReader
-from raftify.storage.base import StableStorage
-from raftify.storage.directory import has_log_set_aside, set_aside_log
-from raftify.storage.lmdb import LmdbStorage
-from raftify.storage.memory import MemStorage
-from raftify.storage.origin import OriginFile
-from raftify.storage.record_store import RecordStorage
-from raftify.testing.simulation.disk import SimulatedDisk
-from raftify.testing.simulation.disk_files import ProcessIsDead
+from raftify.raft.storage import LogReader
+from raftify.raft.storage.interface import StableStorage
+from raftify.raft.storage.lmdb.storage import LmdbStorage
+from raftify.raft.storage.memory import MemStorage
+from raftify.raft.storage.records.directory import has_log_set_aside, set_aside_log
+from raftify.raft.storage.records.origin import OriginFile
+from raftify.raft.storage.records.store import RecordStorage
+from raftify.testing.simulation.disk.disk import SimulatedDisk
+from raftify.testing.simulation.disk.files import ProcessIsDead
 from tests.storage.making import IDENTITY, MEMBERS, fill
 
 
@@ -30,7 +30,7 @@ def _lmdb(path: Path) -> StableStorage:
 
 def _rocksdb(path: Path) -> StableStorage:
     pytest.importorskip("rocksdict")
-    from raftify.storage.rocksdb import RocksDbStorage  # noqa: PLC0415 - an extra
+    from raftify.raft.storage.rocksdb import RocksDbStorage  # noqa: PLC0415 - an extra
 
     return RocksDbStorage.create(path)
 

@@ -13,9 +13,9 @@ from pathlib import Path
 import pytest
 
 from raftify.errors import StorageError
-from raftify.storage.base import StableStorage
-from raftify.storage.lmdb import LmdbStorage
-from raftify.storage.memory import MemStorage
+from raftify.raft.storage.interface import StableStorage
+from raftify.raft.storage.lmdb.storage import LmdbStorage
+from raftify.raft.storage.memory import MemStorage
 from tests.storage.making import IDENTITY, MEMBERS
 
 pytestmark = pytest.mark.skipif(
@@ -28,7 +28,7 @@ def _lmdb(path: Path) -> StableStorage:
 
 
 def _rocksdb(path: Path) -> StableStorage:
-    from raftify.storage.rocksdb.storage import RocksDbStorage  # noqa: PLC0415 - an extra
+    from raftify.raft.storage.rocksdb.storage import RocksDbStorage  # noqa: PLC0415 - an extra
 
     return RocksDbStorage.create(path)
 

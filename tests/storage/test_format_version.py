@@ -9,9 +9,9 @@ import pytest
 
 from raftify.core.types import HardState
 from raftify.errors import UnsupportedStorageVersion
-from raftify.peers import MAX_FEATURE_LEVEL
-from raftify.storage import LmdbStorage, WriteBatch
-from raftify.storage import record_format as schema
+from raftify.raft.peers import MAX_FEATURE_LEVEL
+from raftify.raft.storage import LmdbStorage, WriteBatch
+from raftify.raft.storage.records import format as schema
 from tests.storage.making import IDENTITY, MEMBERS, make_entries
 from tests.storage.raw import get_raw
 

@@ -16,7 +16,7 @@ from pathlib import Path
 import pytest
 
 from raftify.core.types import HardState
-from raftify.storage import LmdbStorage, WriteBatch
+from raftify.raft.storage import LmdbStorage, WriteBatch
 from tests.storage.making import IDENTITY, MEMBERS, make_entries, make_snapshot
 
 #: RAFTIFY_SOAK multiplies the number of seeds, for long test runs.
@@ -85,7 +85,7 @@ def test_crash_during_creation_leaves_no_store(tmp_path: Path) -> None:
 
 _WRITES = """
 import sys
-from raftify.storage import LmdbStorage, WriteBatch
+from raftify.raft.storage import LmdbStorage, WriteBatch
 from tests.storage.making import IDENTITY, MEMBERS, make_entries
 storage = LmdbStorage.create(sys.argv[1])
 storage.initialize(IDENTITY, MEMBERS)

@@ -13,9 +13,9 @@ import pytest
 
 from raftify.core.types import HardState
 from raftify.errors import StorageCorrupted
-from raftify.records import SnapshotDescriptor
-from raftify.storage import LmdbStorage, LogReader, WriteBatch
-from raftify.storage.lmdb.pages import check_pages
+from raftify.raft.storage import LmdbStorage, LogReader, WriteBatch
+from raftify.raft.storage.lmdb.pages import check_pages
+from raftify.raft.wire.records import SnapshotDescriptor
 from tests.storage import damage
 from tests.storage.damage import PAGE, make_log, read_log
 from tests.storage.making import IDENTITY, MEMBERS, make_entries, make_snapshot

@@ -8,10 +8,10 @@ from pathlib import Path
 
 import pytest
 
-from raftify.config import Config
 from raftify.core.types import HardState
 from raftify.errors import StorageFull
-from raftify.storage import LmdbStorage, LogReader, WriteBatch
+from raftify.raft.config import Config
+from raftify.raft.storage import LmdbStorage, LogReader, WriteBatch
 from tests.storage.making import IDENTITY, MEMBERS, make_entries, make_snapshot
 
 MIB = 1 << 20
@@ -71,7 +71,7 @@ _FILE_LIMIT = """
 import resource, sys
 from raftify.core.types import HardState
 from raftify.errors import StorageFull
-from raftify.storage import LmdbStorage, WriteBatch
+from raftify.raft.storage import LmdbStorage, WriteBatch
 from tests.storage.making import *
 storage = LmdbStorage.create(sys.argv[1])
 storage.initialize(IDENTITY, MEMBERS)

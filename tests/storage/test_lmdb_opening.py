@@ -12,7 +12,6 @@ from pathlib import Path
 import lmdb
 import pytest
 
-from raftify.config import Config
 from raftify.core.types import HardState
 from raftify.errors import (
     NotALogDirectory,
@@ -21,9 +20,11 @@ from raftify.errors import (
     StorageLocked,
     UnsupportedStorageVersion,
 )
-from raftify.peers import MAX_FEATURE_LEVEL, MIN_FEATURE_LEVEL
-from raftify.storage import LmdbStorage, LogReader, WriteBatch, directory
-from raftify.storage import record_format as schema
+from raftify.raft.config import Config
+from raftify.raft.peers import MAX_FEATURE_LEVEL, MIN_FEATURE_LEVEL
+from raftify.raft.storage import LmdbStorage, LogReader, WriteBatch
+from raftify.raft.storage.records import directory
+from raftify.raft.storage.records import format as schema
 from tests.storage.making import IDENTITY, MEMBERS, make_entries
 from tests.storage.raw import get_raw, pack_state, put_raw
 
@@ -57,7 +58,7 @@ def test_directory_can_be_opened_only_once(tmp_path: Path) -> None:
 
 def test_directory_is_locked_until_the_other_process_ends(tmp_path: Path) -> None:
     script = (
-        "import sys; from raftify.storage import LmdbStorage\n"
+        "import sys; from raftify.raft.storage import LmdbStorage\n"
         "s = LmdbStorage.create(sys.argv[1]); print('open', flush=True); sys.stdin.read()"
     )
     with subprocess.Popen(
@@ -76,7 +77,7 @@ def test_directory_is_locked_until_the_other_process_ends(tmp_path: Path) -> Non
 
 _FORK_AND_DIE = """
 import os, signal, sys
-from raftify.storage import LmdbStorage
+from raftify.raft.storage import LmdbStorage
 storage = LmdbStorage.create(sys.argv[1])
 if os.fork() == 0:
     print(os.getpid(), flush=True)
@@ -101,8 +102,8 @@ def test_forked_child_does_not_keep_the_lock(tmp_path: Path) -> None:
 
 _FORK_AND_READ = """
 import os, signal, sys
-from raftify.storage.lmdb import LmdbStorage
-from raftify.storage.rocksdb import RocksDbStorage
+from raftify.raft.storage.lmdb.storage import LmdbStorage
+from raftify.raft.storage.rocksdb import RocksDbStorage
 for kind in (LmdbStorage, RocksDbStorage):
     storage = kind.create(sys.argv[1] + kind.__name__)
     if os.fork() == 0:

@@ -9,13 +9,14 @@ from pathlib import Path
 
 import pytest
 
-from raftify.config import Config
 from raftify.core.types import HardState
 from raftify.errors import Compacted, StorageCorrupted, StorageError, Unavailable
-from raftify.storage import LmdbStorage, LogReader, WriteBatch, entry_blocks
-from raftify.storage import record_format as schema
-from raftify.storage.backend import Environment, Transaction
-from raftify.wire.codec import encode_entry
+from raftify.raft.config import Config
+from raftify.raft.storage import LmdbStorage, LogReader, WriteBatch
+from raftify.raft.storage.backend import Environment, Transaction
+from raftify.raft.storage.records import entry_blocks
+from raftify.raft.storage.records import format as schema
+from raftify.raft.wire.codec import encode_entry
 from tests.storage.making import IDENTITY, MEMBERS, fill, make_entries, make_snapshot
 from tests.storage.raw import put_raw
 
@@ -99,9 +100,9 @@ def test_missing_and_misplaced_blocks_are_detected(tmp_path: Path) -> None:
 
 _WRITER = """
 import sys
-from raftify.config import Config
+from raftify.raft.config import Config
 from raftify.core.types import HardState
-from raftify.storage import LmdbStorage, WriteBatch
+from raftify.raft.storage import LmdbStorage, WriteBatch
 from tests.storage.making import *
 storage = LmdbStorage.create(sys.argv[1])
 while True:
@@ -144,8 +145,8 @@ def test_log_of_a_running_node_can_be_read(tmp_path: Path) -> None:
 
 _GROW = """
 import sys
-from raftify.config import Config
-from raftify.storage import LmdbStorage, WriteBatch
+from raftify.raft.config import Config
+from raftify.raft.storage import LmdbStorage, WriteBatch
 from tests.storage.making import *
 storage = LmdbStorage.create(sys.argv[1], Config(lmdb_map_size=64 << 20))
 storage.write(WriteBatch(entries=make_entries(2, 1002, size=10_000)))
@@ -166,7 +167,7 @@ def test_reader_follows_an_increased_map_size(tmp_path: Path) -> None:
 
 _READ_AND_DIE = """
 import os, sys
-from raftify.storage import LogReader
+from raftify.raft.storage import LogReader
 reader = LogReader.open(sys.argv[1])
 with reader._env.reading():
     os._exit(0)
@@ -192,7 +193,7 @@ def test_killed_reader_does_not_prevent_page_reuse(tmp_path: Path) -> None:
 _REPLACE = """
 import sys
 from raftify.core.types import HardState
-from raftify.storage import LmdbStorage, WriteBatch
+from raftify.raft.storage import LmdbStorage, WriteBatch
 from tests.storage.making import *
 storage = LmdbStorage.create(sys.argv[1])
 for low in range(302, 3002, 100):

@@ -10,16 +10,16 @@ from pathlib import Path
 import pytest
 
 from raftify.core.types import Entry, EntryType, HardState
-from raftify.storage import LmdbStorage, LogReader, WriteBatch
-from raftify.storage import record_format as schema
-from raftify.wire.codec import encode_entry
+from raftify.raft.storage import LmdbStorage, LogReader, WriteBatch
+from raftify.raft.storage.records import format as schema
+from raftify.raft.wire.codec import encode_entry
 from tests.storage.making import IDENTITY, MEMBERS, make_entries, make_snapshot
 from tests.storage.raw import append_raw, count_blocks, get_raw, pack_state, put_raw
 
 _OPEN = """
 import re, sys, time
 from pathlib import Path
-from raftify.storage import LmdbStorage
+from raftify.raft.storage import LmdbStorage
 start = time.process_time()
 storage = LmdbStorage.create(sys.argv[1])
 seconds = time.process_time() - start

@@ -10,11 +10,12 @@ from pathlib import Path
 
 import pytest
 
-from raftify.config import Config
 from raftify.core.types import HardState
 from raftify.errors import StorageError
-from raftify.storage import LmdbStorage, WriteBatch, record_store
-from raftify.storage.backend import Transaction
+from raftify.raft.config import Config
+from raftify.raft.storage import LmdbStorage, WriteBatch
+from raftify.raft.storage.backend import Transaction
+from raftify.raft.storage.records import store as record_store
 from tests.storage.making import IDENTITY, MEMBERS, make_entries
 
 

@@ -9,10 +9,10 @@ from pathlib import Path
 import pytest
 
 from raftify.errors import NotALogDirectory, StorageCorrupted, StorageFull, StorageIdentityMismatch
-from raftify.storage import backend
-from raftify.storage.backend import DiskFile, LocalDirectory
-from raftify.storage.base import StoreIdentity
-from raftify.storage.log_archive import ArchiveReader, LogArchive
+from raftify.raft.storage import backend
+from raftify.raft.storage.backend import DiskFile, LocalDirectory
+from raftify.raft.storage.history.log_archive import ArchiveReader, LogArchive
+from raftify.raft.storage.interface import StoreIdentity
 from tests.storage.making import IDENTITY, make_entries
 
 

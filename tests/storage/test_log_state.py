@@ -6,8 +6,8 @@ import pytest
 
 from raftify.core.types import HardState
 from raftify.errors import InvariantViolation, StorageError, StorageIdentityMismatch
-from raftify.peers import Membership
-from raftify.storage import MemStorage, StoreIdentity, WriteBatch
+from raftify.raft.peers import Membership
+from raftify.raft.storage import MemStorage, StoreIdentity, WriteBatch
 from tests.storage.making import IDENTITY, MEMBERS, make_entries, make_snapshot
 
 

@@ -10,11 +10,11 @@ import pytest
 from hypothesis import settings
 from hypothesis.stateful import RuleBasedStateMachine, invariant, precondition, rule
 
-from raftify.config import Config
-from raftify.core.entry_size import limit_size
+from raftify.core.log.entry_size import limit_size
 from raftify.core.types import Entry, HardState, SnapshotMetadata
 from raftify.errors import Compacted, Unavailable
-from raftify.storage import LmdbStorage, LogReader, MemStorage, StableStorage, WriteBatch
+from raftify.raft.config import Config
+from raftify.raft.storage import LmdbStorage, LogReader, MemStorage, StableStorage, WriteBatch
 from tests.storage.making import IDENTITY, MEMBERS, make_entries, make_snapshot
 
 
@@ -174,7 +174,9 @@ class RocksDbMachine(StorageMachine):
         super().__init__()
 
     def make(self) -> StableStorage:
-        rocksdb = pytest.importorskip("raftify.storage.rocksdb", reason="needs raftify-py[rocksdb]")
+        rocksdb = pytest.importorskip(
+            "raftify.raft.storage.rocksdb", reason="needs raftify-py[rocksdb]"
+        )
         storage: StableStorage = rocksdb.RocksDbStorage.create(
             self.directory.name, Config(entry_cache_bytes=8_000)
         )

@@ -10,8 +10,8 @@ from pathlib import Path
 import pytest
 
 from raftify import Config, LmdbStorage
-from raftify.node.snapshots import open_archive
-from raftify.storage.directory import set_aside_log
+from raftify.raft.node.snapshots.manager import open_archive
+from raftify.raft.storage.records.directory import set_aside_log
 from tests.storage.making import fill, make_entries
 
 
@@ -40,7 +40,7 @@ def test_new_and_old_files_are_private(tmp_path: Path, backend: str) -> None:
     create = LmdbStorage.create
     if backend == "rocksdb":
         pytest.importorskip("rocksdict")
-        create = pytest.importorskip("raftify.storage.rocksdb").RocksDbStorage.create
+        create = pytest.importorskip("raftify.raft.storage.rocksdb").RocksDbStorage.create
     path = tmp_path / "data"
     config = Config(archive_compacted_logs=True, compacted_log_dir=tmp_path / "archive")
     with closing(create(path, config)) as storage:

@@ -11,7 +11,6 @@ import pytest
 
 pytest.importorskip("rocksdict", reason="needs raftify-py[rocksdb]")
 
-from raftify.config import Config
 from raftify.core.types import HardState
 from raftify.errors import (
     NotALogDirectory,
@@ -20,10 +19,11 @@ from raftify.errors import (
     StorageFull,
     StorageLocked,
 )
-from raftify.storage import LmdbStorage, LogReader, StableStorage, WriteBatch
-from raftify.storage.rocksdb import RocksDbStorage
+from raftify.raft.config import Config
+from raftify.raft.storage import LmdbStorage, LogReader, StableStorage, WriteBatch
+from raftify.raft.storage.rocksdb import RocksDbStorage
 from raftify.testing import CrashSafeStorageSuite, DurableStorageSuite
-from raftify.testing.storage_suite.log_cases import contents
+from raftify.testing.suites.log_cases import contents
 from tests.storage.making import IDENTITY, MEMBERS, make_entries
 
 pytestmark = pytest.mark.timeout(240)

@@ -20,9 +20,9 @@ from raftify.errors import (
     StorageError,
     UnsupportedStorageVersion,
 )
-from raftify.peers import MAX_FEATURE_LEVEL
-from raftify.storage import LogReader, WriteBatch
-from raftify.storage.rocksdb import RocksDbStorage
+from raftify.raft.peers import MAX_FEATURE_LEVEL
+from raftify.raft.storage import LogReader, WriteBatch
+from raftify.raft.storage.rocksdb import RocksDbStorage
 from tests.storage.making import IDENTITY, MEMBERS, fill, make_entries, make_snapshot
 
 ROOT = Path(__file__).resolve().parents[2]
@@ -86,8 +86,8 @@ _WRITER = """
 import sys
 import tempfile
 from raftify.core.types import HardState
-from raftify.storage import WriteBatch
-from raftify.storage.rocksdb import RocksDbStorage
+from raftify.raft.storage import WriteBatch
+from raftify.raft.storage.rocksdb import RocksDbStorage
 from tests.storage.making import *
 while True:
     storage = RocksDbStorage.create(sys.argv[1])
@@ -173,7 +173,7 @@ def test_newer_format_version_is_rejected(tmp_path: Path) -> None:
 
 def test_missing_package_is_reported(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     make_store(tmp_path).close()
-    for name in [name for name in sys.modules if name.startswith("raftify.storage.rocksdb")]:
+    for name in [name for name in sys.modules if name.startswith("raftify.raft.storage.rocksdb")]:
         monkeypatch.delitem(sys.modules, name)
     monkeypatch.setitem(sys.modules, "rocksdict", None)
     with pytest.raises(StorageError, match=r"pip install 'raftify-py\[rocksdb\]'"):

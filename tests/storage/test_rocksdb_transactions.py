@@ -11,8 +11,8 @@ from hypothesis import given, settings
 
 pytest.importorskip("rocksdict", reason="needs raftify-py[rocksdb]")
 
-from raftify.storage.backend import Transaction
-from raftify.storage.rocksdb.environment import RocksEnvironment
+from raftify.raft.storage.backend import Transaction
+from raftify.raft.storage.rocksdb.environment import RocksEnvironment
 
 KEYS = st.binary(min_size=1, max_size=2)
 CHANGES = st.one_of(

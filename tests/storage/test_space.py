@@ -7,9 +7,9 @@ from pathlib import Path
 
 import pytest
 
-from raftify.config import Config
-from raftify.storage import LmdbStorage, WriteBatch
-from raftify.storage.rocksdb import RocksDbStorage
+from raftify.raft.config import Config
+from raftify.raft.storage import LmdbStorage, WriteBatch
+from raftify.raft.storage.rocksdb import RocksDbStorage
 from tests.storage.making import IDENTITY, MEMBERS, make_entries, make_snapshot
 
 

@@ -11,12 +11,12 @@ from __future__ import annotations
 from collections import Counter
 from random import Random
 
-from raftify.config import Config
 from raftify.errors import StorageCorrupted, StorageError, StorageFull
-from raftify.storage import MemStorage, StableStorage
-from raftify.testing.simulation.disk import SimulatedDisk
-from raftify.testing.simulation.disk_files import ProcessIsDead
-from raftify.testing.storage_suite.crash_cases import describe, take_step
+from raftify.raft.config import Config
+from raftify.raft.storage import MemStorage, StableStorage
+from raftify.testing.simulation.disk.disk import SimulatedDisk
+from raftify.testing.simulation.disk.files import ProcessIsDead
+from raftify.testing.suites.crash_cases import describe, take_step
 from tests.soak.arguments import seeds
 from tests.storage.making import IDENTITY, MEMBERS
 

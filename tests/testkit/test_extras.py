@@ -34,7 +34,7 @@ def test_raftify_works_without_optional_packages(package: str) -> None:
         ("pytest", "raftify.testing import StateMachineSuite", "pip install pytest"),
         (
             "rocksdict",
-            "raftify.storage.rocksdb import RocksDbStorage",
+            "raftify.raft.storage.rocksdb import RocksDbStorage",
             "pip install 'raftify-py[rocksdb]'",
         ),
     ],

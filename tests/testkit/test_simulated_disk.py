@@ -8,14 +8,14 @@ from random import Random
 
 import pytest
 
-from raftify.config import Config
 from raftify.core.types import HardState
 from raftify.errors import StorageError, StorageFull, StorageLocked
-from raftify.storage import MemStorage, StableStorage, WriteBatch
+from raftify.raft.config import Config
+from raftify.raft.storage import MemStorage, StableStorage, WriteBatch
 from raftify.testing import DurableStorageSuite
-from raftify.testing.simulation.disk import SimulatedDisk
-from raftify.testing.simulation.disk_files import ProcessIsDead
-from raftify.testing.storage_suite.crash_cases import describe, take_step
+from raftify.testing.simulation.disk.disk import SimulatedDisk
+from raftify.testing.simulation.disk.files import ProcessIsDead
+from raftify.testing.suites.crash_cases import describe, take_step
 from tests.storage.making import IDENTITY, MEMBERS, make_entries, make_snapshot
 
 

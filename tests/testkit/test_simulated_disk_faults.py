@@ -10,14 +10,14 @@ from random import Random
 
 import pytest
 
-from raftify.config import Config
 from raftify.core.types import HardState
 from raftify.errors import StorageCorrupted, StorageError
-from raftify.storage import StableStorage, WriteBatch
-from raftify.storage import record_format as schema
-from raftify.storage.log_archive import ArchiveReader, LogArchive
-from raftify.testing.simulation.disk import SimulatedDisk
-from raftify.testing.storage_suite.crash_cases import describe, take_step
+from raftify.raft.config import Config
+from raftify.raft.storage import StableStorage, WriteBatch
+from raftify.raft.storage.history.log_archive import ArchiveReader, LogArchive
+from raftify.raft.storage.records import format as schema
+from raftify.testing.simulation.disk.disk import SimulatedDisk
+from raftify.testing.suites.crash_cases import describe, take_step
 from tests.storage.making import IDENTITY, MEMBERS, make_entries, make_snapshot
 from tests.testkit.disk_lives import StorageRun
 

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from raftify.state_machine import AbstractStateMachine
+from raftify.raft.state_machine import AbstractStateMachine
 from raftify.testing.simulation import SimulatedCluster, Trace, simulate
 from raftify.testing.simulation.trace import Applied, Event, Persisted, Sent
 from tests.testkit.simulated_lives import run_seed

@@ -7,7 +7,7 @@ from typing import Any
 
 from raftify.core.raft_core import RaftCore
 from raftify.core.types import ConfState, Entry, HardState, Role, Snapshot, SnapshotMetadata
-from raftify.peers import Membership
+from raftify.raft.peers import Membership
 from tests.core.network import config, initial_storage, new_raw_node
 
 

@@ -14,9 +14,9 @@ import tempfile
 import threading
 from pathlib import Path
 
-from raftify.config import Config
-from raftify.transport import connect
-from raftify.transport.interface import RemoteNode
+from raftify.raft.config import Config
+from raftify.raft.transport import connect
+from raftify.raft.transport.interface import RemoteNode
 from tests.transport.fakes import FakeNode, Machines, message, snapshot_message
 
 RELEASED = threading.Event()

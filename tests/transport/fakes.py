@@ -12,7 +12,6 @@ from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import BinaryIO, TypeVar
 
-from raftify.config import Config
 from raftify.core.types import (
     ConfChangeV2,
     Message,
@@ -21,8 +20,9 @@ from raftify.core.types import (
     SnapshotMetadata,
 )
 from raftify.errors import PeerRejected, RaftifyError
-from raftify.latency import Latencies
-from raftify.peers import (
+from raftify.raft.config import Config
+from raftify.raft.latency import Latencies
+from raftify.raft.peers import (
     ClusterJoinTicket,
     ClusterView,
     DiscoveryAnswer,
@@ -31,10 +31,10 @@ from raftify.peers import (
     Peers,
     ReservedId,
 )
-from raftify.records import BackupChunk, EntryStatus, SnapshotDescriptor, SnapshotSink
-from raftify.transport.grpc_transport import GrpcTransport
-from raftify.transport.interface import Handshake, Health, LeaderApi, NodeApi
-from raftify.transport.roles import Caller, CallerRole
+from raftify.raft.transport.grpc_transport import GrpcTransport
+from raftify.raft.transport.interface import Handshake, Health, LeaderApi, NodeApi
+from raftify.raft.transport.roles import Caller, CallerRole
+from raftify.raft.wire.records import BackupChunk, EntryStatus, SnapshotDescriptor, SnapshotSink
 from tests.ports import free_port
 
 T = TypeVar("T")

@@ -11,12 +11,12 @@ from typing import Any
 import grpc
 import pytest
 
-from raftify.config import Config
 from raftify.errors import PeerUnreachable
-from raftify.peers import Peer
-from raftify.transport import peer_stream
-from raftify.transport.channel import Dialer
-from raftify.transport.peer_stream import PeerStream
+from raftify.raft.config import Config
+from raftify.raft.peers import Peer
+from raftify.raft.transport.connection.channel import Dialer
+from raftify.raft.transport.outgoing import peer_stream
+from raftify.raft.transport.outgoing.peer_stream import PeerStream
 from tests.ports import free_port
 from tests.transport.fakes import LOGGER, FakeNode, Machines, message, snapshot_message
 

@@ -13,12 +13,12 @@ from typing import Any, Final
 import grpc
 
 from raftify import MemStorage, Raft
-from raftify.peers import Peer
-from raftify.transport.handshake import peer_metadata, sender_proof
-from raftify.transport.interface import Handshake
-from raftify.transport.rpc_errors import final_status, typed_error_in
-from raftify.wire import eraftpb_pb2 as epb
-from raftify.wire import raft_service_pb2 as pb
+from raftify.raft.peers import Peer
+from raftify.raft.transport.connection.rpc_errors import final_status, typed_error_in
+from raftify.raft.transport.interface import Handshake
+from raftify.raft.transport.protocol.handshake import peer_metadata, sender_proof
+from raftify.raft.wire import eraftpb_pb2 as epb
+from raftify.raft.wire import raft_service_pb2 as pb
 from tests.integration.local_cluster import make_config
 from tests.integration.machines import Tally
 from tests.ports import free_address

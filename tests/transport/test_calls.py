@@ -12,7 +12,6 @@ import grpc
 import pytest
 
 from raftify import errors
-from raftify.config import Config
 from raftify.core.types import (
     ConfChangeSingle,
     ConfChangeTransition,
@@ -34,13 +33,14 @@ from raftify.errors import (
     StepLocalMessage,
     TransportError,
 )
-from raftify.peers import InitialRole, Peer, Peers, ReservedId
-from raftify.records import BackupChunk, EntryStatus
-from raftify.transport import connect
-from raftify.transport.interface import RemoteNode
-from raftify.wire import codec
-from raftify.wire import eraftpb_pb2 as epb
-from raftify.wire import raft_service_pb2 as pb
+from raftify.raft.config import Config
+from raftify.raft.peers import InitialRole, Peer, Peers, ReservedId
+from raftify.raft.transport import connect
+from raftify.raft.transport.interface import RemoteNode
+from raftify.raft.wire import codec
+from raftify.raft.wire import eraftpb_pb2 as epb
+from raftify.raft.wire import raft_service_pb2 as pb
+from raftify.raft.wire.records import BackupChunk, EntryStatus
 from tests.ports import free_port
 from tests.transport.fakes import (
     CLUSTER,

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from raftify.transport.interface import Handshake
+from raftify.raft.transport.interface import Handshake
 from tests.transport.fakes import Machines, message, snapshot_message
 
 

@@ -9,11 +9,11 @@ from pathlib import Path
 
 import pytest
 
-from raftify.client import create_client
-from raftify.config import Config
 from raftify.errors import NotLeader, OutcomeUnknown
-from raftify.transport import connect
-from raftify.transport.interface import RemoteNode
+from raftify.raft.client import create_client
+from raftify.raft.config import Config
+from raftify.raft.transport import connect
+from raftify.raft.transport.interface import RemoteNode
 from tests.client.service_cluster import served_cluster
 from tests.transport.fakes import Machines, Running, message
 

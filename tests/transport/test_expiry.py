@@ -7,9 +7,9 @@ from pathlib import Path
 
 import pytest
 
-from raftify.config import Config, TlsConfig
+from raftify.raft.config import Config, TlsConfig
+from raftify.raft.transport.connection.tls import CertificateExpiryMonitor, days_left
 from raftify.testing.simulation import virtual_time
-from raftify.transport.tls import CertificateExpiryMonitor, days_left
 from tests.transport.certificates import DAY, HOST, Authority
 from tests.transport.fakes import LOGGER, Machines
 

@@ -12,10 +12,10 @@ from multiprocessing.connection import Connection
 
 import pytest
 
-from raftify.config import Config
 from raftify.core.types import Message
-from raftify.peers import Peer
-from raftify.transport.grpc_transport import GrpcTransport
+from raftify.raft.config import Config
+from raftify.raft.peers import Peer
+from raftify.raft.transport.grpc_transport import GrpcTransport
 from tests.ports import free_port
 from tests.transport.fakes import LOGGER, PATIENCE, FakeNode, Machines, message
 

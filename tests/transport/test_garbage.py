@@ -10,9 +10,16 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from raftify.config import Config
 from raftify.errors import MalformedMessage
-from raftify.transport.handshake import (
+from raftify.raft.config import Config
+from raftify.raft.transport.connection.rpc_errors import (
+    StreamEnded,
+    final_status,
+    typed_error_in,
+    write,
+)
+from raftify.raft.transport.interface import Handshake
+from raftify.raft.transport.protocol.handshake import (
     CLUSTER_KEY,
     FROM_KEY,
     PROTOCOL_KEY,
@@ -20,10 +27,8 @@ from raftify.transport.handshake import (
     is_accepted,
     peer_metadata,
 )
-from raftify.transport.interface import Handshake
-from raftify.transport.rpc_errors import StreamEnded, final_status, typed_error_in, write
-from raftify.wire import raft_service_pb2 as pb
-from raftify.wire.framing import pack_batch, unpack_batch
+from raftify.raft.wire import raft_service_pb2 as pb
+from raftify.raft.wire.framing import pack_batch, unpack_batch
 from tests.soak.checksum import with_checksum
 from tests.transport.fakes import CLUSTER, Machines, RawRequest, Running, message
 

@@ -10,16 +10,18 @@ from pathlib import Path
 import grpc
 import pytest
 
-from raftify.config import Config
 from raftify.core.types import Message, MessageType
 from raftify.errors import MalformedMessage, Overloaded, PeerRejected, RaftifyError, TransportError
-from raftify.transport import admission, channel, connect, snapshot_receiver
-from raftify.transport.channel import max_connections
-from raftify.transport.handshake import Metadata, is_accepted, peer_metadata
-from raftify.transport.interface import Handshake
-from raftify.transport.rpc_errors import final_status, typed_error_in, write
-from raftify.wire import raft_service_pb2 as pb
-from raftify.wire.framing import first_chunk, pack_batch
+from raftify.raft.config import Config
+from raftify.raft.transport import connect
+from raftify.raft.transport.connection import channel
+from raftify.raft.transport.connection.channel import max_connections
+from raftify.raft.transport.connection.rpc_errors import final_status, typed_error_in, write
+from raftify.raft.transport.incoming import admission, snapshot_receiver
+from raftify.raft.transport.interface import Handshake
+from raftify.raft.transport.protocol.handshake import Metadata, is_accepted, peer_metadata
+from raftify.raft.wire import raft_service_pb2 as pb
+from raftify.raft.wire.framing import first_chunk, pack_batch
 from tests.soak.raw_http2 import (
     ACK,
     END_HEADERS,

@@ -7,13 +7,14 @@ import threading
 
 import pytest
 
-from raftify.config import Config
 from raftify.core.types import Entry, Message
 from raftify.errors import OutcomeUnknown, ProposalTooLarge, TransportError
-from raftify.peers import MAX_METADATA_BYTES, Membership, Peer, Peers
-from raftify.transport import connect, server
-from raftify.transport.interface import Handshake
-from raftify.wire.framing import unpack_batch
+from raftify.raft.config import Config
+from raftify.raft.peers import MAX_METADATA_BYTES, Membership, Peer, Peers
+from raftify.raft.transport import connect
+from raftify.raft.transport.incoming import server
+from raftify.raft.transport.interface import Handshake
+from raftify.raft.wire.framing import unpack_batch
 from tests.transport.fakes import CLUSTER, FakeNode, Machines, message
 
 MIB = 1 << 20

@@ -8,9 +8,8 @@ from collections.abc import Sequence
 
 import pytest
 
-from raftify.config import Config
 from raftify.core.config import RaftConfig
-from raftify.core.entry_size import limit_size
+from raftify.core.log.entry_size import limit_size
 from raftify.core.types import Entry, Message, MessageType
 from raftify.errors import (
     AddressInUse,
@@ -19,11 +18,12 @@ from raftify.errors import (
     PeerRejected,
     StoreIdMismatch,
 )
-from raftify.peers import Peer
-from raftify.transport import peer_stream
-from raftify.transport.grpc_transport import GrpcTransport
-from raftify.transport.interface import Handshake
-from raftify.wire.framing import pack_batch
+from raftify.raft.config import Config
+from raftify.raft.peers import Peer
+from raftify.raft.transport.grpc_transport import GrpcTransport
+from raftify.raft.transport.interface import Handshake
+from raftify.raft.transport.outgoing import peer_stream
+from raftify.raft.wire.framing import pack_batch
 from tests.ports import free_port
 from tests.transport.fakes import (
     CLUSTER,

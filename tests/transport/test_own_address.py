@@ -10,12 +10,12 @@ from typing import Any
 
 import pytest
 
-from raftify.config import Config
 from raftify.errors import ConfigError
-from raftify.raft import Raft
-from raftify.storage.memory import MemStorage
-from raftify.transport import grpc_transport
-from raftify.transport.grpc_transport import GrpcTransport
+from raftify.raft.api.raft import Raft
+from raftify.raft.config import Config
+from raftify.raft.storage.memory import MemStorage
+from raftify.raft.transport import grpc_transport
+from raftify.raft.transport.grpc_transport import GrpcTransport
 from tests.chaos.proxy import ProxyNetwork
 from tests.integration.local_cluster import LocalCluster, make_config
 from tests.integration.machines import Tally

@@ -8,7 +8,6 @@ from collections.abc import AsyncIterator
 import grpc
 import pytest
 
-from raftify.config import Config
 from raftify.errors import (
     DeadlineExceeded,
     NotLeader,
@@ -18,9 +17,11 @@ from raftify.errors import (
     ProposalTooLarge,
     RaftifyError,
 )
-from raftify.transport import connect, propose_server
-from raftify.transport.interface import RemoteNode
-from raftify.wire import raft_service_pb2 as pb
+from raftify.raft.config import Config
+from raftify.raft.transport import connect
+from raftify.raft.transport.incoming import propose_server
+from raftify.raft.transport.interface import RemoteNode
+from raftify.raft.wire import raft_service_pb2 as pb
 from tests.ports import free_port
 from tests.transport.fakes import Machines, Running
 

@@ -12,12 +12,17 @@ import pytest
 
 from raftify.core.types import Message, MessageType, Snapshot, SnapshotMetadata
 from raftify.errors import MalformedMessage, PeerRejected, RaftifyError
-from raftify.records import SnapshotDescriptor
-from raftify.transport.handshake import peer_metadata
-from raftify.transport.interface import Handshake
-from raftify.transport.rpc_errors import StreamEnded, final_status, typed_error_in, write
-from raftify.wire import raft_service_pb2 as pb
-from raftify.wire.framing import first_chunk
+from raftify.raft.transport.connection.rpc_errors import (
+    StreamEnded,
+    final_status,
+    typed_error_in,
+    write,
+)
+from raftify.raft.transport.interface import Handshake
+from raftify.raft.transport.protocol.handshake import peer_metadata
+from raftify.raft.wire import raft_service_pb2 as pb
+from raftify.raft.wire.framing import first_chunk
+from raftify.raft.wire.records import SnapshotDescriptor
 from tests.transport.fakes import (
     CLUSTER,
     FakeNode,

@@ -13,15 +13,15 @@ from typing import BinaryIO
 
 import pytest
 
-from raftify.config import Config
 from raftify.core.types import Message, MessageType, Snapshot, SnapshotMetadata
 from raftify.errors import (
     SnapshotOutOfDate,
     StorageCorrupted,
     StorageFull,
 )
-from raftify.records import SnapshotDescriptor
-from raftify.transport import snapshot_sender
+from raftify.raft.config import Config
+from raftify.raft.transport.outgoing import snapshot_sender
+from raftify.raft.wire.records import SnapshotDescriptor
 from tests.transport.fakes import (
     PATIENCE,
     FakeNode,

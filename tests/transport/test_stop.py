@@ -14,10 +14,10 @@ from pathlib import Path
 
 import pytest
 
-from raftify.config import Config
 from raftify.errors import NodeStopped, OutcomeUnknown, PeerUnreachable
-from raftify.peers import Peer
-from raftify.transport.grpc_transport import GrpcTransport
+from raftify.raft.config import Config
+from raftify.raft.peers import Peer
+from raftify.raft.transport.grpc_transport import GrpcTransport
 from tests.ports import free_port
 from tests.transport.fakes import (
     LOGGER,

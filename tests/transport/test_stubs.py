@@ -11,15 +11,15 @@ import grpc
 import pytest
 from google.protobuf.descriptor import MethodDescriptor
 
-from raftify.config import Config
 from raftify.errors import MalformedMessage, OutcomeUnknown
-from raftify.transport import connect
-from raftify.transport.channel import RaftStub, stub_of
-from raftify.transport.handshake import ACCEPTED_KEY
-from raftify.transport.rpcs import RPCS
-from raftify.transport.server import RaftServicer
-from raftify.wire import raft_service_pb2 as pb
-from raftify.wire.raft_service_pb2_grpc import RaftServiceStub
+from raftify.raft.config import Config
+from raftify.raft.transport import connect
+from raftify.raft.transport.connection.channel import RaftStub, stub_of
+from raftify.raft.transport.incoming.server import RaftServicer
+from raftify.raft.transport.protocol.handshake import ACCEPTED_KEY
+from raftify.raft.transport.protocol.rpcs import RPCS
+from raftify.raft.wire import raft_service_pb2 as pb
+from raftify.raft.wire.raft_service_pb2_grpc import RaftServiceStub
 from tests.transport.fakes import Machines
 
 SERVICE = pb.DESCRIPTOR.services_by_name["RaftService"]

@@ -11,7 +11,6 @@ from typing import Any
 
 import pytest
 
-from raftify.config import Config, TlsConfig
 from raftify.errors import (
     CertificateRejected,
     ConfigError,
@@ -19,9 +18,10 @@ from raftify.errors import (
     PeerUnreachable,
     TransportError,
 )
-from raftify.transport import connect
-from raftify.transport.interface import Handshake
-from raftify.transport.tls import files_of
+from raftify.raft.config import Config, TlsConfig
+from raftify.raft.transport import connect
+from raftify.raft.transport.connection.tls import files_of
+from raftify.raft.transport.interface import Handshake
 from tests.transport.certificates import DAY, HOST, Authority
 from tests.transport.fakes import (
     LOGGER,

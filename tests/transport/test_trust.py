@@ -6,14 +6,14 @@ from pathlib import Path
 
 import pytest
 
-from raftify.config import TlsConfig
 from raftify.errors import CertificateRejected, PeerUnreachable, PermissionDenied, TransportError
-from raftify.transport.roles import Caller, CallerRole
-from raftify.transport.rpc_errors import (
+from raftify.raft.config import TlsConfig
+from raftify.raft.transport.connection.rpc_errors import (
     classify_connection_error,
     is_tls_failure,
 )
-from raftify.transport.trust import identify
+from raftify.raft.transport.connection.trust import identify
+from raftify.raft.transport.roles import Caller, CallerRole
 from tests.transport.certificates import DAY, Authority
 
 _FAILED = "failed to connect to all addresses; last error: "

@@ -9,9 +9,9 @@ from contextlib import asynccontextmanager
 
 import pytest
 
-from raftify.config import Config
 from raftify.errors import PeerUnreachable
-from raftify.transport.channel import Dialer
+from raftify.raft.config import Config
+from raftify.raft.transport.connection.channel import Dialer
 
 
 @asynccontextmanager

@@ -25,9 +25,9 @@ from raftify.core.types import (
     SnapshotMetadata,
 )
 from raftify.errors import MalformedMessage, NotLeader, ProposalDropped, RaftifyError
-from raftify.wire import codec, framing
-from raftify.wire import eraftpb_pb2 as epb
-from raftify.wire import raft_service_pb2 as pb
+from raftify.raft.wire import codec, framing
+from raftify.raft.wire import eraftpb_pb2 as epb
+from raftify.raft.wire import raft_service_pb2 as pb
 
 u64 = st.integers(0, 2**64 - 1)
 ids = st.lists(u64, max_size=4).map(tuple)

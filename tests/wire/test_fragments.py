@@ -5,8 +5,8 @@ from __future__ import annotations
 import pytest
 
 from raftify.errors import MalformedMessage
-from raftify.wire import raft_service_pb2 as pb
-from raftify.wire.framing import Reassembler, split
+from raftify.raft.wire import raft_service_pb2 as pb
+from raftify.raft.wire.framing import Reassembler, split
 
 MIB = 1 << 20
 #: Starts like a batch, and not like a fragment.

@@ -10,8 +10,8 @@ from hypothesis import strategies as st
 
 from raftify.core.types import Entry, Message, MessageType, Snapshot, SnapshotMetadata
 from raftify.errors import MalformedMessage
-from raftify.wire import raft_service_pb2 as pb
-from raftify.wire.framing import (
+from raftify.raft.wire import raft_service_pb2 as pb
+from raftify.raft.wire.framing import (
     check_chunk,
     first_chunk,
     pack_batch,

@@ -11,8 +11,8 @@ from hypothesis import strategies as st
 
 from raftify.core.types import Entry, Message, MessageType
 from raftify.errors import MalformedMessage
-from raftify.wire import raft_service_pb2 as pb
-from raftify.wire.framing import check_fields, check_nested_sizes, pack_batch, unpack_batch
+from raftify.raft.wire import raft_service_pb2 as pb
+from raftify.raft.wire.framing import check_fields, check_nested_sizes, pack_batch, unpack_batch
 from tests.soak.checksum import with_checksum
 from tests.soak.fuzz_data import field, fuzzed_message
 

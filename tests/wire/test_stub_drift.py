@@ -10,7 +10,7 @@ import pytest
 from google.protobuf import descriptor_pb2
 from google.protobuf.descriptor import FileDescriptor
 
-from raftify.wire import eraftpb_pb2, raft_service_pb2, raft_service_pb2_grpc
+from raftify.raft.wire import eraftpb_pb2, raft_service_pb2, raft_service_pb2_grpc
 
 protoc = pytest.importorskip("grpc_tools.protoc")
 

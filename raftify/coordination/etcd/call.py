@@ -9,15 +9,15 @@ from hashlib import sha256
 from typing import Any, Final
 
 from raftify import errors
-from raftify.coordination import operations
+from raftify.coordination.etcd import etcd_pb2 as pb
 from raftify.coordination.etcd.batching import WriteBatcher
-from raftify.coordination.store import KeyValueStore
-from raftify.coordination.watches import WatchHub
+from raftify.coordination.store import operations
+from raftify.coordination.store.key_values import KeyValueStore
+from raftify.coordination.store.watches import WatchHub
 from raftify.model.local import LocalCaller
-from raftify.transport.services import CallContext, StatusCode, StatusError
-from raftify.wire import etcd_pb2 as pb
-from raftify.wire.codec import decode_with
-from raftify.wire.framing import check_all_fields
+from raftify.raft.transport.incoming.services import CallContext, StatusCode, StatusError
+from raftify.raft.wire.codec import decode_with
+from raftify.raft.wire.framing import check_all_fields
 
 #: The release of etcd that clients are told. They select features by it.
 VERSION: Final = "3.5.0"

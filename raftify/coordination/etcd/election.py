@@ -9,9 +9,11 @@ import asyncio
 from contextlib import suppress
 from typing import Final
 
+from raftify.coordination.etcd import etcd_pb2 as pb
 from raftify.coordination.etcd.call import EtcdCall
 from raftify.coordination.etcd.kv import key_value
-from raftify.coordination.operations import (
+from raftify.coordination.store.key_values import KeyValueStore
+from raftify.coordination.store.operations import (
     Compare,
     DeleteRange,
     OpResult,
@@ -22,11 +24,9 @@ from raftify.coordination.operations import (
     Txn,
     TxnOp,
 )
-from raftify.coordination.store import KeyValueStore
-from raftify.coordination.watches import WatchHub
+from raftify.coordination.store.watches import WatchHub
 from raftify.errors import RaftifyError
-from raftify.transport.services import StatusCode, StatusError
-from raftify.wire import etcd_pb2 as pb
+from raftify.raft.transport.incoming.services import StatusCode, StatusError
 
 #: Seconds of the lease for a request without one, as in etcd.
 _DEFAULT_TTL: Final = 60.0

@@ -13,16 +13,16 @@ from aiohttp import web
 from aiohttp.http import HttpProcessingError
 
 from raftify.coordination.etcd.call import GATEWAY, MAX_FIELDS, VERSION, EtcdMember
+from raftify.coordination.etcd.json_mapping import from_json, to_json
 from raftify.coordination.etcd.methods import METHODS, UNSUPPORTED
-from raftify.coordination.operations import MAX_REQUEST_BYTES
+from raftify.coordination.store.operations import MAX_REQUEST_BYTES
 from raftify.errors import MalformedMessage, PermissionDenied, RaftifyError
-from raftify.peers import Address
-from raftify.transport.admission import read_single
-from raftify.transport.channel import max_connections
-from raftify.transport.http_listener import listen, server_options
-from raftify.transport.rpc_errors import status_of
-from raftify.transport.services import StatusCode, StatusError
-from raftify.wire.json_mapping import from_json, to_json
+from raftify.raft.peers import Address
+from raftify.raft.transport.connection.channel import max_connections
+from raftify.raft.transport.connection.rpc_errors import status_of
+from raftify.raft.transport.http_listener import listen, server_options
+from raftify.raft.transport.incoming.admission import read_single
+from raftify.raft.transport.incoming.services import StatusCode, StatusError
 
 _METHODS: Final = {f"/v3/{method.url}": method for method in METHODS} | {
     f"/v3/kv/{method.url}": method for method in METHODS if method.url.startswith("lease/")

@@ -9,8 +9,10 @@ from collections.abc import Sequence
 from contextlib import suppress
 from typing import Any, Final
 
+from raftify.coordination.etcd import etcd_pb2 as pb
 from raftify.coordination.etcd.call import EtcdCall
-from raftify.coordination.operations import (
+from raftify.coordination.store.key_values import KeyValueStore
+from raftify.coordination.store.operations import (
     Compare,
     DeleteRange,
     InvalidRequest,
@@ -22,8 +24,6 @@ from raftify.coordination.operations import (
     Txn,
     TxnOp,
 )
-from raftify.coordination.store import KeyValueStore
-from raftify.wire import etcd_pb2 as pb
 
 # In the order of the enums.
 _SORT_TARGETS: Final = ("key", "version", "create_revision", "mod_revision", "value")

@@ -11,14 +11,19 @@ from typing import Any, Final
 
 from raftify.coordination.etcd.call import EtcdCall, EtcdMember, etcd_error
 from raftify.coordination.etcd.methods import METHODS, UNSUPPORTED, EtcdMethod
-from raftify.coordination.store import KeyValueStore
-from raftify.coordination.watches import WatchHub
+from raftify.coordination.store.key_values import KeyValueStore
+from raftify.coordination.store.watches import WatchHub
 from raftify.errors import DeadlineExceeded, NoLeader, RaftifyError
-from raftify.extras import require_extra
+from raftify.errors.extras import require_extra
 from raftify.model.local import LocalCaller
-from raftify.peers import Address
-from raftify.transport.rpc_errors import settle
-from raftify.transport.services import CallContext, ServiceMethod, StatusCode, StatusError
+from raftify.raft.peers import Address
+from raftify.raft.transport.connection.rpc_errors import settle
+from raftify.raft.transport.incoming.services import (
+    CallContext,
+    ServiceMethod,
+    StatusCode,
+    StatusError,
+)
 
 #: Seconds between two checks for a leader, and between two attempts to publish the gateway.
 _INTERVAL: Final = 1.0

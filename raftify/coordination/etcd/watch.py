@@ -8,13 +8,13 @@ from contextlib import suppress
 from dataclasses import dataclass
 from typing import Any, Final
 
+from raftify.coordination.etcd import etcd_pb2 as pb
 from raftify.coordination.etcd.call import EtcdCall
 from raftify.coordination.etcd.kv import key_value
-from raftify.coordination.operations import ALL, KeyEvent, RevisionCompacted
-from raftify.coordination.store import KeyValueStore
-from raftify.coordination.watches import LocalWatch
+from raftify.coordination.store.key_values import KeyValueStore
+from raftify.coordination.store.operations import ALL, KeyEvent, RevisionCompacted
+from raftify.coordination.store.watches import LocalWatch
 from raftify.errors import NoLeader, Overloaded, ProposalDropped, RaftifyError
-from raftify.wire import etcd_pb2 as pb
 
 #: For these limits, a watch counts once more for each KiB of its request. Such large watches can
 #: fill only half of a node, so that a few requests cannot exclude the other clients.

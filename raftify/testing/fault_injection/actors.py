@@ -7,7 +7,6 @@ from collections.abc import Awaitable, Callable, Hashable
 from random import Random
 from typing import Any
 
-from raftify.client.client import RaftServiceClient
 from raftify.errors import (
     InvariantViolation,
     NodeRemoved,
@@ -16,7 +15,8 @@ from raftify.errors import (
     StorageError,
     StoreIdMismatch,
 )
-from raftify.raft import Raft
+from raftify.raft.api.raft import Raft
+from raftify.raft.client.client import RaftServiceClient
 from raftify.testing.fault_injection.context import (
     Actor,
     MachineState,

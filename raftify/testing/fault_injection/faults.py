@@ -10,7 +10,7 @@ from dataclasses import replace
 from random import Random
 
 from raftify.testing.fault_injection.context import NotPossible, RunContext, sleep_until_end
-from raftify.testing.simulation.network import LinkConditions
+from raftify.testing.simulation.network.network import LinkConditions
 from raftify.testing.simulation.node import CRASH, SimulatedNode
 
 #: Maximum number of seconds that a packet takes on a slow link.

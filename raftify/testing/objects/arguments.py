@@ -15,8 +15,8 @@ from uuid import UUID
 from msgspec import inspect as types
 
 from raftify.errors import ConfigError
-from raftify.model.definition import Definition
-from raftify.model.methods import Method
+from raftify.model.schema.definition import Definition
+from raftify.model.schema.methods import Method
 from raftify.testing.objects.sequential import MethodCall
 
 try:

@@ -13,8 +13,8 @@ from typing import Any, Final
 
 from raftify import errors
 from raftify.model.caller import StateCaller
-from raftify.model.debug import EntryClocks, decoded, differences, effects
-from raftify.model.results import NOT_STARTED, describe_error
+from raftify.model.debugging.second_process import EntryClocks, decoded, differences, effects
+from raftify.model.schema.results import NOT_STARTED, describe_error
 from raftify.testing.fault_injection import Actor, KeyValueWorkload, RunContext, RunReport
 from raftify.testing.fault_injection.actors import Supervisor
 from raftify.testing.fault_injection.context import draw_run_config

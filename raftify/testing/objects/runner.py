@@ -13,7 +13,7 @@ from random import Random
 from typing import Final, TypeVar
 
 from raftify.errors import ConfigError
-from raftify.model.debug import EntryClocks, SecondProcess
+from raftify.model.debugging.second_process import EntryClocks, SecondProcess
 from raftify.model.state import S, definition_of
 from raftify.testing.fault_injection import RunReport
 from raftify.testing.history.diagram import save_html

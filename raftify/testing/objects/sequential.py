@@ -12,7 +12,7 @@ from typing import Any, NamedTuple
 from msgspec import msgpack
 
 from raftify.errors import CommandFailed, QueryFailed, ReplicaFailure
-from raftify.model.debug import (
+from raftify.model.debugging.second_process import (
     DETERMINISM_ADVICE,
     EntryClocks,
     ReplicaInput,
@@ -23,12 +23,12 @@ from raftify.model.debug import (
     field_digests,
     result_digest,
 )
-from raftify.model.hints import hint_violations
-from raftify.model.methods import Method
-from raftify.model.replica import Replica
-from raftify.model.results import describe_error
+from raftify.model.debugging.state_diff import changed_values, short_repr
+from raftify.model.replica.replica import Replica
+from raftify.model.schema.hints import hint_violations
+from raftify.model.schema.methods import Method
+from raftify.model.schema.results import describe_error
 from raftify.model.state import State
-from raftify.model.state_diff import changed_values, short_repr
 
 
 class Finding(Exception):

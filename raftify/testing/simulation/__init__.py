@@ -7,7 +7,7 @@ from raftify.testing.simulation.cluster import (
     virtual_time,
 )
 from raftify.testing.simulation.loop import Deadlock, SimulatedLoop
-from raftify.testing.simulation.network import LinkConditions, SimulatedNetwork
+from raftify.testing.simulation.network.network import LinkConditions, SimulatedNetwork
 from raftify.testing.simulation.node import SimulatedNode
 from raftify.testing.simulation.observer import (
     DurableView,

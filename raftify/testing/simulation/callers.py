@@ -7,7 +7,7 @@ from typing import TypeVar
 
 from raftify.model.caller import StateCaller
 from raftify.model.local import LocalCaller
-from raftify.model.replica import Replica
+from raftify.model.replica.replica import Replica
 from raftify.model.state import S
 from raftify.testing.simulation.cluster import SimulatedCluster
 from raftify.testing.simulation.node import SimulatedNode

@@ -15,9 +15,9 @@ from raftify.core.raw_node import RawNode
 from raftify.core.ready import Ready
 from raftify.core.types import Entry, Message, MessageType, RaftState, Snapshot
 from raftify.errors import NodeStopped
-from raftify.node.log_writer import WriteBehindLog
-from raftify.node.node import RaftNode
-from raftify.state_machine import Machine_co
+from raftify.raft.node.loop.log_writer import WriteBehindLog
+from raftify.raft.node.node import RaftNode
+from raftify.raft.state_machine import Machine_co
 from raftify.testing.simulation.loop import SimulatedLoop
 from raftify.testing.simulation.observer import InvariantFailure
 from raftify.testing.simulation.process import Process

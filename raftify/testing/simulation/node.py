@@ -12,18 +12,18 @@ from functools import partial
 from random import Random
 from typing import Any, Final, Generic, TypeVar, cast
 
-from raftify.config import Config
+from raftify.concurrency.tasks import Executors
 from raftify.core.raft_core import RaftCore
 from raftify.core.types import INVALID_ID, Entry, Message, Snapshot
 from raftify.errors import NodeStopped, OutcomeUnknown, RaftifyError
-from raftify.node.bootstrap import open_or_initialize_storage, open_store_of_any_node
-from raftify.node.discovery import ClusterSettings
-from raftify.node.node import RaftNode
-from raftify.node.tasks import Executors
-from raftify.peers import Address, ReservedId
-from raftify.raft import Raft
-from raftify.state_machine import Machine_co
-from raftify.testing.simulation.disk import DiskContent, SimulatedDisk
+from raftify.raft.api.raft import Raft
+from raftify.raft.config import Config
+from raftify.raft.node.node import RaftNode
+from raftify.raft.node.start.discovery import ClusterSettings
+from raftify.raft.node.start.open_store import open_or_initialize_storage, open_store_of_any_node
+from raftify.raft.peers import Address, ReservedId
+from raftify.raft.state_machine import Machine_co
+from raftify.testing.simulation.disk.disk import DiskContent, SimulatedDisk
 from raftify.testing.simulation.instrumentation import (
     InstrumentedNode,
     Latency,
@@ -31,7 +31,8 @@ from raftify.testing.simulation.instrumentation import (
     random_latency,
     random_read_count,
 )
-from raftify.testing.simulation.network import Host, SimulatedNetwork
+from raftify.testing.simulation.network.network import Host, SimulatedNetwork
+from raftify.testing.simulation.network.transport import SimulatedTransport
 from raftify.testing.simulation.observer import DurableView, ObserverDispatch
 from raftify.testing.simulation.process import IN_CALL, Process
 from raftify.testing.simulation.trace import (
@@ -41,13 +42,12 @@ from raftify.testing.simulation.trace import (
     describe_result,
     fingerprint,
 )
-from raftify.testing.simulation.transport import SimulatedTransport
 
 T = TypeVar("T")
 
 #: Values of `SimulatedNode.last_end` and of `how` in `Observer.on_end`.
 CRASH, STOP = "crash", "stop"
-#: Positions in `SimulatedNode._workers`, in the order of `raftify.node.tasks.Executors`.
+#: Positions in `SimulatedNode._workers`, in the order of `raftify.concurrency.tasks.Executors`.
 _STORAGE: Final = 0
 _STATE_MACHINE: Final = 1
 _SNAPSHOT_WRITER: Final = 2

@@ -13,7 +13,7 @@ from typing import Any, Self
 import grpc
 import pytest
 
-from raftify.wire import etcd_pb2 as pb
+from raftify.coordination.etcd import etcd_pb2 as pb
 
 WAIT = 15.0
 

@@ -15,8 +15,8 @@ import grpc
 import pytest
 from grpc import StatusCode as Code
 
-from raftify.coordination.operations import prefix_end
-from raftify.wire import etcd_pb2 as pb
+from raftify.coordination.etcd import etcd_pb2 as pb
+from raftify.coordination.store.operations import prefix_end
 from tests.coordination.etcd.blocking_client import (
     WAIT,
     Etcd,

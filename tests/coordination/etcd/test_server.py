@@ -20,16 +20,16 @@ import pytest
 from grpc import StatusCode as Code
 
 from raftify import Config, Node, TlsConfig
+from raftify.coordination.etcd import etcd_pb2 as pb
 from raftify.coordination.etcd import kv, watch
 from raftify.coordination.etcd.methods import METHODS
 from raftify.coordination.etcd.server import serve_etcd
 from raftify.coordination.member import run_member
-from raftify.coordination.operations import DeleteRange, LeaseInfo, Put
-from raftify.coordination.store import KeyValueStore as Store
+from raftify.coordination.store.key_values import KeyValueStore as Store
+from raftify.coordination.store.operations import DeleteRange, LeaseInfo, Put
 from raftify.errors import AddressInUse
-from raftify.transport.authority import Authority
-from raftify.transport.tls import channel_credentials
-from raftify.wire import etcd_pb2 as pb
+from raftify.raft.transport.connection.authority import Authority
+from raftify.raft.transport.connection.tls import channel_credentials
 from tests.coordination.etcd.blocking_client import fails, op_get, op_put, stub
 from tests.integration.test_monitoring import CHUNKED, read_until_closed
 from tests.model.quick_start import quick_start  # noqa: F401 - a fixture

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from raftify.storage import StableStorage
+from raftify.raft.storage import StableStorage
 from raftify.testing import CrashSafeStorageSuite, DurableStorageSuite
 from tests.testkit.broken import lives, logs, snapshots
 from tests.testkit.broken.correct import ReopenableStorage

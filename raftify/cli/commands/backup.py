@@ -1,0 +1,362 @@
+"""The commands `raftify-cli backup`, `verify` and `restore`."""
+
+from __future__ import annotations
+
+import argparse
+import asyncio
+import os
+import re
+import signal
+import sys
+import tempfile
+import time
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
+from datetime import UTC, datetime
+from pathlib import Path
+from typing import BinaryIO, Final
+
+from raftify.cli.format import Decoders
+from raftify.cli.options import (
+    Commands,
+    add_address,
+    add_command,
+    client_config,
+    log_index,
+    positive_seconds,
+)
+from raftify.cli.output import discard_output, format_bytes, print_result, print_warning
+from raftify.cli.progress import ProgressReport
+from raftify.errors import (
+    CallNotImplemented,
+    Compacted,
+    ConfigError,
+    RaftifyError,
+    Rejected,
+    SnapshotOutOfDate,
+    StorageCorrupted,
+    Unavailable,
+)
+from raftify.raft.api.arguments import reachable_address
+from raftify.raft.node.start.restore import restore_backup
+from raftify.raft.peers import Address
+from raftify.raft.storage.backend import from_os_error, make_directories, sync_directory
+from raftify.raft.storage.history.backup_file import (
+    BackupHeader,
+    VerifiedBackup,
+    find_complete_header,
+    find_header,
+    read_backup,
+)
+from raftify.raft.transport.interface import NodeApi
+from raftify.raft.transport.outgoing.remote_node import GrpcRemoteNode
+
+#: Attempts for each member, if its log is replaced during the backup.
+_ATTEMPTS: Final = 3
+#: Maximum seconds until a schedule repeats a failed backup.
+_RETRY_SECONDS: Final = 60.0
+#: Bytes between two syncs. A single large one could delay the log of a node on the same disk.
+_SYNC_BYTES: Final = 8 << 20
+_PARTIAL_PREFIX: Final = ".raftify-partial-"
+#: Seconds without a write after which a partial file is regarded as that of a killed process.
+_PARTIAL_SECONDS: Final = 3600.0
+#: Follows the cluster in the names of the files in a directory.
+_NAME_FORMAT: Final = "%Y%m%dT%H%M%S.%fZ.backup"
+_NAME_PATTERN: Final = r"\d{8}T\d{6}\.\d{6}Z\.backup"
+
+
+def add_backup(commands: Commands) -> None:
+    backup = add_command(
+        commands,
+        "backup",
+        "save the data of a running cluster to a file",
+        _backup,
+        details="The file contains all writes that were acknowledged before. The first member in "
+        "ADDR that works sends it. --timeout applies to each part of the transfer.",
+    )
+    add_address(backup, timeout=10)
+    add = backup.add_argument
+    add("path", type=Path, metavar="FILE", help="with --every or --keep: a directory")
+    add("--every", type=positive_seconds, metavar="SECONDS", help="repeat until it is stopped")
+    add("--keep", type=log_index, metavar="N", help="keep only the newest N backups of the cluster")
+    add("--stale", action="store_true", help="for a member without a majority; may lack writes")
+
+    verify = add_command(commands, "verify", "check a backup file", _verify)
+    verify.epilog = "exit codes:\n  0  the file is valid\n  1  it is damaged\n  2  it is unreadable"
+    verify.add_argument("path", type=Path, metavar="FILE", help="a file that `backup` has written")
+
+    restore = add_command(
+        commands,
+        "restore",
+        "create a new cluster from a backup file",
+        _restore,
+        details="Stop all old members first. Run the command on one machine only, and start its "
+        "node as usual. The other machines join with empty directories.",
+    )
+    restore.epilog = "exit codes:\n  0  success\n  2  an argument, FILE or DIR cannot be used"
+    add = restore.add_argument
+    add("path", type=Path, metavar="FILE", help="a file that `backup` has written")
+    add("--data-dir", type=Path, required=True, metavar="DIR", help="missing or empty")
+    add("--address", required=True, metavar="HOST:PORT", help="of the node that will use DIR")
+    add("--backend", choices=("lmdb", "rocksdb"), default="lmdb", help="default: lmdb")
+    add(
+        "--earlier-restores",
+        type=log_index,
+        default=0,
+        metavar="N",
+        help="how often the cluster was restored or recovered since this backup was made, so that "
+        "fencing tokens are not used twice (default: 0)",
+    )
+
+
+def _backup(arguments: argparse.Namespace, _decoders: Decoders) -> None:
+    if arguments.keep == 0:
+        raise ConfigError("--keep must be at least 1")
+    if arguments.stale and arguments.keep:
+        raise ConfigError("--stale cannot be used with --keep: it could delete newer data")
+    for address in arguments.addresses:
+        Address.parse(address)
+    try:
+        asyncio.run(_run_backups(arguments))
+    except asyncio.CancelledError:
+        if not arguments.every:
+            raise Rejected("the backup was stopped before it was complete") from None
+    except BrokenPipeError:
+        if not arguments.every:
+            raise
+        discard_output()
+        raise Rejected("the schedule has ended, because its output was closed") from None
+
+
+async def _run_backups(arguments: argparse.Namespace) -> None:
+    loop, task = asyncio.get_running_loop(), asyncio.current_task()
+    assert task is not None
+    with suppress(RuntimeError):  # Windows, or another thread
+        loop.add_signal_handler(signal.SIGTERM, task.cancel)
+    if arguments.every or arguments.keep:
+        _check_directory(arguments.path)
+    else:
+        _check_file(arguments.path, stale=arguments.stale)
+    if not arguments.every:
+        await _save(arguments)
+        return
+    is_first = True
+    while True:
+        due = loop.time() + arguments.every
+        try:
+            await _save(arguments)
+        except RaftifyError as error:
+            # A later ConfigError can be temporary, for example while certificates are replaced.
+            if is_first and isinstance(error, ConfigError):
+                raise
+            print_warning(f"the backup failed, and will be repeated: {error}")
+            due = min(due, loop.time() + _RETRY_SECONDS)
+        is_first = False
+        await asyncio.sleep(due - loop.time())
+
+
+def _check_directory(path: Path) -> None:
+    if path.exists() and not path.is_dir():
+        raise ConfigError(f"{path} is a file, but --every and --keep need a directory")
+    make_directories(path)
+    with _partial_file(path):
+        pass  # a schedule must not start without the permission to write
+
+
+def _check_file(path: Path, *, stale: bool) -> None:
+    if path.is_dir():
+        raise ConfigError(f"{path} is a directory: add a file name, or use --keep N")
+    if not path.exists() or (path.is_file() and not path.lstat().st_size):
+        return
+    if not find_header(path):
+        raise ConfigError(f"{path} exists and is not a backup: use another name")
+    if stale:
+        raise ConfigError(f"{path} can be newer than a backup with --stale: use another name")
+
+
+def _check_replaces(new: BackupHeader, path: Path) -> None:
+    """A cluster that was created empty by mistake must not replace the backup of the real one."""
+    if (old := find_header(path)) is None:
+        return
+    cluster = new.snapshot.membership
+    if old.snapshot.membership.cluster_uid not in (cluster.cluster_uid, *cluster.predecessor_uids):
+        raise ConfigError(f"{path} is a backup of another cluster: move it, or use another name")
+
+
+@contextmanager
+def _partial_file(directory: Path) -> Iterator[tuple[Path, BinaryIO]]:
+    """Create a file with mode 0600. It is deleted after the block, unless it was renamed."""
+    try:
+        for old in directory.glob(_PARTIAL_PREFIX + "*"):
+            with suppress(OSError):
+                if time.time() - old.stat().st_mtime > _PARTIAL_SECONDS:
+                    old.unlink()
+        descriptor, name = tempfile.mkstemp(prefix=_PARTIAL_PREFIX, dir=directory)
+        try:
+            with os.fdopen(descriptor, "wb") as file:
+                yield Path(name), file
+        finally:
+            Path(name).unlink(missing_ok=True)
+    except OSError as error:
+        raise from_os_error(error, directory, "write a backup to") from error
+
+
+async def _save(arguments: argparse.Namespace) -> None:
+    """Make one backup. No other backup is changed before this one is synced and verified."""
+    is_series = arguments.every or arguments.keep
+    path: Path = arguments.path
+    directory = path if is_series else path.parent
+    with ProgressReport() as progress, _partial_file(directory) as (partial, file):
+        await _download_from_any(arguments, file, progress)
+        progress.step("syncing")
+        file.flush()
+        os.fsync(file.fileno())
+        file.close()
+        backup = read_backup(partial, progress.step("verifying"))
+        uid = re.sub(r"\W", "_", backup.header.snapshot.membership.cluster_uid[:12])
+        prefix = f"raftify-{uid}-"
+        if is_series:
+            path /= prefix + datetime.now(UTC).strftime(_NAME_FORMAT)
+        _check_replaces(backup.header, path)
+        partial.replace(path)
+        sync_directory(directory)
+    if arguments.keep:
+        _delete_old(path, prefix, arguments.keep)
+    _print_backup(f"Saved {path}", path, backup, raw=arguments.raw)
+    sys.stdout.flush()
+
+
+def _delete_old(saved: Path, prefix: str, keep: int) -> None:
+    """Delete older backups of the same cluster. The index decides, because clocks can be wrong.
+
+    All processes use the same order, so two schedules never delete the newest backup.
+    """
+    backups = []
+    for path in saved.parent.glob(prefix + "*"):
+        if re.fullmatch(prefix + _NAME_PATTERN, path.name):
+            with _skip_on_error(path):
+                modified = path.stat().st_mtime_ns
+                if header := find_complete_header(path):
+                    backups.append((header.last_index, modified, path))
+                else:
+                    print_warning(f"--keep ignores {path}: it is not a complete backup")
+    for *_, path in sorted(backups, reverse=True)[keep:]:
+        if path != saved:
+            with _skip_on_error(path):
+                path.unlink()
+
+
+@contextmanager
+def _skip_on_error(path: Path) -> Iterator[None]:
+    """An old file must not fail the backup: a schedule would repeat it until the disk is full."""
+    try:
+        with suppress(FileNotFoundError):  # another schedule has deleted it
+            yield
+    except OSError as error:
+        print_warning(f"--keep ignores {path}: {error.strerror}")
+
+
+async def _download_from_any(
+    arguments: argparse.Namespace, file: BinaryIO, progress: ProgressReport
+) -> None:
+    config, errors = client_config(arguments), []
+    for address in arguments.addresses:
+        node = GrpcRemoteNode(address, config, cluster_id=arguments.cluster_id)
+        progress.step(f"waiting for {address}")
+        try:
+            for _ in range(_ATTEMPTS):
+                with suppress(Compacted, SnapshotOutOfDate, Unavailable):
+                    await _download(node, arguments, file, progress)
+                    return
+            errors.append(f"{address} compacts its log too fast: raise Config.snapshot_keep_bytes")
+        except CallNotImplemented:
+            errors.append(f"{address} has no backups: upgrade it to raftify 0.2.0 or later")
+        except ConfigError:
+            raise
+        except RaftifyError as error:
+            errors.append(str(error) if address in str(error) else f"{address}: {error}")
+        finally:
+            await node.close()
+    raise Rejected("; ".join(errors))
+
+
+async def _download(
+    node: NodeApi, arguments: argparse.Namespace, file: BinaryIO, progress: ProgressReport
+) -> None:
+    file.seek(0)
+    file.truncate()
+    chunk = await node.backup("", timeout=arguments.timeout, stale=arguments.stale)
+    update = progress.step("receiving")
+    while True:
+        file.write(chunk.data)
+        if file.tell() % _SYNC_BYTES < len(chunk.data):
+            os.fsync(file.fileno())
+        update(file.tell(), chunk.total_bytes)
+        if 0 < chunk.total_bytes <= file.tell():
+            return
+        chunk = await node.backup(chunk.backup_id, timeout=arguments.timeout)
+
+
+def _verify(arguments: argparse.Namespace, _decoders: Decoders) -> None:
+    try:
+        with ProgressReport() as progress:
+            backup = read_backup(arguments.path, progress.step("verifying"))
+    except StorageCorrupted as error:
+        raise Rejected(str(error)) from error  # for the exit code
+    _print_backup(f"{arguments.path} is valid", arguments.path, backup, raw=arguments.raw)
+
+
+def _restore(arguments: argparse.Namespace, _decoders: Decoders) -> None:
+    path, address = arguments.path, reachable_address("--address", arguments.address)
+    with ProgressReport() as progress:
+        backup = read_backup(path, progress.step("verifying"))
+        membership = restore_backup(
+            path,
+            backup,
+            arguments.data_dir,
+            address,
+            backend=arguments.backend,
+            earlier_restores=arguments.earlier_restores,
+            on_progress=progress.step("restoring"),
+        )
+    (node_id,) = membership.peers
+    if not arguments.raw:
+        _print_backup(f"Restored {path}", path, backup, raw=False)
+    values: dict[str, object] = {
+        "node_id": node_id,
+        "address": address,
+        "cluster_id": backup.header.cluster_id,
+        "cluster_uid": membership.cluster_uid,
+        "predecessor_uids": membership.predecessor_uids,
+        "index": backup.header.last_index,
+    }
+    text = (
+        f"Node {node_id} is the only member of the new cluster {membership.cluster_uid}. Start it "
+        f"at {address}. Then start the other machines with empty directories."
+    )
+    print_result(values, text, raw=arguments.raw)
+
+
+def _print_backup(result: str, path: Path, backup: VerifiedBackup, *, raw: bool) -> None:
+    header = backup.header
+    created = datetime.fromtimestamp(header.time, UTC)
+    uid = header.snapshot.membership.cluster_uid
+    values: dict[str, object] = {
+        "path": str(path),
+        "size_bytes": backup.size_bytes,
+        "checksum": backup.checksum,
+        "created": created.isoformat(),
+        "cluster_id": header.cluster_id,
+        "cluster_uid": uid,
+        "node_id": header.node_id,
+        "term": header.term,
+        "index": header.last_index,
+        "stale": header.is_stale,
+    }
+    text = (
+        f"{result}: {format_bytes(backup.size_bytes)}, cluster {header.cluster_id!r} ({uid[:12]}) "
+        f"up to index {header.last_index}, from node {header.node_id} at {created:%F %T} UTC."
+    )
+    if header.is_stale:
+        text += " It was made with --stale, so acknowledged writes may be missing."
+    print_result(values, text, raw=raw)

@@ -1,0 +1,407 @@
+"""The commands that change a cluster: `raftify-cli member`, `init`, `transfer` and `snapshot`."""
+
+from __future__ import annotations
+
+import argparse
+import asyncio
+from collections.abc import Awaitable, Callable, Collection
+from dataclasses import replace
+from typing import Final
+
+from raftify.cli.format import Decoders
+from raftify.cli.options import (
+    Commands,
+    add_address,
+    add_command,
+    add_group,
+    client_config,
+    node_id,
+    open_client,
+    open_poller,
+)
+from raftify.cli.output import (
+    make_console,
+    membership_table,
+    print_json,
+    print_result,
+    print_warning,
+)
+from raftify.errors import ConfChangeRejected, RaftifyError
+from raftify.raft.client import RaftServiceClient
+from raftify.raft.node.status.report import describe_membership
+from raftify.raft.peers import ClusterView, InitialRole, Membership, Peer, Peers
+
+#: Default time limit of changes in seconds. It includes elections and the catch-up of a learner.
+_CHANGE_TIMEOUT: Final = 30.0
+#: Seconds that `member list` waits for the problems of each member.
+_PROBE_TIMEOUT: Final = 2.0
+#: Default time limit of `snapshot` in seconds. After it, the node still completes the snapshot.
+_SNAPSHOT_TIMEOUT: Final = 600.0
+
+MemberCommand = Callable[[RaftServiceClient, argparse.Namespace], Awaitable[Membership]]
+
+
+# -- member ------------------------------------------------------------------------------------
+
+
+def add_member(commands: Commands) -> None:
+    members = add_group(commands, "member", "show or change the members of a cluster")
+    listing = add_command(
+        members,
+        "list",
+        "show the members, their addresses and the leader",
+        _list,
+        details="Without a leader, any node responds, and its list may be out of date. The command "
+        "fails if a member reports a problem, such as unreachable members.",
+    )
+    add_address(listing, timeout=_CHANGE_TIMEOUT)
+    _add_new_member_commands(members)
+    promote = _add_change(members, "promote", "promote learners to voters", _promote)
+    _add_ids(promote)
+    _add_force(promote)
+    demote = _add_change(members, "demote", "demote voters to learners", _demote)
+    _add_ids(demote)
+    _add_force(demote)
+    _add_removal_commands(members)
+    change = _add_change(
+        members,
+        "change",
+        "replace the set of voters",
+        _change,
+        details="The given nodes become the only voters. All other voters are removed.",
+    )
+    change.add_argument(
+        "members",
+        type=member_or_id,
+        nargs="+",
+        metavar="ID[=HOST:PORT]",
+        help="id of a voter, with its address if it is not a member yet",
+    )
+    change.add_argument(
+        "--retain", action="store_true", help="demote the other voters to learners instead"
+    )
+    _add_force(change)
+    update = _add_change(members, "update", "change the addresses of members", _update)
+    _add_addresses(update)
+    _add_change(
+        members,
+        "leave-joint",
+        "leave a joint configuration that was entered with an explicit transition",
+        _leave_joint,
+    )
+    _add_change(
+        members,
+        "raise-feature-level",
+        "use the features of a new release of raftify, after all members were upgraded",
+        _raise_feature_level,
+        details="After this command, no member can return to the previous release.",
+    )
+
+
+def _add_removal_commands(members: Commands) -> None:
+    remove = _add_change(
+        members, "remove", "remove members; their ids cannot be used again", _remove
+    )
+    remove.add_argument(
+        "ids", type=id_or_name, nargs="+", metavar="ID", help="id or machine name of a member"
+    )
+    _add_force(remove)
+    remove.add_argument(
+        "--block", action="store_true", help="also block their machines, so that they cannot return"
+    )
+    for name, purpose in (
+        ("block", "forbid machines to join, and reject their certificates"),
+        ("unblock", "allow blocked machines to join again"),
+    ):
+        command = _add_change(members, name, purpose, _block)
+        command.add_argument(
+            "names", nargs="+", metavar="NAME", help="name of a machine, not its id"
+        )
+        command.set_defaults(unblock=name == "unblock")
+
+
+def _add_new_member_commands(members: Commands) -> None:
+    add = _add_change(
+        members,
+        "add",
+        "add voters",
+        _add_voters,
+        details="New voters count for the quorum immediately, before they have received the log. "
+        "It is safer to use `add-learner` and then `promote`.",
+    )
+    _add_addresses(add)
+    learner = _add_change(
+        members,
+        "add-learner",
+        "add a learner, which receives the log but does not vote",
+        _add_learner,
+        details="Start the node first. The command waits until it has caught up.",
+    )
+    learner.add_argument(
+        "member", type=member, metavar="ID=HOST:PORT", help="id and address of the node"
+    )
+    learner.add_argument(
+        "--metadata", default="", metavar="TEXT", help="any text to store with the member"
+    )
+    learner.add_argument(
+        "--no-wait", action="store_true", help="do not wait until the learner has caught up"
+    )
+
+
+def _add_change(
+    members: Commands, name: str, purpose: str, change: MemberCommand, *, details: str = ""
+) -> argparse.ArgumentParser:
+    """Add a command that changes the membership and then prints it."""
+
+    async def run_change(arguments: argparse.Namespace) -> Membership:
+        async with open_client(arguments) as client:
+            return await change(client, arguments)
+
+    def run(arguments: argparse.Namespace, _decoders: Decoders) -> None:
+        _print_membership(asyncio.run(run_change(arguments)), raw=arguments.raw)
+
+    parser = add_command(members, name, purpose, run, details=details, changes=True)
+    add_address(parser, timeout=_CHANGE_TIMEOUT)
+    return parser
+
+
+def _add_ids(parser: argparse.ArgumentParser) -> None:
+    parser.add_argument("ids", type=node_id, nargs="+", metavar="ID", help="id of a member")
+
+
+def _add_addresses(parser: argparse.ArgumentParser) -> None:
+    parser.add_argument(
+        "members",
+        type=member,
+        nargs="+",
+        metavar="ID=HOST:PORT",
+        help="id and address of a node",
+    )
+
+
+def _add_force(parser: argparse.ArgumentParser) -> None:
+    parser.add_argument(
+        "--force",
+        action="store_true",
+        help="allow unsafe changes: promote learners that are far behind, and remove or demote "
+        "voters even if the remaining active ones cannot form a quorum",
+    )
+
+
+def member(text: str) -> Peer:
+    """Convert `ID=HOST:PORT`, for argparse. The address is checked later."""
+    name, separator, address = text.partition("=")
+    if not separator or not address:
+        raise argparse.ArgumentTypeError(f"{text!r} is not in the form ID=HOST:PORT")
+    return Peer(node_id(name), address)
+
+
+def member_or_id(text: str) -> Peer | int:
+    """Convert `ID=HOST:PORT` or `ID`, for argparse."""
+    return member(text) if "=" in text else node_id(text)
+
+
+def id_or_name(text: str) -> int | str:
+    """Convert a node id or the name of a machine, for argparse."""
+    return node_id(text) if not text or text.lstrip("-").isdecimal() else text
+
+
+def _list(arguments: argparse.Namespace, _decoders: Decoders) -> None:
+    async def ask() -> tuple[ClusterView, list[str]]:
+        async with open_client(arguments) as client:
+            view = await client.get_peers()
+            async with open_poller(arguments, client.addresses(), _PROBE_TIMEOUT) as poller:
+                await poller.status()
+        # Unlike `status`, this command ignores members that only this machine cannot reach.
+        reports = sorted(poller.observations.reports().items())
+        return view, [f"node {i}: {own.text}" for i, report in reports for own in report.problems]
+
+    view, problems = asyncio.run(ask())
+    _print_membership(view.membership, raw=arguments.raw, leader_id=view.leader_id)
+    for problem in problems:
+        print_warning(problem)
+    if problems or not view.leader_id:
+        raise RaftifyError("the cluster has problems, see the warnings")
+
+
+def _print_membership(membership: Membership, *, raw: bool, leader_id: int | None = None) -> None:
+    """Print the membership, and the leader if `leader_id` is given; 0: there is no leader."""
+    described = describe_membership(membership)
+    if raw:
+        print_json(described if leader_id is None else {**described, "leader_id": leader_id})
+        return
+    make_console().print(membership_table(described, leader_id))
+    if leader_id == 0:
+        print_warning("there is no leader; the list may be out of date")
+
+
+async def _add_voters(client: RaftServiceClient, arguments: argparse.Namespace) -> Membership:
+    return await client.change_config(add=arguments.members)
+
+
+async def _add_learner(client: RaftServiceClient, arguments: argparse.Namespace) -> Membership:
+    peer: Peer = arguments.member
+    return await client.add_learner(
+        peer.node_id,
+        peer.address,
+        metadata=arguments.metadata.encode(errors="surrogateescape"),
+        blocking=not arguments.no_wait,
+    )
+
+
+async def _promote(client: RaftServiceClient, arguments: argparse.Namespace) -> Membership:
+    await _check_members(client, arguments.ids)
+    return await client.change_config(add=arguments.ids, force=arguments.force)
+
+
+async def _demote(client: RaftServiceClient, arguments: argparse.Namespace) -> Membership:
+    await _check_members(client, arguments.ids)
+    return await client.change_config(add_learners=arguments.ids, force=arguments.force)
+
+
+async def _check_members(client: RaftServiceClient, ids: Collection[int]) -> None:
+    """Raise ConfChangeRejected unless all `ids` are members.
+
+    The leader would reject a non-member, too, but with a message about its missing address.
+    """
+    membership = (await client.get_peers()).membership
+    for wanted in ids:
+        if not membership.is_member(wanted):
+            raise ConfChangeRejected(
+                f"node {wanted} is not a member of the cluster: add it with `member add-learner`"
+            )
+
+
+def _ids_of(member: int | str, membership: Membership) -> list[int]:
+    if isinstance(member, int):
+        return [member]
+    if ids := [i for i, peer in membership.peers.items() if peer.name == member]:
+        return ids
+    raise ConfChangeRejected(f"no member has the name {member!r}: see `member list`")
+
+
+async def _remove(client: RaftServiceClient, arguments: argparse.Namespace) -> Membership:
+    membership = (await client.get_peers()).membership
+    ids = [i for member in arguments.ids for i in _ids_of(member, membership)]
+    for missing in (i for i in ids if not membership.is_member(i)):
+        if arguments.block:
+            raise ConfChangeRejected(
+                f"node {missing} is not a member, so the name of its machine is unknown: use "
+                "`member block NAME`"
+            )
+        print_warning(f"node {missing} is not a member")
+    if arguments.block:
+        has_tls = client_config(arguments).tls is not None
+        for unnamed in (i for i in ids if has_tls and not membership.peers[i].name):
+            raise ConfChangeRejected(
+                f"node {unnamed} has not reported the name in its certificate: use `member block "
+                "NAME`, and then `member remove` without --block"
+            )
+        names = {membership.peers[i].machine_name for i in ids}
+        membership = await client.block_machines(sorted(names))
+        # A machine has two ids while it replaces a lost disk.
+        ids = sorted({*ids, *(i for i, p in membership.peers.items() if p.machine_name in names)})
+    return await client.change_config(remove=ids, force=arguments.force)
+
+
+async def _block(client: RaftServiceClient, arguments: argparse.Namespace) -> Membership:
+    if arguments.unblock:
+        blocked = (await client.get_peers()).membership.blocked_names
+        for name in (name for name in arguments.names if name not in blocked):
+            print_warning(f"the machine {name!r} is not blocked")
+    membership = await client.block_machines(arguments.names, unblock=arguments.unblock)
+    for peer in membership.peers.values():
+        if peer.machine_name in membership.blocked_names:
+            print_warning(f"node {peer.node_id} keeps its rights until you remove it")
+    return membership
+
+
+async def _change(client: RaftServiceClient, arguments: argparse.Namespace) -> Membership:
+    return await client.change_membership(
+        arguments.members, retain=arguments.retain, force=arguments.force
+    )
+
+
+async def _update(client: RaftServiceClient, arguments: argparse.Namespace) -> Membership:
+    await client.set_peers(Peers(arguments.members))
+    return (await client.get_peers()).membership
+
+
+async def _leave_joint(client: RaftServiceClient, _arguments: argparse.Namespace) -> Membership:
+    return await client.leave_joint()
+
+
+async def _raise_feature_level(
+    client: RaftServiceClient, _arguments: argparse.Namespace
+) -> Membership:
+    return await client.raise_feature_level()
+
+
+# -- init, transfer, snapshot ------------------------------------------------------------------
+
+
+def add_cluster(commands: Commands) -> None:
+    init = add_command(
+        commands,
+        "init",
+        "create a cluster from running nodes that have an empty log",
+        _init,
+        details="ADDR is one of its voters. The nodes must have been started with a ReservedId.",
+        changes=True,
+    )
+    add_address(init, timeout=_CHANGE_TIMEOUT, single=True)
+    init.add_argument(
+        "members", type=member, nargs="+", metavar="ID=HOST:PORT", help="id and address of a voter"
+    )
+    init.add_argument(
+        "--learner",
+        type=member,
+        action="append",
+        default=[],
+        metavar="ID=HOST:PORT",
+        help="id and address of a learner; can be given several times",
+    )
+    transfer = add_command(
+        commands, "transfer", "transfer leadership to another voter", _transfer, changes=True
+    )
+    add_address(transfer, timeout=_CHANGE_TIMEOUT)
+    transfer.add_argument(
+        "to",
+        type=node_id,
+        nargs="?",
+        metavar="ID",
+        help="id of the new leader; default: the voter with the most up-to-date log",
+    )
+    snapshot = add_command(
+        commands, "snapshot", "take a snapshot on a node now", _snapshot, changes=True
+    )
+    add_address(snapshot, timeout=_SNAPSHOT_TIMEOUT, single=True)
+
+
+def _init(arguments: argparse.Namespace, _decoders: Decoders) -> None:
+    learners = [replace(peer, initial_role=InitialRole.LEARNER) for peer in arguments.learner]
+    peers = Peers([*arguments.members, *learners])
+
+    async def initialize() -> Membership:
+        async with open_client(arguments) as client:
+            return await client.initialize(peers)
+
+    _print_membership(asyncio.run(initialize()), raw=arguments.raw)
+
+
+def _transfer(arguments: argparse.Namespace, _decoders: Decoders) -> None:
+    async def transfer() -> int:
+        async with open_client(arguments) as client:
+            return await client.transfer_leader(arguments.to)
+
+    leader_id = asyncio.run(transfer())
+    print_result({"leader_id": leader_id}, f"node {leader_id} is the leader", raw=arguments.raw)
+
+
+def _snapshot(arguments: argparse.Namespace, _decoders: Decoders) -> None:
+    async def create_snapshot() -> int:
+        async with open_client(arguments) as client:
+            return await client.create_snapshot()
+
+    index = asyncio.run(create_snapshot())
+    print_result({"index": index}, f"the latest snapshot is at index {index}", raw=arguments.raw)

@@ -1,0 +1,38 @@
+"""`raftify-cli completion`: a static script, so that the Tab key does not start Python."""
+
+from __future__ import annotations
+
+import argparse
+
+from raftify.cli.format import Decoders
+from raftify.cli.options import Commands, add_command
+from raftify.cli.output import print_json
+from raftify.errors.extras import require_extra
+
+
+def add_completion(commands: Commands, program: argparse.ArgumentParser) -> None:
+    def run(arguments: argparse.Namespace, _decoders: Decoders) -> None:
+        require_extra("completion", "shtab", "shell completion")
+        import shtab  # noqa: PLC0415 - optional
+
+        _mark_paths(program, shtab.FILE)
+        script = shtab.complete(program, arguments.shell)
+        if arguments.raw:
+            print_json({"script": script})
+        else:
+            print(script)
+
+    details = f'For the current shell: eval "$({program.prog} completion bash)"'
+    command = add_command(
+        commands, "completion", "print a script for shell completion", run, details=details
+    )
+    command.add_argument("shell", choices=("bash", "zsh", "fish"), help="your shell")
+
+
+def _mark_paths(parser: argparse.ArgumentParser, mark: object) -> None:
+    for action in parser._actions:
+        if isinstance(action, argparse._SubParsersAction):
+            for command in action.choices.values():
+                _mark_paths(command, mark)
+        elif str(action.metavar).endswith(("FILE", "DIR", "PATH")):
+            vars(action)["complete"] = mark

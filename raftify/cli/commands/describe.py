@@ -1,0 +1,329 @@
+"""`raftify-cli describe`: the commands that inspect log directories and running nodes.
+
+They change nothing. `describe_directory` contains the part for log directories.
+"""
+
+from __future__ import annotations
+
+import argparse
+import asyncio
+from pathlib import Path
+from typing import Final
+
+from rich.console import Console
+
+from raftify.cli.commands.describe_directory import (
+    Selection,
+    describe_archive,
+    describe_logs,
+    describe_metadata,
+)
+from raftify.cli.format import Decoders, import_callable, preview
+from raftify.cli.options import (
+    Commands,
+    add_address,
+    add_command,
+    add_group,
+    add_path,
+    log_index,
+    open_client,
+)
+from raftify.cli.output import (
+    Json,
+    as_dict,
+    by_id,
+    format_range,
+    key_value_table,
+    make_console,
+    membership_table,
+    print_json,
+    rows_table,
+)
+from raftify.errors import RaftifyError
+from raftify.raft.client import RaftServiceClient
+from raftify.raft.node.status.report import FormatResult
+
+#: Maximum length of the state machine's description in a table, in characters.
+MAX_STATE_LENGTH: Final = 600
+#: Default time limit of requests to a node, in seconds.
+_TIMEOUT: Final = 5.0
+_NO_DECODERS: Final = Decoders()
+
+_PROGRESS_COLUMNS: Final = (
+    ("matched", "match"),
+    ("next_idx", "next"),
+    ("state", "state"),
+    ("recent_active", "active"),
+    ("paused", "paused"),
+    ("inflight", "in flight"),
+    ("pending_snapshot", "snapshot"),
+)
+
+
+def add_describe(commands: Commands) -> None:
+    group = add_group(commands, "describe", "inspect a log directory or a running node")
+    _add_logs(group)
+    _add_metadata(group)
+    _add_node(group)
+    metrics = add_command(
+        group, "metrics", "show the metrics of a running node, as in raft.metrics()", _metrics
+    )
+    add_address(metrics, timeout=_TIMEOUT, single=True)
+
+
+def _add_logs(group: Commands) -> None:
+    logs = add_command(
+        group, "logs", "show the entries in a log directory, or in an archive of old entries", _logs
+    )
+    source = logs.add_mutually_exclusive_group(required=True)
+    add_path(source, nargs="?")
+    source.add_argument(
+        "--archive",
+        type=Path,
+        metavar="DIR",
+        help="show the compacted entries in this directory (Config.compacted_log_dir)",
+    )
+    logs.add_argument(
+        "--from", dest="first", type=log_index, metavar="INDEX", help="index of the first entry"
+    )
+    logs.add_argument(
+        "--to", dest="last", type=log_index, metavar="INDEX", help="index of the last entry"
+    )
+    _add_decoder(logs)
+    count = logs.add_mutually_exclusive_group()
+    count.add_argument("--limit", type=log_index, metavar="N", help="show only the first N entries")
+    count.add_argument("--tail", type=log_index, metavar="N", help="show only the last N entries")
+
+
+def _add_metadata(group: Commands) -> None:
+    metadata = add_command(
+        group,
+        "metadata",
+        "show the node id, term, snapshot, members and file sizes of a log directory",
+        _metadata,
+    )
+    add_path(metadata)
+    metadata.add_argument(
+        "--machine",
+        metavar="MODULE:NAME",
+        help="show the snapshot, decoded by this state machine class or function, for example "
+        "myapp.store:Store",
+    )
+
+
+def _add_node(group: Commands) -> None:
+    node = add_command(group, "node", "show the state of a running node", _node)
+    add_address(node, timeout=_TIMEOUT, single=True)
+    node.add_argument(
+        "--state",
+        action="store_true",
+        help="show the complete state machine; the node applies no entries while it encodes it",
+    )
+    node.add_argument(
+        "--machine",
+        metavar="MODULE:NAME",
+        help="like --state, decoded by this state machine class or function, for example "
+        "myapp.store:Store",
+    )
+
+
+def _add_decoder(parser: argparse.ArgumentParser) -> None:
+    parser.add_argument(
+        "--decoder",
+        metavar="MODULE:NAME",
+        help="decode the entries with this log entry class or function, for example "
+        "myapp.store:SetCommand",
+    )
+
+
+def _logs(arguments: argparse.Namespace, defaults: Decoders) -> None:
+    decoders = _decoders(arguments, defaults)
+    selection = Selection(arguments.first, arguments.last, arguments.limit, arguments.tail)
+    if arguments.archive is not None:
+        describe_archive(arguments.archive, selection, raw=arguments.raw, decoders=decoders)
+    else:
+        describe_logs(arguments.path, selection, raw=arguments.raw, decoders=decoders)
+
+
+def _metadata(arguments: argparse.Namespace, defaults: Decoders) -> None:
+    describe_metadata(arguments.path, raw=arguments.raw, decoders=_decoders(arguments, defaults))
+
+
+def _node(arguments: argparse.Namespace, defaults: Decoders) -> None:
+    asyncio.run(
+        describe_node(
+            open_client(arguments),
+            raw=arguments.raw,
+            decoders=_decoders(arguments, defaults),
+            with_state=arguments.state or arguments.machine is not None,
+        )
+    )
+
+
+def _metrics(arguments: argparse.Namespace, _defaults: Decoders) -> None:
+    asyncio.run(describe_metrics(open_client(arguments), raw=arguments.raw))
+
+
+def _decoders(arguments: argparse.Namespace, defaults: Decoders) -> Decoders:
+    """Return the decoders that the arguments name, and `defaults` for the others."""
+    decoder, machine = defaults.decoder, defaults.machine
+    if getattr(arguments, "decoder", None) is not None:
+        decoder = import_callable(arguments.decoder)
+    if getattr(arguments, "machine", None) is not None:
+        machine = import_callable(arguments.machine)
+    return Decoders(decoder, machine)
+
+
+# -- describe node -----------------------------------------------------------------------------
+
+
+async def describe_node(
+    client: RaftServiceClient, *, raw: bool, decoders: Decoders = _NO_DECODERS, with_state: bool
+) -> None:
+    """Print the state of the node at the first address of the client.
+
+    Args:
+        with_state: also request the complete state machine and decode it.
+
+    Raises:
+        PeerUnreachable, DeadlineExceeded, PeerRejected: the node did not respond.
+    """
+    async with client:
+        report = await client.debug_node()
+        state = await _read_state(client, decoders) if with_state else None
+    if state is not None:
+        report |= {"state_machine": state.text or None, "state_machine_error": state.error or None}
+    if raw:
+        print_json(report)
+    else:
+        show_node(make_console(), report)
+
+
+async def _read_state(client: RaftServiceClient, decoders: Decoders) -> FormatResult:
+    """Return the decoded state machine, or its bytes if there is no decoder."""
+    try:
+        data = await client.read_state()
+    except RaftifyError as error:
+        return FormatResult(error=str(error))
+    return decoders.state(data) or FormatResult(text=preview(data))
+
+
+def show_node(console: Console, report: Json) -> None:
+    """Print the report of a node as tables. Keys that another version leaves out are tolerated."""
+    title = f"Node {report.get('node_id', '?')}"
+    console.print(key_value_table(title, _identity_rows(report)))
+    console.print(key_value_table("Log", _log_rows(report)))
+    console.print(membership_table(as_dict(report.get("membership")), report.get("leader_id")))
+    _print_progress(console, report)
+    console.print(key_value_table("Waiting requests", _waiting_rows(report)))
+    console.print(key_value_table("State machine", [("", _state_text(report))]))
+
+
+def _identity_rows(report: Json) -> list[tuple[str, object]]:
+    leader_id = report.get("leader_id")
+    leader = f"node {leader_id} at {report.get('leader_address') or 'an unknown address'}"
+    rows = [
+        ("address", report.get("address")),
+        ("cluster id", report.get("cluster_id")),
+        ("state", report.get("running_state")),
+        ("role", report.get("role")),
+        ("term", report.get("term")),
+        ("voted for", f"node {report['vote']}" if report.get("vote") else None),
+        ("leader", leader if leader_id else "none"),
+    ]
+    if report.get("role") != "leader":
+        elapsed = report.get("election_elapsed", "?")
+        timeout = report.get("randomized_election_timeout", "?")
+        rows.append(("election timer", f"{elapsed} of {timeout} ticks"))
+    return rows
+
+
+def _log_rows(report: Json) -> list[tuple[str, object]]:
+    snapshot, term = report.get("snapshot_index"), report.get("snapshot_term", "?")
+    return [
+        ("entries", format_range(report.get("first_index"), report.get("last_index"))),
+        ("persisted up to", report.get("persisted")),
+        ("committed up to", report.get("committed")),
+        ("applied up to", report.get("applied")),
+        ("snapshot", f"index {snapshot}, term {term}" if snapshot else "none"),
+    ]
+
+
+def _print_progress(console: Console, report: Json) -> None:
+    progress = by_id(report.get("progress"))
+    if not progress:
+        return  # only a leader has it
+    rows = [
+        (node_id, *(item.get(key) for key, _ in _PROGRESS_COLUMNS)) for node_id, item in progress
+    ]
+    titles = ("id", *(title for _, title in _PROGRESS_COLUMNS))
+    console.print(rows_table("Replication progress", titles, rows))
+
+
+def _waiting_rows(report: Json) -> list[tuple[str, object]]:
+    waiting = as_dict(report.get("waiting"))
+    return [
+        ("proposals", waiting.get("proposals")),
+        ("reads", waiting.get("reads")),
+        ("membership changes", waiting.get("conf_changes")),
+        ("not processed yet", report.get("queue")),
+    ]
+
+
+def _state_text(report: Json) -> object:
+    if "state_machine_error" not in report:
+        return _shorten(report.get("state_machine"))
+    error = report["state_machine_error"]
+    return f"cannot be shown: {error}" if error else report["state_machine"]
+
+
+def _shorten(text: object) -> object:
+    if isinstance(text, str) and len(text) > MAX_STATE_LENGTH:
+        return f"{text[:MAX_STATE_LENGTH]}… (--raw shows everything)"
+    return text
+
+
+# -- describe metrics --------------------------------------------------------------------------
+
+
+async def describe_metrics(client: RaftServiceClient, *, raw: bool) -> None:
+    """Print the metrics of the node at the first address of the client.
+
+    Raises:
+        MalformedMessage: the node runs an older version that has no metrics.
+        PeerUnreachable, DeadlineExceeded, PeerRejected: the node did not respond.
+    """
+    async with client:
+        metrics = await client.metrics()
+    if raw:
+        print_json(metrics)
+    else:
+        show_metrics(make_console(), metrics)
+
+
+def show_metrics(console: Console, metrics: Json) -> None:
+    """Print metrics as tables, under the names of the fields of `Metrics`.
+
+    Fields that a node of a newer version adds are printed, too.
+    """
+    rows = [
+        (name, _metric_text(name, value))
+        for name, value in metrics.items()
+        if name not in ("membership", "peers")
+    ]
+    console.print(key_value_table(f"Metrics of node {metrics.get('node_id', '?')}", rows))
+    console.print(membership_table(as_dict(metrics.get("membership")), metrics.get("leader_id")))
+    peers = by_id(metrics.get("peers"))
+    if peers:
+        columns = list(dict.fromkeys(name for _, peer in peers for name in peer))
+        peer_rows = [
+            (node_id, *(_metric_text(name, peer.get(name)) for name in columns))
+            for node_id, peer in peers
+        ]
+        console.print(rows_table("Replication progress", ("id", *columns), peer_rows))
+
+
+def _metric_text(name: str, value: object) -> object:
+    if isinstance(value, float):
+        return f"{value:.3f}" if name.endswith("_seconds") else f"{value:.1f}"
+    return value

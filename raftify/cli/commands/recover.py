@@ -1,0 +1,169 @@
+"""The command `raftify-cli recover`, which continues a cluster after the loss of its majority."""
+
+from __future__ import annotations
+
+import argparse
+import sys
+from pathlib import Path
+from typing import Final
+
+from raftify.cli.format import Decoders
+from raftify.cli.options import Commands, add_command
+from raftify.cli.output import key_value_table, make_console, print_json, print_result
+from raftify.errors import NotALogDirectory, Rejected
+from raftify.raft.api.arguments import reachable_address
+from raftify.raft.node.start.open_store import open_backend
+from raftify.raft.storage import LogReader
+from raftify.raft.storage.records.directory import (
+    CONFLICT_FILE,
+    ROCKSDB_NAME,
+    has_log_set_aside,
+    logs_set_aside,
+    take_back_log,
+)
+from raftify.raft.storage.records.store import RecordStorage
+
+_EXPLANATION: Final = (
+    "This node becomes the only member of a new cluster, with all entries of this log. Other "
+    "machines can then join with empty directories.\n"
+    "- Writes that only the lost nodes have stored are missing. If there are several survivors, "
+    "continue with the one whose last entry has the highest term, then the highest index.\n"
+    "- Entries after the commit index are kept. Some of them may never have been acknowledged.\n"
+    "- The other members must never start again with their old data."
+)
+
+
+def add_recover(commands: Commands) -> None:
+    recover = add_command(
+        commands,
+        "recover",
+        "continue a cluster whose majority is permanently lost",
+        _recover,
+        details="DATA_DIR is the log directory of a stopped survivor. The node keeps its id and "
+        "all data, and becomes the only member. The command also repairs a copied log directory, "
+        "and a log whose term was raised by an attack. It can be repeated.",
+    )
+    recover.add_argument("path", type=Path, metavar="DATA_DIR", help="log directory of the node")
+    recover.add_argument(
+        "--address",
+        default="",
+        metavar="HOST:PORT",
+        help="new address of the node (default: its previous one)",
+    )
+    recover.add_argument(
+        "--yes",
+        action="store_true",
+        help="do not ask whether all other members are permanently stopped",
+    )
+    recover.add_argument(
+        "--last-entry",
+        action="store_true",
+        help="only print the term and index of the last entry and the voters, to compare "
+        "survivors; 0 0 if there is no data. The node may be running",
+    )
+
+
+def _recover(arguments: argparse.Namespace, _decoders: Decoders) -> None:
+    if arguments.last_entry:
+        term, index, voters = _last_entry(arguments.path)
+        text = " ".join([f"{term} {index}", *voters])
+        print_result({"term": term, "index": index, "voters": voters}, text, raw=arguments.raw)
+        return
+    address = reachable_address("--address", arguments.address) if arguments.address else ""
+    storage = _open_storage(arguments.path)
+    try:
+        before = _describe(storage)
+        if not arguments.raw:
+            _print_log(before)
+        if not arguments.yes:
+            _confirm()
+        storage.recover(address)
+        (arguments.path / CONFLICT_FILE).unlink(missing_ok=True)  # this log is now the valid one
+        after = _describe(storage)
+    finally:
+        storage.close()
+    if arguments.raw:
+        print_json({**after, "lost_members": before["other_members"]})
+        return
+    make_console().print(
+        f"Node {after['node_id']} is the only member of the new cluster {after['cluster_uid']}. "
+        f"Start it at {after['address']}."
+    )
+
+
+def _last_entry(path: Path) -> tuple[int, int, list[str]]:
+    """Return the last term, last index and voter addresses of the log that would be recovered."""
+    if not path.exists() or all(child.name == "lost+found" for child in path.iterdir()):
+        return 0, 0, []
+    for directory in (path, *logs_set_aside(path)[-1:]):
+        with LogReader.open(directory) as log:
+            if index := log.last_index:
+                last = next(log.entries(max(index, log.first_index)), log.snapshot.metadata)
+                voters = map(log.membership.address_of, log.membership.conf_state.voters)
+                return last.term, index, sorted(map(str, voters))
+    return 0, 0, []
+
+
+def _open_storage(path: Path) -> RecordStorage:
+    """Open a log directory that has entries. Raises what `LogReader.open` and `create` raise.
+
+    `Raft.open` sets the log of a copied directory aside. It is continued if there is no newer one.
+    """
+    try:
+        with LogReader.open(path) as log:
+            is_empty = log.last_index == 0
+    except NotALogDirectory:
+        # A crash during `take_back_log` can leave the directory without a log.
+        if not has_log_set_aside(path):
+            raise
+        is_empty = True
+    if is_empty:
+        if not has_log_set_aside(path):
+            raise NotALogDirectory(f"{path} has no entries: its node never was in a cluster")
+        take_back_log(path)
+    return open_backend("rocksdb" if (path / ROCKSDB_NAME).is_dir() else "lmdb", path)
+
+
+def _describe(storage: RecordStorage) -> dict[str, object]:
+    identity = storage.identity()
+    assert identity is not None  # the log has entries
+    membership, last_index = storage.membership(), storage.last_index()
+    return {
+        "node_id": identity.node_id,
+        "address": membership.address_of(identity.node_id),
+        "cluster_id": identity.cluster_id,
+        "cluster_uid": membership.cluster_uid,
+        "predecessor_uids": membership.predecessor_uids,
+        "term": storage.term(last_index),
+        "index": last_index,
+        "committed": storage.initial_state().hard_state.commit,
+        "other_members": {
+            str(i): membership.address_of(i)
+            for i in sorted(membership.member_ids() - {identity.node_id})
+        },
+    }
+
+
+def _print_log(log: dict[str, object]) -> None:
+    members = log["other_members"]
+    assert isinstance(members, dict)
+    rows = (
+        ("node", log["node_id"]),
+        ("address", log["address"]),
+        ("cluster", log["cluster_id"]),
+        ("term of the last entry", log["term"]),
+        ("index of the last entry", log["index"]),
+        ("known commit index", log["committed"]),
+        ("other members", ", ".join(f"{i} at {address}" for i, address in members.items())),
+    )
+    console = make_console()
+    console.print(key_value_table("Log", rows))
+    for line in _EXPLANATION.splitlines():
+        console.print(line)
+
+
+def _confirm() -> None:
+    """Ask the operator for confirmation. Raises Rejected if the answer is not "yes"."""
+    print("Are all other members permanently stopped? Type yes to continue: ", file=sys.stderr)
+    if sys.stdin.readline().strip() != "yes":
+        raise Rejected("not confirmed, so the data was not changed; scripts can use --yes")

@@ -1,0 +1,160 @@
+"""`raftify-cli serve`: runs a node of the coordination service or of a `State` class."""
+
+from __future__ import annotations
+
+import argparse
+import asyncio
+import logging
+import os
+import signal
+import sys
+from contextlib import AsyncExitStack, nullcontext, suppress
+from pathlib import Path
+from typing import Any
+
+from raftify.cli.format import Decoders, import_callable
+from raftify.cli.options import Commands, add_command
+from raftify.cli.output import print_result
+from raftify.concurrency.event_loop import new_event_loop
+from raftify.errors import (
+    CertificateRejected,
+    CommittedLogConflict,
+    ConfigError,
+    DeadlineExceeded,
+    PeerRejected,
+    StorageError,
+)
+from raftify.raft.config import Config
+from raftify.raft.storage.backend import sync_directory
+from raftify.raft.storage.records.directory import CONFLICT_FILE
+
+_EPILOG = """\
+exit codes:
+  0  stopped by SIGTERM or Ctrl-C, or the node has applied its own removal
+  1  the node failed
+  2  invalid arguments or settings, unusable data, or the cluster rejects this node
+"""
+
+
+def add_serve(commands: Commands) -> None:
+    serve = add_command(
+        commands,
+        "serve",
+        "run a node of the coordination service or of a State class",
+        _serve,
+        details="Use the same command at every start. The coordination service also accepts "
+        "clients of etcd. Programs call a class with raftify.Client.",
+    )
+    serve.epilog = _EPILOG
+    add = serve.add_argument
+    add("state", nargs="?", metavar="MODULE:CLASS", help="default: the coordination service")
+    add("--address", required=True, metavar="HOST:PORT", help="of this node, for nodes and clients")
+    add(
+        "--cluster",
+        required=True,
+        metavar="HOST:PORT,...",
+        help="addresses of all nodes, or one DNS name with a record for each node",
+    )
+    add("--data-dir", required=True, metavar="DIR", help="for the data of this node")
+    add("--config", metavar="FILE", help="TOML settings; RAFTIFY_* variables take precedence")
+    add("--certs", metavar="DIR", help="use TLS, with a directory that `certs issue` has created")
+    add("--backend", choices=("lmdb", "rocksdb"), default="lmdb", help="default: lmdb")
+    add("--initial-size", type=int, metavar="N", help="number of nodes that create the cluster")
+    add("--name", help="of this machine (default: the name in its certificate, or the address)")
+    add("--no-create", action="store_true", help="only join; never create a cluster")
+    add("--rejoin", action="store_true", help="join with a new id if this node was removed")
+    add("--listen-address", metavar="HOST:PORT", help="if it differs from --address")
+    add("--peer-address", metavar="HOST:PORT", help="a second port that serves only the members")
+    add("--gateway", metavar="HOST:PORT", help="a port for the JSON form of the etcd API")
+    add("--http", metavar="HOST:PORT", help="a port for /healthz, /readyz and /metrics")
+    add("--console", action="store_true", help="serve the web console on the port of --http")
+    levels = ("debug", "info", "warning", "error")
+    add("--log-level", choices=levels, default="info", help="default: info")
+
+
+def _serve(arguments: argparse.Namespace, _decoders: Decoders) -> None:
+    if arguments.certs == "":  # for example, from a shell variable that is not set
+        raise ConfigError("--certs is empty: pass a directory, or omit the option for no TLS")
+    certs = {"RAFTIFY_TLS__DIRECTORY": arguments.certs} if arguments.certs else {}
+    config = Config.load(arguments.config, environment=os.environ | certs)
+    if arguments.state is not None and arguments.gateway is not None:
+        raise ConfigError("--gateway belongs to the coordination service: omit it or the class")
+    if arguments.console and arguments.http is None:
+        raise ConfigError("--console needs a port: add --http HOST:PORT")
+    conflict = Path(arguments.data_dir, CONFLICT_FILE).absolute()
+    if conflict.exists():
+        raise StorageError(
+            f"the node does not start while {conflict} exists. Copy the directory, because it can "
+            "have the only copy of some writes. Then start with an empty one, or continue with "
+            "this data with `raftify-cli recover`; see docs/guide/recovery.md. It stopped with "
+            f"CommittedLogConflict: {conflict.read_text('utf-8', 'replace')}"
+        )
+    name = (
+        "raftify.coordination.store.state:Coordination"
+        if arguments.state is None
+        else arguments.state
+    )
+    state = import_callable(name)  # first, because the module may configure logging
+    logging.basicConfig(format="%(asctime)s %(levelname)s %(name)s: %(message)s")
+    logging.getLogger().setLevel(arguments.log_level.upper())
+    with suppress(asyncio.CancelledError), asyncio.Runner(loop_factory=new_event_loop) as runner:
+        try:
+            runner.run(_run_node(state, config, arguments))
+        except CommittedLogConflict as error:
+            # After a restart, a snapshot could replace this data. Kubernetes ignores the exit code.
+            with suppress(OSError, StorageError):
+                conflict.write_text(str(error), "utf-8")
+                sync_directory(conflict.parent)
+            raise StorageError(str(error)) from error
+        except CertificateRejected:
+            raise  # it can be the certificate of the leader, so a restart can help
+        except PeerRejected as error:
+            # Exit code 2: restarted members of a recovered cluster could elect their own leader.
+            raise StorageError(str(error)) from error
+
+
+async def _run_node(state: Any, config: Config, arguments: argparse.Namespace) -> None:
+    # Other commands start faster without these modules.
+    from raftify.coordination.etcd.server import serve_etcd  # noqa: PLC0415
+    from raftify.coordination.member import run_member  # noqa: PLC0415
+    from raftify.model.node import Node  # noqa: PLC0415
+    from raftify.monitoring.http import serve_http  # noqa: PLC0415
+
+    task = asyncio.current_task()
+    assert task is not None
+    for number in (signal.SIGINT, signal.SIGTERM):
+        asyncio.get_running_loop().add_signal_handler(number, task.cancel)
+    node = Node(
+        state,
+        address=arguments.address,
+        cluster=arguments.cluster.split(",") if "," in arguments.cluster else arguments.cluster,
+        data_dir=arguments.data_dir,
+        backend=arguments.backend,
+        initial_size=arguments.initial_size,
+        name=arguments.name,
+        create=not arguments.no_create,
+        rejoin=arguments.rejoin,
+        listen_address=arguments.listen_address,
+        peer_address=arguments.peer_address,
+        config=config,
+    )
+    http = (
+        nullcontext()
+        if arguments.http is None
+        else serve_http(node, arguments.http, console=arguments.console)
+    )
+    async with http, node, AsyncExitStack() as stack:
+        if arguments.state is None:
+            hub = await stack.enter_async_context(run_member(node))
+            await stack.enter_async_context(serve_etcd(node, hub, arguments.gateway))
+        while True:
+            with suppress(DeadlineExceeded):  # the node logs the reason
+                await node.ready()
+                break
+        values = {"node_id": node.raft.get_id(), "address": arguments.address}
+        what = arguments.state or "the coordination service"
+        text = f"node {values['node_id']} serves {what} at {arguments.address}"
+        with suppress(BrokenPipeError):  # the node does not depend on a reader
+            print_result(values, text, raw=arguments.raw)
+            sys.stdout.flush()
+        await node.raft.wait_until_stopped()

@@ -1,0 +1,223 @@
+"""`raftify-cli status` and `console`: the state of a whole cluster."""
+
+from __future__ import annotations
+
+import argparse
+import asyncio
+import signal
+import sys
+import time
+from collections.abc import Iterator
+from contextlib import suppress
+from dataclasses import asdict
+from typing import TYPE_CHECKING, Final
+
+from rich import box
+from rich.cells import cell_len
+from rich.console import Console
+from rich.table import Table
+from rich.text import Text
+
+from raftify.cli.format import Decoders
+from raftify.cli.options import (
+    Commands,
+    add_address,
+    add_command,
+    client_config,
+    log_index,
+    open_poller,
+    positive_seconds,
+)
+from raftify.cli.output import format_bytes, make_console, print_json, print_result
+from raftify.errors.extras import require_extra
+from raftify.monitoring import ANSWER_TIMEOUT
+from raftify.raft.peers import Address
+
+if TYPE_CHECKING:
+    from raftify.monitoring.cluster_status import ClusterProblem, ClusterStatus, MemberStatus
+
+_EPILOG: Final = """\
+exit codes:
+  0  healthy
+  1  the cluster has a leader, and a problem
+  2  invalid usage or arguments
+  3  no leader answers
+"""
+_COLUMNS: Final = (
+    "id", "address", "role", "term", "contact", "log", "applied", "lag", "data", "snapshot",
+    "version", "cert",
+)  # fmt: skip
+
+
+def add_status(commands: Commands) -> None:
+    status = add_command(
+        commands,
+        "status",
+        "show whether the cluster is healthy, and the state of all members",
+        _status,
+        details="It asks all members in parallel. --timeout applies to each of them.",
+    )
+    status.epilog = _EPILOG
+    add_address(status, timeout=1.0)
+    mode = status.add_mutually_exclusive_group()
+    mode.add_argument("--watch", action="store_true", help="update each second, until Ctrl-C")
+    mode.add_argument(
+        "--wait",
+        type=positive_seconds,
+        default=0,
+        metavar="SECONDS",
+        help="wait at most this long until the cluster is healthy",
+    )
+    status.add_argument(
+        "--voters", type=log_index, metavar="N", help="another number of voters is a problem"
+    )
+
+
+def add_web_console(commands: Commands) -> None:
+    console = add_command(
+        commands,
+        "console",
+        "serve a live web page with the state of the cluster",
+        lambda arguments, _decoders: asyncio.run(_serve_console(arguments)),
+        details="The page is read-only and has no login. --timeout applies to each member.",
+    )
+    add_address(console, timeout=ANSWER_TIMEOUT)
+    console.add_argument(
+        "--listen", default="127.0.0.1:7180", metavar="HOST:PORT", help="default: %(default)s"
+    )
+    console.add_argument(
+        "--allow-host",
+        action="append",
+        default=[],
+        metavar="NAME",
+        help="a DNS name under which browsers open the page; can be given several times",
+    )
+
+
+async def _serve_console(arguments: argparse.Namespace) -> None:
+    require_extra("http", "aiohttp", "the console")
+    from raftify.monitoring.console import serve_console  # noqa: PLC0415 - optional
+
+    listen, stop = Address.parse(arguments.listen), asyncio.Event()
+    for number in (signal.SIGINT, signal.SIGTERM):
+        asyncio.get_running_loop().add_signal_handler(number, stop.set)
+    async with serve_console(
+        listen,
+        arguments.addresses,
+        client_config(arguments),
+        cluster_id=arguments.cluster_id,
+        timeout=arguments.timeout,
+        allowed_hosts=[listen.host, *arguments.allow_host],
+    ):
+        url = f"http://{listen}/"
+        print_result({"url": url}, f"the console is at {url}", raw=arguments.raw)
+        sys.stdout.flush()
+        await stop.wait()
+
+
+def _status(arguments: argparse.Namespace, _decoders: Decoders) -> int:
+    status = asyncio.run(_observe(arguments))
+    return 0 if status.healthy else 1 if status.leader_id else 3
+
+
+async def _observe(arguments: argparse.Namespace) -> ClusterStatus:
+    console, deadline = make_console(), time.monotonic() + arguments.wait
+    async with open_poller(arguments, arguments.addresses, arguments.timeout) as poller:
+        poller.observations.expected_voters = arguments.voters
+        announced = set()
+        while not (status := await poller.status()).healthy and time.monotonic() < deadline:
+            first = status.problems[0]
+            if sys.stderr.isatty() and (first.kind, first.node_id) not in announced:
+                announced.add((first.kind, first.node_id))
+                print(f"waiting: {first.text}", file=sys.stderr)
+            await asyncio.sleep(0.1)
+        with suppress(BrokenPipeError):  # `main` would return 0, which means healthy
+            _print(console, status, arguments)
+            while arguments.watch:
+                await asyncio.sleep(1)
+                status = await poller.status()
+                _print(console, status, arguments)
+    return status
+
+
+def _print(console: Console, status: ClusterStatus, arguments: argparse.Namespace) -> None:
+    if arguments.raw:
+        print_json(asdict(status))
+    else:
+        with console:  # one write, so that the screen does not flicker
+            if arguments.watch:
+                console.clear()
+            show_status(console, status)
+    sys.stdout.flush()
+
+
+def show_status(console: Console, status: ClusterStatus) -> None:
+    """Print "healthy" or the problems, the table, and why members do not answer."""
+    if status.healthy:
+        text = f": node {status.leader_id} is the leader, and all members have caught up"
+        console.print(Text.assemble(("healthy", "bold green"), text), soft_wrap=True)
+    for problem in status.problems:
+        label = ("warning", "bold yellow") if problem.is_warning else ("problem", "bold red")
+        console.print(Text.assemble(label, f": {problem.text}{_since(problem)}"), soft_wrap=True)
+    if not status.members:
+        return
+    for table in _tables(status, console.width if console.is_terminal else sys.maxsize):
+        console.print(table, crop=False)
+    for member in status.members:
+        if member.error:
+            console.print(f"node {member.node_id}: {member.error}", style="dim", soft_wrap=True)
+
+
+def _tables(status: ClusterStatus, max_width: int) -> Iterator[Table]:
+    """Yield the table. Columns that do not fit continue in another one, after the id."""
+    rows = [["-" if c is None else str(c) for c in _cells(member)] for member in status.members]
+    widths = [max(map(cell_len, column)) + 2 for column in zip(_COLUMNS, *rows, strict=True)]
+    parts = [[0, 1]]
+    for column in range(2, len(_COLUMNS)):
+        if sum(widths[i] for i in (*parts[-1], column)) > max_width:
+            parts.append([0])
+        parts[-1].append(column)
+    for part in parts:
+        width = sum(widths[i] for i in part)  # without it, rich would cut the numbers
+        table = Table(box=box.SIMPLE_HEAD, pad_edge=False, collapse_padding=True, width=width)
+        for name in (_COLUMNS[i] for i in part):
+            table.add_column(name, justify="left" if name in ("address", "role") else "right")
+        for member, row in zip(status.members, rows, strict=True):
+            style = "red" if member.error else "bold" if member.node_id == status.leader_id else ""
+            table.add_row(*(row[i] for i in part), style=style)
+        yield table
+
+
+def _cells(member: MemberStatus) -> tuple[object, ...]:
+    days = member.certificate_days_left
+    return (
+        member.node_id,
+        member.address,
+        member.role,
+        member.term,
+        _duration(member.last_contact_seconds),
+        member.last_index,
+        member.applied,
+        member.lag,
+        None if member.data_bytes is None else format_bytes(member.data_bytes),
+        _duration(member.snapshot_age_seconds),
+        member.version,
+        None if days is None else "expired" if days < 0 else _duration(days * 86400),
+    )
+
+
+def _since(problem: ClusterProblem) -> str:
+    if problem.seconds is None:
+        return "" if problem.is_warning else " (start unknown)"
+    pattern = "%H:%M:%S %Z" if problem.seconds < 43200 else "%Y-%m-%d %H:%M %Z"
+    start = time.strftime(pattern, time.localtime(time.time() - problem.seconds))
+    return f" (since {start}, {_duration(problem.seconds)} ago)"
+
+
+def _duration(seconds: float | None) -> str | None:
+    if seconds is None:
+        return None
+    for size, unit in ((86400, "d"), (3600, "h"), (60, "min"), (1, "s")):
+        if seconds >= 2 * size:
+            return f"{seconds // size:.0f} {unit}"
+    return f"{seconds:.1f} s"

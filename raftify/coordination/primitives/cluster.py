@@ -1,0 +1,89 @@
+"""Cluster: creates the locks, elections, maps and queues of the coordination service."""
+
+from __future__ import annotations
+
+from typing import Any, Self
+
+from raftify.coordination.primitives.connection import Backend, Connection
+from raftify.coordination.primitives.locks import Election, Lock
+from raftify.coordination.primitives.maps import JsonCodec, Map, V
+from raftify.coordination.primitives.queues import Queue
+from raftify.coordination.store.state import prefix_of
+from raftify.errors import ConfigError
+from raftify.errors.arguments import text
+
+
+class Cluster:
+    """The coordination service. Its primitives work inside the `with` block of this object.
+
+    Creating a primitive sends nothing. Each write takes effect at most once, also if the leader
+    fails. A cancelled write may still take effect. At the end of the block, the leases of locks
+    that are still held are lost.
+
+    Raises:
+        ConfigError: here and in all primitives, if an argument or a stored value is invalid.
+        Rejected: a call had no effect, for example with NoLeader.
+        OutcomeUnknown: a call had no result within the timeout. It takes effect once or never.
+        NodeStopped: a call was made outside the block.
+    """
+
+    def __init__(self, backend: Backend, member: object = None) -> None:
+        self._member = member
+        self._backend = backend
+        self._connection = Connection()
+        self._block: Any = None
+
+    async def __aenter__(self) -> Self:
+        if self._block:
+            raise ConfigError("this Cluster is already open: share it inside one `with` block")
+        self._block = self._connection.open(self._backend)
+        try:
+            await self._block.__aenter__()
+        except BaseException:
+            self._block = None
+            raise
+        return self
+
+    async def __aexit__(self, *error: object) -> None:
+        block, self._block = self._block, None
+        if block:
+            await block.__aexit__(*error)
+
+    def lock(
+        self, name: str, /, *, ttl: float = 10.0, count: int = 1, wait: float | None = None
+    ) -> Lock:
+        """Return a lock for `with` blocks. It also excludes etcd's locks with this name.
+
+        Args:
+            name: its part before the first "/" must not be `maps`, `queues` or `queue-timers`.
+            ttl: seconds for which a holder keeps the lock after its last renewal.
+            count: the number of holders at a time. All clients must use the same one.
+            wait: maximum seconds to wait for other holders; 0 for one try, None for no limit.
+        """
+        return Lock(self._connection, _check_name(name), ttl, count, wait)
+
+    def election(self, name: str, /, *, ttl: float = 10.0) -> Election:
+        """Return an election. Its leader holds the lock `name` with a TTL of `ttl` seconds."""
+        return Election(self._connection, _check_name(name), ttl)
+
+    def map(self, name: str, value: type[V], /) -> Map[V]:
+        """Return a map whose values have the type `value`, and are stored as JSON."""
+        return Map(self._connection, prefix_of("maps", _check_name(name)), JsonCodec(value))
+
+    def queue(
+        self, name: str, item: type[V], /, *, max_attempts: int = 5, retry_delay: float = 0.0
+    ) -> Queue[V]:
+        """Return a queue whose items have the type `item`, and are stored as JSON.
+
+        Args:
+            max_attempts: an item that this object takes becomes a dead letter after so many.
+            retry_delay: seconds until an item returns after an exception in its block.
+        """
+        codec = JsonCodec(item)
+        return Queue(self._connection, _check_name(name), codec, max_attempts, retry_delay)
+
+
+def _check_name(name: str) -> str:
+    if not text("name", name):
+        raise ConfigError("name must not be empty")
+    return name

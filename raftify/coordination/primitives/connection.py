@@ -1,0 +1,184 @@
+"""Connection: the calls, watches and background tasks that the primitives of a `Cluster` share."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine
+from contextlib import AbstractAsyncContextManager, asynccontextmanager, suppress
+from random import Random
+from typing import Any, Concatenate, Final
+
+from raftify.coordination.store.operations import KeyEvent, RevisionCompacted
+from raftify.coordination.store.state import Coordination
+from raftify.coordination.store.watches import EventSource, EventStream
+from raftify.errors import (
+    ConfigError,
+    LocalApplyPending,
+    NodeStopped,
+    OutcomeUnknown,
+    Overloaded,
+    QuotaExceeded,
+    RaftifyError,
+    WaitTimeout,
+    is_retryable,
+)
+from raftify.errors.arguments import MAX_SECONDS, short_repr
+from raftify.model.caller import P, R, StateCaller
+from raftify.raft.client.leader_call import Backoff
+
+Backend = Callable[[], AbstractAsyncContextManager[tuple[StateCaller[Coordination], EventSource]]]
+
+RETRY_INTERVAL: Final = 0.1
+MIN_TTL: Final = 0.1
+#: Mean seconds between the reads that replace a refused watch.
+_POLL_INTERVAL: Final = 0.5
+
+
+class Connection:
+    """`on_close` has a function for each lease, which reports its loss."""
+
+    def __init__(self) -> None:
+        self._backend: tuple[StateCaller[Coordination], EventSource] | None = None
+        self._tasks: set[asyncio.Task[Any]] = set()
+        self.on_close: dict[Callable[[], None], None] = {}
+        #: The `Renewal` of the leases with each TTL.
+        self.renewals: dict[float, Any] = {}
+        self.random = Random()
+
+    @asynccontextmanager
+    async def open(self, backend: Backend) -> AsyncIterator[None]:
+        async with backend() as opened:
+            self._backend = opened
+            try:
+                yield
+            finally:
+                self._backend = None
+                for function in [*self.on_close]:
+                    function()
+                while self._tasks:  # the releases have a timeout
+                    await asyncio.wait(self._tasks)
+
+    def _opened(self) -> tuple[StateCaller[Coordination], EventSource]:
+        if self._backend is None:
+            raise NodeStopped("the cluster is not connected: use it inside its `with` block")
+        return self._backend
+
+    @property
+    def caller(self) -> StateCaller[Coordination]:
+        return self._opened()[0]
+
+    @property
+    def events(self) -> EventSource:
+        return self._opened()[1]
+
+    def spawn(self, work: Coroutine[Any, Any, R]) -> asyncio.Task[R]:
+        """Start a task for which the end of the connection waits. Its error can be ignored."""
+        task = asyncio.create_task(work, name="raftify-coordination")
+        self._tasks.add(task)
+        task.add_done_callback(self._forget)
+        return task
+
+    def _forget(self, task: asyncio.Task[Any]) -> None:
+        self._tasks.remove(task)
+        with suppress(RaftifyError, asyncio.CancelledError):
+            task.result()
+
+    async def acquire(
+        self, request: Coroutine[Any, Any, R], undo: Callable[[R], Awaitable[object]]
+    ) -> R:
+        """Return the result of `request`. After a cancellation, pass it to `undo` instead."""
+
+        async def abandon() -> None:
+            await undo(await task)
+
+        task = self.spawn(request)
+        try:
+            await asyncio.wait([task])
+        except asyncio.CancelledError:
+            self.spawn(abandon())
+            raise
+        return task.result()
+
+    @asynccontextmanager
+    async def try_watch(self, key: bytes, end: bytes, after: int) -> AsyncIterator[EventStream]:
+        """Watch after a revision. If the watch fails, end the block: the caller has to read again.
+
+        A refused watch says nothing about its keys. The read reports a permanent error.
+        """
+        try:
+            with suppress(RevisionCompacted), self.events.watch(key, end, after + 1) as stream:
+                yield stream
+        except NodeStopped:
+            raise
+        except RaftifyError:
+            await asyncio.sleep(_POLL_INTERVAL * self.random.uniform(0.5, 1.5))
+
+    async def next_events(self, key: bytes, end: bytes, after: int) -> list[KeyEvent]:
+        """Wait for events after a revision. Return none if the caller has to read again."""
+        events: list[KeyEvent] = []
+        async with self.try_watch(key, end, after) as stream:
+            events += await stream.next()
+        return events
+
+    async def read_with_retries(
+        self, query: Callable[Concatenate[Coordination, P], R], *args: P.args, **kwargs: P.kwargs
+    ) -> R:
+        backoff = Backoff(self.random)
+        while True:
+            try:
+                return await self.caller.read(query, *args, **kwargs)
+            except RaftifyError as error:
+                if not is_temporary(error):
+                    raise
+            await asyncio.sleep(backoff.next_delay())
+
+
+async def call(
+    caller: StateCaller[Coordination],
+    command: Callable[Concatenate[Coordination, P], R],
+    *args: P.args,
+    **kwargs: P.kwargs,
+) -> R:
+    """Run a command. The primitives do not need its effect on the local member."""
+    try:
+        return await caller.call(command, *args, **kwargs)
+    except LocalApplyPending as error:
+        result: R = error.result
+        return result
+
+
+def is_temporary(error: RaftifyError) -> bool:
+    return is_retryable(error) or isinstance(error, OutcomeUnknown | Overloaded | QuotaExceeded)
+
+
+def check_seconds(name: str, value: object, minimum: float = 0) -> float:
+    is_bool = isinstance(value, bool)
+    if is_bool or not isinstance(value, int | float) or not minimum <= value <= MAX_SECONDS:
+        raise ConfigError(
+            f"{name} must be {minimum} to {MAX_SECONDS:.0f} seconds, not {short_repr(value)}"
+        )
+    return value
+
+
+class WaitLimit:
+    """The deadline of an argument `wait`. `problem` begins the message of WaitTimeout."""
+
+    def __init__(self, wait: float | None, problem: str) -> None:
+        self._deadline = None if wait is None else asyncio.get_running_loop().time() + wait
+        self._message = f"{problem} within {wait} s"
+
+    async def sleep(self, seconds: float) -> None:
+        """Sleep at most until the deadline, so that a last attempt can follow."""
+        with suppress(WaitTimeout):
+            async with self.applied():
+                await asyncio.sleep(seconds)
+
+    @asynccontextmanager
+    async def applied(self) -> AsyncIterator[None]:
+        if self._deadline is not None and self._deadline <= asyncio.get_running_loop().time():
+            raise WaitTimeout(self._message)
+        try:
+            async with asyncio.timeout_at(self._deadline):
+                yield
+        except TimeoutError:
+            raise WaitTimeout(self._message) from None

@@ -1,0 +1,160 @@
+"""Lease: renews the lease of a lock or an election, and reports its loss."""
+
+from __future__ import annotations
+
+import asyncio
+import math
+import threading
+import time
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager, suppress
+from typing import Final
+
+from raftify.coordination.primitives.connection import Connection, call
+from raftify.coordination.store.operations import Range, StoredKey
+from raftify.coordination.store.state import Coordination
+from raftify.errors import NodeStopped, RaftifyError
+
+#: The part of the TTL on which a client relies. The leader's clock can be faster than its own.
+_DRIFT_FACTOR: Final = 0.99
+#: Seconds between the checks for a system suspend, during which the loop's timers stand still.
+_CHECK_INTERVAL: Final = 0.25
+#: A smaller difference between the two clocks comes from reading them one after the other.
+_MIN_SUSPEND: Final = 0.1
+#: A lock that is released within these seconds needs no watch.
+_WATCH_DELAY: Final = 0.05
+
+
+def _suspended_seconds() -> float:
+    # On macOS, CLOCK_MONOTONIC includes a suspend, and `time.monotonic` does not.
+    clock = getattr(time, "CLOCK_BOOTTIME", time.CLOCK_MONOTONIC)
+    return time.clock_gettime(clock) - time.monotonic()
+
+
+class LeaseValidity:
+    """The time for which a request that is sent now keeps a lease of `ttl` seconds."""
+
+    def __init__(self, ttl: float) -> None:
+        self.ttl = ttl
+        self._end = asyncio.get_running_loop().time() + ttl * _DRIFT_FACTOR
+        self._suspended = _suspended_seconds()
+
+    def remaining(self) -> float:
+        suspended = _suspended_seconds() - self._suspended
+        seconds = self._end - asyncio.get_running_loop().time()
+        return seconds - suspended if suspended > _MIN_SUSPEND else seconds
+
+
+class Renewal:
+    """Renews all leases of a connection that have one TTL, with one write. It ends with them."""
+
+    def __init__(self, connection: Connection, ttl: float) -> None:
+        self._connection, self._ttl = connection, ttl
+        self._caller = connection.caller.with_options(timeout=ttl / 3)
+        #: The leases with their ids.
+        self.leases: dict[Lease, int] = {}
+        self._task = connection.spawn(self._run())
+        connection.renewals[ttl] = self
+
+    def discard(self, lease: Lease) -> None:
+        if self.leases.pop(lease, 0) and not self.leases:
+            del self._connection.renewals[self._ttl]
+            self._task.cancel()
+
+    async def _run(self) -> None:
+        while self.leases:
+            if min(lease._validity.remaining() for lease in self.leases) < self._ttl * 0.7:
+                await self._renew()
+            await asyncio.sleep(self._ttl / 20)  # a new lease can be due before the others
+
+    async def _renew(self) -> None:
+        leases, validity = {**self.leases}, LeaseValidity(self._ttl)
+        try:
+            renewed = {*await call(self._caller, Coordination.renew_locks, [*leases.values()])}
+        except NodeStopped:
+            renewed = set()
+        except RaftifyError:
+            return
+        for lease, lease_id in leases.items():
+            if lease_id in renewed:
+                lease._validity = validity
+            else:
+                lease._end()
+
+
+class Lease:
+    """The ownership of a lock, or the leadership in an election. It is renewed automatically."""
+
+    def __init__(self, connection: Connection, own: StoredKey, validity: LeaseValidity) -> None:
+        self._connection, self._own, self._validity = connection, own, validity
+        self._lost, self._lost_for_threads = asyncio.Event(), threading.Event()
+        self._scope: asyncio.Timeout | None = None
+        self._renewal = connection.renewals.get(validity.ttl) or Renewal(connection, validity.ttl)
+        self._renewal.leases[self] = own.lease
+        self._tasks = [connection.spawn(run()) for run in (self._expire, self._watch)]
+        connection.on_close[self._end] = None
+
+    @property
+    def token(self) -> int:
+        """The fencing token. A later request has a higher one.
+
+        With `count=1`, so does each later holder. The holders of a semaphore can enter in another
+        order, and a lower token can stay valid. Do not use their tokens for fencing.
+        """
+        return self._own.create_revision
+
+    @property
+    def lost(self) -> asyncio.Event:
+        """Is set before the lease expires, soon after its key is deleted, and at the block's end.
+
+        A frozen process sees it too late. Only `token` protects other systems in that case.
+        """
+        return self._lost
+
+    def _is_valid(self) -> bool:
+        return not self._lost.is_set() and self._validity.remaining() > 0
+
+    def _end(self) -> None:
+        self._lost.set()
+        self._lost_for_threads.set()
+        self._connection.on_close.pop(self._end, None)
+        self._renewal.discard(self)
+        while self._tasks:
+            self._tasks.pop().cancel()
+        if self._scope and not self._scope.expired():
+            self._scope.reschedule(asyncio.get_running_loop().time())
+
+    @asynccontextmanager
+    async def _until_lost(self) -> AsyncIterator[None]:
+        """Cancel the block when the lease is lost, and continue after it."""
+        scope = asyncio.timeout(None if self._is_valid() else 0)
+        try:
+            async with scope as self._scope:
+                yield
+        except TimeoutError:
+            if not scope.expired():
+                raise
+        finally:
+            self._scope = None
+
+    def _begin_block(self) -> None:
+        """Begin the checks for a suspend. With many waiters, they would cost too much before."""
+        self._tasks.append(self._connection.spawn(self._expire(_CHECK_INTERVAL)))
+
+    async def _expire(self, interval: float = math.inf) -> None:
+        while (seconds := self._validity.remaining()) > 0:  # noqa: ASYNC110 - waits for a time
+            await asyncio.sleep(min(seconds, interval))
+        self._end()
+
+    async def _watch(self) -> None:
+        await asyncio.sleep(_WATCH_DELAY)
+        connection, key, revision = self._connection, self._own.key, self.token
+        kvs: tuple[StoredKey, ...] = (self._own,)
+        with suppress(RaftifyError):  # without reads, a deletion would remain unnoticed
+            while kvs and (kvs[0].create_revision, kvs[0].lease) == (self.token, self._own.lease):
+                if events := await connection.next_events(key, b"", revision):
+                    revision, kvs = events[-1].current.mod_revision, (events[-1].current,)
+                else:
+                    found = await connection.read_with_retries(Coordination.range, Range(key))
+                    revision, kvs = found.revision, found.kvs
+        self._end()

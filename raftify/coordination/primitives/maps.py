@@ -1,0 +1,274 @@
+"""Map: typed values in the keys below a prefix."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+from collections.abc import AsyncGenerator, Awaitable, Callable
+from contextlib import suppress
+from dataclasses import dataclass
+from typing import Final, Generic, Literal, TypeVar, overload
+
+import msgspec
+
+from raftify.coordination.primitives.connection import (
+    MIN_TTL,
+    Connection,
+    WaitLimit,
+    call,
+    check_seconds,
+)
+from raftify.coordination.store.operations import Range, RevisionCompacted, StoredKey, prefix_end
+from raftify.coordination.store.state import Coordination
+from raftify.errors import ChangesLost, ConfigError, ProposalTooLarge, VersionConflict
+from raftify.errors.arguments import check_int, check_plain_function, text
+from raftify.raft.client.leader_call import Backoff
+
+V = TypeVar("V")
+D = TypeVar("D")
+
+#: Maximum seconds between two attempts of `update`.
+_MAX_UPDATE_DELAY: Final = 2.0
+#: The store accepts 1.5 MiB, including the key.
+_MAX_VALUE_BYTES: Final = 1_500_000
+
+
+@dataclass(frozen=True)
+class Item(Generic[V]):
+    """An entry of a `Map`. `version` grows with each write, also after a deletion, with gaps."""
+
+    key: str
+    value: V
+    version: int
+
+
+@dataclass(frozen=True)
+class Event(Generic[V]):
+    """A change of a `Map`. After a deletion or the end of a TTL, `value` is None."""
+
+    key: str
+    value: V | None
+    version: int
+    is_deleted: bool = False
+
+
+class JsonCodec(Generic[V]):
+    """Converts between JSON and values of the type `kind`."""
+
+    def __init__(self, kind: type[V]) -> None:
+        try:
+            msgspec.json.schema(kind)  # unlike the decoder, it rejects unknown classes
+            self._decoder = msgspec.json.Decoder(kind)
+        except (TypeError, NameError):
+            raise ConfigError(
+                f"{kind!r:.60} is not a type for JSON: use str, int, list[str], a dataclass, ..."
+            ) from None
+
+    def encode(self, value: V) -> bytes:
+        try:
+            self._decoder.decode(data := msgspec.json.encode(value))
+            # In JSON, bytes would pass for a string, and infinity for None.
+            plain = msgspec.to_builtins(value, builtin_types=(bytes, bytearray), str_keys=True)
+            msgspec.convert(plain, self._decoder.type, str_keys=True)
+            if b"null" in data:
+                json.dumps(msgspec.to_builtins(value, str_keys=True), allow_nan=False)
+        except (TypeError, ValueError, RecursionError, msgspec.MsgspecError) as error:
+            raise ConfigError(f"the value does not have the declared type: {error}") from None
+        if len(data) > _MAX_VALUE_BYTES:
+            raise ProposalTooLarge(
+                f"the value has {len(data)} bytes as JSON, and the limit is {_MAX_VALUE_BYTES}: "
+                "store it elsewhere, and pass its id"
+            )
+        return data
+
+    def decode(self, data: bytes, key: bytes) -> V:
+        try:
+            return self._decoder.decode(data)
+        except (ValueError, RecursionError, msgspec.MsgspecError) as error:
+            raise ConfigError(
+                f"the value in {key.decode(errors='replace')!r} is not JSON of the declared type, "
+                f"so use the type of its writer, or correct the value: {error}"
+            ) from None
+
+
+class Map(Generic[V]):
+    """Shared values with string keys; see `Cluster.map`. Reads are linearizable."""
+
+    def __init__(self, connection: Connection, prefix: bytes, codec: JsonCodec[V]) -> None:
+        self._connection, self._prefix, self._codec = connection, prefix, codec
+
+    def _key(self, key: str, argument: str = "key") -> bytes:
+        return self._prefix + text(argument, key).encode()
+
+    def _name(self, kv: StoredKey) -> str:
+        return kv.key.removeprefix(self._prefix).decode(errors="replace")
+
+    def _item(self, kv: StoredKey) -> Item[V]:
+        return Item(self._name(kv), self._codec.decode(kv.value, kv.key), kv.mod_revision)
+
+    async def _write(
+        self, key: str, data: bytes | None, ttl: float | Literal["keep"], if_version: int | None
+    ) -> int:
+        if if_version is not None:
+            check_int("if_version", if_version)
+        caller = self._connection.caller
+        return await call(caller, Coordination.write_item, self._key(key), data, ttl, if_version)
+
+    @overload
+    async def get(self, key: str, /) -> V | None: ...
+    @overload
+    async def get(self, key: str, default: D, /) -> V | D: ...
+    async def get(self, key: str, default: object = None, /) -> object:
+        """Return the value of `key`, or `default` if it does not exist.
+
+        Raises:
+            RaftifyError: see `Cluster`.
+        """
+        item = await self.item(key)
+        return item.value if item else default
+
+    async def item(self, key: str, /) -> Item[V] | None:
+        """Return the value of `key` with its version, or None if it does not exist.
+
+        Raises:
+            RaftifyError: see `Cluster`.
+        """
+        found = await self._connection.caller.read(Coordination.range, Range(self._key(key)))
+        return self._item(found.kvs[0]) if found.kvs else None
+
+    async def set(
+        self, key: str, value: V, /, *, ttl: float | None = None, if_version: int | None = None
+    ) -> int:
+        """Store a value of at most 1.5 MB, and return its version.
+
+        Args:
+            ttl: seconds until the key is deleted. None also removes an earlier TTL.
+            if_version: the version that the key must have; 0 if it must not exist.
+
+        Raises:
+            VersionConflict: the key has another version.
+            RaftifyError: see `Cluster`.
+        """
+        seconds = 0 if ttl is None else check_seconds("ttl", ttl, MIN_TTL)
+        if version := await self._write(key, self._codec.encode(value), seconds, if_version):
+            return version
+        problem = f"does not have version {if_version}" if if_version else "already exists"
+        raise VersionConflict(f"the key {key!r} {problem}: read it again, or use `update`")
+
+    async def update(
+        self, key: str, change: Callable[[V | None], V], /, *, wait: float | None = 60.0
+    ) -> V:
+        """Replace a value atomically by `change(value)`, and return the result. A TTL continues.
+
+        `change` receives None if the key does not exist. It is called again if another client has
+        written the key meanwhile, so it must have no side effects.
+
+        Args:
+            wait: maximum seconds to retry, with growing delays; 0 for one try, None for no limit.
+
+        Raises:
+            WaitTimeout: each attempt within `wait` had a conflict. Nothing was written.
+            Exception: that of `change`. Nothing was written.
+            RaftifyError: see `Cluster`.
+        """
+        check_plain_function(change)
+        replace = await self._begin_update(key, wait)
+        while True:
+            old = await self.item(key)
+            if await replace(old, value := change(old.value if old else None)):
+                return value
+
+    async def _begin_update(
+        self, key: str, wait: float | None
+    ) -> Callable[[Item[V] | None, V], Awaitable[bool]]:
+        """Return a function for one attempt. After a conflict, it sleeps and returns False."""
+        wait = None if wait is None else check_seconds("wait", wait)
+        limit = WaitLimit(wait, f"other writers prevented the update of the key {key!r}")
+        backoff = Backoff(self._connection.random)
+
+        async def replace(old: Item[V] | None, value: V) -> bool:
+            if await self._write(key, self._codec.encode(value), "keep", old.version if old else 0):
+                return True
+            async with limit.applied():
+                await asyncio.sleep(backoff.next_delay(_MAX_UPDATE_DELAY))
+            return False
+
+        return replace
+
+    async def delete(self, key: str, /, *, if_version: int | None = None) -> bool:
+        """Delete a key. Return False if it does not exist, or does not have `if_version`.
+
+        Raises:
+            RaftifyError: see `Cluster`.
+        """
+        return bool(await self._write(key, None, 0, if_version))
+
+    async def items(self, *, prefix: str = "") -> list[Item[V]]:
+        """Return the items whose keys begin with `prefix`, at one moment and sorted by key.
+
+        Raises:
+            RaftifyError: see `Cluster`.
+        """
+        return (await self.snapshot(prefix=prefix))[0]
+
+    async def snapshot(self, *, prefix: str = "") -> tuple[list[Item[V]], int]:
+        """Return the result of `items`, and the version `after` which `watch` continues it.
+
+        Raises:
+            RaftifyError: see `Cluster`.
+        """
+        start = self._key(prefix, "prefix")
+        while True:
+            items, key, revision = list[Item[V]](), start, 0
+            with suppress(RevisionCompacted):
+                while key:
+                    revision, kvs, key = await self._connection.caller.read(
+                        Coordination.page, key, prefix_end(start), revision
+                    )
+                    items += map(self._item, kvs)
+                return items, revision
+
+    async def watch(
+        self, *, prefix: str = "", after: Event[V] | int | None = None
+    ) -> AsyncGenerator[Event[V], None]:
+        """Iterate over the changes of keys with `prefix`, in their order and without gaps.
+
+        Args:
+            after: the last `Event` of an earlier watch, or a version from `snapshot` or `set`.
+                Do not pass the version of an event: the next events can have the same one.
+                By default, the watch begins with the iteration, not with this call.
+
+        Raises:
+            ChangesLost: the store no longer has the next change, or has not reached `after`.
+                Continue with `snapshot`.
+            Overloaded: the member has too many watches. Resume later.
+            RaftifyError: see `Cluster`.
+        """
+        connection, key = self._connection, self._key(prefix, "prefix")
+        if after is None:
+            start, last_key = await connection.caller.read(Coordination.current_revision) + 1, None
+        else:
+            if isinstance(after, Event):
+                start = version = check_int("after.version", after.version, 1)
+                last_key = after.key
+            else:
+                version = check_int("after", after)
+                start, last_key = version + 1, None
+            if version > await connection.read_with_retries(Coordination.current_revision):
+                raise ChangesLost(
+                    f"the cluster has not reached version {version}, which may be from an earlier "
+                    "cluster: call `snapshot`, and watch after its version"
+                )
+        try:
+            with connection.events.watch(key, prefix_end(key), start) as stream:
+                while True:
+                    kvs = [event.current for event in await stream.next()]
+                    keys = [self._name(kv) for kv in kvs if kv.mod_revision == start]
+                    for kv in kvs[keys.index(last_key) + 1 if last_key in keys else 0 :]:
+                        value = self._codec.decode(kv.value, kv.key) if kv.version else None
+                        yield Event(self._name(kv), value, kv.mod_revision, not kv.version)
+        except RevisionCompacted as error:
+            raise ChangesLost(
+                f"the changes before version {error.revision} were deleted: call `snapshot`, and "
+                "watch after its version"
+            ) from None

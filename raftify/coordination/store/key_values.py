@@ -1,0 +1,457 @@
+"""KeyValueStore: keys with revisions, transactions, leases and a history, as in etcd."""
+
+from __future__ import annotations
+
+import heapq
+import operator
+from bisect import bisect_left, insort
+from collections.abc import Callable, Iterable
+from dataclasses import dataclass, field
+from functools import partial
+from typing import Any, Final
+
+from raftify.coordination.store.operations import (
+    ALL,
+    Compare,
+    DeleteRange,
+    EventPage,
+    InvalidRequest,
+    KeyEvent,
+    LeaseExists,
+    LeaseInfo,
+    LeaseNotFound,
+    OpResult,
+    OutOfRange,
+    Put,
+    Range,
+    RevisionCompacted,
+    StoredKey,
+    StoreError,
+    Txn,
+    TxnOp,
+    in_range,
+    validate,
+    validate_key,
+    validate_put,
+)
+from raftify.errors import ConfigError
+from raftify.model.state import State, command, context, query
+from raftify.raft.peers import Address
+
+# These limits are not settings, because they must be equal on all members.
+#: Above this size, the oldest quarter of the history is compacted. An event counts with its key,
+#: its previous value and `_EVENT_BYTES`, so at least 20,000 small events remain.
+_HISTORY_BYTES: Final = 64 << 20
+_EVENT_BYTES: Final = 2048
+#: `events` ends a page after the revision that exceeds one of these limits.
+_PAGE_EVENTS: Final = 2000
+_PAGE_BYTES: Final = 1 << 20
+#: The result of a transaction fits into a message of the default size. A key counts with its
+#: value and `_KEY_BYTES`.
+_RESULT_BYTES: Final = 7 << 20
+_KEY_BYTES: Final = 56
+#: A transaction can examine each key and each event twice, plus this number. No other request runs
+#: meanwhile, so leases could neither be renewed nor expire.
+_EXTRA_VISITS: Final = 250_000
+MAX_TTL: Final = 9e9
+#: A recovered cluster skips these revisions, because the lost members may have used them.
+_RECOVERY_STEP: Final = 10**9
+
+_OPERATORS: Final[dict[str, Callable[[Any, Any], bool]]] = {
+    "==": operator.eq,
+    ">": operator.gt,
+    "<": operator.lt,
+    "!=": operator.ne,
+}
+_revision_of: Final = operator.attrgetter("current.mod_revision")
+
+
+@dataclass
+class StoredLease:
+    """`deadline` is a value of `context().elapsed`."""
+
+    ttl: float
+    deadline: float
+    keys: dict[bytes, None] = field(default_factory=dict)
+
+
+@dataclass
+class _TxnPlan:
+    """The keys that the operations so far will write, and an upper bound of their results."""
+
+    remaining_visits: int
+    puts: list[StoredKey] = field(default_factory=list)
+    deletes: list[slice] = field(default_factory=list)
+    result_bytes: int = 0
+
+    def visit(self, count: int) -> None:
+        self.remaining_visits -= count
+        if self.remaining_visits < 0:
+            raise InvalidRequest(
+                "the txn examines too many keys, so it was not executed: use smaller ranges"
+            )
+
+    def count(self, kvs: Iterable[StoredKey]) -> None:
+        self.result_bytes += sum(_KEY_BYTES + len(kv.key) + len(kv.value) for kv in kvs)
+        if self.result_bytes > _RESULT_BYTES:
+            raise InvalidRequest(
+                f"the result of the txn can exceed {_RESULT_BYTES} bytes, so it was not executed: "
+                "request fewer keys, or set a limit"
+            )
+
+
+class KeyValueStore(State):
+    """The replicated state of the coordination service. A request that raises has no effect.
+
+    Attributes:
+        sorted_keys: those of `values`.
+        data_bytes: the size of the current keys and values.
+        history: all events from the revision `history_start` on.
+        compacted: the oldest revision for reads and new watches. It can be above `history_start`.
+        deadlines: a heap with an entry for each lease, which is not later than its deadline.
+        gateways: the addresses of the JSON gateways, by node id.
+    """
+
+    revision: int = 1
+    values: dict[bytes, StoredKey] = field(default_factory=dict)
+    sorted_keys: list[bytes] = field(default_factory=list)
+    data_bytes: int = 0
+    history: list[KeyEvent] = field(default_factory=list)
+    history_start: int = 0
+    history_bytes: int = 0
+    compacted: int = 0
+    leases: dict[int, StoredLease] = field(default_factory=dict)
+    deadlines: list[tuple[float, int]] = field(default_factory=list)
+    recoveries: int = 0
+    gateways: dict[int, str] = field(default_factory=dict)
+
+    @command(raises=(ConfigError,))
+    def set_gateway(self, node_id: int, address: str) -> None:
+        """Record the `host:port` of a member's gateway, or "" if it has none."""
+        self.gateways[node_id] = address and str(Address.parse(address))
+
+    # -- keys -------------------------------------------------------------------------------
+
+    @query(raises=(StoreError,))
+    def range(self, request: Range) -> OpResult:
+        validate_key(request.key)
+        self._check_revision(request.revision)
+        return self._range(request)
+
+    @command(raises=(StoreError,))
+    def put(self, request: Put) -> OpResult:
+        validate_put(request)
+        self._check_put(request)
+        return self._put(request, self._next_revision())
+
+    @command(raises=(StoreError,))
+    def delete(self, request: DeleteRange) -> OpResult:
+        validate_key(request.key)
+        return self._delete(request, self._next_revision())
+
+    @command(raises=(StoreError,))
+    def txn(self, request: Txn) -> OpResult:
+        validate(request)
+        run = self._plan(request, self._new_plan())
+        return run(self._next_revision())
+
+    @query(raises=(StoreError,))
+    def read_txn(self, request: Txn) -> OpResult:
+        """Run a transaction that `is_read_only`, without a log entry."""
+        validate(request)
+        if not request.is_read_only:
+            raise InvalidRequest("a transaction with writes is not a read")
+        return self._plan(request, self._new_plan())(self.revision)
+
+    def _new_plan(self) -> _TxnPlan:
+        return _TxnPlan(2 * (len(self.values) + len(self.history)) + _EXTRA_VISITS)
+
+    def _plan(self, txn: Txn, plan: _TxnPlan) -> Callable[[int], OpResult]:
+        """Check everything in the current state. Return a function of the new revision."""
+        succeeded = all(self._holds(compare, plan) for compare in txn.compare)
+        steps = [self._plan_op(op, plan) for op in (txn.success if succeeded else txn.failure)]
+
+        def run(revision: int) -> OpResult:
+            results = tuple(step(revision) for step in steps)
+            return OpResult(self.revision, succeeded=succeeded, results=results)
+
+        return run
+
+    def _plan_op(self, op: TxnOp, plan: _TxnPlan) -> Callable[[int], OpResult]:
+        if op.range:
+            return self._plan_range(op.range, plan)
+        if put := op.put:
+            self._check_put(put)
+            old = self.values.get(put.key)
+            plan.puts.append(old if old and put.ignore_value else StoredKey(put.key, put.value))
+            if old and put.prev_kv:
+                plan.count([old])
+            return partial(self._put, put)
+        if op.delete:
+            plan.deletes.append(span := self._span(op.delete.key, op.delete.end))
+            if op.delete.prev_kv:
+                plan.count(self.values[key] for key in self.sorted_keys[span])
+            return partial(self._delete, op.delete)
+        return self._plan(op.txn or Txn(), plan)
+
+    def _plan_range(self, request: Range, plan: _TxnPlan) -> Callable[[int], OpResult]:
+        self._check_revision(request.revision)
+        span = self._span(request.key, request.end)
+        if request.revision > 0:
+            plan.visit(len(self.history) - self._position(request.revision + 1))
+        if not request.count_only:
+            size = span.stop - span.start
+            is_limited = request.limit > 0 and _is_plain(request)
+            plan.visit(min(size, request.limit) if is_limited else size)
+        puts = [kv for kv in plan.puts if in_range(kv.key, request.key, request.end)]
+        changes = len(puts) + sum(
+            max(min(span.stop, each.stop) - max(span.start, each.start), 0) for each in plan.deletes
+        )
+        if request.revision > 0 or not changes:
+            result = self._range(request)  # now, because `_next_revision` can compact the history
+            plan.count(result.kvs)
+            return lambda _: result._replace(revision=self.revision)
+        if not request.count_only:
+            # Each change can move one more of the current keys into the limit.
+            limit = request.limit + changes if request.limit > 0 else 0
+            plan.count([*puts, *self._range(request._replace(limit=limit)).kvs])
+        return lambda _: self._range(request)
+
+    def _holds(self, compare: Compare, plan: _TxnPlan) -> bool:
+        found = [self.values[key] for key in self.sorted_keys[self._span(compare.key, compare.end)]]
+        plan.visit(len(found))
+        if not found and compare.target == "value":
+            return False
+        test = _OPERATORS[compare.operator]
+        return all(
+            test(getattr(kv, compare.target), compare.operand) for kv in found or [StoredKey(b"")]
+        )
+
+    def _span(self, key: bytes, end: bytes) -> slice:
+        """Return the position of a range in `sorted_keys`."""
+        keys = self.sorted_keys
+        start = bisect_left(keys, key)
+        return slice(
+            start, len(keys) if end == ALL else bisect_left(keys, end or key + b"\0", start)
+        )
+
+    def _range(self, request: Range) -> OpResult:
+        span, limit = self._span(request.key, request.end), max(request.limit, 0)
+        old = self._old_values(request) if request.revision > 0 else {}
+        total = span.stop - span.start
+        total += sum((kv is not None) - (key in self.values) for key, kv in old.items())
+        if request.count_only:
+            return OpResult(self.revision, total=total)
+        min_mod, max_mod, min_create, max_create = request[-4:]
+        is_plain = _is_plain(request)
+        if limit and is_plain:
+            span = slice(span.start, min(span.stop, span.start + limit + 1 + len(old)))
+        found = [self.values[key] for key in self.sorted_keys[span] if key not in old]
+        if old:
+            found = sorted([*found, *filter(None, old.values())])
+        if not is_plain:
+            found = [
+                kv
+                for kv in found
+                if min_mod <= kv.mod_revision <= (max_mod or self.revision)
+                and min_create <= kv.create_revision <= (max_create or self.revision)
+            ]
+            found.sort(key=operator.attrgetter(request.sort_by), reverse=request.descending)
+        kvs = found[: limit or None]
+        if request.keys_only:
+            kvs = [kv._replace(value=b"") for kv in kvs]
+        return OpResult(self.revision, tuple(kvs), total, has_more=len(kvs) < len(found))
+
+    def _old_values(self, request: Range) -> dict[bytes, StoredKey | None]:
+        """Return the keys in the range that have changed, at the revision of `request`."""
+        return {
+            current.key: previous
+            for current, previous in reversed(self.history[self._position(request.revision + 1) :])
+            if in_range(current.key, request.key, request.end)
+        }
+
+    def _check_put(self, put: Put) -> None:
+        if (put.ignore_value or put.ignore_lease) and put.key not in self.values:
+            raise InvalidRequest("key not found")
+        if put.lease:
+            self._lease(put.lease)
+
+    def _put(self, put: Put, revision: int) -> OpResult:
+        key, value, lease, wants_previous, ignore_value, ignore_lease = put
+        old = self.values.get(key)
+        if old is None:
+            insort(self.sorted_keys, key)
+            new = StoredKey(key, value, revision, revision, 1, lease)
+        else:
+            value, lease = (
+                old.value if ignore_value else value,
+                old.lease if ignore_lease else lease,
+            )
+            new = StoredKey(old.key, value, old.create_revision, revision, old.version + 1, lease)
+        self.values[key] = new
+        self._record(new, old)
+        return OpResult(revision, (old,) if old and wants_previous else ())
+
+    def _delete(self, request: DeleteRange, revision: int) -> OpResult:
+        span = self._span(request.key, request.end)
+        deleted = tuple(self.values.pop(key) for key in self.sorted_keys[span])
+        del self.sorted_keys[span]
+        for old in deleted:
+            self._record(StoredKey(old.key, mod_revision=revision), old)
+        return OpResult(self.revision, deleted if request.prev_kv else (), len(deleted))
+
+    # -- history ----------------------------------------------------------------------------
+
+    def _next_revision(self) -> int:
+        """Prepare a write, and return its revision. The store reaches it with the first event."""
+        if (recoveries := context().recoveries) > self.recoveries:
+            self.revision += (recoveries - self.recoveries) * _RECOVERY_STEP
+            self.recoveries = recoveries
+            self._drop_history(self.revision)  # watchers may have seen lost events
+        while self.history_bytes > _HISTORY_BYTES and self.history_start < self.revision:
+            oldest = _revision_of(self.history[len(self.history) // 4])
+            self._drop_history(min(oldest + 1, self.revision))
+        return self.revision + 1
+
+    def _record(self, new: StoredKey, old: StoredKey | None) -> None:
+        if old and old.lease:
+            del self.leases[old.lease].keys[old.key]
+        if new.lease:
+            self.leases[new.lease].keys[new.key] = None
+        if old:
+            self.data_bytes -= len(old.key) + len(old.value)
+        if new.version:
+            self.data_bytes += len(new.key) + len(new.value)
+        self.revision = new.mod_revision
+        self.history.append(event := KeyEvent(new, old))
+        self.history_bytes += _size_of(event)
+
+    def _position(self, revision: int) -> int:
+        return bisect_left(self.history, revision, key=_revision_of)
+
+    def _drop_history(self, start: int) -> None:
+        count = self._position(start)
+        self.history_bytes -= sum(map(_size_of, self.history[:count]))
+        del self.history[:count]
+        self.history_start, self.compacted = start, max(self.compacted, start)
+
+    def _check_revision(self, revision: int) -> None:
+        if revision > self.revision:
+            raise OutOfRange("mvcc: required revision is a future revision")
+        if 0 < revision < self.compacted:
+            raise RevisionCompacted(self.compacted)
+
+    @command(raises=(StoreError,))
+    def compact(self, revision: int) -> int:
+        """Make the revisions before `revision` unavailable. Return the current one."""
+        if revision <= self.compacted:
+            raise RevisionCompacted(self.compacted)
+        self._check_revision(revision)
+        # The other events stay until the next compaction: running watches may not have them yet.
+        self._drop_history(self.compacted)
+        self.compacted = revision
+        return self.revision
+
+    def events(self, key: bytes, end: bytes, start: int, *, is_new: bool) -> EventPage:
+        """Return the next events in a range from the revision `start` on, for a watch.
+
+        Raises:
+            RevisionCompacted: some were deleted, or the watch `is_new` and they are compacted.
+        """
+        if start < (self.compacted if is_new else self.history_start):
+            raise RevisionCompacted(self.compacted)
+        history, found, size, last = self.history, list[KeyEvent](), 0, 0
+        position = first = self._position(start)
+        while position < len(history):
+            current, previous = event = history[position]
+            if current.mod_revision > last and (
+                position - first >= _PAGE_EVENTS or size > _PAGE_BYTES
+            ):
+                return EventPage(found, last, has_more=True)
+            if in_range(current.key, key, end):
+                found.append(event)
+                size += (
+                    len(current.key) + len(current.value) + (len(previous.value) if previous else 0)
+                )
+            position, last = position + 1, current.mod_revision
+        return EventPage(found, self.revision, has_more=False)
+
+    # -- leases -----------------------------------------------------------------------------
+
+    @command(raises=(StoreError,))
+    def grant(self, ttl: float, lease_id: int = 0) -> LeaseInfo:
+        """Create a lease of `ttl` seconds. Without `lease_id`, the store chooses one."""
+        if not ttl > 0 or not -(1 << 63) <= lease_id < 1 << 63:
+            raise InvalidRequest("a lease needs a positive TTL and an id of 64 bits")
+        if ttl > MAX_TTL:
+            raise OutOfRange("too large lease TTL")
+        if lease_id in self.leases:
+            raise LeaseExists("lease already exists")
+        while not lease_id or lease_id in self.leases:
+            lease_id = context().random.getrandbits(62)  # below the ids of the primitives' leases
+        lease = self.leases[lease_id] = StoredLease(ttl, context().elapsed + ttl)
+        heapq.heappush(self.deadlines, (lease.deadline, lease_id))
+        return LeaseInfo(self.revision, lease_id, ttl, ttl)
+
+    @command(raises=(StoreError,))
+    def renew(self, lease_id: int) -> LeaseInfo:
+        lease = self._lease(lease_id)
+        lease.deadline = context().elapsed + lease.ttl
+        return LeaseInfo(self.revision, lease_id, lease.ttl, lease.ttl)
+
+    @command(raises=(StoreError,))
+    def revoke(self, lease_id: int) -> int:
+        """Delete a lease and its keys. Return the revision."""
+        keys, revision = sorted(self._lease(lease_id).keys), self._next_revision()
+        for key in keys:
+            self._delete(DeleteRange(key), revision)
+        del self.leases[lease_id]
+        if len(self.deadlines) > 2 * len(self.leases):
+            self.deadlines = sorted((lease.deadline, i) for i, lease in self.leases.items())
+        return self.revision
+
+    @command
+    def expire(self) -> None:
+        """Revoke the leases whose time has passed. The leader calls it while leases exist."""
+        now = context().elapsed
+        self._next_revision()  # a new leader calls this first, also after a recovery
+        while self.deadlines and self.deadlines[0][0] <= now:
+            _, lease_id = heapq.heappop(self.deadlines)
+            if (lease := self.leases.get(lease_id)) and lease.deadline > now:
+                heapq.heappush(self.deadlines, (lease.deadline, lease_id))
+            elif lease:
+                self.revoke(lease_id)
+
+    def seconds_until_expiry(self) -> float | None:
+        """Return when `expire` can next have an effect, or None if no time must be measured."""
+        return self.deadlines[0][0] - context().elapsed if self.deadlines else None
+
+    @query(raises=(StoreError,))
+    def lease_info(self, lease_id: int, *, with_keys: bool = False) -> LeaseInfo:
+        lease = self._lease(lease_id)
+        keys = tuple(sorted(lease.keys)) if with_keys else ()
+        remaining = max(lease.deadline - context().elapsed, 0)
+        return LeaseInfo(self.revision, lease_id, lease.ttl, remaining, keys)
+
+    @query
+    def lease_ids(self) -> list[int]:
+        return [*self.leases]
+
+    @query
+    def current_revision(self) -> int:
+        return self.revision
+
+    def _lease(self, lease_id: int) -> StoredLease:
+        if lease_id not in self.leases:
+            raise LeaseNotFound("requested lease not found")
+        return self.leases[lease_id]
+
+
+def _is_plain(request: Range) -> bool:
+    """Return True if the result is in the order of the keys, and has no filter."""
+    return request.sort_by == "key" and not (request.descending or any(request[-4:]))
+
+
+def _size_of(event: KeyEvent) -> int:
+    current, previous = event
+    return _EVENT_BYTES + len(current.key) + (len(previous.value) if previous else 0)

@@ -1,0 +1,295 @@
+"""Coordination: the replicated state of the coordination service.
+
+All data of the primitives is in ordinary keys. Clients of etcd can write them, too, so the commands
+accept any content.
+
+    NAME/LEASE                          a holder or a waiter of a lock or an election, as in etcd
+    maps/NAME/KEY                       a value of a map
+    queues/NAME/items/ID                an item; ID is its revision, "/", and its key if it has one
+    queues/NAME/keys/KEY                exists while an item has this key
+    queues/NAME/ready/ID                the item can be taken; the value counts its attempts
+    queues/NAME/dead/ID                 an item after its last attempt
+    queue-timers/MICROSECONDS/TARGET    a delayed or taken item; TARGET is its next key
+"""
+
+from __future__ import annotations
+
+import math
+import re
+from bisect import bisect_left, insort
+from dataclasses import field
+from typing import Final, Literal, NamedTuple
+
+from raftify.coordination.store.key_values import MAX_TTL, KeyValueStore
+from raftify.coordination.store.operations import (
+    DeleteRange,
+    InvalidRequest,
+    Put,
+    Range,
+    StoredKey,
+    StoreError,
+    prefix_end,
+    validate_put,
+)
+from raftify.model.state import command, context, query
+
+#: The first parts of the keys that do not belong to locks.
+RESERVED_NAMES: Final = ("maps", "queues", "queue-timers")
+#: The ids of the primitives' leases. They grow, so neighbours in a lock have neighbouring keys.
+_LEASE_IDS: Final = range(0x7261 << 48, 0x7262 << 48)
+_TIMERS: Final = b"queue-timers/0"
+_TIMER: Final = re.compile(_TIMERS + rb"(\d{19})/(queues/[^/]*/)(ready|dead)/(.*)", re.DOTALL)
+_MICROSECOND: Final = 1e-6
+_PAGE_KEYS: Final = 1000
+_PAGE_BYTES: Final = 1 << 20
+
+
+class LockPosition(NamedTuple):
+    """`own` has the lock if `blockers` is None. Otherwise a key in this range must end first."""
+
+    revision: int
+    own: StoredKey
+    blockers: tuple[bytes, bytes] | None
+
+
+class KeyPage(NamedTuple):
+    """Keys at `revision`. `next_key` is empty on the last page."""
+
+    revision: int
+    kvs: list[StoredKey]
+    next_key: bytes = b""
+
+
+class Delivery(NamedTuple):
+    """An item that was taken at `revision`. `timer` is empty if the queue had none."""
+
+    revision: int
+    timer: bytes = b""
+    value: bytes = b""
+    attempt: int = 0
+
+
+def prefix_of(kind: Literal["maps", "queues"], name: str) -> bytes:
+    """Return the prefix of a map or a queue. It is not a prefix of another one."""
+    return f"{kind}/{name.replace('%', '%25').replace('/', '%2F')}/".encode()
+
+
+def lock_key(name: str, lease_id: int) -> bytes:
+    return f"{name}/{lease_id:x}".encode()
+
+
+def lock_of(kv: StoredKey) -> bytes:
+    """Return `NAME/` if the key is a contender of a lock, and otherwise no bytes."""
+    suffix = b"/%x" % kv.lease
+    return kv.key[: 1 - len(suffix)] if kv.lease and kv.key.endswith(suffix) else b""
+
+
+class Coordination(KeyValueStore):
+    """The key-value store with the commands of the primitives.
+
+    Attributes:
+        locks: the sorted tokens and keys of the contenders, by the result of `lock_of`.
+    """
+
+    locks: dict[bytes, list[tuple[int, bytes]]] = field(default_factory=dict)
+
+    def _record(self, new: StoredKey, old: StoredKey | None) -> None:
+        super()._record(new, old)
+        if old and old.lease and (lock := lock_of(old)):
+            order = self.locks[lock]
+            del order[bisect_left(order, (old.create_revision, old.key))]
+            if not order:
+                del self.locks[lock]
+        if new.lease and (lock := lock_of(new)):
+            insort(self.locks.setdefault(lock, []), (new.create_revision, new.key))
+
+    def _grant_own(self, ttl: float) -> int:
+        _check_seconds(ttl, _MICROSECOND)
+        lease_id = _LEASE_IDS[self._next_revision()]
+        return self.grant(ttl, 0 if lease_id in self.leases else lease_id).id
+
+    def _first(self, prefix: bytes) -> StoredKey | None:
+        span = self._span(prefix, prefix_end(prefix))
+        return self.values[self.sorted_keys[span.start]] if span.start < span.stop else None
+
+    # -- locks and elections ----------------------------------------------------------------
+
+    @command(raises=(StoreError,))
+    def request_lock(self, name: str, ttl: float, count: int, value: bytes) -> LockPosition:
+        """Add a contender with a new lease."""
+        validate_put(Put(lock_key(name, _LEASE_IDS.start), value))
+        lease_id = self._grant_own(ttl)
+        key = lock_key(name, lease_id)
+        self.delete(DeleteRange(key))  # an existing key would have an old token
+        self.put(Put(key, value, lease_id))
+        return self._position_of(name, self.values[key], count)
+
+    @query
+    def lock_position(self, name: str, token: int, count: int) -> LockPosition | None:
+        """Return None if the contender with `token` was deleted."""
+        order = self._order_of(name)
+        index = bisect_left(order, (token, b""))
+        if index == len(order) or order[index][0] != token:
+            return None
+        return self._position_of(name, self.values[order[index][1]], count)
+
+    def _order_of(self, name: str) -> list[tuple[int, bytes]]:
+        return self.locks.get(f"{name}/".encode(), [])
+
+    def _position_of(self, name: str, own: StoredKey, count: int) -> LockPosition:
+        order, count = self._order_of(name), max(count, 1)
+        index = bisect_left(order, (own.create_revision, own.key))
+        nearest = [key for _, key in order[index - count : index]] if index >= count else []
+        blockers = (min(nearest), max(nearest) + b"\0") if nearest else None
+        return LockPosition(self.revision, own, blockers)
+
+    @query
+    def contenders(self, name: str, limit: int | None = None) -> KeyPage:
+        """Return the holders and the waiters in their order."""
+        return KeyPage(self.revision, [self.values[key] for _, key in self._order_of(name)[:limit]])
+
+    @command
+    def renew_locks(self, lease_ids: list[int]) -> list[int]:
+        """Renew the leases that still exist, and return their ids."""
+        return [self.renew(lease_id).id for lease_id in lease_ids if lease_id in self.leases]
+
+    @command
+    def release_lock(self, lease_id: int) -> bool:
+        """Remove a contender. Return False if it was already deleted."""
+        if lease_id not in self.leases:
+            return False
+        had_key = bool(self.leases[lease_id].keys)
+        self.revoke(lease_id)
+        return had_key
+
+    # -- maps -------------------------------------------------------------------------------
+
+    @command(raises=(StoreError,))
+    def write_item(
+        self, key: bytes, value: bytes | None, ttl: float | Literal["keep"], if_version: int | None
+    ) -> int:
+        """Set a key, or delete it with None. Return the revision, or 0 if nothing was changed."""
+        validate_put(Put(key, value or b""))
+        old = self.values.get(key, StoredKey(key))
+        if if_version not in (None, old.mod_revision) or (value is None and not old.version):
+            return 0
+        if value is None:
+            self.delete(DeleteRange(key))
+        else:
+            lease_id = old.lease if ttl == "keep" else self._grant_own(ttl) if ttl else 0
+            self.put(Put(key, value, lease_id))
+        if old.lease in _LEASE_IDS and not self.leases[old.lease].keys:
+            self.revoke(old.lease)
+        return self.revision
+
+    @query(raises=(StoreError,))
+    def page(self, key: bytes, end: bytes, revision: int) -> KeyPage:
+        """Return the beginning of a range. Unlike with `range`, the work and size are limited."""
+        span, revision, size = self._span(key, end), revision or self.revision, 0
+        stop = span.start + _PAGE_KEYS
+        next_key = self.sorted_keys[stop] if stop < span.stop else b""
+        kvs = [*self.range(Range(key, next_key or end, revision=revision)).kvs]
+        for count, kv in enumerate(kvs):
+            if size > _PAGE_BYTES or count == _PAGE_KEYS:
+                return KeyPage(revision, kvs[:count], kv.key)
+            size += len(kv.key) + len(kv.value)
+        return KeyPage(revision, kvs, next_key)
+
+    # -- queues -----------------------------------------------------------------------------
+
+    @command(raises=(StoreError,))
+    def enqueue(self, name: str, value: bytes, key: str, delay: float) -> bool:
+        """Return False if the queue already has an item with `key`."""
+        queue = prefix_of("queues", name)
+        marker = queue + b"keys/" + key.encode()
+        validate_put(Put(marker, value))
+        _check_seconds(delay)
+        if key and marker in self.values:
+            return False
+        revision = self._next_revision()
+        item_id = b"%019d/%s" % (revision, key.encode())
+        if key:
+            self._put(Put(marker), revision)
+        self._put(Put(queue + b"items/" + item_id, value), revision)
+        self._put(Put(_delayed(queue + b"ready/" + item_id, delay), b"0"), revision)
+        return True
+
+    @command(raises=(StoreError,))
+    def take(self, name: str, ttl: float, max_attempts: int) -> Delivery:
+        """Hide the oldest ready item for `ttl` seconds, and return it."""
+        _check_seconds(ttl, _MICROSECOND)
+        self._run_timers()
+        queue = prefix_of("queues", name)
+        while ready := self._first(queue + b"ready/"):
+            item_id, revision = ready.key.removeprefix(queue + b"ready/"), self._next_revision()
+            self._delete(DeleteRange(ready.key), revision)
+            if item := self.values.get(queue + b"items/" + item_id):
+                attempt = _attempts(ready) + 1
+                target = ready.key if attempt < max_attempts else queue + b"dead/" + item_id
+                timer = _delayed(target, ttl)
+                self._put(Put(timer, b"%d" % attempt), revision)
+                return Delivery(revision, timer, item.value, attempt)
+        return Delivery(self.revision)
+
+    @command(raises=(StoreError,))
+    def finish(
+        self, timer: bytes, token: int, outcome: Literal["done", "failed", "unused"], delay: float
+    ) -> bool:
+        """End a delivery. Return False if it has already ended. A retry waits `delay` seconds."""
+        _check_seconds(delay)
+        kv = self.values.get(timer)
+        if kv is None or kv.mod_revision != token or not timer.startswith(_TIMERS):
+            return False
+        self._end_timer(kv, outcome, delay)
+        return True
+
+    def _end_timer(self, timer: StoredKey, outcome: str, delay: float = 0) -> None:
+        self.delete(DeleteRange(timer.key))
+        if not (match := _TIMER.fullmatch(timer.key)):
+            return
+        (_, queue, target, item_id), revision = match.groups(), self._next_revision()
+        if not (item := self.values.get(queue + b"items/" + item_id)):
+            return
+        if outcome == "unused" or (outcome == "failed" and target == b"ready"):
+            attempts = b"%d" % (_attempts(timer) - (outcome == "unused"))
+            self._put(Put(_delayed(queue + b"ready/" + item_id, delay), attempts), revision)
+            return
+        self._delete(DeleteRange(item.key), revision)
+        self._delete(DeleteRange(queue + b"keys/" + item_id.partition(b"/")[2]), revision)
+        if outcome == "failed":
+            self._put(Put(queue + b"dead/" + item_id, item.value), revision)
+
+    def _run_timers(self) -> None:
+        while (timer := self._first(_TIMERS)) and _seconds_until(timer) <= 0:
+            self._end_timer(timer, "failed")
+
+    @command
+    def expire(self) -> None:
+        super().expire()
+        self._run_timers()
+
+    def seconds_until_expiry(self) -> float | None:
+        seconds, timer = super().seconds_until_expiry(), self._first(_TIMERS)
+        if timer is None:
+            return seconds
+        return min(_seconds_until(timer), math.inf if seconds is None else seconds)
+
+
+def _check_seconds(seconds: float, minimum: float = 0) -> None:
+    if not minimum <= seconds <= MAX_TTL:
+        raise InvalidRequest("the number of seconds is out of range")
+
+
+def _delayed(target: bytes, seconds: float) -> bytes:
+    """Return the key that becomes `target` after `seconds`."""
+    due = math.ceil((context().elapsed + seconds) / _MICROSECOND)
+    return b"%s%019d/%s" % (_TIMERS, due, target) if seconds else target
+
+
+def _seconds_until(timer: StoredKey) -> float:
+    match = _TIMER.fullmatch(timer.key)
+    return int(match[1]) * _MICROSECOND - context().elapsed if match else 0
+
+
+def _attempts(kv: StoredKey) -> int:
+    return int(kv.value[:18]) if kv.value.isdigit() else 0

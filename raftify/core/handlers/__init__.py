@@ -1,0 +1,1 @@
+"""One function for each role and message type."""

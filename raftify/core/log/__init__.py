@@ -1,0 +1,1 @@
+"""The log as the algorithm sees it."""

@@ -1,0 +1,1 @@
+"""Voters, quorums and their progress."""

@@ -1,0 +1,430 @@
+"""The exceptions of raftify, in one hierarchy. All of them can be imported from this module.
+
+    RaftifyError
+    +-- ConfigError                     a setting, address or argument is invalid; also a ValueError
+    +-- Rejected                        the request had no effect; a retry is safe
+    |   +-- NotLeader                   this node is not the leader; see `leader_id`
+    |   +-- ProposalDropped             the entry was not appended to the log
+    |   |   +-- NoLeader                no leader was found before the deadline
+    |   |   +-- Overloaded              too many waiting requests or uncommitted bytes
+    |   |   +-- LeaderTransferring      a leader transfer is in progress
+    |   |   +-- ProposalTooLarge        the request exceeds a configured size limit
+    |   |   +-- QuotaExceeded           the leader or a majority has too little storage space
+    |   +-- ConfChangeRejected          the membership change is impossible or unsafe
+    |   |   +-- PendingConfChange       another membership change is in progress
+    |   |   +-- UnsupportedFeatureLevel  a member has an older release, or is not connected
+    |   +-- TransferRejected            the selected node cannot become leader
+    |   +-- JoinRejected                the cluster does not accept this node
+    |   +-- RejectEntry                 the state machine's `apply` rejected the entry
+    |   +-- UnsupportedCommand          some members have a class without this command
+    |   +-- QueryFailed                 the state machine could not answer the query
+    |   +-- PermissionDenied            the caller's role does not allow this call
+    |   +-- VersionConflict             the key of a map does not have the expected version
+    |   +-- WaitTimeout                 no lock or item within `wait`; also a TimeoutError
+    |   +-- StepLocalMessage            RawNode.step received a message type of this node only
+    |   +-- StepPeerNotFound            RawNode.step received a response from a non-member
+    +-- OutcomeUnknown                  the entry may or may not be applied, now or later
+    |   +-- LeadershipLost              the leader lost leadership before it applied the entry
+    |   +-- DeadlineExceeded            the deadline passed before the request was complete
+    |   +-- SessionExpired              the session expired before the request was repeated
+    +-- CommandFailed                   a command raised an exception that is not in its `raises`
+    +-- ChangesLost                     a watch needs changes that the node no longer has
+    +-- LeaseLost                       a lock or a job was lost before the end of its block
+    +-- LocalApplyPending               the request took effect, but this node lags; see `result`
+    +-- StorageError                    the log or a snapshot cannot be read or written
+    |   +-- Compacted                   the entry was deleted after a snapshot
+    |   +-- Unavailable                 the entry is beyond the end of the log
+    |   +-- LogTemporarilyUnavailable   the storage is still fetching the entries
+    |   +-- SnapshotOutOfDate           a newer snapshot already exists
+    |   +-- SnapshotTemporarilyUnavailable  no suitable snapshot exists yet
+    |   +-- StorageFull                 the disk or the LMDB map is full
+    |   +-- StorageCorrupted            stored data is damaged or inconsistent
+    |   +-- StorageIdentityMismatch     the store belongs to another node or cluster
+    |   +-- StorageCopied               the store was copied or restored from a backup
+    |   +-- UnsupportedStorageVersion   a newer version of raftify wrote the store
+    |   +-- StorageLocked               the store is already open
+    |   +-- NotALogDirectory            the path contains no log
+    +-- TransportError                  the communication with another node failed
+    |   +-- AddressInUse                another socket already listens on the address
+    |   +-- PeerUnreachable             the request was not sent, or not processed
+    |   +-- PeerRejected                the handshake failed: cluster or node id do not match
+    |   |   +-- NodeRemoved             this node was removed from the cluster
+    |   |   +-- StoreIdMismatch         the node id is known with another store
+    |   |   +-- CertificateRejected     a TLS certificate is missing or invalid
+    |   |   +-- CallNotImplemented      the release of the node does not have this call
+    |   +-- MalformedMessage            received bytes cannot be decoded
+    +-- NodeStopped                     the node is not running
+    +-- StateMachineError               the user's state machine raised an exception
+    |   +-- StateDiverged               the state differs from that of the majority
+    +-- ReplicaFailure                  raised by `apply`: it may succeed on other members
+    +-- CommittedLogConflict            the leader contradicts committed entries; keep this data
+    +-- InvariantViolation              a bug in raftify, or an inconsistent store; the node stops
+
+The class shows whether a request may have had an effect: after `Rejected` it had none, after
+`OutcomeUnknown` the entry may still be applied, after `LocalApplyPending` the leader has applied
+it. docs/guide/errors.md has examples for retries.
+"""
+
+from __future__ import annotations
+
+from typing import Any
+
+from raftify.errors.text import short_line
+
+
+class RaftifyError(Exception):
+    """Base class of all exceptions that raftify raises on purpose."""
+
+    def __str__(self) -> str:
+        # Many messages contain text from other programs.
+        return short_line(super().__str__(), max_bytes=16_000)
+
+
+class ConfigError(RaftifyError, ValueError):
+    """A setting, an address or an argument is invalid. The message shows the valid values."""
+
+
+class Rejected(RaftifyError):
+    """The request was rejected and had no effect. A retry is safe once the cause is gone."""
+
+
+class NotLeader(Rejected):
+    """This node is not the leader. Send the request to the node `leader_id` at `leader_address`.
+
+    `leader_id` is 0 and `leader_address` is empty if this node knows no leader.
+    """
+
+    def __init__(self, message: str = "", *, leader_id: int = 0, leader_address: str = "") -> None:
+        super().__init__(message or _not_leader_message(leader_id, leader_address))
+        self.leader_id = leader_id
+        self.leader_address = leader_address
+
+
+def _not_leader_message(leader_id: int, leader_address: str) -> str:
+    if leader_id == 0:
+        return "this node is not the leader, and no leader is known"
+    location = f" at {leader_address}" if leader_address else ""
+    return f"this node is not the leader; the leader is node {leader_id}{location}"
+
+
+class ProposalDropped(Rejected):
+    """The proposal was not appended, or another entry replaced it. Retry it."""
+
+
+class NoLeader(ProposalDropped):
+    """No leader was found before the deadline. Check that a majority of the voters is running."""
+
+
+class Overloaded(ProposalDropped):
+    """Too many requests are waiting, or too many bytes are uncommitted. Retry at a lower rate."""
+
+
+class LeaderTransferring(ProposalDropped):
+    """The leader rejects proposals because it is transferring leadership. Retry immediately."""
+
+
+class ProposalTooLarge(ProposalDropped):
+    """The proposal or another request exceeds a size limit. The message names the setting."""
+
+
+class QuotaExceeded(ProposalDropped):
+    """The leader or a majority has too little storage space. The message names the nodes.
+
+    Retry later: a snapshot may free space. Otherwise free disk space or increase
+    `Config.lmdb_map_size`. Reads and membership changes continue.
+    """
+
+
+class ConfChangeRejected(Rejected):
+    """The membership change is impossible or unsafe with the current membership.
+
+    The message gives the reason. `force=True` allows the unsafe changes.
+    """
+
+
+class PendingConfChange(ConfChangeRejected):
+    """Another membership change is in progress. Retry after it has been applied."""
+
+
+class UnsupportedFeatureLevel(ConfChangeRejected):
+    """The feature level cannot be raised: a member has an older release, or is not connected.
+
+    The message names these members. Install the newest release on all of them, and try again.
+    """
+
+
+class TransferRejected(Rejected):
+    """The selected node cannot become leader: it is no voter, is not running or lags behind."""
+
+
+class JoinRejected(Rejected):
+    """The cluster does not accept this node. The message gives the reason and the solution."""
+
+
+class RejectEntry(Rejected):
+    """Raised by `apply` to reject an entry. `propose` raises it, and all nodes continue.
+
+    `apply` must raise it on every node for the same entries, and before it changes the state. The
+    caller receives this class, not a subclass, and the message as one line of at most 1000 bytes.
+    raftify never proposes the entry again.
+    """
+
+
+class UnsupportedCommand(Rejected):
+    """Not all members have this command with these parameters.
+
+    Complete the rolling upgrade, or check that the cluster runs the caller's class.
+    """
+
+
+class QueryFailed(Rejected):
+    """The state machine has no `query` method, or the method raised. The state is unchanged."""
+
+
+class PermissionDenied(Rejected):
+    """The caller's role does not allow this call, or its machine is blocked; see `TlsConfig`."""
+
+
+class VersionConflict(Rejected):
+    """The key of a map does not have the expected version. Read it again."""
+
+
+class WaitTimeout(Rejected, TimeoutError):
+    """A lock was not free, a queue had no item, or an update had only conflicts, within `wait`."""
+
+
+class StepLocalMessage(Rejected):
+    """`RawNode.step` received a message type that only the node itself may create."""
+
+
+class StepPeerNotFound(Rejected):
+    """`RawNode.step` received a response from a node that is not a member."""
+
+
+class OutcomeUnknown(RaftifyError):
+    """The entry may be applied, now or later, or never.
+
+    Retry only if the command is idempotent. Otherwise read the state first.
+    """
+
+
+class LeadershipLost(OutcomeUnknown):
+    """The leader that appended the entry lost leadership before it applied the entry."""
+
+
+class DeadlineExceeded(OutcomeUnknown):
+    """The deadline passed before the request was complete. The request may still take effect."""
+
+
+class SessionExpired(OutcomeUnknown):
+    """The session expired before a request was repeated. The first attempt may have had an effect.
+
+    No attempt takes effect after this error.
+    """
+
+
+class CommandFailed(RaftifyError):
+    """A command raised an exception that is not in its `raises`, or returned an invalid value.
+
+    The cluster continues. The changes that the command made before remain on all members, unless
+    the message says that it had no effect.
+    """
+
+
+class ChangesLost(RaftifyError):
+    """A watch needs changes that the node no longer has. Read the state, and watch from there."""
+
+
+class LeaseLost(RaftifyError):
+    """A lock or a job was lost before the end of its block. Another client may have had it, too."""
+
+
+class LocalApplyPending(RaftifyError):
+    """The request took effect, but this node did not apply it before the deadline. Do not retry.
+
+    The entry is committed, and the leader has applied it. `result` is the result of the call: for a
+    proposal, the bytes that the leader's `apply` returned.
+    """
+
+    def __init__(self, message: str = "", *, result: Any = None) -> None:
+        super().__init__(message)
+        self.result = result
+
+
+class StorageError(RaftifyError):
+    """The log, a snapshot or their directory cannot be read or written."""
+
+
+class Compacted(StorageError):
+    """The requested entry was deleted after a snapshot (log compaction)."""
+
+
+class Unavailable(StorageError):
+    """The requested entry is beyond the end of the log."""
+
+
+class LogTemporarilyUnavailable(StorageError):
+    """The storage is fetching the entries asynchronously.
+
+    The driver of `RawNode` calls `on_entries_fetched` to read them again.
+    """
+
+
+class SnapshotOutOfDate(StorageError):
+    """The snapshot is older than the latest one in the storage."""
+
+
+class SnapshotTemporarilyUnavailable(StorageError):
+    """No suitable snapshot exists yet. Retry later."""
+
+
+class StorageFull(StorageError):
+    """The disk or the LMDB map is full. The write was rolled back completely.
+
+    Free disk space or increase `Config.lmdb_map_size`, then start the node again.
+    """
+
+
+class StorageCorrupted(StorageError):
+    """Stored data has a wrong checksum, a gap or an invalid format. The message shows where.
+
+    Remove the node from the cluster, and let the machine join again under a new id.
+    """
+
+
+class StorageIdentityMismatch(StorageError):
+    """The store belongs to another node or cluster. Check the directory, node id and cluster id."""
+
+
+class StorageCopied(StorageError):
+    """The store was copied or restored from a backup, so votes and entries may be missing.
+
+    Start the node with an empty directory. If a majority of the voters is lost, `raftify-cli
+    recover` creates a new cluster from the store.
+    """
+
+
+class UnsupportedStorageVersion(StorageError):
+    """A newer version of raftify wrote this store or this log entry. Install that version."""
+
+
+class StorageLocked(StorageError):
+    """The store is already open, in this process or in another one."""
+
+
+class NotALogDirectory(StorageError):
+    """The path contains no log of raftify."""
+
+
+class TransportError(RaftifyError):
+    """The communication with another node failed. The request was not processed."""
+
+
+class AddressInUse(TransportError):
+    """Another socket already listens on this address. Stop its process or choose another port."""
+
+
+class PeerUnreachable(TransportError):
+    """The node could not be reached, or the connection broke before the request was sent."""
+
+
+class PeerRejected(TransportError):
+    """The handshake between two nodes, or with a client, failed.
+
+    The cluster, the node id or the store id does not match. The message names the difference.
+    """
+
+    #: For NodeRemoved and StoreIdMismatch, which stop a node: shows that a member sent the error.
+    proof = ""
+
+
+class NodeRemoved(PeerRejected):
+    """This node was removed from the cluster. It can only join again with a new id and empty store.
+
+    `acked_by_quorum` is True if the removal is on disk at a majority of the remaining voters.
+    """
+
+    def __init__(self, message: str = "", *, acked_by_quorum: bool = False) -> None:
+        super().__init__(message)
+        self.acked_by_quorum = acked_by_quorum
+
+
+class StoreIdMismatch(PeerRejected):
+    """The cluster knows this node id with another store: the disk was wiped, replaced or restored.
+
+    The members reject the store id, or the leader commits entries that the store has lost. Remove
+    the old id from the cluster, and let the machine join under a new id.
+    """
+
+
+class CertificateRejected(PeerRejected):
+    """One side does not trust the certificate of the other, or only one side uses TLS."""
+
+
+class CallNotImplemented(PeerRejected):
+    """The node does not have this call: it runs an older release, or another program listens."""
+
+
+class MalformedMessage(TransportError):
+    """Bytes from the network or from a store cannot be decoded."""
+
+
+class NodeStopped(RaftifyError):
+    """The node is not running, or it stopped before the request was complete.
+
+    In the second case the request may have taken effect, or may still do so on the other nodes.
+    """
+
+
+class StateMachineError(RaftifyError):
+    """The user's state machine raised an exception.
+
+    The node stops, because a node that skips an entry would diverge from the others. `operation`
+    is "apply", "snapshot" or "restore". `index` is the log index of the entry or snapshot.
+    """
+
+    def __init__(self, message: str, *, index: int = 0, operation: str = "apply") -> None:
+        super().__init__(message)
+        self.index = index
+        self.operation = operation
+
+
+class StateDiverged(StateMachineError):
+    """The state of this node differs from that of the majority, so it stops.
+
+    `apply` is not deterministic. Correct it, then start the node with an empty directory.
+    """
+
+
+class ReplicaFailure(RaftifyError):
+    """Raised by `apply` after an error that other members may not have, such as a MemoryError.
+
+    See `AbstractStateMachine.restore_initial_state`. The caller may receive the message.
+    """
+
+
+class CommittedLogConflict(RaftifyError):
+    """The leader's log contradicts committed entries of this node. The node stops.
+
+    The disk of another member was probably restored from an old copy. Keep the data of this node:
+    it can contain acknowledged writes that the other members have lost.
+    """
+
+
+class InvariantViolation(RaftifyError):
+    """An internal check failed, because of a bug in raftify or an inconsistent store.
+
+    The node rejects all further calls and stops. Please report it.
+    """
+
+
+def is_retryable(error: BaseException) -> bool:
+    """Return True if the request certainly had no effect and may succeed when it is sent again.
+
+    Nodes and clients share this rule. Most subclasses of PeerRejected are permanent: they concern
+    the caller, not the address that it called. Overloaded is not retryable in general: a program
+    that proposes too fast has to slow down.
+    """
+    return isinstance(error, NotLeader | NoLeader | LeaderTransferring | PeerUnreachable) or (
+        type(error) in (ProposalDropped, PeerRejected, CallNotImplemented)
+    )

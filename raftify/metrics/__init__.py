@@ -1,1 +1,0 @@
-"""The Prometheus exporter. Only `collector` needs the extra `prometheus`."""

@@ -1,0 +1,1 @@
+"""Tools that find mistakes in a class."""

@@ -1,0 +1,1 @@
+"""What a class contains, and how it is encoded."""

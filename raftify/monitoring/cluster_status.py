@@ -1,0 +1,376 @@
+"""Derives the status of a cluster from the responses of its nodes. It does no I/O."""
+
+from __future__ import annotations
+
+import re
+from collections import deque
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass, field
+from typing import Final
+
+from raftify.errors.text import format_days, short_line
+from raftify.monitoring.report import NodeReport, ReportedMembership, ReportedPeer
+
+#: A member has caught up if it has applied all entries that were committed this many seconds ago.
+#: A limit in entries would be too high for an idle cluster, or too low for a busy one.
+_MAX_LAG_SECONDS: Final = 1.0
+_CERTIFICATE_WARNING_DAYS: Final = 14
+#: Typical limit of the time between the failure of a leader and the next election.
+_ELECTION_SECONDS: Final = 10.0
+_MAX_EVENTS: Final = 50
+#: See `classify_connection_error`. Other errors can say the same about the caller's certificate.
+_EXPIRED: Final = re.compile("is not valid for ca_cert .*certificate has expired")
+_NEW_NODE: Final = "a new node is there"
+
+
+@dataclass(slots=True)
+class ClusterProblem:
+    """A problem that has lasted for `seconds`; None: it began before the observation.
+
+    A cluster that has only warnings is healthy.
+    """
+
+    kind: str
+    node_id: int | None
+    text: str
+    seconds: float | None = None
+    is_warning: bool = False
+
+
+@dataclass(slots=True)
+class MemberStatus:
+    """One row of the table; see docs/guide/cli.md. None: the value is unknown."""
+
+    node_id: int
+    address: str
+    name: str
+    role: str = "no answer"
+    error: str | None = None
+    term: int | None = None
+    last_contact_seconds: float | None = None
+    compacted_index: int | None = None
+    applied: int | None = None
+    committed: int | None = None
+    last_index: int | None = None
+    lag: int | None = None
+    data_bytes: int | None = None
+    snapshot_age_seconds: float | None = None
+    version: str | None = None
+    certificate_days_left: float | None = None
+
+
+@dataclass(slots=True)
+class ClusterStatus:
+    """The state of a cluster. `leader_id` is 0 unless a leader answers."""
+
+    healthy: bool
+    cluster_id: str
+    leader_id: int
+    problems: list[ClusterProblem]
+    members: list[MemberStatus]
+
+
+@dataclass(slots=True)
+class Observations:
+    """The latest responses of a cluster. Times are seconds on a monotonic clock."""
+
+    seeds: Sequence[str]
+    #: Nodes with another `Config.cluster_id` belong to another cluster. Empty: any.
+    cluster_id: str = ""
+    expected_voters: int | None = None
+    #: The report with the newest membership. It remains when its node stops.
+    _newest: NodeReport | None = None
+    #: By address: when the last call ended, and its report or error.
+    _results: dict[str, tuple[float, NodeReport | str]] = field(default_factory=dict)
+    #: Times and commit indexes of the leader. The first is the one that members must have applied.
+    _commits: deque[tuple[float, int]] = field(default_factory=deque)
+    _starts: dict[tuple[str, int | None], float | None] | None = None
+    _events: dict[tuple[str, int], tuple[float, str]] = field(default_factory=dict)
+
+    @property
+    def _membership(self) -> ReportedMembership:
+        return self._newest.membership if self._newest else ReportedMembership()
+
+    def addresses(self) -> set[str]:
+        """Return the addresses to ask."""
+        return {*self.seeds, *(peer.address for peer in self._membership.peers.values())}
+
+    def record(self, address: str, result: NodeReport | str, now: float) -> None:
+        """Record the report of the node at `address`, or why there is none."""
+        self._results[address] = now, result
+        chosen = self._choose_cluster()
+        if chosen and not (self._newest and chosen.has_cluster_of(self._newest)):
+            self._newest = chosen  # the first responses, or the cluster was recovered
+            self._commits.clear()
+            self._events.clear()
+            for each in [*self._results]:
+                self._use_report(each)
+        else:
+            self._use_report(address)
+
+    def _choose_cluster(self) -> NodeReport | None:
+        """Return a report of the cluster with the most seeds, then of that with the first seed."""
+        reports = [
+            r
+            for r in map(self._result_at, self.seeds)
+            if not isinstance(r, str) and r.membership.peers and self._has_wanted_id(r)
+        ]
+        return max(reports, key=lambda r: sum(map(r.has_cluster_of, reports)), default=None)
+
+    def _has_wanted_id(self, report: NodeReport) -> bool:
+        return self.cluster_id in ("", report.cluster_id)
+
+    def _use_report(self, address: str) -> None:
+        result = self._report_at(address)
+        if result is None or not result.membership.peers:
+            return
+        now = self._results[address][0]
+        if result.membership.index > self._membership.index:
+            self._newest = result
+        self._results = {a: self._results[a] for a in self.addresses() & self._results.keys()}
+        if result is self.leader():
+            self._commits.append((now, result.committed))
+            while len(self._commits) > 1 and self._commits[1][0] <= now - _MAX_LAG_SECONDS:
+                self._commits.popleft()
+        for event in result.events:
+            # A node that was down sees an event late.
+            key, seen = (event.kind, event.number), (now - event.seconds, short_line(event.text))
+            self._events[key] = min(seen, self._events.get(key, seen))
+        self._events = dict(sorted(self._events.items(), key=lambda e: e[1])[-_MAX_EVENTS:])
+
+    def forget_responses(self) -> None:
+        """Keep only the members and the events, after a pause of the observation."""
+        self._results, self._commits, self._starts = {}, deque(), None
+
+    def time_of(self, report: NodeReport) -> float:
+        """Return when one of the current reports arrived."""
+        return next(time for time, result in self._results.values() if result is report)
+
+    def events(self) -> list[tuple[float, str, str]]:
+        """Return time, kind and text of the elections and membership changes, oldest first."""
+        return [(time, kind, text) for (kind, _), (time, text) in self._events.items()]
+
+    def _result_at(self, address: str) -> NodeReport | str:
+        return self._results[address][1] if address in self._results else "no response yet"
+
+    def _report_at(self, address: str) -> NodeReport | None:
+        result = self._result_at(address)
+        if isinstance(result, str) or self._newest is None:
+            return None
+        return result if result.has_cluster_of(self._newest) else None
+
+    def reports(self) -> dict[int, NodeReport]:
+        """Return the reports of the members that answer, by id."""
+        found = map(self._report_at, sorted(self._results, key=lambda a: self._results[a][0]))
+        return {r.node_id: r for r in found if r and r.node_id in self._membership.peers}
+
+    def leader(self) -> NodeReport | None:
+        """Return the report of the leader, unless a member knows a later leader."""
+        reports = self.reports().values()
+        term = max((r.term for r in reports if r.leader_id), default=0)
+        return next((r for r in reports if r.role == "leader" and r.term == term), None)
+
+    def is_complete(self, now: float) -> bool:
+        """Return True if enough responses have arrived for a first status."""
+        reports, peers = self.reports(), self._membership.peers
+        # Wait for all seeds: the slowest can belong to another cluster.
+        needed = {*self.seeds, *(peer.address for i, peer in peers.items() if i not in reports)}
+        if not needed <= self._results.keys():
+            return False
+        if self.leader() is None or not any(map(self._is_behind, reports.values())):
+            return True
+        return now - self._commits[0][0] >= _MAX_LAG_SECONDS
+
+    def _is_behind(self, report: NodeReport) -> bool:
+        return bool(self._commits) and report.applied < self._commits[0][1]
+
+    def status(self, now: float) -> ClusterStatus:
+        """Return the status, with the most important problem first."""
+        reports, leader = self.reports(), self.leader()
+        peers = sorted(self._membership.peers.items())
+        members = [self._member(i, peer, reports, leader) for i, peer in peers]
+        max_contact = self._max_regular_contact(now)
+        for row in members:
+            if (row.error or not leader) and (row.last_contact_seconds or 0) > max_contact:
+                row.last_contact_seconds = None
+        problems = sorted(self._problems(members, now), key=lambda problem: problem.is_warning)
+        earlier, self._starts = self._starts, {}
+        for problem in problems:
+            key = problem.kind, problem.node_id
+            start = None if earlier is None else earlier.get(key)
+            if start is None and problem.seconds is not None:
+                start = now - problem.seconds
+            elif earlier is not None and key not in earlier:
+                start = now
+            self._starts[key] = start
+            problem.seconds = None if start is None else now - start
+            problem.text = short_line(problem.text)
+        return ClusterStatus(
+            healthy=all(problem.is_warning for problem in problems),
+            cluster_id=short_line(self._newest.cluster_id) if self._newest else "",
+            leader_id=leader.node_id if leader else 0,
+            problems=problems,
+            members=members,
+        )
+
+    def _member(
+        self,
+        node_id: int,
+        peer: ReportedPeer,
+        reports: dict[int, NodeReport],
+        leader: NodeReport | None,
+    ) -> MemberStatus:
+        row = MemberStatus(node_id, short_line(peer.address), short_line(peer.name))
+        report = reports.get(node_id)
+        witnesses = [leader] if leader and report else reports.values()
+        contacts = (witness.contact_with(node_id) for witness in witnesses)
+        row.last_contact_seconds = min((c for c in contacts if c is not None), default=None)
+        if report is None:
+            result = self._result_at(peer.address)
+            if not isinstance(result, str):
+                is_foreign = self._report_at(peer.address) is None
+                result = "a node of another cluster is there" if is_foreign else _NEW_NODE
+            row.error = short_line(result)
+            return row
+        is_learner = node_id in self._membership.learners
+        row.role = "learner" if is_learner else short_line(report.role, 20).removeprefix("pre_")
+        row.term, row.version = report.term, short_line(report.version, 40)
+        row.compacted_index, row.last_index = max(report.first_index - 1, 0), report.last_index
+        row.applied, row.committed = report.applied, report.committed
+        row.lag = max(leader.committed - report.applied, 0) if leader else None
+        row.data_bytes, row.snapshot_age_seconds = report.data_bytes, report.snapshot_age_seconds
+        row.certificate_days_left = report.metrics.certificate_days_left
+        return row
+
+    def _problems(self, members: Sequence[MemberStatus], now: float) -> Iterator[ClusterProblem]:
+        reports, leader = self.reports(), self.leader()
+        seeds = {address: self._result_at(address) for address in self.seeds}
+        if not reports:
+            reasons = map(self._why_no_member, seeds)
+            yield ClusterProblem("no answer", None, f"no member answers: {'; '.join(reasons)}")
+            return
+        missing = None if leader else _missing_leader(reports, members)
+        if missing:
+            yield missing
+        for row in members:
+            if row.error is not None and not (missing and missing.node_id == row.node_id):
+                text = f"node {row.node_id} at {row.address} {_absence(row)}"
+                yield ClusterProblem("no answer", row.node_id, text, row.last_contact_seconds)
+        for _, report in sorted(reports.items()):
+            yield from _own_problems(report, reports, self._label(report.node_id))
+        changes = [time for time, kind, _ in self.events() if kind == "membership"]
+        changed = now - changes[-1] if changes else None
+        for node_id in leader.joining if leader else ():
+            text = f"{self._label(node_id)} is joining and is not a voter yet"
+            yield ClusterProblem("joining", node_id, text, changed)
+        if self._membership.voters_outgoing:
+            text = "a membership change is not finished: the configuration is joint"
+            yield ClusterProblem("joint", None, text, changed)
+        if leader is not None:
+            yield from self._replication_problems(leader)
+        emptied = {row.address for row in members if row.error == _NEW_NODE}
+        for address, result in seeds.items():
+            if isinstance(result, str):
+                continue
+            if self._report_at(address) is None:
+                yield ClusterProblem("other cluster", None, f"{address} belongs to another cluster")
+            elif not result.membership.peers and address not in emptied:
+                text = f"the node at {address} has not joined yet{_waiting(result)}"
+                yield ClusterProblem("joining", None, text)
+
+    def _why_no_member(self, address: str) -> str:
+        result = self._result_at(address)
+        if isinstance(result, str):
+            return result if address in result else f"{address}: {result}"
+        if not self._has_wanted_id(result):
+            return f"{address}: belongs to cluster {result.cluster_id!r}"
+        return f"{address}: not a member{_waiting(result)}"
+
+    def _label(self, node_id: int) -> str:
+        peer = self._membership.peers.get(node_id)
+        return f"node {node_id} at {peer.address}" if peer else f"node {node_id}"
+
+    def _max_regular_contact(self, now: float) -> float:
+        """Return the age up to which the last contact with a node is the start of its failure.
+
+        Only a leader has regular contact. An older message may be a vote, long before the failure.
+        """
+        if self.leader() is None:
+            ages = [report.without_leader_seconds or 0 for report in self.reports().values()]
+        else:
+            ages = [now - time for time, kind, _ in self.events() if kind == "election"]
+        return min(ages, default=0) + _ELECTION_SECONDS
+
+    def _replication_problems(self, leader: NodeReport) -> Iterator[ClusterProblem]:
+        voters = len(self._membership.peers) - len(self._membership.learners)
+        if self.expected_voters not in (None, voters):
+            text = f"the number of voters is {voters} instead of {self.expected_voters}"
+            yield ClusterProblem("voters", None, text)
+        for i, report in sorted(self.reports().items()):
+            progress = leader.metrics.peers.get(i)
+            if (report.leader_id, report.term) != (leader.node_id, leader.term):
+                text = f"{self._label(i)} has no contact with the leader"
+                yield ClusterProblem("no contact", i, text, leader.contact_with(i))
+            elif progress is not None and progress.state == "snapshot":
+                yield ClusterProblem(
+                    "behind", i, f"{self._label(i)} is behind and receives a snapshot"
+                )
+            elif self._is_behind(report):
+                counts = f"{report.applied:,} of {leader.committed:,}"
+                text = f"{self._label(i)} is behind: it has applied {counts} entries"
+                yield ClusterProblem("behind", i, text)
+
+
+def _waiting(report: NodeReport) -> str:
+    return f", waits for {report.waiting_for}" if report.waiting_for else ""
+
+
+def _absence(row: MemberStatus) -> str:
+    """Return the problem of a member that has sent no report."""
+    if row.error == _NEW_NODE:
+        return "has started with an empty data directory"
+    if _EXPIRED.search(row.error or ""):
+        return "has an expired certificate: renew it, and do not restart the node"
+    return "does not answer"
+
+
+def _missing_leader(
+    reports: dict[int, NodeReport], members: Sequence[MemberStatus]
+) -> ClusterProblem:
+    latest = max(reports.values(), key=lambda report: (report.term, report.leader_id))
+    i, rows = latest.leader_id, {row.node_id: row for row in members}
+    if i in rows and i not in reports:
+        text = f"leader {i} at {rows[i].address} {_absence(rows[i])}"
+        return ClusterProblem("no leader", i, text, latest.contact_with(i))
+    ages = (report.without_leader_seconds for report in reports.values())
+    seconds = min((age for age in ages if age is not None), default=None)
+    text = "there is no leader, so no write is possible"
+    for i, report in sorted(reports.items()):
+        if report.waiting_for and not report.waiting_for.startswith("a leader"):
+            text += f": node {i} at {rows[i].address} waits for {report.waiting_for}"
+            break
+    return ClusterProblem("no leader", None, text, seconds)
+
+
+def _own_problems(
+    report: NodeReport, reports: dict[int, NodeReport], node: str
+) -> Iterator[ClusterProblem]:
+    """Yield the problems that a node knows itself, unless they repeat another problem."""
+    i = report.node_id
+    if report.running_state != "running":
+        yield ClusterProblem("not running", i, f"{node} is {report.running_state}")
+    repeated = {"leader", *(f"node {n}" for n in report.membership.peers if n not in reports)}
+    for own in report.problems:
+        if own.kind not in repeated:
+            has_ended = own.kind == "event loop"  # otherwise the node would not answer
+            yield ClusterProblem(own.kind, i, f"{node}: {own.text}", own.seconds, has_ended)
+    if report.has_last_snapshot_failed:
+        text = f"the last snapshot of {node} failed, so its log grows: see its log messages"
+        yield ClusterProblem("snapshot", i, text, is_warning=True)
+    days = report.metrics.certificate_days_left
+    if days is not None and days < 0:
+        text = f"the certificate of {node} has expired"
+        yield ClusterProblem("certificate expired", i, text, -days * 86400)
+    elif days is not None and days < _CERTIFICATE_WARNING_DAYS:
+        text = f"the certificate of {node} expires in {format_days(days)}"
+        yield ClusterProblem("certificate", i, text, is_warning=True)

@@ -1,0 +1,199 @@
+"""The web console: one static page, and a WebSocket that sends the status of the cluster."""
+
+from __future__ import annotations
+
+import asyncio
+import ipaddress
+from collections.abc import AsyncIterator, Collection, Sequence
+from contextlib import asynccontextmanager, suppress
+from importlib.resources import files
+from typing import Any, Final
+
+from aiohttp import WSMsgType, web
+from msgspec import json
+
+from raftify.monitoring import ANSWER_TIMEOUT
+from raftify.monitoring.poller import ClusterPoller
+from raftify.raft.config import Config
+from raftify.raft.peers import Address
+from raftify.raft.transport.http_listener import serve_app
+
+#: Seconds between two messages to a page.
+_SEND_INTERVAL: Final = 0.1
+#: Seconds between two pings.
+_HEARTBEAT: Final = 10.0
+#: Seconds between two polls while no page is open.
+_IDLE_INTERVAL: Final = 60.0
+#: Health checks on the same port need connections, too.
+_MAX_PAGES: Final = 32
+_FILES: Final = {
+    "/": ("index.html", "text/html"),
+    "/console.css": ("console.css", "text/css"),
+    "/console.js": ("console.js", "text/javascript"),
+}
+_HEADERS: Final = {
+    "Content-Security-Policy": "default-src 'none'; script-src 'self'; style-src 'self'; "
+    "connect-src 'self'; img-src data:; base-uri 'none'; form-action 'none'; "
+    "frame-ancestors 'none'; require-trusted-types-for 'script'",
+    "X-Content-Type-Options": "nosniff",
+    "Cache-Control": "no-cache",
+}
+
+
+def add_console(
+    app: web.Application,
+    addresses: Sequence[str],
+    config: Config,
+    *,
+    cluster_id: str = "",
+    timeout: float = ANSWER_TIMEOUT,
+    allowed_hosts: Collection[str] = (),
+) -> None:
+    """Add the console to `app` at `/`. Without an open page, it asks the nodes once a minute.
+
+    Args:
+        addresses: `host:port` of one or more members.
+        config: its TLS settings apply to the calls to the nodes.
+        cluster_id: reject nodes of other clusters.
+        timeout: seconds after which a node counts as not answering.
+        allowed_hosts: names under which a browser may open the page, in addition to IP addresses,
+            `localhost` and the hosts of `addresses`.
+
+    Raises:
+        ConfigError: an address is invalid.
+    """
+    poller = ClusterPoller(addresses, config, timeout=timeout, cluster_id=cluster_id)
+    console = _Console(poller, ["localhost", *allowed_hosts, *map(_host_of, addresses)])
+    app.add_routes([web.get(path, console.file) for path in _FILES])
+    app.add_routes([web.get("/live", console.live)])
+    app.on_startup.append(console.start)
+    app.on_shutdown.append(console.close)
+
+
+@asynccontextmanager
+async def serve_console(
+    listen: Address, addresses: Sequence[str], config: Config, **options: Any
+) -> AsyncIterator[None]:
+    """Serve only the console inside the block. `options` are those of `add_console`."""
+    app = web.Application()
+    add_console(app, addresses, config, **options)
+    async with serve_app(app, listen):
+        yield
+
+
+class _Console:
+    """Shares one poller and one encoded message among all pages."""
+
+    def __init__(self, poller: ClusterPoller, hosts: Collection[str]) -> None:
+        self._poller = poller
+        self._hosts = {host.lower() for host in hosts}
+        static = files(__package__) / "static"
+        self._files = {p: ((static / n).read_bytes(), kind) for p, (n, kind) in _FILES.items()}
+        #: The event is set when there is a new message. A slow page skips messages.
+        self._pages: dict[web.WebSocketResponse, asyncio.Event] = {}
+        self._message = ""
+        self._page_opened = asyncio.Event()
+        self._task: asyncio.Task[None] | None = None
+
+    def _check(self, request: web.Request) -> None:
+        """Reject requests that another web site makes through the operator's browser."""
+        host = _host_of(request.host.lower())
+        try:
+            if host not in self._hosts:  # DNS rebinding needs a name
+                ipaddress.ip_address(host)
+        except ValueError:
+            raise web.HTTPForbidden(
+                text="unknown host name: use the IP address, or `raftify-cli console --allow-host`"
+            ) from None
+        origin = request.headers.get("Origin")
+        if origin is not None and origin.partition("://")[2].lower() != request.host.lower():
+            raise web.HTTPForbidden(text="Origin differs from Host: a proxy must pass both")
+
+    async def file(self, request: web.Request) -> web.Response:
+        self._check(request)
+        body, kind = self._files["/" + request.path.rpartition("/")[2]]
+        return web.Response(body=body, content_type=kind, charset="utf-8", headers=_HEADERS)
+
+    async def live(self, request: web.Request) -> web.WebSocketResponse:
+        self._check(request)
+        if len(self._pages) >= _MAX_PAGES:
+            raise web.HTTPServiceUnavailable(text=f"{_MAX_PAGES} pages are open: close one")
+        page = web.WebSocketResponse(
+            timeout=1, heartbeat=_HEARTBEAT, autoping=False, compress=False, max_msg_size=1024
+        )
+        await page.prepare(request)
+        self._pages[page] = asyncio.Event()
+        self._page_opened.set()
+        await self.start(request.app)
+        sending = asyncio.create_task(self._send(page, self._pages[page]))
+        try:
+            # A page only answers pings. A flood of other frames would block the event loop.
+            now = asyncio.get_running_loop().time
+            while True:
+                earliest = now() + _HEARTBEAT / 2
+                if (await page.receive()).type is not WSMsgType.PONG or now() < earliest:
+                    break
+            if not page.closed and request.transport:
+                request.transport.abort()
+        finally:
+            del self._pages[page]
+            sending.cancel()
+        return page
+
+    async def _send(self, page: web.WebSocketResponse, has_message: asyncio.Event) -> None:
+        with suppress(ConnectionError):
+            while await has_message.wait():
+                has_message.clear()
+                await page.send_str(self._message)
+
+    async def start(self, _app: web.Application) -> None:
+        if self._task is None or self._task.done():
+            self._task = asyncio.create_task(self._publish())
+
+    async def _publish(self) -> None:
+        while True:
+            async with self._poller:
+                await self._poller.status()  # learn the members while the given addresses answer
+                while self._pages:
+                    self._message = await _message_of(self._poller)
+                    for has_message in self._pages.values():
+                        has_message.set()
+                    await asyncio.sleep(_SEND_INTERVAL)
+                self._page_opened.clear()
+            with suppress(TimeoutError):
+                async with asyncio.timeout(_IDLE_INTERVAL):
+                    await self._page_opened.wait()
+
+    async def close(self, _app: web.Application) -> None:
+        await asyncio.gather(*(page.close(drain=False) for page in self._pages))
+        if self._task is not None:
+            self._task.cancel()
+            await asyncio.wait([self._task])
+
+
+async def _message_of(poller: ClusterPoller) -> str:
+    status, observed = await poller.status(), poller.observations
+    for problem in status.problems:
+        if problem.kind == "state machine":  # its exception can quote data, and there is no login
+            problem.text = (
+                f"the state machine of node {problem.node_id} has failed or is blocked: "
+                "`raftify-cli status` shows the cause"
+            )
+    leader = observed.leader()
+    message = {
+        "time": asyncio.get_running_loop().time(),
+        "status": status,
+        "events": observed.events(),
+        "sample": leader
+        and {
+            "time": observed.time_of(leader),
+            "term": leader.term,
+            "committed": leader.committed,
+            "latency": leader.latency.get("commit"),
+        },
+    }
+    return json.encode(message).decode()
+
+
+def _host_of(address: str) -> str:
+    return address[1:].partition("]")[0] if address.startswith("[") else address.partition(":")[0]

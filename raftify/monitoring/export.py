@@ -1,0 +1,33 @@
+"""`export_metrics`: adds a node to a registry of prometheus_client."""
+
+from __future__ import annotations
+
+from contextlib import AbstractContextManager
+from typing import TYPE_CHECKING
+
+from raftify.errors.extras import require_extra
+from raftify.monitoring.source import MonitoredNode
+
+if TYPE_CHECKING:
+    from prometheus_client import CollectorRegistry
+
+
+def export_metrics(
+    node: object, /, registry: CollectorRegistry | None = None
+) -> AbstractContextManager[None]:
+    """Export the metrics of `node` inside a plain `with` block, in asyncio and blocking programs.
+
+    Any thread can scrape the registry. It can have several nodes; their label `address` differs.
+
+    Args:
+        node: a `Raft`, a `Node` or the result of `serve`. It need not run yet.
+        registry: by default the global registry of prometheus_client.
+
+    Raises:
+        ConfigError: an argument is invalid, the registry has this node already, or the extra
+            `prometheus` is not installed.
+    """
+    require_extra("prometheus", "prometheus_client", "the exporter")
+    from raftify.monitoring.prometheus import register  # noqa: PLC0415 - optional
+
+    return register(MonitoredNode(node), registry)

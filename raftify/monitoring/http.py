@@ -1,0 +1,43 @@
+"""`serve_http`: the HTTP port of a node, for health checks, metrics and the console."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager, suppress
+from importlib import import_module
+
+from raftify.errors.arguments import check_bool
+from raftify.errors.extras import require_extra
+from raftify.monitoring.source import MonitoredNode
+from raftify.raft.peers import Address
+
+
+@asynccontextmanager
+async def serve_http(
+    node: object, address: str, /, *, console: bool = False
+) -> AsyncIterator[None]:
+    """Serve /healthz, /readyz and, with the extra `prometheus`, /metrics inside the block.
+
+    Enter it before the block of the node, so that it also responds during the start. The port has
+    no TLS and no authentication. Cancelling the block closes it. See docs/guide/monitoring.md.
+
+    Args:
+        node: a `Raft`, a `Node` or the result of `serve`.
+        address: `host:port` to listen on.
+        console: also serve the web console at `/`. It shows the state of all members.
+
+    Raises:
+        ConfigError: an argument is invalid, or the extra `http` is not installed.
+        AddressInUse: another program uses the port.
+    """
+    source, own = MonitoredNode(node), Address.parse(address)
+    check_bool("console", console)
+    require_extra("http", "aiohttp", "the HTTP port")
+    for module in ("aiohttp.web", "prometheus_client"):
+        with suppress(ModuleNotFoundError):
+            await asyncio.to_thread(import_module, module)  # it would delay heartbeats
+    from raftify.monitoring.routes import serve_port  # noqa: PLC0415 - optional
+
+    async with serve_port(source, own, console=console):
+        yield

@@ -1,0 +1,84 @@
+"""ClusterPoller: asks all members of a cluster for their state, each one independently."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Sequence
+from contextlib import suppress
+from typing import Final, Self
+
+from raftify.errors import ConfigError, RaftifyError
+from raftify.monitoring.cluster_status import ClusterStatus, Observations
+from raftify.monitoring.report import NodeReport, decode_report
+from raftify.raft.config import Config
+from raftify.raft.peers import Address
+from raftify.raft.transport import connect
+
+#: Seconds between two calls to one node.
+POLL_INTERVAL: Final = 0.2
+
+
+class ClusterPoller:
+    """Polls the given nodes and the members that they name, during an `async with` block.
+
+    `timeout` is the seconds after which a node counts as not answering. A later block starts
+    with the members that the previous one has found.
+    """
+
+    def __init__(
+        self, addresses: Sequence[str], config: Config, *, timeout: float, cluster_id: str = ""
+    ) -> None:
+        if isinstance(addresses, str) or not addresses:
+            raise ConfigError("addresses must be a list with the host:port of at least one member")
+        self.observations = Observations([*map(Address.parse, addresses)], cluster_id)
+        self._config = config
+        self._timeout = timeout
+        self._tasks: dict[str, asyncio.Task[None]] = {}
+        self._complete = asyncio.Event()
+
+    async def __aenter__(self) -> Self:
+        self.observations.forget_responses()
+        self._complete.clear()
+        self._tasks.clear()
+        self._start_tasks()
+        return self
+
+    async def __aexit__(self, *error: object) -> None:
+        for task in self._tasks.values():
+            task.cancel()
+        await asyncio.wait(self._tasks.values())
+
+    async def status(self) -> ClusterStatus:
+        """Return the current status. Only the first call waits for responses."""
+        with suppress(TimeoutError):  # each response can name more members
+            async with asyncio.timeout(3 * self._timeout + 1):
+                await self._complete.wait()
+        self._complete.set()
+        for task in self._tasks.values():
+            if task.done():
+                task.result()
+        return self.observations.status(asyncio.get_running_loop().time())
+
+    def _start_tasks(self) -> None:
+        for address in self.observations.addresses() - self._tasks.keys():
+            self._tasks[address] = asyncio.create_task(self._poll(address))
+
+    async def _poll(self, address: str) -> None:
+        loop, observations = asyncio.get_running_loop(), self.observations
+        node = connect(address, self._config)
+        try:
+            while address in observations.addresses():
+                result: NodeReport | str
+                try:
+                    result = decode_report(await node.debug_node(timeout=self._timeout))
+                except RaftifyError as error:
+                    result = str(error)
+                observations.record(address, result, loop.time())
+                self._start_tasks()
+                if not self._complete.is_set() and observations.is_complete(loop.time()):
+                    self._complete.set()
+                # All nodes are asked at the same moments, so that their indexes can be compared.
+                await asyncio.sleep(POLL_INTERVAL - (loop.time() + 0.01) % POLL_INTERVAL + 0.01)
+        finally:
+            await node.close()
+        del self._tasks[address]

@@ -1,0 +1,205 @@
+"""Converts the state of nodes to Prometheus metrics at each scrape."""
+
+from __future__ import annotations
+
+import asyncio
+import threading
+from collections.abc import Callable, Iterator
+from concurrent.futures import Future, wait
+from contextlib import contextmanager, suppress
+from itertools import accumulate
+from typing import Any, Final
+
+from prometheus_client import REGISTRY, CollectorRegistry, Metric, ProcessCollector, generate_latest
+
+from raftify.errors import ConfigError
+from raftify.monitoring.source import MonitoredNode
+from raftify.raft.latency import BUCKETS
+from raftify.raft.node.node import RaftNode
+from raftify.raft.node.shared.state import RunningState
+from raftify.raft.wire.records import SnapshotDescriptor
+from raftify.version import VERSION
+
+#: The help text by name, without the prefix. The suffix determines the type.
+METRICS: Final = {
+    "running": "1 if the node has started, has not stopped, and its event loop responds.",
+    "has_leader": "1 if the node has contact with a leader, or leads a majority.",
+    "caught_up": "1 if the node is ready: it has a leader and has caught up.",
+    "is_leader": "1 if the node believes that it leads.",
+    "node_info": "Always 1, with the labels node_id and version.",
+    "term": "The current term.",
+    "leader_changes_total": "Terms in which the node has seen a leader.",
+    "voters": "Members that vote.",
+    "learners": "Members that do not vote.",
+    "last_index": "The last entry of the log.",
+    "committed_index": "The last entry that the node knows to be committed.",
+    "applied_index": "The last entry that the state machine has applied.",
+    "snapshot_index": "The last entry that the latest snapshot covers.",
+    "compacted_index": "The last entry that was deleted from the log.",
+    "committed_entries_total": "Entries that the node has committed as the leader.",
+    "pending_proposals": "Proposals in the log that wait for their result.",
+    "peer_lag_entries": "On the leader: committed entries that the member peer_id lacks.",
+    "peer_last_contact_seconds": "On the leader: time without a message of the member peer_id.",
+    "problem": "1 while the node reports a problem of this kind.",
+    "snapshot_failures_total": "Failed attempts to take a snapshot.",
+    "snapshot_size_bytes": "Size of the latest snapshot.",
+    "log_size_bytes": "Size of the log. It needs the storage quota.",
+    "quota_available_bytes": "Space for further entries. It needs the storage quota.",
+    "certificate_remaining_seconds": "With TLS: time until the certificate chain expires.",
+    "commit_duration_seconds": "On the leader: from appending a batch of entries to its commit.",
+    "apply_duration_seconds": "Applying a batch of entries to the state machine.",
+    "disk_sync_duration_seconds": "A synced write to the log, with the wait for its thread.",
+    "snapshot_duration_seconds": "Taking and storing a snapshot.",
+    "send_duration_seconds": "From queueing a batch of messages until gRPC has accepted it.",
+}
+#: Seconds for which a scrape waits for the event loops.
+_TIMEOUT: Final = 2.0
+
+#: The name in `METRICS`, a suffix, further labels, and the value.
+_Sample = tuple[str, str, dict[str, str], float]
+_NOT_RUNNING: Final[list[_Sample]] = [
+    (name, "", {}, 0) for name in ("running", "has_leader", "caught_up", "is_leader")
+]
+
+
+class _Collector:
+    """All nodes of one registry, which accepts each metric from only one collector."""
+
+    def __init__(self) -> None:
+        self.nodes: dict[str, MonitoredNode] = {}
+
+    def describe(self) -> list[Metric]:
+        return [*map(_family, METRICS)]
+
+    def collect(self) -> list[Metric]:
+        families = {name: _family(name) for name in METRICS}
+        reads = {_start_read(node.runtime()): node for node in self.nodes.copy().values()}
+        wait(reads, _TIMEOUT)
+        for read, node in reads.items():
+            common = {"cluster_id": node.config.cluster_id, "address": node.address}
+            is_late = read.cancel()
+            for name, suffix, labels, value in _NOT_RUNNING if is_late else read.result():
+                families[name].add_sample(f"raftify_{name}{suffix}", common | labels, value)
+        return [family for family in families.values() if family.samples]
+
+
+_COLLECTORS: Final[dict[CollectorRegistry, _Collector]] = {}
+_LOCK: Final = threading.Lock()
+
+
+@contextmanager
+def register(node: MonitoredNode, registry: CollectorRegistry | None) -> Iterator[None]:
+    """See `export_metrics`."""
+    registry = REGISTRY if registry is None else registry
+    if not isinstance(registry, CollectorRegistry):
+        raise ConfigError(f"registry must be a CollectorRegistry, not {registry!r:.60}")
+
+    def measure() -> None:
+        if runtime := node.runtime():
+            runtime.context.latencies.add_exporter(node)
+
+    with _LOCK:
+        if registry not in _COLLECTORS:
+            registry.register(new := _Collector())
+            _COLLECTORS[registry] = new
+        nodes = _COLLECTORS[registry].nodes
+        if nodes.setdefault(node.address, node) is not node:
+            raise ConfigError(f"the registry has the node {node.address} already: export it once")
+    node.on_start.append(measure)
+    try:
+        measure()
+        yield
+    finally:
+        node.on_start.remove(measure)
+        if runtime := node.runtime():
+            runtime.context.latencies.exporters.discard(node)
+        with _LOCK:
+            del nodes[node.address]
+            if not nodes:
+                registry.unregister(_COLLECTORS.pop(registry))
+
+
+@contextmanager
+def own_registry(node: MonitoredNode) -> Iterator[Callable[[], bytes]]:
+    """Yield a function that returns the metrics of `node` and its process in the text format."""
+    registry = CollectorRegistry()
+    ProcessCollector(registry=registry)
+    with register(node, registry):
+        yield lambda: generate_latest(registry)
+
+
+def _family(name: str) -> Metric:
+    kind = "histogram" if "_duration_" in name else "counter" if "_total" in name else "gauge"
+    return Metric(f"raftify_{name.removesuffix('_total')}", METRICS[name], kind)
+
+
+def _start_read(node: RaftNode[Any] | None) -> Future[list[_Sample]]:
+    """Read the samples on the node's event loop, so that they are consistent."""
+
+    async def read(node: RaftNode[Any]) -> list[_Sample]:
+        await node.readiness.check()
+        return [*_samples(node)]
+
+    own_loop, result = None, Future[list[_Sample]]()
+    with suppress(RuntimeError):
+        own_loop = asyncio.get_running_loop()
+    if node is None or node.state.loop is None or not node.state.loop.is_running():
+        result.set_result(_NOT_RUNNING)
+    elif node.state.loop is own_loop:
+        result.set_result([*_samples(node)])
+    else:
+        return asyncio.run_coroutine_threadsafe(read(node), node.state.loop)
+    return result
+
+
+def _samples(node: RaftNode[Any]) -> Iterator[_Sample]:
+    if node.state.running is not RunningState.RUNNING:
+        yield from _NOT_RUNNING
+        return
+    m, health, state = node.metrics.read(), node.readiness.read(), node.state
+    conf = m.membership.conf_state
+    values: dict[str, float] = {
+        "running": 1,
+        "has_leader": not health.leader,
+        "caught_up": not health.caught_up,
+        "is_leader": m.is_leader,
+        "term": m.term,
+        "leader_changes_total": state.leader_changes,
+        "voters": len({*conf.voters, *conf.voters_outgoing}),
+        "learners": len(conf.learners),
+        "last_index": m.last_index,
+        "committed_index": m.committed,
+        "applied_index": m.applied,
+        "snapshot_index": m.snapshot,
+        "compacted_index": m.compacted_index,
+        "committed_entries_total": state.committed_as_leader,
+        "pending_proposals": len(node.raft_loop.requests.proposals),
+        "snapshot_failures_total": state.snapshot_failures,
+    }
+    values["snapshot_size_bytes"] = SnapshotDescriptor.decode(
+        node.storage.latest_snapshot().data
+    ).size_bytes
+    if node.raft_loop.quota.is_enabled:
+        values["log_size_bytes"], values["quota_available_bytes"] = node.raft_loop.quota.usage()
+    if m.certificate_days_left is not None:
+        values["certificate_remaining_seconds"] = m.certificate_days_left * 86_400
+    yield from ((name, "", {}, float(value)) for name, value in values.items())
+    yield "node_info", "", {"node_id": str(m.node_id), "version": VERSION}, 1
+    for kind in ("event loop", "state machine", "disk", "storage quota"):
+        yield "problem", "", {"kind": kind.replace(" ", "_")}, float(node.has_problem(kind))
+    leading = asyncio.get_running_loop().time() - node.context.activity.leader_since
+    for peer in m.peers.values():
+        labels, silence = {"peer_id": str(peer.node_id)}, peer.last_contact_seconds
+        yield "peer_lag_entries", "", labels, max(m.committed - peer.matched, 0)
+        yield (
+            "peer_last_contact_seconds",
+            "",
+            labels,
+            leading if silence is None else min(silence, leading),
+        )
+    for kind, histogram in node.context.latencies.histograms.items():
+        name = f"{kind}_duration_seconds"
+        for bound, count in zip((*BUCKETS, "+Inf"), accumulate(histogram.counts), strict=True):
+            yield name, "_bucket", {"le": str(bound)}, count
+        yield name, "_count", {}, sum(histogram.counts)
+        yield name, "_sum", {}, histogram.sum

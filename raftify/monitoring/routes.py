@@ -1,0 +1,83 @@
+"""The routes of `serve_http`. It needs the extra `http`."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import AsyncExitStack, asynccontextmanager
+from functools import partial
+
+from aiohttp import web
+from aiohttp.typedefs import Handler
+
+from raftify.errors import ConfigError
+from raftify.errors.extras import require_extra
+from raftify.monitoring.console import add_console
+from raftify.monitoring.source import MonitoredNode
+from raftify.raft.peers import Address
+from raftify.raft.transport.http_listener import serve_app
+from raftify.raft.transport.interface import Health
+
+
+@asynccontextmanager
+async def serve_port(
+    node: MonitoredNode, address: Address, *, console: bool
+) -> AsyncIterator[None]:
+    async with AsyncExitStack() as stack:
+        app = web.Application()
+        app.router.add_get("/healthz", partial(_healthz, node))
+        app.router.add_get("/readyz", partial(_readyz, node))
+        app.router.add_get("/metrics", _metrics_handler(node, stack))
+        if console:
+            add_console(app, [node.address], node.config, allowed_hosts=[address.host])
+        async with serve_app(app, address):
+            yield
+
+
+async def _healthz(node: MonitoredNode, _request: web.Request) -> web.Response:
+    runtime = node.runtime()
+    reason = "" if runtime else node.health_without_runtime().alive
+    if runtime and runtime.state.has_ended():
+        reason = runtime.readiness.read().alive
+    return web.Response(text=_line("alive", reason), status=503 if reason else 200)
+
+
+async def _readyz(node: MonitoredNode, request: web.Request) -> web.Response:
+    name = request.query.get("check", "caught_up")
+    if name not in Health._fields:
+        return web.Response(text=f"check must be one of: {', '.join(Health._fields)}\n", status=400)
+    health, runtime = node.health_without_runtime(), node.runtime()
+    if runtime and runtime.state.has_ended():
+        health = runtime.readiness.read()
+    elif runtime and (loop := runtime.state.loop):  # a blocking node has its own event loop
+        check = asyncio.run_coroutine_threadsafe(runtime.readiness.check(), loop)
+        health = await asyncio.wrap_future(check)
+    text = "".join(map(_line, health._fields, health))
+    return web.Response(text=text, status=503 if getattr(health, name) else 200)
+
+
+def _line(name: str, reason: str) -> str:
+    return f"{name}: no, {reason}\n" if reason else f"{name}: yes\n"
+
+
+def _metrics_handler(node: MonitoredNode, stack: AsyncExitStack) -> Handler:
+    try:
+        require_extra("prometheus", "prometheus_client", "/metrics")
+    except ConfigError as error:
+        return partial(_not_implemented, f"{error}\n")
+    from raftify.monitoring.prometheus import own_registry  # noqa: PLC0415 - optional
+
+    render = stack.enter_context(own_registry(node))
+    worker = ThreadPoolExecutor(1, "raftify-metrics")  # the node needs the default executor
+    stack.callback(worker.shutdown, wait=False, cancel_futures=True)
+
+    async def metrics(_request: web.Request) -> web.Response:
+        body = await asyncio.wrap_future(worker.submit(render))
+        return web.Response(body=body, content_type="text/plain; version=0.0.4", charset="utf-8")
+
+    return metrics
+
+
+async def _not_implemented(text: str, _request: web.Request) -> web.Response:
+    return web.Response(text=text, status=501)

@@ -1,0 +1,1 @@
+"""Class Raft and its parts."""

@@ -1,0 +1,81 @@
+"""Checks for the arguments of `Raft.bootstrap` and `Raft.open`. They raise ConfigError."""
+
+from __future__ import annotations
+
+import logging
+from random import Random
+
+from raftify.errors import ConfigError
+from raftify.raft.config import Config
+from raftify.raft.peers import Address
+from raftify.raft.state_machine import AbstractStateMachine
+from raftify.raft.storage.interface import StableStorage
+from raftify.raft.transport.grpc_transport import GrpcTransport
+from raftify.raft.transport.interface import Transport
+
+
+def check_bootstrap(
+    raft_addr: str,
+    log_storage: object,
+    fsm: object,
+    config: object,
+    logger: object,
+    transport: object,
+    random: object,
+) -> Address:
+    """Check the arguments of `Raft.bootstrap`; return the parsed address."""
+    if not isinstance(logger, logging.Logger | logging.LoggerAdapter):
+        raise ConfigError(f"logger must be a logging.Logger, not {type(logger).__name__}")
+    if transport is not None and not isinstance(transport, Transport):
+        raise ConfigError(f"transport must be a Transport, not {type(transport).__name__}")
+    if random is not None and not isinstance(random, Random):
+        raise ConfigError(f"random must be a random.Random, not {type(random).__name__}")
+    if not isinstance(log_storage, StableStorage):
+        raise ConfigError(
+            f"log_storage must be a StableStorage, not {type(log_storage).__name__}: "
+            "use LmdbStorage.create"
+        )
+    return check_machine("raft_addr", raft_addr, "fsm", fsm, config)
+
+
+def check_machine(
+    address_name: str, address: str, machine_name: str, machine: object, config: object
+) -> Address:
+    """Check the arguments that `bootstrap` and `open` have in common; return the parsed address."""
+    if not isinstance(config, Config):
+        raise ConfigError(f"config must be a Config, not {type(config).__name__}")
+    parsed = reachable_address(address_name, address)
+    if not isinstance(machine, AbstractStateMachine):
+        raise ConfigError(
+            f"{machine_name} must be an AbstractStateMachine, not {type(machine).__name__}"
+        )
+    return parsed
+
+
+def reachable_address(argument: str, address: str) -> Address:
+    """Parse an address to which other nodes connect."""
+    parsed = Address.parse(address)
+    if parsed.host in ("0.0.0.0", "[::]"):  # noqa: S104 - rejected, not bound
+        raise ConfigError(
+            f"{argument} {parsed} does not identify a machine: the other nodes connect to it, "
+            "so use the address or host name under which they can reach this machine"
+        )
+    return parsed
+
+
+def create_transport(
+    address: Address,
+    listen_address: str | None,
+    peer_address: str | None,
+    config: Config,
+    logger: logging.Logger,
+) -> GrpcTransport:
+    """Check the addresses of this node; return a transport that will listen on them."""
+    listen = address if listen_address is None else Address.parse(listen_address)
+    if peer_address is None:
+        return GrpcTransport(listen, config, logger)
+    peer = reachable_address("peer_address", peer_address)
+    for_peers = peer if listen_address is None else f"{listen.host}:{peer.port}"
+    if peer == address or for_peers == listen:
+        raise ConfigError(f"peer_address {peer} is the port for clients: choose another port")
+    return GrpcTransport(listen, config, logger, peer_listen_address=for_peers)

@@ -1,0 +1,242 @@
+"""Joining and leaving: the implementation of `Raft.request_id`, `join_cluster` and `leave`."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Iterable, Sequence
+
+from raftify.core.types import ConfChangeSingle, ConfChangeType, ConfChangeV2
+from raftify.errors import (
+    ConfigError,
+    DeadlineExceeded,
+    JoinRejected,
+    NodeStopped,
+    NoLeader,
+    OutcomeUnknown,
+    PendingConfChange,
+)
+from raftify.errors.arguments import check_bool, check_int, seconds
+from raftify.raft.client import create_client
+from raftify.raft.config import Config
+from raftify.raft.node.node import RaftNode
+from raftify.raft.node.shared.state import NodeState, RunningState
+from raftify.raft.node.start.discovery import ClusterSettings
+from raftify.raft.peers import Address, ClusterJoinTicket, Peer, check_machine_name
+from raftify.raft.wire.records import encode_peers
+
+
+def cluster_settings(
+    address: str,
+    cluster: str | Iterable[str],
+    initial_size: int | None,
+    name: str | None,
+    *,
+    create: bool,
+) -> ClusterSettings:
+    """Check these arguments of `Raft.open`, and return them.
+
+    Raises:
+        ConfigError: an argument is invalid.
+    """
+    check_bool("create", create)
+    if name is not None:
+        check_machine_name(name)
+    if initial_size is not None:
+        check_int("initial_size", initial_size, minimum=1)
+    try:
+        wanted = [cluster] if isinstance(cluster, str) else list(cluster)
+    except TypeError:
+        raise ConfigError(f"cluster must be a list of 'host:port', not {cluster!r:.60}") from None
+    if not wanted:
+        raise ConfigError("cluster is empty: list the addresses of the nodes, also of this one")
+    addresses = tuple(dict.fromkeys(map(Address.parse, wanted)))
+    is_dns_name = isinstance(cluster, str) and cluster != address
+    return ClusterSettings(
+        addresses=addresses,
+        initial_size=initial_size,
+        name=name or "",
+        can_create=create and not (is_dns_name and initial_size is None),
+    )
+
+
+def machine_name(name: str, config: Config) -> str:
+    """Return the name of this machine: the one in its certificate, or else `name`.
+
+    Raises:
+        ConfigError: the two names differ.
+    """
+    certified = config.tls.machine_name() if config.tls is not None else ""
+    if name and certified and name != certified:
+        raise ConfigError(
+            f"name is {name!r}, but the certificate belongs to the machine {certified!r}: use the "
+            "certificate of this machine, or omit `name`"
+        )
+    return certified or name
+
+
+async def request_id(
+    raft_addr: str, peer_addr: str, *, identity: str, timeout: float | None, config: Config
+) -> ClusterJoinTicket:
+    """See `Raft.request_id`."""
+    Address.parse(raft_addr)
+    if not isinstance(config, Config):
+        raise ConfigError(f"config must be a Config, not {type(config).__name__}")
+    timeout = seconds(timeout, config.conf_change_request_timeout)
+    async with create_client(peer_addr, timeout=timeout, config=config) as client:
+        return await client.request_id(raft_addr, identity)
+
+
+async def join(
+    node: RaftNode, tickets: Sequence[ClusterJoinTicket], *, timeout: float | None
+) -> None:
+    """See `Raft.join_cluster`."""
+    loop = asyncio.get_running_loop()
+    timeout = seconds(timeout, node.config.conf_change_request_timeout)
+    deadline = loop.time() + timeout
+    state = node.state
+    own = _find_own_ticket(state, tickets)
+    await state.wait_until(
+        lambda: state.running is RunningState.RUNNING,
+        timeout=timeout,
+        what="the start of the node with `run`",
+    )
+    state.joining_cluster_uid = own.cluster_uid
+    # This node must respond to the members before it has received the membership.
+    node.context.addresses.add_peers(own.peers)
+    await _add_nodes(node, tickets, own, deadline)
+    await state.wait_until(
+        lambda: state.membership.is_member(state.node_id),
+        timeout=max(deadline - loop.time(), 0),
+        what="receiving the membership",
+    )
+
+
+def _find_own_ticket(state: NodeState, tickets: Sequence[ClusterJoinTicket]) -> ClusterJoinTicket:
+    """Return the ticket of this node.
+
+    Raises:
+        JoinRejected: there is none, or a ticket is for another cluster or address.
+        ConfigError: `tickets` is not a list of tickets.
+    """
+    if not isinstance(tickets, Sequence) or not all(
+        isinstance(ticket, ClusterJoinTicket) for ticket in tickets
+    ):
+        raise ConfigError(
+            f"join_cluster takes a list of tickets from Raft.request_id, not {tickets!r:.60}"
+        )
+    own = [ticket for ticket in tickets if ticket.reserved_id == state.node_id]
+    if not own:
+        raise JoinRejected(
+            f"none of the tickets is for this node, {state.node_id}: use the ticket whose "
+            "reserved_id was passed to Raft.bootstrap"
+        )
+    for ticket in tickets:
+        if ticket.cluster_id != state.identity.cluster_id:
+            raise JoinRejected(
+                f"the ticket is for cluster {ticket.cluster_id!r}, but this node's "
+                f"Config.cluster_id is {state.identity.cluster_id!r}"
+            )
+    if own[0].raft_addr != state.address:
+        raise JoinRejected(
+            f"the ticket is for {own[0].raft_addr}, but the address of this node is {state.address}"
+        )
+    return own[0]
+
+
+async def _add_nodes(
+    node: RaftNode, tickets: Sequence[ClusterJoinTicket], own: ClusterJoinTicket, deadline: float
+) -> None:
+    """Ask the leader to add the nodes of all tickets."""
+    loop, state = asyncio.get_running_loop(), node.state
+    peers = [
+        Peer(state.node_id, state.address, state.identity.store_id, name=state.name)
+        if ticket.reserved_id == state.node_id
+        else Peer(ticket.reserved_id, ticket.raft_addr)
+        for ticket in tickets
+    ]
+    changes = (ConfChangeSingle(ConfChangeType.ADD_NODE, peer.node_id) for peer in peers)
+    change = ConfChangeV2(changes=tuple(changes), context=encode_peers(peers))
+    known = [own.leader_addr, *(peer.address for peer in own.peers.values())]
+    addresses = list(dict.fromkeys(a for a in known if a and a != own.raft_addr))
+    async with create_client(
+        addresses,
+        cluster_id=own.cluster_id,
+        config=node.config,
+        connect=node.connect,
+        source=node.random,
+    ) as client:
+        while True:
+            try:
+                await client.change_config(change, timeout=max(deadline - loop.time(), 0.001))
+            except (OutcomeUnknown, PendingConfChange):
+                # Repeating the request is safe: adding a member again has no effect.
+                if loop.time() + node.config.tick_interval >= deadline:
+                    raise
+                await asyncio.sleep(node.config.tick_interval)
+            else:
+                return
+
+
+async def leave(node: RaftNode, *, timeout: float | None, force: bool) -> None:
+    """See `Raft.leave`."""
+    check_bool("force", force)
+    timeout = seconds(timeout, node.config.conf_change_request_timeout)
+    deadline = asyncio.get_running_loop().time() + timeout
+    node.state.pending_leave_calls += 1
+    try:
+        await _remove_self(node, deadline, force=force)
+    except BaseException:
+        node.state.pending_leave_calls -= 1
+        raise
+    # `pending_leave_calls` is not decremented: even if the rest of this call fails, the removal was
+    # requested, so it is not an error when the node stops because of it.
+    if not force:
+        await _wait_for_confirmation(node, deadline)
+    await node.quit(handover=False)
+
+
+async def _remove_self(node: RaftNode, deadline: float, *, force: bool) -> None:
+    loop, node_id = asyncio.get_running_loop(), node.state.node_id
+    change = ConfChangeV2(changes=(ConfChangeSingle(ConfChangeType.REMOVE_NODE, node_id),))
+    while True:
+        try:
+            await node.leader.call(
+                lambda leader, remaining: leader.change_config(
+                    change, timeout=remaining, force=force
+                ),
+                timeout=max(deadline - loop.time(), 0),
+                what=f"the removal of node {node_id}",
+            )
+        except (OutcomeUnknown, PendingConfChange, NoLeader):
+            if node.state.membership.was_removed(node_id):
+                # Do not repeat the request: a removed node may not learn of a new leader.
+                return
+            # Repeating the request is safe: removing a node again has no effect.
+            if loop.time() >= deadline:
+                raise
+            await asyncio.sleep(node.config.tick_interval)
+        except NodeStopped:
+            # The other members may confirm the removal before the leader responds.
+            if not node.state.removal_confirmed:
+                raise
+            return
+        else:
+            return
+
+
+async def _wait_for_confirmation(node: RaftNode, deadline: float) -> None:
+    """Wait until a majority of the remaining voters has persisted the removal.
+
+    Until then they may need this node's vote: the leader that confirmed the change may fail, or may
+    be this node (etcd-io/etcd#10563).
+    """
+    loop = asyncio.get_running_loop()
+    while not await node.confirm_removal(
+        for_seconds=min(node.config.tick_interval, deadline - loop.time())
+    ):
+        if loop.time() >= deadline:
+            raise DeadlineExceeded(
+                f"node {node.state.node_id} was removed from the cluster, but a majority of the "
+                "remaining voters has not confirmed it and may still need its vote: keep the node "
+                "running, it stops after the confirmation; or leave with force=True"
+            )

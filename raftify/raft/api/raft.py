@@ -1,0 +1,956 @@
+"""Class `Raft`: the framework's API for the program that runs a node."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import os
+from collections.abc import (
+    AsyncIterator,
+    Awaitable,
+    Callable,
+    Iterable,
+    Iterator,
+    Mapping,
+    Sequence,
+)
+from contextlib import asynccontextmanager, contextmanager, suppress
+from dataclasses import replace
+from pathlib import Path
+from random import Random
+from types import TracebackType
+from typing import Generic, Literal, Self, TypeVar, cast
+
+from raftify.concurrency.tasks import InterruptedBlock, run_shielded
+from raftify.core.types import INVALID_ID, Message
+from raftify.errors import (
+    ConfigError,
+    DeadlineExceeded,
+    NodeRemoved,
+    NodeStopped,
+    NoLeader,
+    RaftifyError,
+    is_retryable,
+)
+from raftify.errors.arguments import check_bool, check_int, payload, payloads, seconds, short_repr
+from raftify.errors.arguments import message as checked_message
+from raftify.errors.text import line_logger
+from raftify.raft.api import join_leave
+from raftify.raft.api.arguments import check_bootstrap, check_machine, create_transport
+from raftify.raft.api.leader_tasks import LeaderCallback, LeaderTask
+from raftify.raft.api.wait import Wait, Watch
+from raftify.raft.client.membership import MembershipChanges, first_members
+from raftify.raft.client.session import Session
+from raftify.raft.config import Config
+from raftify.raft.node.node import RaftNode
+from raftify.raft.node.shared.state import RunningState, RuntimeConfig
+from raftify.raft.node.start.open_store import (
+    claim_storage,
+    open_backend,
+    open_or_initialize_storage,
+    open_store_of_any_node,
+    release_storage,
+    was_member,
+)
+from raftify.raft.node.status.metrics import Metrics
+from raftify.raft.node.status.report import EntryDecoder, with_decoded
+from raftify.raft.peers import ClusterJoinTicket, ClusterView, Membership, Peers, check_node_id
+from raftify.raft.state_machine import AbstractLogEntry, Machine, Machine_co
+from raftify.raft.storage.interface import StableStorage
+from raftify.raft.storage.records.directory import set_aside_log
+from raftify.raft.transport.grpc_transport import GrpcTransport
+from raftify.raft.transport.incoming.services import ServiceRouter
+from raftify.raft.transport.interface import NodeApi, Transport
+from raftify.raft.transport.protocol.handshake import validate_unary_message
+
+T = TypeVar("T")
+
+
+class Raft(MembershipChanges, Generic[Machine_co]):
+    """A node of a Raft cluster.
+
+    Create it with `bootstrap`, and run it with `run` in a task or with `async with`. If the node
+    fails, the `async with` block is cancelled, and raises the error of the node. Use the object on
+    the event loop that runs it. `Raft[MyMachine]` is a node whose `state_machine()` is a
+    `MyMachine`.
+
+    Every call that waits has a deadline: its `timeout` in seconds, or a default from `Config`.
+    Cancelling a call ends the waiting. A request that was already sent may still take effect.
+    """
+
+    def __init__(self, node: RaftNode[Machine_co]) -> None:
+        self._node = node
+        self._task: asyncio.Task[None] | None = None
+        self._block: InterruptedBlock | None = None
+
+    # -- start and stop ---------------------------------------------------------------------
+
+    @classmethod
+    def bootstrap(
+        cls,
+        node_id: int,
+        raft_addr: str,
+        log_storage: StableStorage,
+        fsm: Machine,
+        config: Config | None = None,
+        logger: logging.Logger | None = None,
+        *,
+        listen_address: str | None = None,
+        peer_address: str | None = None,
+        transport: Transport | None = None,
+        random: Random | None = None,
+    ) -> Raft[Machine]:
+        """Create a node that is ready to run.
+
+        If the storage has a log, the node resumes with it, so a program can make the same call at
+        every start. On an empty storage, the node creates a cluster with one member, or with the
+        members in `config.initial_peers`. With a `ReservedId` it waits for `join_cluster`,
+        `initialize`, or for a member that adds it.
+
+        Args:
+            node_id: unique in the cluster, at least 1. An id is never used again.
+            raft_addr: `host:port` to which the other nodes connect. If the host name cannot be
+                resolved yet, the start waits for it and logs a warning.
+            log_storage: belongs to the node from now on. It is closed when the node stops, and if
+                this call raises an exception.
+            fsm: the state machine in its initial state.
+            config: the defaults suit machines in one data centre.
+            logger: receives messages for operators.
+            listen_address: `host:port` to listen on if it differs from `raft_addr`, for example
+                "0.0.0.0:7171" behind NAT or in a container with a published port.
+            peer_address: a separate port for the members; see `open`.
+            transport: gRPC by default.
+            random: source of the random election timeouts. Use a seeded one to repeat a run.
+
+        Raises:
+            ConfigError: an argument or a setting is invalid.
+            StorageIdentityMismatch: the storage belongs to another node or cluster.
+            StorageCopied: the log directory was copied or restored from a backup.
+            StorageLocked: another node uses this storage object.
+        """
+        config = Config() if config is None else config
+        logger = logging.getLogger("raftify") if logger is None else logger
+        address = check_bootstrap(raft_addr, log_storage, fsm, config, logger, transport, random)
+        logger = line_logger(logger)
+        if transport is None:
+            transport = create_transport(address, listen_address, peer_address, config, logger)
+        elif listen_address is not None or peer_address is not None:
+            raise ConfigError(
+                "peer_address or listen_address has no effect with transport: give only one"
+            )
+        name = join_leave.machine_name("", config)
+        with _owned(log_storage):
+            settings = open_or_initialize_storage(
+                log_storage, node_id=node_id, address=address, config=config, logger=logger
+            )
+            node = RaftNode(
+                address=address,
+                config=config,
+                storage=log_storage,
+                state_machine=fsm,
+                transport=transport,
+                random=random or Random(),
+                logger=logger,
+                cluster=replace(settings, name=name, peer_address=peer_address or ""),
+            )
+        return cast("type[Raft[Machine]]", cls)(node)
+
+    @staticmethod
+    @asynccontextmanager
+    async def open(
+        state_machine: Machine,
+        /,
+        *,
+        address: str,
+        cluster: str | Iterable[str],
+        data_dir: str | os.PathLike[str],
+        backend: Literal["lmdb", "rocksdb"] = "lmdb",
+        initial_size: int | None = None,
+        name: str | None = None,
+        create: bool = True,
+        rejoin: bool = False,
+        listen_address: str | None = None,
+        peer_address: str | None = None,
+        config: Config | None = None,
+    ) -> AsyncIterator[Raft[Machine]]:
+        """Run a node in every situation. All nodes make the same call at every start.
+
+            async with Raft.open(HashStore(), address=ME, cluster=CLUSTER, data_dir="data") as raft:
+                await raft.ready(timeout=60)
+
+        A node with data resumes. A new node joins the cluster, or creates one with the other new
+        nodes when all addresses in `cluster` have answered that they are new. It replaces the
+        earlier node of this machine if the disk was lost. Until then it waits, and logs the reason.
+        The block is entered immediately; use `ready` to wait. At its end the node stops, as with
+        `quit`. If the node fails, the block is cancelled, and the error of the node is raised.
+
+        Args:
+            state_machine: in its initial state.
+            address: `host:port` at which the other nodes and the clients reach this node.
+            cluster: the addresses of some or all nodes. To create a cluster, it must contain all,
+                also this one. A string is one address, or a DNS name with a port that has a record
+                for each node.
+            data_dir: directory for the data of this node. It is created if needed.
+            backend: the database in `data_dir`. "rocksdb" needs the extra of that name.
+            initial_size: number of nodes that create the cluster. Required if `cluster` has DNS
+                names with several records, because DNS responses can be incomplete.
+            name: unique name of the machine. It identifies the machine when its address and its
+                disk change. Set it at the first start. The default is the name in the member
+                certificate, or else the address.
+            create: False if this node must only join.
+            rejoin: if an operator removed this node, keep its old data in a subdirectory, and join
+                with a new id. A node that was stopped during its removal first learns of it from
+                the others: it stops with NodeRemoved, and joins at the next start. Remove the
+                argument afterwards; otherwise the node joins again after each removal.
+            listen_address: `host:port` to listen on if it differs from `address`, for example with
+                a published container port.
+            peer_address: `host:port` of a second port that serves only the members, so that client
+                connections cannot block them. `address` and `cluster` still name the client port.
+                With `listen_address`, the node listens for it on that host.
+            config: the defaults suit machines in one data centre.
+
+        Raises:
+            ConfigError: an argument is invalid.
+            StorageLocked: another process uses `data_dir`.
+            StorageError: the data is damaged, or belongs to another cluster.
+            NodeRemoved: an operator removed this node, and `rejoin` is False.
+            RaftifyError: the node failed; see `run`.
+        """
+        config = Config() if config is None else config
+        logger = line_logger(logging.getLogger("raftify"))
+        own = check_machine("address", address, "state_machine", state_machine, config)
+        transport = create_transport(own, listen_address, peer_address, config, logger)
+        settings = join_leave.cluster_settings(address, cluster, initial_size, name, create=create)
+        name = join_leave.machine_name(settings.name, config)
+        settings = replace(settings, name=name, peer_address=peer_address or "")
+        check_bool("rejoin", rejoin)
+        if not isinstance(data_dir, str | os.PathLike) or not os.fspath(data_dir):
+            raise ConfigError(f"data_dir must be the path of a directory, not {data_dir!r:.60}")
+        path = Path(data_dir)
+        storage = open_store_of_any_node(
+            lambda: open_backend(backend, path, config),
+            lambda: set_aside_log(path),
+            config=config,
+            logger=logger,
+            rejoin=rejoin,
+        )
+        with _owned(storage):
+            node = RaftNode(
+                address=own,
+                config=config,
+                storage=storage,
+                state_machine=state_machine,
+                transport=transport,
+                random=Random(),
+                logger=logger,
+                cluster=replace(settings, was_member=was_member(storage)),
+            )
+        try:
+            async with Raft(node) as raft:
+                yield raft
+        except NodeRemoved as error:
+            if not rejoin:
+                raise
+            raise NodeRemoved(
+                f"node {node.state.node_id} was removed from the cluster while it was stopped. "
+                "Start it again: it then joins with a new id"
+            ) from error
+
+    async def ready(self, *, timeout: float | None = None) -> None:
+        """Wait until this node belongs to a cluster with a leader and has caught up.
+
+        A node that joins is a voter then.
+
+        Args:
+            timeout: seconds; by default `Config.snapshot_timeout`.
+
+        Raises:
+            DeadlineExceeded: not within `timeout`. The message says what the node waits for. If
+                the program catches the exception inside the `open` block, the node continues to
+                wait, and the call can be repeated.
+            NodeStopped: the node stopped. `run` or the `open` block raises the cause.
+        """
+        state, loop = self._node.state, asyncio.get_running_loop()
+        timeout = seconds(timeout, self._node.config.snapshot_timeout)
+        deadline = loop.time() + timeout
+
+        def is_member() -> bool:
+            peer = state.membership.peers.get(state.node_id)
+            return peer is not None and not peer.is_joining and state.leader_id != INVALID_ID
+
+        try:
+            while True:
+                remaining = max(deadline - loop.time(), 0)
+                await state.wait_until(is_member, timeout=remaining, what="joining the cluster")
+                await self.read_index(timeout=max(deadline - loop.time(), 0))
+                if is_member():  # the membership on an old disk can be old
+                    return
+        except (DeadlineExceeded, NoLeader) as error:
+            reason = f"it waits for {state.waiting_for}" if state.waiting_for else str(error)
+            raise DeadlineExceeded(
+                f"the node {state.address} is not ready after {timeout:g} s: {reason}"
+            ) from error
+
+    async def run(self) -> None:
+        """Run the node until `quit` or `leave` is called, or until it fails.
+
+        Raises:
+            AddressInUse: another program listens on the port.
+            StateMachineError: the state machine raised an exception. The node stops before the next
+                entry.
+            StorageError: the disk is full, or the log is damaged.
+            NodeRemoved, StoreIdMismatch: the cluster rejects this node permanently.
+            CommittedLogConflict: another member has lost committed entries. Keep this node's data.
+        """
+        await self._node.run()
+
+    async def wait_until_stopped(self) -> None:
+        """Wait until the node has stopped, for example because it was removed from the cluster.
+
+        Raises:
+            RaftifyError: the node failed; see `run`.
+        """
+        await self._node.wait_until_stopped()
+
+    async def __aenter__(self) -> Self:
+        self._task = asyncio.create_task(self.run(), name=f"raftify-{self.get_id()}")
+        state = self._node.state
+        try:
+            # The node may have to wait until its host name can be resolved.
+            await state.wait_forever_until(lambda: state.running is RunningState.RUNNING)
+        except NodeStopped:
+            await self._task  # raises the cause
+            raise
+        except BaseException:
+            # `__aexit__` is not called if `__aenter__` fails.
+            with suppress(asyncio.CancelledError, RaftifyError):
+                await self._quit_and_wait()
+            raise
+        self._block = InterruptedBlock(self._task)
+        return self
+
+    async def __aexit__(
+        self,
+        kind: type[BaseException] | None,
+        error: BaseException | None,
+        traceback: TracebackType | None,
+    ) -> None:
+        assert self._block is not None
+        self._block.end()
+        await self._quit_and_wait()  # raises the error that interrupted the block
+
+    async def _quit_and_wait(self) -> None:
+        """Stop the node. Raise its error if it failed.
+
+        If the caller is cancelled again, the node still stops before this call ends: the program
+        may start the next one with the same port and directory.
+        """
+
+        async def wait() -> None:
+            assert self._task is not None
+            await self._task
+
+        try:
+            await self.quit()
+        finally:
+            await run_shielded(wait())
+
+    async def quit(self, *, handover: bool = True) -> None:
+        """Stop this node. It remains a member, and `Raft.open` or `bootstrap` resumes it.
+
+        The program continues, also inside an `async with` block. The end of the block calls `quit`.
+
+        A leader first transfers leadership to the most up-to-date voter, which takes a few round
+        trips and at most two election timeouts. Without a suitable voter it stops immediately.
+        Returns when the port, the threads and the storage are released. Pending calls fail with
+        NodeStopped. Cancelling this call does not prevent the stop.
+
+        Args:
+            handover: False stops a leader immediately. The others elect a new leader after an
+                election timeout.
+        """
+        check_bool("handover", handover)
+        await self._node.quit(handover=handover)
+
+    async def leave(self, *, timeout: float | None = None, force: bool = False) -> None:
+        """Remove this node from the cluster, then stop it. The id is never used again.
+
+        As with `quit`, the program continues.
+
+        A leader first transfers leadership. If another membership change is pending, the call waits
+        for it. The node keeps running until a majority of the remaining voters has persisted the
+        removal: a new leader may need this node's vote to commit it (etcd-io/etcd#10563).
+
+        Cancelling the call keeps the node running, but does not undo a removal that was already
+        proposed. The node then stops when the others confirm the removal.
+
+        Args:
+            timeout: seconds; by default `Config.conf_change_request_timeout`.
+            force: remove the node even if the remaining active voters cannot form a quorum, and
+                stop without waiting for inactive voters.
+
+        Raises:
+            ConfChangeRejected: this is the last voter (use `quit`), or the removal needs `force`,
+                or the configuration is joint until `leave_joint` is called.
+            NoLeader: no leader accepted the removal within `timeout`. The node keeps running.
+            DeadlineExceeded: the node was removed, but a majority has not confirmed it within
+                `timeout`. The node keeps running until then, and `run` returns without an error.
+            NodeStopped: the node stopped for another reason.
+        """
+        await join_leave.leave(self._node, timeout=timeout, force=force)
+
+    # -- join -------------------------------------------------------------------------------
+
+    @staticmethod
+    async def request_id(
+        raft_addr: str,
+        peer_addr: str,
+        *,
+        identity: str = "",
+        timeout: float | None = None,
+        config: Config | None = None,
+    ) -> ClusterJoinTicket:
+        """Reserve an id for a new node with the address `raft_addr`.
+
+        Repeating the call returns the same id until the node is removed, because the cluster
+        replicates the reservation.
+
+        Args:
+            peer_addr: address of any member.
+            identity: name of the reservation; by default `raft_addr`.
+
+        Raises:
+            ConfigError: an argument is invalid.
+            NoLeader: no leader answered within `timeout` seconds.
+            JoinRejected: a member already has this address.
+        """
+        return await join_leave.request_id(
+            raft_addr,
+            peer_addr,
+            identity=identity,
+            timeout=timeout,
+            config=Config() if config is None else config,
+        )
+
+    async def join_cluster(
+        self, tickets: Sequence[ClusterJoinTicket], *, timeout: float | None = None
+    ) -> None:
+        """Add the nodes of `tickets` to the cluster in one membership change.
+
+        Usually `tickets` has only this node's ticket. The node must be running. Returns when this
+        node has received the membership that contains it. Repeating the call is safe.
+
+        Raises:
+            PermissionDenied: TLS separates roles, so a new node can add only itself.
+            ConfigError: `tickets` is not a list of tickets.
+            JoinRejected: a ticket is for another cluster or node, or its id was removed.
+            NoLeader: no leader accepted the change within `timeout` seconds.
+        """
+        await join_leave.join(self._node, tickets, timeout=timeout)
+
+    async def initialize(
+        self, members: Mapping[int, str] | Peers, *, timeout: float | None = None
+    ) -> Membership:
+        """Create a cluster from nodes that were started with a `ReservedId`; return the membership.
+
+            raft = Raft.bootstrap(ReservedId(1), ...)   # likewise 2 and 3 on their machines
+            await raft.initialize({1: "10.0.0.1:7171", 2: "10.0.0.2:7171", 3: "10.0.0.3:7171"})
+
+        Call it on one of the future voters. It returns when the membership is persisted on this
+        node, which then campaigns. The other nodes receive the membership from the leader (see
+        `wait_for_leader`). Repeating the call with the same members is safe, also on another node,
+        concurrently, and after later membership changes. If this node is lost before the others
+        have received the membership, they continue to wait.
+
+        Args:
+            members: `{id: address}`, or `Peers` with roles and metadata. It must contain this node.
+
+        Raises:
+            ConfigError: `members` is invalid, or has this node at another address or as a learner.
+            ConfChangeRejected: this node already has a cluster or a log.
+            JoinRejected: this node has requested to join another cluster.
+            DeadlineExceeded: not persisted within `timeout` seconds. It may still happen.
+        """
+        timeout = seconds(timeout, self._node.config.conf_change_request_timeout)
+        return await self._node.api.initialize(first_members(members), timeout=timeout)
+
+    # -- proposals and reads ----------------------------------------------------------------
+
+    async def propose(
+        self,
+        data: bytes | AbstractLogEntry,
+        *,
+        timeout: float | None = None,
+        term: int | None = None,
+        wait_for_apply: bool = True,
+    ) -> bytes:
+        """Replicate one entry; return the result of the state machine's `apply`.
+
+        A follower forwards the entry to the leader, and waits until its own state machine has
+        applied it, too. Without a leader, the call waits for one.
+
+        Args:
+            timeout: seconds; by default `Config.proposal_timeout`.
+            wait_for_apply: False returns as soon as the leader has applied the entry.
+            term: append the entry only if this node leads in this term. Use it for work that
+                depends on leadership (see `on_leader_change`): a deposed leader gets NotLeader.
+
+        Raises:
+            ConfigError: an argument is invalid.
+            NotLeader, LeaderTransferring, ProposalDropped: only with `term`. This node does not
+                lead in it, or transfers its leadership. Nothing was appended.
+            NoLeader: no leader accepted the entry within `timeout`. Nothing was appended.
+            RejectEntry: `apply` rejected the entry.
+            ProposalTooLarge, Overloaded, QuotaExceeded: nothing was appended.
+            OutcomeUnknown (also as LeadershipLost or DeadlineExceeded): the entry may or may not
+                take effect.
+            LocalApplyPending: the entry took effect, but not yet on this node. It has the result.
+            NodeStopped: this node stopped.
+        """
+        wanted, node = data if type(data) is bytes else payload(data), self._node
+        if wait_for_apply is not True:
+            check_bool("wait_for_apply", wait_for_apply)
+        timeout = seconds(timeout, node.config.proposal_timeout)
+        loop = node.state.check_loop()
+        if term is not None:
+            return await node.api.propose(wanted, timeout=timeout, term=_check_term(term))
+        last_error = None
+        if node.state.is_leader:
+            # Optimized: the first attempt of a leader needs no closure and no further coroutine.
+            deadline = loop.time() + timeout
+            try:
+                return await node.context.queue.put_proposal(wanted, loop, deadline)
+            except RaftifyError as error:
+                if not is_retryable(error):
+                    raise
+                last_error, timeout = error, deadline - loop.time()
+        return await node.leader.call(
+            lambda leader, remaining: leader.propose(wanted, timeout=remaining),
+            timeout=timeout,
+            what="the proposal",
+            wait_for_apply=wait_for_apply,
+            last_error=last_error,
+        )
+
+    async def propose_many(
+        self, data: Sequence[bytes | AbstractLogEntry], *, timeout: float | None = None
+    ) -> list[bytes | RaftifyError]:
+        """Replicate many entries; return the result or the error of each, in the order of `data`.
+
+        The entries are appended in this order, except those that the leader rejected at first, for
+        example during a change of leader: they are appended after the others. If the call is
+        cancelled, entries that were already proposed may still take effect.
+
+        Raises:
+            ConfigError: an element is neither bytes nor an entry. Nothing was proposed.
+        """
+        wanted = payloads(data)
+        timeout = seconds(timeout, self._node.config.proposal_timeout)
+        return await self._node.leader.propose_many(wanted, timeout=timeout)
+
+    def propose_nowait(
+        self, data: bytes | AbstractLogEntry, *, timeout: float | None = None
+    ) -> asyncio.Future[bytes]:
+        """Replicate one entry without waiting. The future has the result or error of `propose`.
+
+        The future may be ignored; its error is not logged then. Call this method on the node's
+        event loop, and from other threads `asyncio.run_coroutine_threadsafe(raft.propose(...))`.
+        """
+        wanted = payload(data)
+        timeout = seconds(timeout, self._node.config.proposal_timeout)
+        self._node.state.check_loop()
+        task = asyncio.get_running_loop().create_task(self.propose(wanted, timeout=timeout))
+        self._node.context.background.add(task)
+        return task
+
+    def session(self) -> Session:
+        """Return a new `Session`, whose `propose` retries after failures without duplicates."""
+
+        async def get_view(timeout: float) -> ClusterView:
+            return await self._ask_leader(
+                lambda leader, remaining: leader.get_peers(timeout=remaining),
+                timeout=timeout,
+                what="the proposal",
+                repeatable=True,
+            )
+
+        return Session(self.propose, get_view, self._node.config.proposal_timeout)
+
+    async def query(
+        self, data: bytes, *, stale: bool = False, timeout: float | None = None
+    ) -> bytes:
+        """Return the response of this node's state machine to a query, without a log entry.
+
+        The read is linearizable on every node: it sees all writes that were acknowledged before the
+        call (thesis section 6.4). Concurrent reads share one request to the leader. Cancelling
+        the call interrupts `query` only if that is a coroutine function.
+
+        Args:
+            stale: answer immediately from the local state, which may be old.
+
+        Raises:
+            ConfigError: `data` is not bytes.
+            QueryFailed: the state machine has no `query`, or `query` raised an exception. The node
+                continues.
+            NoLeader, DeadlineExceeded: no response within `timeout` seconds.
+            Overloaded: `Config.max_pending_requests` reads are waiting.
+        """
+        node, question = self._node, payload(data, "a query")
+        timeout = seconds(timeout, node.config.proposal_timeout)
+        if check_bool("stale", stale):
+            node.state.check_loop()
+            return await node.api.query(question, timeout=timeout, stale=True)
+        response: bytes = await node.reads.read(question, timeout)
+        return response
+
+    async def query_member(
+        self, node_id: int, data: bytes, *, timeout: float | None = None
+    ) -> bytes:
+        """Return the response of another member's state machine from its state, which may be old.
+
+        Each call opens a connection. Use it for rare questions, such as the version of a program.
+
+        Raises:
+            ConfigError: `node_id` is not a member, or `data` is not bytes.
+            QueryFailed: as for `query`.
+            PeerUnreachable, DeadlineExceeded: no response within `timeout` seconds.
+        """
+        node, question = self._node, payload(data, "a query")
+        check_node_id(node_id)
+        timeout = seconds(timeout, node.config.request_timeout)
+        node.state.check_loop()
+        async with node.leader.connect(node_id) as member:
+            return await member.query(question, timeout=timeout, stale=True)
+
+    async def read_index(self, *, timeout: float | None = None) -> int:
+        """Wait until the local state machine has all writes that were acknowledged before the call.
+
+        A read of `state_machine()` after it is linearizable, on every node (thesis section 6.4).
+        Returns the log index that the state machine has reached.
+
+        Raises:
+            NoLeader, DeadlineExceeded: not within `timeout` seconds.
+            Overloaded: `Config.max_pending_requests` reads are waiting.
+        """
+        node = self._node
+        index: int = await node.reads.read(None, seconds(timeout, node.config.proposal_timeout))
+        return index
+
+    async def wait_until_caught_up(self, *, timeout: float | None = None) -> int:
+        """Wait after a restart until this node has all entries that the cluster had committed.
+
+        A node restores its latest snapshot and then applies the log. Until that is finished, its
+        state machine is in an old state. Returns the log index that the state machine has reached.
+
+        Args:
+            timeout: seconds; by default `Config.snapshot_timeout`.
+
+        Raises:
+            NoLeader, DeadlineExceeded: not within `timeout`.
+        """
+        return await self.read_index(timeout=seconds(timeout, self._node.config.snapshot_timeout))
+
+    # -- membership; see also MembershipChanges ---------------------------------------------
+
+    def get_peers(self) -> Peers:
+        """Return the members and their addresses, as this node knows them.
+
+        Before a static cluster is created, these are `Config.initial_peers`.
+        """
+        members = self._node.state.membership.peers.values()
+        return Peers.from_membership(members or (self._node.config.initial_peers or {}).values())
+
+    def get_cluster_size(self) -> int:
+        """Return the number of members, including learners."""
+        return len(self._node.state.membership.member_ids())
+
+    async def _ask_leader(
+        self,
+        request: Callable[[NodeApi, float], Awaitable[T]],
+        *,
+        timeout: float,
+        what: str,
+        repeatable: bool = False,
+    ) -> T:
+        return await self._node.leader.call(
+            request,
+            timeout=timeout,
+            what=what,
+            repeatable=repeatable,
+            wait_for_apply=not repeatable,  # the repeatable requests only read
+        )
+
+    def _change_timeout(self, timeout: float | None) -> float:
+        return seconds(timeout, self._node.config.conf_change_request_timeout)
+
+    # -- leadership -------------------------------------------------------------------------
+
+    def is_leader(self) -> bool:
+        """Return True if this node believes that it leads. `read_index` is a reliable check."""
+        return self._node.state.is_leader
+
+    def get_id(self) -> int:
+        """Return this node's id."""
+        return self._node.state.node_id
+
+    def get_leader_id(self) -> int:
+        """Return the id of the leader that this node follows, or 0 if it has none."""
+        return self._node.state.leader_id
+
+    async def wait_for_leader(self, *, timeout: float | None = None) -> int:
+        """Wait until this node has a leader; return the leader's id.
+
+        Raises:
+            DeadlineExceeded: no leader within `timeout` seconds.
+        """
+        state, leader_id = self._node.state, INVALID_ID
+        timeout = seconds(timeout, self._node.config.proposal_timeout)
+
+        def has_leader() -> bool:
+            # The leader may be lost again before the waiting task runs.
+            nonlocal leader_id
+            leader_id = state.leader_id
+            return leader_id != INVALID_ID
+
+        await state.wait_until(has_leader, timeout=timeout, what="an election")
+        return leader_id
+
+    async def transfer_leader(
+        self, node_id: int | None = None, *, timeout: float | None = None
+    ) -> int:
+        """Transfer leadership to another voter; return its id when it leads (thesis section 3.10).
+
+        If the call is cancelled, the transfer may still happen.
+
+        Args:
+            node_id: the new leader; by default the most up-to-date active voter.
+            timeout: seconds; by default `Config.conf_change_request_timeout`.
+
+        Raises:
+            ConfigError: `node_id` is not a valid id.
+            TransferRejected: the node is not a voter, or did not become leader within an election
+                timeout, or no other voter is active.
+            NoLeader: the cluster has no leader.
+        """
+        node = self._node
+        if node_id is not None:
+            check_node_id(node_id)
+        timeout = seconds(timeout, node.config.conf_change_request_timeout)
+        return await node.leader.transfer_leader(node_id or INVALID_ID, timeout=timeout)
+
+    def on_leader_change(
+        self, start: LeaderCallback, stop: LeaderCallback | None = None
+    ) -> LeaderTask:
+        """Run something on the leader only, for example a scheduler.
+
+            async def schedule(term: int) -> None:
+                while True:
+                    try:
+                        await raft.propose(next_job(), term=term)
+                    except RaftifyError:
+                        await asyncio.sleep(1)
+
+            task = raft.on_leader_change(schedule)
+
+        `start(term)` is called when this node leads in `term`, a quorum has confirmed it, and the
+        state machine has applied all entries that were committed before. If `start` is a coroutine
+        function, it runs as a task and is cancelled when leadership is lost. `stop(term)` is called
+        after that. The calls never overlap. If `start` raises an exception, it is logged, and
+        `start` is called again after 0.1 to 30 s while the node leads. When it has returned, it is
+        not called again in the same term. An exception of `stop` is only logged.
+
+        A deposed leader notices the new leader late, so the work of two leaders can overlap for a
+        short time. Proposals with `term=term` are safe: only the leader of that term appends them.
+        Other systems can use the term as a fencing token: each later leader has a higher one.
+
+        Call this method on the node's event loop. The work ends with `close()` of the returned
+        object, or when the node stops.
+
+        Raises:
+            ConfigError: an argument is not callable.
+        """
+        for callback in (start, *([stop] if stop is not None else [])):
+            if not callable(callback):
+                raise ConfigError(f"expected a function that takes the term, not {callback!r:.60}")
+        self._node.state.check_loop()
+        return LeaderTask(self._node, start, stop)
+
+    async def step_down(self, *, timeout: float | None = None) -> None:
+        """Give up leadership without a successor. On a follower this has no effect.
+
+        The cluster elects a leader after an election timeout, possibly this node again. To avoid
+        the pause, use `transfer_leader`.
+
+        Raises:
+            DeadlineExceeded: not processed within `timeout` seconds. It may still happen.
+            NodeStopped: the node is not running.
+        """
+        node = self._node
+        await node.api.step_down(timeout=seconds(timeout, node.config.request_timeout))
+
+    async def campaign(self, *, timeout: float | None = None) -> None:
+        """Start an election now, without waiting for the election timeout.
+
+        Returns when the campaign has started. It has no effect on a leader or a non-voter.
+
+        Raises:
+            DeadlineExceeded: not processed within `timeout` seconds. It may still happen.
+            NodeStopped: the node is not running.
+        """
+        node = self._node
+        await node.api.campaign(timeout=seconds(timeout, node.config.request_timeout))
+
+    async def ping(self, *, timeout: float | None = None) -> None:
+        """As the leader, send a heartbeat to all members now.
+
+        Raises:
+            NotLeader: this node does not lead.
+        """
+        node = self._node
+        await node.api.ping(timeout=seconds(timeout, node.config.request_timeout))
+
+    # -- snapshots and the log --------------------------------------------------------------
+
+    async def make_snapshot(self, *, timeout: float | None = None) -> int:
+        """Take a snapshot of this node's state machine now; return the log index of its state.
+
+        Raises:
+            SnapshotTemporarilyUnavailable: a membership change is being applied, or a snapshot is
+                being received. Try again.
+            DeadlineExceeded: not finished within `timeout` seconds. The snapshot continues.
+            NodeStopped: the node is not running.
+        """
+        node = self._node
+        timeout = seconds(timeout, node.config.snapshot_timeout)
+        return await node.api.create_snapshot(timeout=timeout)
+
+    async def purge_log(self, index: int, *, timeout: float | None = None) -> int:
+        """Compact this node's log up to `index`, but not beyond its latest snapshot.
+
+        A follower that needs compacted entries receives the snapshot instead. Returns the last
+        compacted index.
+
+        Raises:
+            ConfigError: `index` is not a valid index.
+            DeadlineExceeded: not finished within `timeout` seconds. The compaction continues.
+        """
+        check_int("index", index)
+        node = self._node
+        timeout = seconds(timeout, node.config.snapshot_timeout)
+        return await node.api.purge_log(index, timeout=timeout)
+
+    # -- inspection -------------------------------------------------------------------------
+
+    def state_machine(self) -> Machine_co:
+        """Return the state machine object that was passed to `bootstrap`.
+
+        It contains the entries that this node has applied. For a linearizable read, await
+        `read_index` first. Do not modify it: only `apply` may do that.
+        """
+        return self._node.state_machine
+
+    def storage(self) -> StableStorage:
+        """Return this node's storage, for reading. Only the node may write to it."""
+        return self._node.storage
+
+    def services(self) -> ServiceRouter:
+        """Return the object that serves further gRPC methods on this node's client port.
+
+        Raises:
+            ConfigError: the node was not started, or has another transport than gRPC.
+        """
+        transport = self._node.context.transport
+        if not isinstance(transport, GrpcTransport) or transport.services is None:
+            raise ConfigError("further services need a running node with the gRPC transport")
+        return transport.services
+
+    def metrics(self) -> Metrics:
+        """Return the current metrics of this node, an immutable value."""
+        return self._node.metrics.read()
+
+    def watch(self, *, interval: float = 0.1) -> Watch:
+        """Iterate over the node's metrics: now, after each change, and when the node has stopped.
+
+            async for metrics in raft.watch():
+                print(metrics.term, metrics.leader_id)
+
+        A slow consumer misses intermediate values. Fields that contain an age do not count as
+        changes.
+
+        Args:
+            interval: minimum number of seconds between two values.
+        """
+        if isinstance(interval, bool) or not isinstance(interval, int | float) or interval < 0:
+            raise ConfigError(f"interval must be a number of seconds >= 0, not {interval!r}")
+        # `seconds` rejects 0, which is valid here.
+        return Watch(self._node, seconds(interval or None, 0.0))
+
+    def wait(self, timeout: float | None = None) -> Wait:
+        """Return an object that waits for a state of this node, for at most `timeout` seconds:
+
+            await raft.wait(10).applied_index_at_least(index)
+
+        The default timeout is `Config.proposal_timeout`.
+        """
+        return Wait(self._node, seconds(timeout, self._node.config.proposal_timeout))
+
+    def inspect(self, *, decoder: EntryDecoder | None = None) -> dict[str, object]:
+        """Return the node's internal state as plain values, for debugging and tests.
+
+        `state_machine` is the name of its class. `last_entries` are the last log entries, with
+        the bytes of short proposals in hexadecimal.
+
+        Args:
+            decoder: the class of the program's log entries, or a function from bytes to an object
+                with a readable `str`. Each proposal then has its text as `entry`, or the decoder's
+                exception as `decode_error`.
+
+        Raises:
+            ConfigError: `decoder` is neither.
+        """
+        report = self._node.report()
+        return report if decoder is None else with_decoded(report, decoder)
+
+    @property
+    def runtime_config(self) -> RuntimeConfig:
+        """The node's automatic activities: ticks, heartbeats, elections. Each can be disabled."""
+        return self._node.raft_loop.runtime_config
+
+    async def send_message(self, message: Message, *, timeout: float | None = None) -> None:
+        """Deliver a Raft message to this node, as if the member in its `from_` had sent it.
+
+        For tools and tests: a message that no member would send can damage the cluster.
+
+        Raises:
+            ConfigError: `message` is not a `Message`, or one of its fields is invalid.
+            DeadlineExceeded: the node's message queue was full for `timeout` seconds, by default
+                `Config.request_timeout`. The message was not processed.
+            MalformedMessage: the message violates the protocol.
+            PeerRejected: the message is for another node.
+            StepLocalMessage: nodes do not send this message type.
+        """
+        node = self._node
+        wanted = checked_message(message)
+        validate_unary_message(wanted, to_id=node.state.node_id)
+        timeout = seconds(timeout, node.config.request_timeout)
+        await node.context.queue.put_message(wanted, timeout=timeout)
+
+
+@contextmanager
+def _owned(storage: StableStorage) -> Iterator[None]:
+    """Reserve `storage` for a new node. Close and release it if an exception is raised."""
+    claim_storage(storage)
+    try:
+        yield
+    except BaseException:
+        storage.close()
+        release_storage(storage)
+        raise
+
+
+def _check_term(term: object) -> int:
+    if isinstance(term, bool) or not isinstance(term, int) or term < 1:
+        raise ConfigError(
+            f"term must be the term in which this node leads, at least 1, not {short_repr(term)}"
+        )
+    return term

@@ -1,0 +1,505 @@
+"""`RaftServiceClient`: access to a cluster for programs that are not members."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import random
+from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
+from types import TracebackType
+from typing import Self, TypeVar, cast
+
+from raftify.core.types import INVALID_ID, Message
+from raftify.errors import (
+    ConfigError,
+    DeadlineExceeded,
+    MalformedMessage,
+    PeerRejected,
+    PeerUnreachable,
+    RaftifyError,
+)
+from raftify.errors.arguments import as_list, check_bool, payload, payloads, text
+from raftify.errors.arguments import message as checked_message
+from raftify.errors.arguments import seconds as checked_seconds
+from raftify.raft.client.endpoints import PROBE_TIMEOUT, Connect, EndpointTracker
+from raftify.raft.client.leader_call import Backoff, LeaderCall, NodeRequest
+from raftify.raft.client.membership import MembershipChanges, first_members
+from raftify.raft.client.session import Session
+from raftify.raft.config import Config
+from raftify.raft.peers import (
+    Address,
+    ClusterJoinTicket,
+    ClusterView,
+    Membership,
+    Peer,
+    Peers,
+    check_name,
+    check_node_id,
+    check_peer,
+)
+from raftify.raft.state_machine import AbstractLogEntry
+from raftify.raft.transport import connect as connect_over_grpc
+from raftify.raft.transport.interface import Handshake, NodeApi, RemoteNode
+from raftify.raft.transport.protocol.handshake import sender_proof
+
+T = TypeVar("T")
+
+
+def create_client(
+    addr: str | Sequence[str],
+    *,
+    timeout: float = 10.0,
+    cluster_id: str = "",
+    config: Config | None = None,
+    connect: Connect = connect_over_grpc,
+    source: random.Random | None = None,
+) -> RaftServiceClient:
+    """Create a client of the cluster to which the node at `addr` belongs.
+
+    The client finds the leader and the other members itself. Several addresses let it start while
+    some members are down. If it cannot reach the leader, another member forwards its calls. It
+    connects at the first call, so an unreachable address causes an error only then. Use the client
+    as an async context manager, or call `close()` at the end.
+
+    Args:
+        addr: `host:port` of one or more members.
+        timeout: default timeout of a call in seconds, including all retries.
+        cluster_id: reject nodes of other clusters. By default the first node that answers decides.
+        config: the TLS and message size settings apply to the client.
+        connect: opens a connection to a node; for tests.
+        source: random source of the retry delays; for tests.
+
+    Raises:
+        ConfigError: an argument is invalid.
+    """
+    if not isinstance(addr, Iterable):
+        raise ConfigError(f"addr must be 'host:port' or a list of them, not {type(addr).__name__}")
+    given = [addr] if isinstance(addr, str) else list(addr)
+    if not given:
+        raise ConfigError("addr is empty: give the address of at least one member of the cluster")
+    seeds = [Address.parse(address) for address in given]
+    settings = config if config is not None else Config()
+    if not isinstance(settings, Config):
+        raise ConfigError(f"config must be a Config, not {type(settings).__name__}")
+    if not callable(connect):
+        raise ConfigError(f"connect must be a function of an address, not {connect!r:.60}")
+    if source is not None and not isinstance(source, random.Random):
+        raise ConfigError(f"source must be a random.Random, not {source!r:.60}")
+    text("cluster_id", cluster_id)
+    return RaftServiceClient(
+        EndpointTracker(seeds, settings, connect, cluster_id),
+        timeout=checked_seconds(timeout, 10.0),
+        attempt_timeout=settings.request_timeout,
+        source=source if source is not None else random.Random(),
+    )
+
+
+class RaftServiceClient(MembershipChanges):
+    """A client of one cluster, created by `create_client`.
+
+    Use it in one event loop at a time, so create a client for each thread. In the next event loop,
+    for example in the next call of `asyncio.run`, it connects again.
+
+    `MembershipChanges` has the calls that change the membership. They are the same as on a node.
+
+    Calls for the leader follow it when it changes. They are repeated until their deadline if the
+    request certainly had no effect, and raise:
+
+        ConfigError: an argument is invalid, or another thread uses the client. Nothing was sent.
+        NoLeader: no leader accepted the request before the deadline. The message says how each
+            address answered.
+        OutcomeUnknown: the request was sent and may or may not take effect. It is not repeated.
+        Rejected: the leader rejected the request.
+        TransportError: the client is closed, or all addresses belong to another cluster.
+
+    `timeout` is in seconds and covers the whole call. Cancelling a call ends the waiting, not the
+    request. Concurrent calls share one connection to each node.
+    """
+
+    def __init__(
+        self,
+        endpoints: EndpointTracker,
+        *,
+        timeout: float,
+        attempt_timeout: float,
+        source: random.Random,
+    ) -> None:
+        self._endpoints = endpoints
+        self._timeout = timeout
+        self._attempt_timeout = attempt_timeout
+        self._random = source
+
+    async def __aenter__(self) -> Self:
+        return self
+
+    async def __aexit__(
+        self,
+        exc_type: type[BaseException] | None,
+        exc: BaseException | None,
+        traceback: TracebackType | None,
+    ) -> None:
+        await self.close()
+
+    async def close(self) -> None:
+        """Close all connections. Pending calls fail. A second call has no effect."""
+        await self._endpoints.close()
+
+    # -- proposals and reads ----------------------------------------------------------------
+
+    async def propose(
+        self, data: bytes | AbstractLogEntry, *, timeout: float | None = None
+    ) -> bytes:
+        """Replicate one entry; return the result of the state machine's `apply` on the leader.
+
+        After OutcomeUnknown, check the state before you propose the entry again, or use `session`.
+
+        Raises:
+            ConfigError: `data` is neither bytes nor an entry.
+            RejectEntry: `apply` rejected the entry.
+            ProposalTooLarge: the entry exceeds the leader's `Config.max_proposal_bytes`.
+        """
+        wanted = data if type(data) is bytes else payload(data)
+        seconds = checked_seconds(timeout, self._timeout)
+        endpoints = self._endpoints
+        started = endpoints.enter()
+        leader, address = endpoints.leader, endpoints.leader_address
+        if leader is None:
+            return await self._call(started, seconds).run(
+                lambda node, remaining: node.propose(wanted, timeout=remaining)
+            )
+        calls = endpoints.begin_call()
+        try:
+            return await leader.propose(wanted, timeout=seconds)
+        except RaftifyError as error:
+            failure = error
+        finally:
+            calls.ended += 1
+        call = self._call(started, seconds)
+        await call.handle_error(failure, address)
+        return await call.run(lambda node, remaining: node.propose(wanted, timeout=remaining))
+
+    async def propose_many(
+        self, data: Sequence[bytes | AbstractLogEntry], *, timeout: float | None = None
+    ) -> list[bytes | RaftifyError]:
+        """Replicate many entries; return the result or the error of each, in the order of `data`.
+
+        Raises:
+            ConfigError: an element is neither bytes nor an entry. Nothing was proposed.
+        """
+        wanted = payloads(data)
+        limit = checked_seconds(timeout, self._timeout)
+        results = await asyncio.gather(
+            *(self.propose(entry, timeout=limit) for entry in wanted),
+            return_exceptions=True,
+        )
+        return [_result_or_error(result) for result in results]
+
+    def session(self) -> Session:
+        """Return a new `Session`, whose `propose` retries after failures without duplicates."""
+
+        async def get_view(timeout: float) -> ClusterView:
+            return await self._on_leader(
+                lambda node, remaining: node.get_peers(timeout=remaining), timeout, repeatable=True
+            )
+
+        return Session(self.propose, get_view, self._timeout)
+
+    async def query(
+        self, data: bytes, *, stale: bool = False, timeout: float | None = None
+    ) -> bytes:
+        """Return the response of the leader's state machine to a query, without a log entry.
+
+        The read is linearizable: it sees all writes that were acknowledged before the call.
+
+        Args:
+            stale: let the node at the client's first address answer from its local state, which may
+                be old.
+
+        Raises:
+            QueryFailed: the state machine has no `query`, or `query` raised an exception.
+        """
+        question = payload(data, "a query")
+        if check_bool("stale", stale):
+            return await self._on_node(
+                lambda node, remaining: node.query(question, timeout=remaining, stale=True), timeout
+            )
+        return await self._on_leader(
+            lambda node, remaining: node.query(question, timeout=remaining),
+            timeout,
+            repeatable=True,
+        )
+
+    async def read_index(self, *, timeout: float | None = None) -> int:
+        """Return the leader's commit index after a quorum has confirmed the leader.
+
+        A node that has applied this index can answer a linearizable read from its state machine.
+        """
+        return await self._on_leader(
+            lambda node, remaining: node.read_index(timeout=remaining), timeout, repeatable=True
+        )
+
+    # -- membership; see also MembershipChanges ---------------------------------------------
+
+    def addresses(self) -> list[str]:
+        """Return the given and the learned addresses of the members, the presumed leader first."""
+        return self._endpoints.addresses()
+
+    async def get_peers(self, *, timeout: float | None = None) -> ClusterView:
+        """Return the membership and the leader, from the leader if possible, else from any node.
+
+        Raises:
+            PeerUnreachable: no node answered.
+            PeerRejected: all nodes rejected this client, for example because they belong to another
+                cluster.
+        """
+        seconds = checked_seconds(timeout, self._timeout)
+        endpoints, loop, backoff = (
+            self._endpoints,
+            asyncio.get_running_loop(),
+            Backoff(self._random),
+        )
+        started = endpoints.enter()
+        deadline = started + seconds
+        #: The response of a node that does not belong to a cluster yet.
+        new_node: ClusterView | None = None
+        while loop.time() < deadline:
+            if endpoints.leader is None:
+                await endpoints.find_leader(deadline - loop.time())
+            for address in endpoints.addresses():
+                remaining = max(deadline - loop.time(), 0.0)
+                view = await endpoints.ask(address, min(remaining, PROBE_TIMEOUT))
+                if view is not None and view.membership.peers:
+                    return view
+                new_node = view or new_node
+            # The next round begins with a search, which also finds a recovered cluster.
+            endpoints.forget_leader(endpoints.leader_address)
+            if new_node is not None:
+                return new_node
+            rejection = endpoints.rejection_by_all(started)
+            if rejection is not None:
+                raise rejection
+            await asyncio.sleep(max(0.0, min(backoff.next_delay(), deadline - loop.time())))
+        raise PeerUnreachable(
+            f"no node answered within {seconds:g} s: {endpoints.describe_answers(started)}"
+        )
+
+    async def set_peers(
+        self, peers: Iterable[Peer] | Mapping[int, str] | Peers, *, timeout: float | None = None
+    ) -> None:
+        """Change the addresses of members in the replicated membership.
+
+        Raises:
+            ConfigError: one of the ids is not a member.
+        """
+        if isinstance(peers, Mapping):
+            moved = [
+                known if isinstance(known, Peer) else Peer(node_id, known)
+                for node_id, known in peers.items()
+            ]
+        else:
+            moved = cast("list[Peer]", as_list("peers", peers))
+        for peer in moved:
+            check_peer(peer)
+        await self._on_leader(
+            lambda node, remaining: node.set_peers(moved, timeout=remaining), timeout
+        )
+
+    async def request_id(
+        self, raft_addr: str, identity: str = "", *, timeout: float | None = None
+    ) -> ClusterJoinTicket:
+        """Reserve an id for a new node that will listen on `raft_addr`.
+
+        The same `identity` (by default the address) always gets the same id.
+
+        Raises:
+            JoinRejected: a member already has this address.
+        """
+        address = Address.parse(raft_addr)
+        text("identity", identity)
+        return await self._on_leader(
+            lambda node, remaining: node.request_id(address, identity, timeout=remaining),
+            timeout,
+            repeatable=True,
+        )
+
+    async def transfer_leader(self, to: int | None = None, *, timeout: float | None = None) -> int:
+        """Transfer leadership to the voter `to`; return the id of the new leader.
+
+        Args:
+            to: by default the most up-to-date active voter.
+
+        Raises:
+            TransferRejected: the node cannot become leader, or no other voter is active.
+        """
+        if to is not None:
+            check_node_id(to)
+
+        async def transfer(node: RemoteNode, remaining: float) -> int:
+            return await node.transfer_leader(to or INVALID_ID, timeout=remaining)
+
+        leader_id = await self._on_leader(transfer, timeout)
+        self._endpoints.follow(self._endpoints.address_of(leader_id))
+        return leader_id
+
+    # -- one node: the one at the client's first address. These calls are not repeated. -------
+
+    async def initialize(
+        self, members: Mapping[int, str] | Peers, *, timeout: float | None = None
+    ) -> Membership:
+        """Create a cluster of `members`, starting at the node at the client's first address.
+
+        The node must be one of the future voters. Repeating the call with the same members is safe;
+        see `Raft.initialize`.
+
+        Raises:
+            ConfigError: `members` is invalid, or has that node at another address or as a learner.
+            ConfChangeRejected: the node already has a cluster or a log.
+            JoinRejected: the node has requested to join another cluster.
+            PeerUnreachable: the node did not answer. Nothing was done.
+        """
+        wanted = first_members(members)
+        return await self._on_node(
+            lambda node, remaining: node.initialize(wanted, timeout=remaining), timeout
+        )
+
+    async def metrics(self, *, timeout: float | None = None) -> dict[str, object]:
+        """Return the metrics of the node at the client's first address.
+
+        The keys are the fields of `Metrics`. Peer ids are strings, as in JSON.
+
+        Raises:
+            MalformedMessage: the node runs a version without metrics.
+        """
+        metrics = (await self.debug_node(timeout=timeout)).get("metrics")
+        if not isinstance(metrics, dict):
+            raise MalformedMessage("the node sent no metrics: it runs another version")
+        return metrics
+
+    async def debug_node(self, *, timeout: float | None = None) -> dict[str, object]:
+        """Return the internal state of the node at the client's first address; see `Raft.inspect`.
+
+        It has no `last_entries`, because any client may make this call.
+
+        Raises:
+            MalformedMessage: the response is not a JSON object.
+        """
+        text = await self._on_node(
+            lambda node, remaining: node.debug_node(timeout=remaining), timeout
+        )
+        try:
+            state = json.loads(text)
+        except (ValueError, RecursionError) as error:
+            raise MalformedMessage(f"the node's state is not JSON: {error}") from error
+        if not isinstance(state, dict):
+            raise MalformedMessage(f"the node's state is not a JSON object: {text[:60]!r}")
+        return state
+
+    async def read_state(self, *, timeout: float | None = None) -> bytes:
+        """Return the encoded state machine of the node at the client's first address.
+
+        The bytes are those of `encode`; `MyStateMachine.decode` reads them. The state contains the
+        entries that this node has applied, so it may be old. For current data use `query`.
+
+        Raises:
+            QueryFailed: `encode` raised an exception, or the state exceeds
+                `Config.max_grpc_message_bytes`.
+        """
+        return await self._on_node(
+            lambda node, remaining: node.read_state(timeout=remaining), timeout
+        )
+
+    async def create_snapshot(self, *, timeout: float | None = None) -> int:
+        """Take a snapshot on the node at the client's first address; return its log index."""
+        return await self._on_node(
+            lambda node, remaining: node.create_snapshot(timeout=remaining), timeout
+        )
+
+    async def send_message(
+        self, message: Message, *, store_id: str, timeout: float | None = None
+    ) -> None:
+        """Send a Raft message to the node at the client's first address. For tools and tests.
+
+        Args:
+            store_id: of the member in `message.from_`. With TLS, the client also needs the
+                certificate of that member.
+            timeout: seconds.
+
+        Raises:
+            PeerRejected, PermissionDenied: the client has not proved that it is this member.
+        """
+        wanted, endpoints = checked_message(message), self._endpoints
+        check_name("store_id", store_id)
+        proof = sender_proof(store_id, wanted.from_, wanted.to)
+        caller = Handshake("", wanted.from_, "", wanted.to, sender_proof=proof)
+
+        async def send(_node: NodeApi, remaining: float) -> None:
+            node = endpoints.connect_as_member(endpoints.seeds[0], caller)
+            try:
+                await node.send_message(wanted, timeout=remaining)
+            finally:
+                await node.close()
+
+        await self._on_node(send, timeout)
+
+    # -- requests ---------------------------------------------------------------------------
+
+    async def _on_node(self, operation: NodeRequest[T], timeout: float | None) -> T:
+        seconds = checked_seconds(timeout, self._timeout)
+        endpoints, address = self._endpoints, self._endpoints.seeds[0]
+        deadline = endpoints.enter() + seconds
+        if not endpoints.has_cluster():
+            # The first node that answers decides to which cluster the client belongs.
+            await endpoints.ask(address, seconds)
+        remaining = max(deadline - asyncio.get_running_loop().time(), 0.001)
+        try:
+            return await operation(endpoints.node(address), remaining)
+        except PeerRejected:
+            # If the cluster was recovered, the search lets the next call use the recovered one.
+            endpoints.forget_leader(address)
+            await endpoints.find_leader(remaining)
+            raise
+
+    async def _on_leader(
+        self, operation: NodeRequest[T], timeout: float | None, *, repeatable: bool = False
+    ) -> T:
+        seconds = checked_seconds(timeout, self._timeout)
+        started = self._endpoints.enter()
+        return await self._call(started, seconds, repeatable=repeatable).run(operation)
+
+    def _call(self, started: float, seconds: float, *, repeatable: bool = False) -> LeaderCall:
+        return LeaderCall(
+            self._endpoints,
+            self._random,
+            timeout=seconds,
+            started=started,
+            attempt_timeout=self._attempt_timeout,
+            repeatable=repeatable,
+        )
+
+    async def _ask_leader(
+        self,
+        request: Callable[[NodeApi, float], Awaitable[T]],
+        *,
+        timeout: float,
+        what: str,
+        repeatable: bool = False,
+    ) -> T:
+        try:
+            result = await self._on_leader(request, timeout, repeatable=repeatable)
+        except DeadlineExceeded as error:
+            if not repeatable or what in str(error):  # the leader's own message
+                raise
+            raise DeadlineExceeded(f"{what}: {error}") from error
+        if isinstance(result, Membership):
+            self._endpoints.learn_membership(result)
+        return result
+
+    def _change_timeout(self, timeout: float | None) -> float:
+        return checked_seconds(timeout, self._timeout)
+
+
+def _result_or_error(result: bytes | BaseException) -> bytes | RaftifyError:
+    """Return `result`; raise it if it is an exception of another kind, such as a cancellation."""
+    if isinstance(result, BaseException) and not isinstance(result, RaftifyError):
+        raise result
+    return result

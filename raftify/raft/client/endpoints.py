@@ -1,0 +1,523 @@
+"""The endpoints of a cluster as a client knows them: addresses, members, leader, connections."""
+
+from __future__ import annotations
+
+import asyncio
+import threading
+from collections.abc import Coroutine, Iterable, Sequence
+from dataclasses import dataclass
+from typing import Final, Protocol
+
+from raftify.core.types import INVALID_ID
+from raftify.errors import (
+    ConfigError,
+    PeerRejected,
+    PeerUnreachable,
+    PermissionDenied,
+    RaftifyError,
+    TransportError,
+)
+from raftify.raft.config import Config
+from raftify.raft.peers import Address, ClusterView, Membership
+from raftify.raft.transport.interface import Handshake, RemoteNode
+
+#: Seconds within which a node must answer a question.
+PROBE_TIMEOUT: Final = 1.0
+#: Seconds without a response after which the client does not wait for a silent node alone. It asks
+#: the other nodes, too.
+SILENCE: Final = 0.25
+#: Seconds that a search waits for further answers after the last one.
+_ROUND_TIME: Final = 0.05
+#: Seconds after which a client that uses a relay tries to reach the leader itself.
+RELAY_TIME: Final = 10.0
+#: Seconds for which a node that reported its shutdown is not used as the leader. The node may claim
+#: to be leader until it has stopped, and each request that it rejects has an unknown outcome.
+STOPPING_TIME: Final = 1.0
+#: Seconds after which a connection to a removed member is closed. Pending requests may finish.
+RETIREMENT: Final = 60.0
+
+
+class Connect(Protocol):
+    """Opens a connection to a node; see `raftify.raft.transport.connect`."""
+
+    def __call__(
+        self, address: str, config: Config, *, cluster_id: str = "", to_id: int = 0
+    ) -> RemoteNode: ...
+
+
+@dataclass(frozen=True, slots=True)
+class _Answer:
+    when: float
+    text: str
+    error: RaftifyError | None
+
+
+@dataclass(slots=True)
+class CallCount:
+    """Numbers of calls to the leader in one event loop.
+
+    A call that was never cancelled ends when it is freed, perhaps after the client has changed to
+    the next event loop. It then counts in its own object.
+    """
+
+    started: int = 0
+    ended: int = 0
+    is_watched: bool = False
+
+
+class EndpointTracker:
+    """Addresses and connections of one client, shared by all its calls.
+
+    The addresses are those that the user gave and those of the newest known membership.
+
+    The client belongs to the cluster of the first node that answers. It sends the name and the
+    unique id of this cluster with each later call, and nodes of other clusters reject the call.
+
+    If the client cannot reach the leader, for example behind a load balancer, it uses a *relay*:
+    another member, which forwards the calls to the leader.
+    """
+
+    def __init__(
+        self, seeds: Sequence[str], config: Config, connect: Connect, cluster_id: str
+    ) -> None:
+        self.seeds = tuple(seeds)
+        self.leader_address = ""
+        #: The connection to the leader or to a relay, or None. `propose` uses it without a lookup.
+        self.leader: RemoteNode | None = None
+        self._config = config
+        self._connect = connect
+        self._cluster_id = cluster_id
+        self._cluster_uid = ""
+        #: A node of a cluster that `raftify-cli recover` created from the client's cluster.
+        self._successor: ClusterView | None = None
+        self._membership = Membership()
+        self._nodes: dict[str, RemoteNode] = {}
+        self._relays: dict[str, RemoteNode] = {}
+        self._retired: dict[str, float] = {}
+        self._answers: dict[str, _Answer] = {}
+        self._stopping: dict[str, float] = {}
+        #: By address. The membership may have another address of the same node.
+        self._node_ids: dict[str, int] = {}
+        #: The tasks in progress. A question to a node has its address as the key.
+        self._tasks: dict[str, asyncio.Task[object]] = {}
+        self._calls = CallCount()
+        self._loop: asyncio.AbstractEventLoop | None = None
+        self._lock = threading.Lock()  # for the change of the event loop
+        self._closed = False
+
+    # -- the event loop ---------------------------------------------------------------------
+
+    def enter(self) -> float:
+        """Begin a call of the client; return the time of the running event loop.
+
+        Raises:
+            ConfigError: another event loop, which is still running, uses the client.
+        """
+        loop = asyncio.get_running_loop()
+        if loop is not self._loop:
+            self._change_loop(loop)
+        return loop.time()
+
+    def _change_loop(self, loop: asyncio.AbstractEventLoop) -> None:
+        """Forget everything that belongs to the previous event loop.
+
+        It may have ended without cancelling its tasks. They never finish.
+        """
+        with self._lock:
+            if self._loop is not None and self._loop.is_running():
+                raise ConfigError(
+                    "another event loop uses this client, and is still running: create a client "
+                    "for each thread and each process"
+                )
+            self._loop = loop
+        self._tasks, self._calls = {}, CallCount()
+        self.leader, self.leader_address = None, ""
+        for times in (self._answers, self._stopping, self._retired):
+            times.clear()
+
+    # -- addresses and connections ----------------------------------------------------------
+
+    def addresses(self) -> list[str]:
+        """Return all known addresses, the presumed leader first."""
+        members = (peer.address for peer in self._membership.peers.values())
+        every = (self.leader_address, *self.seeds, *members)
+        return list(dict.fromkeys(address for address in every if address))
+
+    def address_of(self, node_id: int) -> str:
+        """Return a member's address, or an empty string."""
+        return self._membership.address_of(node_id)
+
+    def node(self, address: str, *, relay: bool = False) -> RemoteNode:
+        """Return the connection to `address`. With `relay`, the node forwards calls to the leader.
+
+        Raises:
+            TransportError: the client is closed.
+        """
+        self._check_open()
+        self._retired.pop(address, None)
+        nodes = self._relays if relay else self._nodes
+        node = nodes.get(address)
+        if node is None:
+            node = self._connect(address, self._config, cluster_id=self._cluster_id)
+            node.bind(self._cluster_id, self._cluster_uid, forward=relay)
+            nodes[address] = node
+        return node
+
+    def connect_as_member(self, address: str, caller: Handshake) -> RemoteNode:
+        """Return a new connection whose calls have the proof of a member. Close it after use."""
+        node = self._connect(address, self._config, cluster_id=self._cluster_id)
+        node.bind(self._cluster_id, self._cluster_uid, forward=False, caller=caller)
+        return node
+
+    def _check_open(self) -> None:
+        if self._closed:
+            raise TransportError("this client is closed: create another one")
+
+    # -- knowledge about the cluster --------------------------------------------------------
+
+    def set_leader(self, address: str) -> bool:
+        """Use the node at `address` as the leader; return False if it is shutting down."""
+        if not _readable(address) or self._is_stopping(address):
+            return False
+        self.leader = self.node(address)
+        self.leader_address = address
+        return True
+
+    def follow(self, address: str) -> bool:
+        """Use the leader's address that a node named, unless the client could not reach it.
+
+        Return False if there is no leader to use now.
+        """
+        answer = self._answers.get(address)
+        if self._uses_relay() or (answer and isinstance(answer.error, PeerUnreachable)):
+            return self.leader is not None
+        return self.set_leader(address)
+
+    def forget_leader(self, address: str) -> None:
+        """Stop using `address` as the leader, unless another call has found the next leader."""
+        if self.leader_address == address:
+            self.leader_address = ""
+            self.leader = None
+
+    def _uses_relay(self) -> bool:
+        return self.leader is not None and self.leader is self._relays.get(self.leader_address)
+
+    def mark_stopping(self, address: str) -> None:
+        """Record that the node at `address` is shutting down."""
+        self._stopping[address] = asyncio.get_running_loop().time()
+
+    def _is_stopping(self, address: str) -> bool:
+        since = self._stopping.get(address)
+        if since is None:
+            return False
+        if asyncio.get_running_loop().time() - since > STOPPING_TIME:
+            del self._stopping[address]
+            return False
+        return True
+
+    def learn_membership(self, membership: Membership) -> None:
+        """Store `membership` if it is not older than the known one."""
+        if membership.peers and membership.index >= self._membership.index:
+            self._membership = membership
+
+    def record_answer(self, address: str, answer: RaftifyError | str) -> None:
+        """Record the answer of an address for error messages."""
+        text = answer if isinstance(answer, str) else f"{type(answer).__name__}: {answer}"
+        error = None if isinstance(answer, str) else answer
+        self._answers[address] = _Answer(asyncio.get_running_loop().time(), text, error)
+
+    def describe_answers(self, since: float) -> str:
+        """Describe the last answer of each address since `since`, a time of the event loop."""
+        return "; ".join(
+            f"{address} ({self._text_since(address, since)})" for address in self.addresses()
+        )
+
+    def _text_since(self, address: str, since: float) -> str:
+        answer = self._answers.get(address)
+        return answer.text if answer is not None and answer.when >= since else "no answer"
+
+    def rejection_by_all(self, since: float) -> RaftifyError | None:
+        """Return a rejection if every address has rejected this client: retrying is useless."""
+        if self._successor is not None:
+            return None  # the next search follows the recovery
+        rejection = None
+        for address in self.addresses():
+            answer = self._answers.get(address)
+            if (
+                answer is None
+                or answer.when < since
+                or not isinstance(answer.error, PeerRejected | PermissionDenied)
+            ):
+                return None
+            rejection = answer.error
+        return rejection and type(rejection)(self.describe_answers(since))
+
+    # -- the cluster ------------------------------------------------------------------------
+
+    def has_cluster(self) -> bool:
+        """Return True if the client knows the unique id of its cluster."""
+        return bool(self._cluster_uid)
+
+    def _why_other_cluster(self, view: ClusterView) -> str:
+        """Return why the node of `view` does not belong to the client's cluster, or "".
+
+        The first node decides to which cluster the client belongs.
+        """
+        name, uid = view.cluster_id, view.membership.cluster_uid
+        if self._cluster_id and name and name != self._cluster_id:
+            return f"a node of cluster {name!r}, not cluster {self._cluster_id!r}"
+        if self._cluster_uid and uid and uid != self._cluster_uid:
+            if self._cluster_uid in view.membership.predecessor_uids:
+                self._successor = view
+            return (
+                f"a node of another cluster with the same name {name!r}: its unique id is {uid}, "
+                f"this client uses the cluster {self._cluster_uid}"
+            )
+        if (name and not self._cluster_id) or (uid and not self._cluster_uid):
+            self._bind(self._cluster_id or name, uid)
+        return ""
+
+    def _bind(self, cluster_id: str, cluster_uid: str) -> None:
+        self._cluster_id, self._cluster_uid = cluster_id, cluster_uid
+        for nodes in (self._nodes, self._relays):
+            for node in nodes.values():
+                node.bind(cluster_id, cluster_uid, forward=nodes is self._relays)
+
+    def _follow_recovery(self) -> None:
+        """Change to the cluster that was recovered from the client's cluster.
+
+        The client asks only addresses that it uses already. At another address there could be a
+        copy, which an operator started for a test.
+        """
+        if self._successor is not None:
+            membership = self._successor.membership
+            self._bind(self._cluster_id, membership.cluster_uid)
+            self._membership, self._successor = membership, None
+            self._answers.clear()
+
+    # -- search for the leader --------------------------------------------------------------
+
+    def _start(self, key: str, work: Coroutine[None, None, object]) -> asyncio.Task[object]:
+        task = self._tasks[key] = asyncio.create_task(work, name=key)
+        tasks = self._tasks  # of this event loop
+        task.add_done_callback(lambda _: tasks.pop(key, None))
+        return task
+
+    async def find_leader(self, timeout: float) -> RemoteNode | None:
+        """Search for the leader; return None if none is found within `timeout` seconds.
+
+        Concurrent calls share one search.
+
+        Raises:
+            TransportError: the client is closed.
+        """
+        self._check_open()
+        search = self._tasks.get("search") or self._start("search", self._ask_all())
+        # The search continues if this caller is cancelled: others may wait for it.
+        await asyncio.wait({search}, timeout=timeout)
+        if search.done() and not search.cancelled():
+            search.result()
+        return self.leader
+
+    async def _ask_all(self) -> None:
+        """Ask all addresses, including those in the answers, until a node says that it leads.
+
+        A follower's answer is not sufficient: it names a dead leader until the next election, and a
+        call to a dead machine lasts as long as a connection attempt.
+
+        The search does not wait for silent nodes. Their answers still count if they arrive during
+        the next search, which asks the others again: one of them may have been elected.
+        """
+        asked: set[str] = set()
+        waiting: set[asyncio.Task[object]] = set()
+        followers: list[str] = []
+        has_answer = has_leader = False
+
+        def ask_new(addresses: Iterable[str]) -> None:
+            for address in addresses:
+                if address not in asked:
+                    asked.add(address)
+                    waiting.add(self._tasks.get(address) or self._start(address, self.ask(address)))
+
+        self._successor = None
+        ask_new(self.addresses())
+        while waiting and (self.leader is None or self._uses_relay()):
+            done, waiting = await asyncio.wait(
+                waiting,
+                timeout=_ROUND_TIME if has_answer else None,
+                return_when=asyncio.FIRST_COMPLETED,
+            )
+            if not done:
+                break
+            for view, address in sorted(
+                ((task.result(), task.get_name()) for task in done), key=lambda one: one[1]
+            ):
+                if isinstance(view, ClusterView):
+                    has_answer = True
+                    has_leader = has_leader or view.leader_id != 0
+                    if view.leader_id not in (0, view.node_id):
+                        followers.append(address)
+                    ask_new((*self.addresses(), *_readable(view.leader_address)))
+        await self._close_retired()
+        if self.leader is None:
+            for address in followers:
+                if f"relay {address}" not in self._tasks:
+                    self._start(f"relay {address}", self._try_relay(address))
+            if not has_leader:
+                self._follow_recovery()
+
+    async def ask(self, address: str, timeout: float = PROBE_TIMEOUT) -> ClusterView | None:
+        """Return the view of the node at `address`, or None if it does not answer.
+
+        If the node leads and the client has no leader, use it.
+        """
+        try:
+            view = await self.node(address).get_peers(timeout=timeout)
+        except ConfigError:
+            raise  # this client cannot be used here, or has invalid certificates
+        except RaftifyError as error:
+            self.record_answer(address, error)
+            return None
+        if reason := self._why_other_cluster(view):
+            self.record_answer(address, PeerRejected(reason))
+            self.forget_leader(address)
+            return None
+        self.learn_membership(view.membership)
+        self._node_ids[address] = view.node_id
+        self.record_answer(
+            address,
+            f"names node {view.leader_id} as leader" if view.leader_id else "knows of no leader",
+        )
+        leads = view.leader_id != 0 and view.node_id == view.leader_id
+        if leads and (self.leader is None or self._uses_relay()):
+            # Use the address that just worked. The membership may have another one.
+            self.set_leader(address)
+        return view
+
+    async def _try_relay(self, address: str) -> None:
+        """Use the node at `address` as a relay if only it reaches the leader."""
+        relay = self.node(address, relay=True)
+        try:
+            # The leader responds only if it has a quorum.
+            await relay.read_index(timeout=PROBE_TIMEOUT)
+            view = await relay.get_peers(timeout=PROBE_TIMEOUT)
+        except RaftifyError:
+            return
+        if self.leader is None:
+            for leader_address in _readable(view.leader_address):
+                await self.ask(leader_address, SILENCE)
+        if self.leader is None:
+            self.leader, self.leader_address = relay, address
+            if "replace relay" not in self._tasks:
+                self._start("replace relay", self._replace_relay())
+
+    async def _replace_relay(self) -> None:
+        """Try to reach the leader itself from time to time.
+
+        It runs in its own task. A search can therefore start `_try_relay` again while it waits.
+        """
+        while True:
+            started = self._calls.started
+            await asyncio.sleep(RELAY_TIME)
+            if self._uses_relay() and self._calls.started != started:
+                await self.find_leader(PROBE_TIMEOUT)
+
+    # -- silent leaders ---------------------------------------------------------------------
+
+    def begin_call(self) -> CallCount:
+        """Count a call to the leader. While it is in progress, check that the leader responds.
+
+        The caller must add 1 to `ended` of the result at the end of the call.
+        """
+        calls = self._calls
+        calls.started += 1
+        if not calls.is_watched:
+            calls.is_watched = True
+            self._start("watch", self._watch(calls))
+        return calls
+
+    async def _watch(self, calls: CallCount) -> None:
+        """Replace the leader if no call ends for a moment and the leader does not answer."""
+        try:
+            while calls.started != calls.ended:
+                ended = calls.ended
+                await asyncio.sleep(SILENCE)
+                leader, address = self.leader, self.leader_address
+                if leader is None or ended != calls.ended or ended == calls.started:
+                    continue
+                if await self.ask(address, SILENCE) is None:
+                    await self._replace(leader, address, calls)
+        finally:
+            calls.is_watched = False
+
+    async def _replace(self, silent: RemoteNode, address: str, calls: CallCount) -> None:
+        """Search for the next leader. Then close the connection to the silent one.
+
+        Its calls fail at that moment: reads are repeated, and writes have an unknown outcome.
+        Without a new leader this would be useless, because the silent one may still respond: its
+        connection may only be slow.
+        """
+        self.forget_leader(address)
+        while calls.started != calls.ended:
+            leader = self.leader or await self.find_leader(PROBE_TIMEOUT)
+            if leader is silent:
+                return
+            if leader is not None and await self._has_other_leader(leader, address):
+                for nodes in (self._nodes, self._relays):
+                    if nodes.get(address) is silent:
+                        del nodes[address]
+                await silent.close()
+                return
+            await asyncio.sleep(SILENCE / 2)
+
+    async def _has_other_leader(self, node: RemoteNode, address: str) -> bool:
+        """Return True if `node` leads or follows a leader with a quorum, which is not at `address`.
+
+        A deposed leader may still believe that it leads. A relay may forward to `address`.
+        """
+        try:
+            await node.read_index(timeout=PROBE_TIMEOUT)
+            view = await node.get_peers(timeout=PROBE_TIMEOUT)
+        except RaftifyError:
+            return False
+        return view.leader_id not in (INVALID_ID, self._node_ids.get(address)) and (
+            view.leader_address != address
+        )
+
+    # -- close ------------------------------------------------------------------------------
+
+    async def _close_retired(self) -> None:
+        now = asyncio.get_running_loop().time()
+        for address in (self._nodes.keys() | self._relays.keys()) - {*self.addresses()}:
+            self._retired.setdefault(address, now)
+        overdue = [a for a, since in self._retired.items() if now - since > RETIREMENT]
+        closing = []
+        for address in overdue:
+            del self._retired[address]
+            closing += [self._nodes.pop(address, None), self._relays.pop(address, None)]
+        await _close_all(node for node in closing if node is not None)
+
+    async def close(self) -> None:
+        """Close all connections. Pending requests fail. A second call has no effect."""
+        self.enter()
+        self._closed = True
+        self.leader, self.leader_address = None, ""
+        tasks = [task for task in self._tasks.values() if not task.done()]
+        for task in tasks:
+            task.cancel()
+        await asyncio.gather(*tasks, return_exceptions=True)
+        nodes = [*self._nodes.values(), *self._relays.values()]
+        self._nodes, self._relays = {}, {}
+        await _close_all(nodes)
+
+
+async def _close_all(nodes: Iterable[RemoteNode]) -> None:
+    await asyncio.gather(*(node.close() for node in nodes))
+
+
+def _readable(address: str) -> tuple[str, ...]:
+    """Return `address` in a tuple, or an empty tuple if it is not a valid address."""
+    try:
+        return (Address.parse(address),)
+    except ConfigError:
+        return ()

@@ -1,0 +1,180 @@
+"""Sends one request to the leader: follows the leader, retries, and keeps the deadline."""
+
+from __future__ import annotations
+
+import asyncio
+import random
+from collections.abc import Awaitable, Callable
+from typing import Final, NoReturn, TypeVar
+
+from raftify.errors import (
+    DeadlineExceeded,
+    LeaderTransferring,
+    NodeStopped,
+    NoLeader,
+    NotLeader,
+    OutcomeUnknown,
+    Overloaded,
+    PeerRejected,
+    ProposalDropped,
+    RaftifyError,
+    is_retryable,
+)
+from raftify.raft.client.endpoints import EndpointTracker
+from raftify.raft.transport.interface import RemoteNode
+
+#: The first retry delay in seconds, about one round trip: a new leader may be ready immediately.
+FIRST_DELAY: Final = 0.02
+#: The longest retry delay in seconds, shorter than a usual election.
+MAX_DELAY: Final = 0.5
+#: The same while there is no leader, in the first seconds of a call. It adds to the failover time.
+_ELECTION_DELAY: Final = 0.1
+_ELECTION_SECONDS: Final = 3.0
+
+T = TypeVar("T")
+#: Sends a request to a node, with the remaining time in seconds.
+NodeRequest = Callable[[RemoteNode, float], Awaitable[T]]
+
+
+class Backoff:
+    """Exponential retry delays with jitter, so that the clients of a lost leader spread out."""
+
+    __slots__ = ("_delay", "_random")
+
+    def __init__(self, source: random.Random) -> None:
+        self._random = source
+        self._delay = FIRST_DELAY
+
+    def next_delay(self, limit: float = MAX_DELAY) -> float:
+        """Return the next delay in seconds. Half of it is random."""
+        delay, self._delay = self._delay, min(2 * self._delay, max(limit, MAX_DELAY))
+        return min(delay, limit) * (0.5 + 0.5 * self._random.random())
+
+
+class LeaderCall:
+    """One request with its retries.
+
+    Args:
+        timeout: seconds for the whole call, from `started` (a time of the event loop).
+        attempt_timeout: seconds for one attempt of a repeatable request.
+        repeatable: the request has the same effect if it is executed twice. It is then repeated
+            after OutcomeUnknown, too.
+    """
+
+    def __init__(
+        self,
+        endpoints: EndpointTracker,
+        source: random.Random,
+        *,
+        timeout: float,
+        started: float,
+        attempt_timeout: float,
+        repeatable: bool,
+    ) -> None:
+        self._endpoints = endpoints
+        self._backoff = Backoff(source)
+        self._timeout = timeout
+        self._started = started
+        self._attempt_timeout = attempt_timeout
+        self._repeatable = repeatable
+        self._may_redirect = True
+        self._last_error: RaftifyError | None = None
+
+    async def run(self, operation: NodeRequest[T]) -> T:
+        """Return the leader's response.
+
+        Raises:
+            NoLeader: no leader accepted the request before the deadline. The message says how each
+                address answered.
+            Overloaded, LeaderTransferring: likewise; this was the leader's last response.
+            OutcomeUnknown: the request was sent, and may or may not take effect.
+            PeerRejected: all addresses belong to another cluster.
+            RaftifyError: another error from the leader.
+        """
+        while True:
+            leader = await self._leader()
+            address = self._endpoints.leader_address
+            calls = self._endpoints.begin_call()
+            try:
+                return await operation(leader, self._attempt_time())
+            except RaftifyError as error:
+                failure = error
+            finally:
+                calls.ended += 1
+            await self.handle_error(failure, address)
+
+    async def handle_error(self, error: RaftifyError, address: str) -> None:
+        """Wait until the next attempt after `error` from `address`, or raise the error."""
+        endpoints = self._endpoints
+        endpoints.record_answer(address, error)
+        self._last_error = error
+        if isinstance(error, OutcomeUnknown | NodeStopped):
+            if isinstance(error, NodeStopped):
+                endpoints.mark_stopping(address)
+            if not self._repeatable:
+                endpoints.forget_leader(address)
+                raise_outcome_unknown(error, address)
+        # The client waits until an overloaded leader has capacity. After any PeerRejected, another
+        # address may still accept the client.
+        elif not (is_retryable(error) or isinstance(error, Overloaded | PeerRejected)):
+            raise error
+        if not isinstance(error, ProposalDropped) or isinstance(error, NoLeader):
+            endpoints.forget_leader(address)
+        if isinstance(error, NotLeader):
+            hint = error.leader_address or endpoints.address_of(error.leader_id)
+            # Follow one hint immediately. Further hints may lead in a circle.
+            if self._may_redirect and hint != address and self._follow(hint):
+                self._may_redirect = False
+                return
+        await self._pause()
+
+    def _follow(self, hint: str) -> bool:
+        """Use the address that a former leader named, unless another call has found the leader."""
+        return self._endpoints.leader is not None or self._endpoints.follow(hint)
+
+    async def _leader(self) -> RemoteNode:
+        while True:
+            remaining = self._time_left()
+            if remaining <= 0:
+                raise self._deadline_error() from self._last_error
+            leader = self._endpoints.leader or await self._endpoints.find_leader(remaining)
+            if leader is not None:
+                return leader
+            rejection = self._endpoints.rejection_by_all(self._started)
+            if rejection is not None:
+                raise rejection
+            await self._pause()
+
+    async def _pause(self) -> None:
+        self._may_redirect = True
+        left = self._time_left()
+        is_election = self._endpoints.leader is None and self._timeout - left < _ELECTION_SECONDS
+        delay = self._backoff.next_delay(_ELECTION_DELAY if is_election else MAX_DELAY)
+        await asyncio.sleep(max(0.0, min(delay, left)))
+
+    def _time_left(self) -> float:
+        return self._started + self._timeout - asyncio.get_running_loop().time()
+
+    def _attempt_time(self) -> float:
+        remaining = self._time_left()
+        return min(remaining, self._attempt_timeout) if self._repeatable else remaining
+
+    def _deadline_error(self) -> RaftifyError:
+        answers = self._endpoints.describe_answers(self._started)
+        match self._last_error:
+            case Overloaded() | LeaderTransferring() as error:
+                return type(error)(f"{error} (still so after {self._timeout:g} s of retries)")
+            case OutcomeUnknown() | NodeStopped():
+                return DeadlineExceeded(f"no response within {self._timeout:g} s: {answers}")
+            case _:
+                return NoLeader(f"found no leader within {self._timeout:g} s: {answers}")
+
+
+def raise_outcome_unknown(error: RaftifyError, address: str) -> NoReturn:
+    """Raise `error` as OutcomeUnknown: the node may have stopped while it processed the request."""
+    if isinstance(error, OutcomeUnknown):
+        raise error
+    raise OutcomeUnknown(
+        f"the node at {address} stopped while it processed the request, which may still take "
+        f"effect: {error}"
+    ) from error

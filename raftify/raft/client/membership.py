@@ -1,0 +1,519 @@
+"""`MembershipChanges`: the calls that change the membership, shared by `Raft` and the client."""
+
+from __future__ import annotations
+
+import asyncio
+from abc import ABC, abstractmethod
+from collections.abc import Awaitable, Callable, Iterable, Mapping
+from typing import TypeVar, cast
+
+from raftify.core.types import (
+    ConfChangeSingle,
+    ConfChangeTransition,
+    ConfChangeType,
+    ConfChangeV2,
+    ConfState,
+)
+from raftify.errors import ConfigError, LocalApplyPending, NotLeader
+from raftify.errors.arguments import as_list, check_bool
+from raftify.raft.peers import (
+    InitialRole,
+    Membership,
+    Peer,
+    Peers,
+    check_machine_name,
+    check_node_id,
+    check_peer,
+)
+from raftify.raft.transport.interface import NodeApi
+from raftify.raft.wire.records import decode_peers, encode_peers
+
+#: `{id: address}`, or peers, or only the ids of nodes whose addresses the cluster knows.
+Members = Mapping[int, str] | Mapping[int, Peer] | Iterable[Peer | int]
+
+
+def conf_change(
+    *,
+    add: Members = (),
+    add_learners: Members = (),
+    remove: Iterable[int] = (),
+    transition: ConfChangeTransition = ConfChangeTransition.AUTO,
+) -> ConfChangeV2:
+    """Return one change that adds voters and learners and removes nodes.
+
+    A learner in `add` becomes a voter, and a voter in `add_learners` a learner. A change of more
+    than one voter uses a joint configuration (thesis section 4.3).
+
+    Raises:
+        ConfigError: the change is empty, has an id twice, or an id or address is invalid.
+    """
+    changes: list[ConfChangeSingle] = []
+    peers: list[Peer] = []
+    wanted = ((ConfChangeType.ADD_NODE, add), (ConfChangeType.ADD_LEARNER_NODE, add_learners))
+    for change_type, members in wanted:
+        for member in _checked_members(members):
+            if isinstance(member, Peer):
+                peers.append(member)
+            node_id = member.node_id if isinstance(member, Peer) else member
+            changes.append(ConfChangeSingle(change_type, node_id))
+    changes += [ConfChangeSingle(ConfChangeType.REMOVE_NODE, node_id) for node_id in _ids(remove)]
+    _check(changes)
+    given: object = transition
+    if not isinstance(given, ConfChangeTransition):
+        raise ConfigError(f"transition must be a ConfChangeTransition, not {given!r:.60}")
+    return ConfChangeV2(transition, tuple(changes), encode_peers(peers) if peers else b"")
+
+
+def requested_change(
+    change: ConfChangeV2 | None,
+    peers: Mapping[int, str] | None,
+    *,
+    add: Members,
+    add_learners: Members,
+    remove: Iterable[int],
+    transition: ConfChangeTransition,
+) -> ConfChangeV2:
+    """Return the change that the arguments of `change_config` describe.
+
+    Raises:
+        ConfigError: both or neither of the two forms are given, or an argument is invalid.
+    """
+    if change is None:
+        change = conf_change(
+            add=add, add_learners=add_learners, remove=remove, transition=transition
+        )
+    elif add or add_learners or remove:
+        raise ConfigError("give either a ConfChangeV2, or add, add_learners and remove")
+    change = check_change(change)
+    if peers is None:
+        return change
+    named = [*decode_peers(change.context), *Peers(peers).values()]
+    return ConfChangeV2(change.transition, change.changes, encode_peers(named))
+
+
+def membership_change(
+    conf: ConfState, voters: Members, *, retain: bool = False
+) -> ConfChangeV2 | None:
+    """Return the change after which exactly `voters` vote, or None if they already do.
+
+    Other voters are removed, or become learners with `retain`. Other learners remain learners.
+
+    Raises:
+        ConfigError: `voters` is empty, has an id twice, or an id or address is invalid.
+    """
+    wanted = _checked_members(voters)
+    ids = [member.node_id if isinstance(member, Peer) else member for member in wanted]
+    check_ids(ids)
+    if not ids:
+        raise ConfigError("a cluster needs at least one voter, but the list of voters is empty")
+    add = [
+        member
+        for member, node_id in zip(wanted, ids, strict=True)
+        if node_id not in conf.voters or isinstance(member, Peer)
+    ]
+    dropped = [node_id for node_id in conf.voters if node_id not in ids]
+    if not dropped and set(ids) <= set(conf.voters):
+        return None
+    return conf_change(
+        add=add, add_learners=dropped if retain else (), remove=() if retain else dropped
+    )
+
+
+def first_members(members: Mapping[int, str] | Mapping[int, Peer]) -> Peers:
+    """Return the members for `initialize` as `Peers`.
+
+    Raises:
+        ConfigError: `members` is empty or not a mapping, or an id or address is invalid.
+    """
+    if not isinstance(members, Mapping):
+        raise ConfigError(f"members must be {{id: 'host:port'}} or Peers, not {members!r:.60}")
+    if not members:
+        raise ConfigError("members is empty: a cluster needs at least one voter")
+    named = [
+        peer if isinstance(peer, Peer) else Peer(node_id, peer) for node_id, peer in members.items()
+    ]
+    if [peer.node_id for peer in named] != list(members):
+        raise ConfigError("members has a Peer whose node_id differs from its key")
+    return Peers(named)
+
+
+def check_change(change: object) -> ConfChangeV2:
+    """Return `change`; raise ConfigError if it is not a valid `ConfChangeV2`."""
+    if not isinstance(change, ConfChangeV2):
+        raise ConfigError(f"expected a ConfChangeV2, not {type(change).__name__}")
+    given: object = change.transition
+    if not isinstance(given, ConfChangeTransition):
+        raise ConfigError(f"transition must be a ConfChangeTransition, not {given!r:.60}")
+    if not isinstance(change.context, bytes):
+        raise ConfigError(f"context must be bytes, not {type(change.context).__name__}")
+    singles: list[ConfChangeSingle] = []
+    for single in as_list("changes", change.changes):
+        if not isinstance(single, ConfChangeSingle):
+            raise ConfigError(f"changes must contain ConfChangeSingle, not {type(single).__name__}")
+        kind: object = single.change_type
+        if not isinstance(kind, ConfChangeType):
+            raise ConfigError(f"change_type must be a ConfChangeType, not {kind!r:.60}")
+        check_node_id(single.node_id)
+        singles.append(single)
+    return ConfChangeV2(change.transition, tuple(singles), change.context)
+
+
+def check_ids(ids: Iterable[int]) -> None:
+    """Raise ConfigError if an id is invalid or occurs twice."""
+    seen: set[int] = set()
+    for node_id in ids:
+        check_node_id(node_id)
+        if node_id in seen:
+            raise ConfigError(f"node {node_id} occurs twice")
+        seen.add(node_id)
+
+
+def _checked_members(members: Members) -> list[Peer | int]:
+    """Return the members as a list. Raise ConfigError if an id or address is invalid."""
+    if isinstance(members, Mapping):
+        named: list[Peer | int] = [
+            known if isinstance(known, Peer) else Peer(node_id, known)
+            for node_id, known in members.items()
+        ]
+    else:
+        named = cast("list[Peer | int]", as_list("a list of members", members))
+    for member in named:
+        if isinstance(member, Peer):
+            check_peer(member)
+        else:
+            check_node_id(member)
+    return named
+
+
+def _ids(ids: Iterable[int]) -> list[int]:
+    return cast("list[int]", as_list("a list of ids", ids))
+
+
+def _check(changes: list[ConfChangeSingle]) -> None:
+    if not changes:
+        raise ConfigError(
+            "the change is empty: give add=, add_learners= or remove=; to leave a joint "
+            "configuration, call leave_joint()"
+        )
+    check_ids(single.node_id for single in changes)
+
+
+T = TypeVar("T")
+
+
+class MembershipChanges(ABC):
+    """Calls that change the membership, through the leader. All of them can be repeated safely.
+
+    Each change raises:
+
+        ConfigError: an argument is invalid. Nothing was sent.
+        PendingConfChange: another change is pending.
+        ConfChangeRejected: the change is impossible, or an address is missing. Or it needs `force`:
+            a learner to be promoted is more than `Config.learner_max_lag` entries behind, or the
+            remaining active voters could not form a quorum.
+        JoinRejected: an id belonged to a removed node.
+        NoLeader: no leader accepted the change within `timeout` seconds.
+        OutcomeUnknown (DeadlineExceeded, LeadershipLost): the change may or may not take effect.
+    """
+
+    @abstractmethod
+    async def _ask_leader(
+        self,
+        request: Callable[[NodeApi, float], Awaitable[T]],
+        *,
+        timeout: float,
+        what: str,
+        repeatable: bool = False,
+    ) -> T:
+        """Call `request(leader, remaining)` and return its result. `remaining` is in seconds.
+
+        Args:
+            timeout: seconds for the whole call, including the search for the leader.
+            what: names the change in the message of DeadlineExceeded.
+            repeatable: the request only reads, so it can be executed twice.
+        """
+
+    @abstractmethod
+    def _change_timeout(self, timeout: float | None) -> float:
+        """Return `timeout` or the default in seconds; raise ConfigError if it is invalid."""
+
+    async def change_membership(
+        self,
+        voters: Members,
+        *,
+        retain: bool = False,
+        force: bool = False,
+        timeout: float | None = None,
+    ) -> Membership:
+        """Make exactly these nodes the voters; return the new membership.
+
+            await raft.change_membership({2, 3, 4})
+
+        A change of more than one voter uses a joint configuration (thesis section 4.3). Add new
+        nodes as learners first, and promote them when they have caught up (see `add_learner`).
+
+        Args:
+            voters: the ids, or `{id: address}` for nodes that are not members yet.
+            retain: keep the other voters as learners instead of removing them.
+            force: promote learners regardless of their lag, and remove voters even if the remaining
+                active voters cannot form a quorum. Commits may then wait for missing voters.
+
+        Raises:
+            ConfigError, PendingConfChange, ConfChangeRejected, JoinRejected, NoLeader,
+            OutcomeUnknown: see `MembershipChanges`.
+        """
+        loop = asyncio.get_running_loop()
+        deadline = loop.time() + self._change_timeout(timeout)
+        check_bool("retain", retain)
+        check_bool("force", force)
+        if isinstance(voters, str | bytes) or not isinstance(voters, Iterable):
+            raise ConfigError(
+                f"voters must be node ids, for example {{1, 2, 3}}, not {voters!r:.60}"
+            )
+        voters = voters if isinstance(voters, Mapping) else list(voters)
+        # Check the arguments before the search for a leader.
+        membership_change(ConfState(), voters, retain=retain)
+
+        def remaining() -> float:
+            return max(deadline - loop.time(), 0.001)
+
+        pending: LocalApplyPending | None = None
+
+        async def execute(change: ConfChangeV2) -> Membership:
+            # If this is not the last step, the caller must not get the error: it reports success.
+            nonlocal pending
+            pending = None
+            try:
+                return await self.change_config(change, force=force, timeout=remaining())
+            except LocalApplyPending as error:
+                pending = error
+                return cast("Membership", error.result)
+
+        membership = await self._present_membership(remaining(), confirmed=False)
+        confirmed = settled = False
+        while True:
+            change = membership_change(membership.conf_state, voters, retain=retain)
+            if change is not None or membership.conf_state.voters_outgoing:
+                # The empty change waits until a joint configuration has been left.
+                membership = await execute(change or ConfChangeV2())
+                settled = True
+            elif settled:
+                if pending is not None:
+                    raise pending
+                return membership
+            elif not confirmed:
+                membership = await self._present_membership(remaining(), confirmed=True)
+                confirmed = True
+            else:
+                # An earlier call may have returned before a quorum persisted the removal. The empty
+                # change waits for that. A deposed leader may return an older membership.
+                index = membership.index
+                membership = await execute(ConfChangeV2())
+                settled = membership.index >= index
+
+    async def _present_membership(self, timeout: float, *, confirmed: bool) -> Membership:
+        """Return the leader's membership. With `confirmed`, a quorum must first confirm the leader.
+
+        This is necessary before `change_membership` decides that no change is needed, because a
+        deposed leader may have an older membership. If a change is needed, the leader that executes
+        it checks it again.
+        """
+
+        async def ask(node: NodeApi, remaining: float) -> Membership:
+            if confirmed:
+                await node.read_index(timeout=remaining)
+            view = await node.get_peers(timeout=remaining)
+            if confirmed and view.leader_id != view.node_id:
+                raise NotLeader(leader_id=view.leader_id, leader_address=view.leader_address)
+            return view.membership
+
+        return await self._ask_leader(
+            ask, timeout=timeout, what="the membership change", repeatable=True
+        )
+
+    async def add_learner(
+        self,
+        node_id: int,
+        address: str,
+        *,
+        metadata: bytes = b"",
+        blocking: bool = True,
+        timeout: float | None = None,
+    ) -> Membership:
+        """Add a learner, which receives the log and does not vote; return the membership.
+
+        Args:
+            address: `host:port` of the node, which should be running.
+            metadata: any bytes about the node, replicated with the membership.
+            blocking: wait until the learner has caught up. Otherwise return as soon as it is added.
+
+        Raises:
+            ConfigError, PendingConfChange, ConfChangeRejected, JoinRejected, NoLeader,
+            OutcomeUnknown: see `MembershipChanges`.
+            DeadlineExceeded: the learner was added, but did not catch up within `timeout` seconds.
+        """
+        loop = asyncio.get_running_loop()
+        timeout = self._change_timeout(timeout)
+        deadline = loop.time() + timeout
+        check_bool("blocking", blocking)
+        peer = Peer(node_id, address, metadata=metadata)
+        membership = await self.change_config(conf_change(add_learners=[peer]), timeout=timeout)
+        if blocking:
+            await self.wait_for_member(node_id, timeout=max(deadline - loop.time(), 0.001))
+        return membership
+
+    async def wait_for_member(self, node_id: int, *, timeout: float | None = None) -> int:
+        """Wait until member `node_id` has all entries that are committed now; return their index.
+
+        Raises:
+            ConfChangeRejected: the node is not a member.
+            DeadlineExceeded: not within `timeout` seconds. The node may be down.
+        """
+        check_node_id(node_id)
+        return await self._ask_leader(
+            lambda leader, remaining: leader.wait_until_caught_up(node_id, timeout=remaining),
+            timeout=self._change_timeout(timeout),
+            what=f"the request to wait for node {node_id}",
+            repeatable=True,
+        )
+
+    async def add_peer(
+        self,
+        node_id: int,
+        address: str,
+        role: InitialRole = InitialRole.VOTER,
+        *,
+        timeout: float | None = None,
+    ) -> Membership:
+        """Add one member; see `add_peers`.
+
+        Raises:
+            ConfigError, PendingConfChange, ConfChangeRejected, JoinRejected, NoLeader,
+            OutcomeUnknown: see `MembershipChanges`.
+        """
+        peers = Peers([Peer(node_id, address, initial_role=role)])
+        return await self.add_peers(peers, timeout=timeout)
+
+    async def add_peers(
+        self, peers: Mapping[int, str] | Peers, *, timeout: float | None = None
+    ) -> Membership:
+        """Add several members in one change. They become voters, except those with role LEARNER.
+
+        Use it if an operator adds the nodes. A node that adds itself uses `join_cluster`.
+
+        Raises:
+            ConfigError, PendingConfChange, ConfChangeRejected, JoinRejected, NoLeader,
+            OutcomeUnknown: see `MembershipChanges`.
+        """
+        wanted = peers if isinstance(peers, Peers) else Peers(peers)
+        learners = [p for p in wanted.values() if p.initial_role is InitialRole.LEARNER]
+        voters = [p for p in wanted.values() if p not in learners]
+        return await self.change_config(
+            conf_change(add=voters, add_learners=learners), timeout=timeout
+        )
+
+    async def change_config(
+        self,
+        change: ConfChangeV2 | None = None,
+        peers: Mapping[int, str] | None = None,
+        *,
+        add: Members = (),
+        add_learners: Members = (),
+        remove: Iterable[int] = (),
+        transition: ConfChangeTransition = ConfChangeTransition.AUTO,
+        force: bool = False,
+        timeout: float | None = None,
+    ) -> Membership:
+        """Add, promote, demote or remove members in one change; return the new membership.
+
+            await raft.change_config(add={4: "10.0.0.4:7171"}, remove=[2])
+
+        A change of more than one voter uses a joint configuration. The call returns after that was
+        left, except with an explicit transition.
+
+        Args:
+            change: a `ConfChangeV2`, instead of `add`, `add_learners`, `remove` and `transition`.
+            peers: addresses of the new nodes in `change`.
+            force: promote learners regardless of their lag, and remove voters even if the remaining
+                active voters cannot form a quorum.
+
+        Raises:
+            ConfigError, PendingConfChange, ConfChangeRejected, JoinRejected, NoLeader,
+            OutcomeUnknown: see `MembershipChanges`.
+        """
+        wanted = requested_change(
+            change,
+            peers,
+            add=add,
+            add_learners=add_learners,
+            remove=remove,
+            transition=transition,
+        )
+        check_bool("force", force)
+        return await self._ask_leader(
+            lambda leader, remaining: leader.change_config(wanted, timeout=remaining, force=force),
+            timeout=self._change_timeout(timeout),
+            what="the configuration change",
+        )
+
+    async def block_machines(
+        self, names: Iterable[str], *, unblock: bool = False, timeout: float | None = None
+    ) -> Membership:
+        """Forbid machines to join; return the membership with its `blocked_names`.
+
+        With TLS, the members also reject all calls with the certificates of these machines. A
+        member keeps its rights until it is removed. Block it first, so that it cannot join again in
+        between. If the call is cancelled, the change may still take effect.
+
+        Args:
+            names: see `Peer.machine_name`.
+            unblock: allow the machines again. Do this while all members run: a member that has
+                missed the change does not accept such a machine as its leader.
+            timeout: seconds.
+
+        Raises:
+            UnsupportedFeatureLevel: call `raise_feature_level` first.
+            ConfChangeRejected: more than 1,024 machines would be blocked.
+            ConfigError, NoLeader, OutcomeUnknown: see `MembershipChanges`.
+        """
+        wanted = cast("list[str]", as_list("a list of machine names", names))
+        for name in wanted:
+            check_machine_name(name)
+        check_bool("unblock", unblock)
+        return await self._ask_leader(
+            lambda leader, left: leader.block_machines(wanted, unblock=unblock, timeout=left),
+            timeout=self._change_timeout(timeout),
+            what="the change of the blocked machines",
+        )
+
+    async def raise_feature_level(self, *, timeout: float | None = None) -> Membership:
+        """Use the features of the newest release; return the membership with its `feature_level`.
+
+        Call it once after an upgrade, when all members run the new release. Before the call, each
+        node can return to the previous release with the same data directory. After it, nodes of
+        older releases are rejected, and their stores cannot be opened with them.
+
+        Raises:
+            UnsupportedFeatureLevel: a member has an older release than another one, or is not
+                connected to the leader. The message names these members. Nothing was changed.
+            ConfigError, NoLeader, OutcomeUnknown: see `MembershipChanges`.
+        """
+        return await self._ask_leader(
+            lambda leader, remaining: leader.raise_feature_level(timeout=remaining),
+            timeout=self._change_timeout(timeout),
+            what="raising the feature level",
+        )
+
+    async def leave_joint(self, *, timeout: float | None = None) -> Membership:
+        """Leave a joint configuration with an explicit transition (thesis section 4.3).
+
+        Without a joint configuration the call has no effect.
+
+        Raises:
+            PendingConfChange, NoLeader, OutcomeUnknown: see `MembershipChanges`.
+        """
+        return await self._ask_leader(
+            lambda leader, remaining: leader.leave_joint(timeout=remaining),
+            timeout=self._change_timeout(timeout),
+            what="leaving the joint configuration",
+        )

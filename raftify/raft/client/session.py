@@ -1,0 +1,157 @@
+"""`Session`: proposals that are repeated after failures, and applied once (thesis section 6.3)."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable
+from typing import Final
+
+from raftify.errors import (
+    DeadlineExceeded,
+    LocalApplyPending,
+    NoLeader,
+    OutcomeUnknown,
+    Rejected,
+    RejectEntry,
+    SessionExpired,
+    TransportError,
+)
+from raftify.errors.arguments import payload, seconds
+from raftify.raft.peers import ClusterView
+from raftify.raft.sessions import OPEN_ENTRY, REQUEST, SESSION_PREFIX, check_sessions_supported
+from raftify.raft.state_machine import AbstractLogEntry
+
+#: Seconds before the first repetition of a request, and before later ones at most.
+_FIRST_DELAY: Final = 0.01
+_MAX_DELAY: Final = 0.5
+
+
+class Session:
+    """Proposes entries exactly once. `Raft.session` and `RaftServiceClient.session` create it.
+
+    Keep one session, and use it for any number of concurrent calls. It registers at the cluster
+    with its first call. It needs no `close`: the cluster forgets it after ten minutes without a
+    call, and the next call registers it again.
+    """
+
+    def __init__(
+        self,
+        propose: Callable[..., Awaitable[bytes]],
+        get_view: Callable[[float], Awaitable[ClusterView]],
+        timeout: float,
+    ) -> None:
+        self._propose = propose
+        self._get_view = get_view
+        self._timeout = timeout
+        self._id = 0
+        self._opening: asyncio.Future[None] | None = None
+        self._next_number = self._lowest_pending = 0
+        #: Finished requests above `_lowest_pending`.
+        self._finished: set[int] = set()
+
+    async def propose(
+        self, data: bytes | AbstractLogEntry, *, timeout: float | None = None
+    ) -> bytes:
+        """Replicate one entry; return the result of the state machine's `apply`.
+
+        If the leader fails or a response is lost, the call repeats the entry until its deadline.
+        The state machine receives it once, and the call returns that result. A new call is a new
+        request. A cancelled request may still take effect.
+
+        Args:
+            timeout: seconds for all attempts; by default that of the node's or client's `propose`.
+
+        Raises:
+            DeadlineExceeded: no result within `timeout`. The entry is applied once or never.
+            SessionExpired: the same, and the session expired before the entry could be repeated.
+            UnsupportedFeatureLevel: the cluster still has the feature level of release 0.1.0.
+            RaftifyError: as for `Raft.propose`. After `Rejected`, no attempt had an effect.
+        """
+        wanted = data if type(data) is bytes else payload(data)
+        deadline = asyncio.get_running_loop().time() + seconds(timeout, self._timeout)
+        number = self._next_number
+        self._next_number = number + 1
+        try:
+            while True:
+                if not self._id:
+                    await self._open(deadline)
+                    timeout = _time_left(deadline)
+                session_id = self._id
+                entry = (
+                    REQUEST.pack(SESSION_PREFIX, session_id, number, self._lowest_pending) + wanted
+                )
+                try:
+                    return await self._propose(entry, timeout=timeout)
+                except SessionExpired:
+                    # This was the only attempt, so a new session can make the request.
+                    if self._id == session_id:
+                        self._id = 0
+                    timeout = _time_left(deadline)
+                except OutcomeUnknown as error:
+                    return await self._repeat(entry, deadline, error)
+        finally:
+            if number == self._lowest_pending:
+                while (number := number + 1) in self._finished:
+                    self._finished.remove(number)
+                self._lowest_pending = number
+            else:
+                self._finished.add(number)
+
+    async def _repeat(self, entry: bytes, deadline: float, last_error: Exception) -> bytes:
+        """Propose an entry again whose outcome is unknown."""
+        delay = _FIRST_DELAY
+        while _time_left(deadline) > delay:
+            await asyncio.sleep(delay)
+            delay = min(2 * delay, _MAX_DELAY)
+            try:
+                return await self._propose(entry, timeout=_time_left(deadline))
+            except (RejectEntry, SessionExpired):
+                raise
+            except (OutcomeUnknown, Rejected) as error:
+                last_error = error  # a rejection says nothing about the earlier attempts
+            except TransportError as error:
+                raise OutcomeUnknown(
+                    f"the request cannot be repeated, and may still take effect: {error}"
+                ) from error
+        raise DeadlineExceeded(
+            f"no result before the deadline; the request takes effect once or never: {last_error}"
+        ) from last_error
+
+    async def _open(self, deadline: float) -> None:
+        """Register this session. Concurrent calls wait for the first one."""
+        while self._opening is not None:
+            done, _ = await asyncio.wait([self._opening], timeout=_time_left(deadline))
+            if not done:
+                raise NoLeader("no leader registered the session before the deadline")
+        if self._id:
+            return
+        self._opening = asyncio.get_running_loop().create_future()
+        try:
+            self._id = int.from_bytes(await self._register(deadline))
+        except (OutcomeUnknown, LocalApplyPending) as error:
+            raise NoLeader(
+                "the session was not registered before the deadline, so the request was not sent"
+            ) from error
+        finally:
+            self._opening.set_result(None)
+            self._opening = None
+
+    async def _register(self, deadline: float) -> bytes:
+        # A leader of release 0.1.0 would pass the entry to its state machine.
+        while True:
+            try:
+                view = await self._get_view(_time_left(deadline))
+                break
+            except OutcomeUnknown:
+                if _time_left(deadline) < _FIRST_DELAY:
+                    raise
+                await asyncio.sleep(_FIRST_DELAY)
+        check_sessions_supported(view.membership.feature_level)
+        try:
+            return await self._propose(OPEN_ENTRY, timeout=_time_left(deadline))
+        except OutcomeUnknown as error:
+            return await self._repeat(OPEN_ENTRY, deadline, error)
+
+
+def _time_left(deadline: float) -> float:
+    return max(deadline - asyncio.get_running_loop().time(), 0.001)

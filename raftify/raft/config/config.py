@@ -1,0 +1,351 @@
+"""`Config`: all settings of a node. They are checked when the object is created."""
+
+from __future__ import annotations
+
+import math
+import os
+from collections.abc import Mapping
+from dataclasses import dataclass, field, fields, replace
+from pathlib import Path
+from typing import Final, Self
+
+from raftify.core.config import RaftConfig
+from raftify.errors import ConfigError
+from raftify.raft.config import load
+from raftify.raft.config.tls import TlsConfig
+from raftify.raft.peers import Peers
+
+MIB = 1 << 20
+#: Numeric settings that can be 0, usually to turn a feature off. All others must be above 0.
+_CAN_BE_ZERO: Final = frozenset(
+    [
+        "storage_reserve_bytes",
+        "entry_cache_bytes",
+        "snapshot_entries",
+        "snapshot_interval",
+        "snapshot_bytes",
+        "snapshot_keep_entries",
+        "state_check_interval",
+        "skip_failed_entries_until",
+        "commit_broadcast_delay",
+        "learner_max_lag",
+        "max_connections",
+        "compacted_log_size_threshold",
+    ]
+)
+#: Settings that are stored as absolute paths.
+_PATHS: Final = frozenset(["log_dir", "compacted_log_dir", "bootstrap_from_snapshot"])
+_MAX: Final = (1 << 63) - 1
+_ERROR_PREFIX: Final = "invalid configuration: "
+
+
+@dataclass(kw_only=True)
+class Config:
+    """Settings of one node. Times are in seconds, sizes in bytes.
+
+    The defaults suit a cluster in one data center. `Config.load` reads settings from a TOML file
+    and from environment variables.
+
+    The most important settings for failover are `tick_interval` and `raft_config.election_tick`. A
+    follower that receives nothing from a leader starts an election after `election_tick` to
+    `2 * election_tick` ticks, by default after 1 to 2 s.
+
+    Relative paths refer to the working directory at the time when they are set.
+
+    Attributes:
+        raft_config: options of the Raft algorithm, such as `election_tick`, `pre_vote` and
+            `read_only_option`.
+        cluster_id: name of the cluster, the same on all nodes. Nodes with different names reject
+            each other. Set it if several clusters run in one network.
+        initial_peers: all initial members, including this node, to create a cluster without
+            joining. The value must be the same on all nodes. It is used only if the log is empty.
+        tls: certificates for all connections, including those of clients. None turns TLS off: there
+            is no encryption and no authentication, so keep the port in a private network. See
+            docs/guide/security.md.
+        tick_interval: length of a tick, the time unit of `raft_config`. Increase it if the round
+            trip between the nodes takes longer than this.
+        proposal_timeout: default time limit of `propose` and of reads, including the search for a
+            leader.
+        conf_change_request_timeout: default time limit of membership changes, joins and leader
+            transfers.
+        request_timeout: time limit of a connection attempt, and of short calls such as status
+            requests.
+        shutdown_timeout: maximum time that `quit` waits for running tasks, and then for pending
+            disk writes.
+        disk_stall_timeout: a leader steps down if a disk write takes longer than this, so that a
+            node with a working disk can take over.
+        commit_broadcast_delay: time after the last commit until an idle leader broadcasts the
+            commit index. Under load the next append carries the index, which halves the number of
+            messages. 0 broadcasts every commit immediately, as raft-rs does. Reads by `read_index`
+            are not delayed.
+        log_dir: log directory that `LmdbStorage.create` uses if it gets no path. Each node needs
+            its own.
+        lmdb_map_size: maximum size of the LMDB file. The file is sparse: it occupies only the
+            disk space that the log needs. It can exceed the size if its free pages are scattered.
+        storage_reserve_bytes: space on the disk and in the LMDB file that proposals cannot use:
+            they fail with QuotaExceeded. At most an eighth of the disk and a quarter of the file
+            are reserved. 0 turns the quota off: a full storage then stops the node.
+        entry_cache_bytes: memory for recent log entries, so that they need not be read from disk. 0
+            turns the cache off. It holds at most 16,384 entries.
+        compaction_batch_entries: number of old entries that are deleted in one transaction. New
+            entries can be written between two transactions.
+        archive_compacted_logs: entries that are deleted from the log are first copied to the
+            archive in `compacted_log_dir`.
+        compacted_log_dir: directory of the archive. Each node needs its own. `raftify-cli describe
+            logs --archive` reads it. If it has the archive of an earlier log of this machine, the
+            new one is in a subdirectory.
+        compacted_log_size_threshold: maximum size of the archive. Above it the oldest files are
+            deleted. 0: no limit.
+        snapshot_entries: take a snapshot after this number of applied entries. 0 disables this
+            limit.
+        snapshot_interval: take a snapshot after this time, if at least one entry was applied. 0
+            disables this limit.
+        snapshot_bytes: take a snapshot after applied entries of this total size. 0 disables this
+            limit.
+        snapshot_keep_entries: number of entries before a snapshot that stay in the log. A follower
+            that is slightly behind then receives entries instead of the complete snapshot. The
+            leader keeps more while a follower is catching up, up to `snapshot_keep_bytes`.
+        snapshot_keep_bytes: maximum size of these entries. Older ones are deleted, even if there
+            are fewer than `snapshot_keep_entries`.
+        state_check_interval: time between two comparisons of the members' states, if the state
+            machine implements `digest`. 0 disables them.
+        skip_failed_entries_until: for an emergency, if an error names it. Entries up to this index
+            that no reachable voter can apply are skipped, even if they were acknowledged.
+        snapshot_chunk_bytes: size of the chunks in which a snapshot is sent.
+        snapshot_timeout: time limit for sending one snapshot. Increase it for large states and slow
+            networks.
+        max_snapshot_bytes: maximum size of a snapshot that this node accepts from another one.
+        bootstrap_from_snapshot: disaster recovery: create a new cluster with this node as its only
+            member, from a snapshot of an old cluster (a file, or a directory that contains one).
+            See docs/guide/recovery.md.
+        learner_max_lag: a learner that lacks more committed entries than this cannot become a
+            voter, except by force.
+        max_proposal_bytes: maximum size of a proposal. Larger ones fail with ProposalTooLarge. To
+            increase it, also increase `max_grpc_message_bytes`, on all nodes and clients.
+        max_pending_requests: maximum number of proposals, reads or peer messages that wait for
+            processing. Further proposals and reads fail with Overloaded. Further messages of peers
+            are delayed.
+        max_send_queue_bytes, max_send_queue_messages: maximum size and number of the messages that
+            wait to be sent to one peer. Further messages are dropped, and Raft sends them again
+            later. A single message can have this size, or `max_grpc_message_bytes` if that is
+            larger.
+        max_grpc_message_bytes: maximum size of a gRPC message, in both directions. It must exceed
+            `max_proposal_bytes` by 1 MiB and should be the same on all nodes and clients. Larger
+            messages between nodes are split. Every caller that can reach the port can send messages
+            of this size, and each one blocks the event loop for about 3 ms per MiB. See
+            docs/guide/security.md.
+        max_connections: maximum number of open connections, including those of peers. 0: derived
+            from the limit of open files of the process.
+        max_client_calls: maximum number of concurrent calls and streams of clients. Further ones
+            fail with Overloaded. Calls of members are not limited.
+
+    Raises:
+        ConfigError: settings are invalid. The message names all of them.
+    """
+
+    raft_config: RaftConfig = field(default_factory=RaftConfig)
+    cluster_id: str = "default"
+    initial_peers: Peers | None = None
+    tls: TlsConfig | None = None
+
+    # -- timing ------------------------------------------------------------------------------------
+
+    tick_interval: float = 0.1
+    proposal_timeout: float = 10.0
+    conf_change_request_timeout: float = 10.0
+    request_timeout: float = 5.0
+    shutdown_timeout: float = 10.0
+    disk_stall_timeout: float = 5.0
+    commit_broadcast_delay: float = 0.01
+
+    # -- log ---------------------------------------------------------------------------------------
+
+    log_dir: str | Path = "./logs"
+    lmdb_map_size: int = 64 << 30
+    storage_reserve_bytes: int = 64 * MIB
+    entry_cache_bytes: int = 64 * MIB
+    compaction_batch_entries: int = 16_384
+    archive_compacted_logs: bool = False
+    compacted_log_dir: str | Path = "./compacted-logs"
+    compacted_log_size_threshold: int = 1 << 30
+
+    # -- snapshots ---------------------------------------------------------------------------------
+
+    snapshot_entries: int = 100_000
+    snapshot_interval: float = 0.0
+    snapshot_bytes: int = 256 * MIB
+    snapshot_keep_entries: int = 10_000
+    snapshot_keep_bytes: int = 256 * MIB
+    snapshot_chunk_bytes: int = 1 * MIB
+    snapshot_timeout: float = 600.0
+    max_snapshot_bytes: int = 64 << 30
+    bootstrap_from_snapshot: str | Path | None = None
+    state_check_interval: float = 60.0
+    skip_failed_entries_until: int = 0
+
+    # -- limits ------------------------------------------------------------------------------------
+
+    learner_max_lag: int = 1_000
+    max_proposal_bytes: int = 4 * MIB
+    max_pending_requests: int = 65_536
+    max_send_queue_bytes: int = 64 * MIB
+    max_send_queue_messages: int = 4_096
+    max_grpc_message_bytes: int = 8 * MIB
+    max_connections: int = 0
+    max_client_calls: int = 1_000
+
+    def __setattr__(self, name: str, value: object) -> None:
+        if name in _PATHS and isinstance(value, str | os.PathLike):
+            value = load.absolute_path(value)
+        super().__setattr__(name, value)
+
+    def __post_init__(self) -> None:
+        self.validate()
+
+    def validate(self) -> None:
+        """Check all settings. The constructor does it, too; call it after you have changed some.
+
+        Raises:
+            ConfigError: settings are invalid. The message names all of them.
+        """
+        problems = self._problems()
+        if problems:
+            raise ConfigError(_ERROR_PREFIX + "; ".join(problems))
+
+    @classmethod
+    def load(
+        cls,
+        path: str | Path | None = None,
+        *,
+        environment: Mapping[str, str] | None = None,
+        prefix: str = "RAFTIFY_",
+    ) -> Self:
+        """Read settings from a TOML file and from environment variables.
+
+            config = Config.load("raftify.toml")
+
+        Settings have the same names in the file as here. `[raft_config]` and `[tls]` are tables:
+
+            tick_interval = 0.2
+
+            [raft_config]
+            election_tick = 20
+
+            [[initial_peers]]
+            node_id = 1
+            address = "10.0.0.1:7171"
+            role = "voter"                  # optional: voter, learner or leader
+
+        The name of an environment variable is `prefix` and the setting in upper case. Two
+        underscores separate a table from its setting:
+
+            RAFTIFY_TICK_INTERVAL=0.2
+            RAFTIFY_RAFT_CONFIG__ELECTION_TICK=20
+            RAFTIFY_INITIAL_PEERS=1=10.0.0.1:7171,2=10.0.0.2:7171/learner
+
+        Variables that Kubernetes sets for a service with the name "raftify" are ignored, such as
+        RAFTIFY_SERVICE_HOST and RAFTIFY_PORT. So are RAFTIFY_ADDRESS and RAFTIFY_PROFILE.
+        All other variables with the prefix must be settings.
+
+        Args:
+            path: the TOML file; None reads only the environment.
+            environment: the variables, by default those of the process; `{}` reads only the file.
+                Variables take precedence over the file.
+            prefix: the prefix of the variables.
+
+        Raises:
+            ConfigError: the file cannot be read, or settings are invalid. The message names all of
+                them.
+        """
+        variables = os.environ if environment is None else environment
+        table = {} if path is None else load.read_toml(path)
+        table = load.deep_merge(table, load.read_environment(variables, prefix))
+        problems: list[str] = []
+        arguments = load.convert_table(cls, table, problems)
+        try:
+            config = cls(**arguments)
+        except ConfigError as error:
+            problems.append(str(error).removeprefix(_ERROR_PREFIX))
+        if problems:
+            raise ConfigError(_ERROR_PREFIX + "; ".join(problems))
+        return config
+
+    def _problems(self) -> list[str]:
+        problems = self._number_problems() + self._path_problems()
+        if not isinstance(self.cluster_id, str) or not self.cluster_id.strip():
+            problems.append("cluster_id must be a non-empty string")
+        peers: object = self.initial_peers
+        if peers is not None and not isinstance(peers, Peers):
+            problems.append(f"initial_peers must be Peers({{1: 'host:port', ...}}), not {peers!r}")
+        tls: object = self.tls
+        if isinstance(tls, TlsConfig):
+            problems += [f"tls: {problem}" for problem in tls.problems()]
+        elif tls is not None:
+            problems.append(f"tls must be a TlsConfig, not {tls!r}")
+        if not problems:
+            problems += self._raft_config_problems()
+        if not problems and self.max_grpc_message_bytes < self.max_proposal_bytes + MIB:
+            problems.append(
+                "max_grpc_message_bytes must exceed max_proposal_bytes by at least 1 MiB, so that "
+                "the leader can send every accepted proposal to the followers"
+            )
+        return problems
+
+    def _number_problems(self) -> list[str]:
+        problems = []
+        for setting in fields(Config):
+            # The types are strings because of `from __future__ import annotations`.
+            if setting.type not in ("int", "float"):
+                continue
+            name, value = setting.name, getattr(self, setting.name)
+            if isinstance(value, bool) or not isinstance(value, int | float):
+                problems.append(f"{name} must be a number, not {value!r}")
+            elif isinstance(value, float) and not math.isfinite(value):
+                problems.append(f"{name} must be finite, not {value!r}")
+            elif abs(value) > _MAX:
+                problems.append(f"{name} is too large: the maximum is {_MAX}")
+            elif isinstance(value, float) and setting.type == "int":
+                problems.append(f"{name} must be a whole number, not {value!r}")
+            elif value < 0 and name in _CAN_BE_ZERO:
+                problems.append(f"{name} must not be negative, but is {value!r}")
+            elif value <= 0 and name not in _CAN_BE_ZERO:
+                problems.append(f"{name} must be above 0, not {value!r}")
+        return problems
+
+    def _path_problems(self) -> list[str]:
+        paths: dict[str, object] = {
+            "log_dir": self.log_dir,
+            "compacted_log_dir": self.compacted_log_dir,
+        }
+        if self.bootstrap_from_snapshot is not None:
+            paths["bootstrap_from_snapshot"] = self.bootstrap_from_snapshot
+        problems = [
+            f"{name} must be a path, not {value!r}"
+            for name, value in paths.items()
+            if not isinstance(value, str | os.PathLike)
+        ]
+        archive: object = self.archive_compacted_logs
+        if not isinstance(archive, bool):
+            problems.append(f"archive_compacted_logs must be True or False, not {archive!r}")
+        return problems
+
+    def _raft_config_problems(self) -> list[str]:
+        settings: object = self.raft_config
+        if not isinstance(settings, RaftConfig):
+            return [f"raft_config must be a RaftConfig, not {settings!r}"]
+        problems = []
+        try:
+            # `Raft.bootstrap` sets the id and the applied index later.
+            replace(settings, id=1, applied=0).validate()
+        except ConfigError as error:
+            problems.append(f"raft_config: {error}")
+        # `max_size_per_msg` does not count protobuf's field tags and lengths: 2 bytes for an entry
+        # of at least 4 bytes.
+        minimum = settings.max_size_per_msg + settings.max_size_per_msg // 2 + MIB // 2
+        if self.max_grpc_message_bytes < minimum:
+            problems.append(
+                f"max_grpc_message_bytes must be at least {minimum} (1.5 times "
+                "raft_config.max_size_per_msg plus 512 KiB), so that appends of many small entries "
+                "can be sent"
+            )
+        return problems

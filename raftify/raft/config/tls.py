@@ -1,0 +1,341 @@
+"""`TlsConfig`: the certificates of a node or client, and the checks of these files."""
+
+from __future__ import annotations
+
+import os
+import re
+import ssl
+from collections.abc import Iterable
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any, Final
+
+from raftify.raft.config.load import absolute_path
+
+_CERTIFICATE: Final = "-----BEGIN CERTIFICATE-----"
+_KEY: Final = re.compile(r"-----BEGIN [A-Z ]*PRIVATE KEY-----")
+_ENCRYPTED: Final = ("BEGIN ENCRYPTED PRIVATE KEY", "Proc-Type: 4,ENCRYPTED")
+_NAME: Final = "{name}"
+_FILES: Final = {"ca_cert": "ca.pem", "cert": "cert.pem", "key": "key.pem", "crl": "crl.pem"}
+_ROLE_SETTINGS: Final = ("admin_names", "client_names", "read_only_names")
+#: The content of a PEM file, also in base64 or without its first line.
+_PEM_TEXT: Final = re.compile(r"-----BEGIN|LS0tLS1CRUdJT|\n.|\AM[HI][A-Za-z0-9+/=]{100}")
+#: Replaces such a value, because `repr` and error messages show paths.
+_HIDDEN: Final = "<not a path>"
+#: `raftify-cli certs` writes the name NAME.DOMAIN into a certificate, with the domain of its role.
+DOMAIN: Final = "raftify"
+ROLE_DOMAINS: Final = {
+    role: f"{role}.{DOMAIN}" for role in ("member", "admin", "client", "read-only")
+}
+#: A machine name in a certificate. TLS ignores case, so only one spelling is valid.
+MACHINE_NAME: Final = re.compile(r"[a-z0-9_-]{1,63}(\.[a-z0-9_-]{1,63})*")
+_DNS_NAME: Final = re.compile(r"(?=.{1,253}\Z)[a-z0-9_-]{1,63}(\.[a-z0-9_-]{1,63})*", re.IGNORECASE)
+_Path = str | Path
+
+
+@dataclass(frozen=True, kw_only=True)
+class TlsConfig:
+    """Certificates for the connections of a node or client, as paths of PEM files.
+
+        TlsConfig(directory="certs/alpha")   # created by `raftify-cli certs issue alpha`
+
+    The other settings are for certificates of your own authority. Both sides of a connection show a
+    certificate and verify the other one with `ca_cert`. The DNS names in a certificate decide its
+    role; see docs/guide/security.md. The certificate of a node must also contain the host name or
+    IP address at which it is called, unless `server_name_override` is set.
+
+    The files can be replaced while the program runs; new connections use the new ones. `Config`
+    checks all settings and files when it is created. Relative paths refer to the working directory
+    at that time.
+
+    Attributes:
+        directory: created by `raftify-cli certs issue`. It provides the strictest value for each
+            setting that is not given.
+        ca_cert: certificates of the trusted CAs. The file can contain several, for example to
+            replace a CA.
+        cert, key: certificate of this program, followed by the intermediate certificates, and its
+            unencrypted private key. Nodes need both. Clients need them unless the nodes turn
+            `require_client_cert` off.
+        crl: certificate revocation lists of the CAs. After a change of the file, calls and open
+            streams with a revoked certificate fail within two seconds. Needs the extra `tls`.
+        require_client_cert: if True, a node rejects callers without a certificate of `ca_cert`. If
+            False, everyone who can reach the port can call, and only the nodes prove their
+            identity.
+        server_name_override: DNS name that all node certificates have in common. Set it if they do
+            not contain host names.
+        node_name: template for the DNS name that identifies each machine, for example
+            "{name}.member.example.org". Only such certificates can join and send Raft messages, and
+            a node takes its `name` from its certificate. If empty, every certificate has all roles.
+        admin_names: DNS names of administrators. They can change the membership, transfer
+            leadership, take snapshots and read the complete state. A name may start with `*.`. If
+            this and `client_names` are empty, certificates without another role are administrators.
+        client_names: likewise for clients, which can propose and query. If it is not empty,
+            certificates without a role are rejected.
+        read_only_names: likewise for clients that can only query.
+    """
+
+    directory: str | Path | None = None
+    ca_cert: str | Path = ""
+    cert: str | Path | None = None
+    key: str | Path | None = None
+    crl: str | Path | None = None
+    require_client_cert: bool = True
+    server_name_override: str = ""
+    node_name: str = ""
+    admin_names: tuple[str, ...] = ()
+    client_names: tuple[str, ...] = ()
+    read_only_names: tuple[str, ...] = ()
+
+    def __post_init__(self) -> None:
+        for name in ("directory", *_FILES):
+            path: object = getattr(self, name)
+            if isinstance(path, bytes | bytearray) or _PEM_TEXT.search(str(path)):
+                object.__setattr__(self, name, _HIDDEN)
+            elif isinstance(path, str | Path) and str(path).strip() not in ("", _HIDDEN):
+                object.__setattr__(self, name, absolute_path(path))
+        if self.directory and isinstance(self.directory, str | Path):
+            defaults = {
+                **{name: Path(self.directory, file) for name, file in _FILES.items()},
+                "server_name_override": ROLE_DOMAINS["member"],
+                "node_name": f"{_NAME}.{ROLE_DOMAINS['member']}",
+                "admin_names": (f"*.{ROLE_DOMAINS['admin']}",),
+                "client_names": (f"*.{ROLE_DOMAINS['client']}",),
+                "read_only_names": (f"*.{ROLE_DOMAINS['read-only']}",),
+            }
+            for name, value in defaults.items():
+                object.__setattr__(self, name, getattr(self, name) or value)
+
+    def dns_name_of(self, machine_name: str) -> str:
+        """Return the DNS name that the certificate of a node must contain; empty for its host.
+
+        `machine_name` is empty if the caller does not know it.
+        """
+        if self.node_name and machine_name:
+            return self.node_name.replace(_NAME, machine_name)
+        return self.server_name_override
+
+    def machines_in(self, dns_names: Iterable[str]) -> list[str]:
+        """Return the machine names in those of `dns_names` that match `node_name`."""
+        before, has_name, after = self.node_name.lower().partition(_NAME)
+        pattern = f"{re.escape(before)}({MACHINE_NAME.pattern}){re.escape(after)}"
+        names = {name.lower() for name in dns_names} - {self.server_name_override.lower()}
+        return sorted(m[1] for name in names if has_name and (m := re.fullmatch(pattern, name)))
+
+    def machine_name(self) -> str:
+        """Return the machine name in `cert`; empty unless it is a valid certificate of a member."""
+        if not (self.node_name and self.cert and self.key) or self.problems_for_node():
+            return ""
+        return self.machines_in(_dns_names(self.ca_cert, self.cert, self.key))[0]
+
+    def role_warning(self) -> str:
+        """Return advice if the settings of a node do not separate the roles; else ""."""
+        if not self.require_client_cert:
+            problem = "require_client_cert is off, so anyone can join and administer the cluster"
+        elif not self.node_name:
+            problem = "without node_name, every certificate can join and administer the cluster"
+        elif not (self.admin_names or self.client_names):
+            problem = "without admin_names, client certificates can administer the cluster"
+        else:
+            return ""
+        return f"the settings do not separate roles: {problem}. See docs/guide/security.md"
+
+    def problems(self) -> list[str]:
+        """Return descriptions of all problems of the settings and the files."""
+        directory = self.directory
+        is_path = isinstance(directory, str | Path) and directory not in ("", _HIDDEN)
+        if is_path and not os.path.exists(str(self.ca_cert)):  # noqa: PTH110 - Path.exists can raise
+            hint = "directory must be certs/NAME, as created by `raftify-cli certs issue NAME`"
+            return [f"cannot read {self.ca_cert}: {hint}"]
+        problems = self._setting_problems() + self._file_problems()
+        return problems or _certificate_problems(self.ca_cert, self.cert, self.key)
+
+    def problems_for_node(self) -> list[str]:
+        """Return why a node cannot use these settings. Call `problems` first."""
+        if not self.cert or not self.key:
+            return ["a node needs cert and key to prove its identity"]
+        problem = _node_use_problem(self.ca_cert, self.cert, self.key)
+        if problem:
+            return [problem]
+        names = _dns_names(self.ca_cert, self.cert, self.key)
+        if self.node_name and len(self.machines_in(names)) != 1:
+            required = f"exactly one DNS name of the form {self.node_name!r}"
+        elif self.server_name_override not in ("", *names):
+            required = f"the DNS name {self.server_name_override!r}"
+        else:
+            return []
+        return [
+            (
+                f"cert {self.cert} of a node must have {required}; its DNS names are: "
+                f"{', '.join(names) or 'none'}"
+            )
+        ]
+
+    def _setting_problems(self) -> list[str]:
+        problems = []
+        for name in ("directory", *_FILES):
+            given: object = getattr(self, name)
+            if given == _HIDDEN:
+                problems.append(f"{name} must be the path of a file, not its content")
+            elif given is not None and not isinstance(given, str | Path):
+                problems.append(f"{name} must be a path, not {given!r}")
+        if isinstance(self.ca_cert, str) and not self.ca_cert.strip():
+            problems.append("ca_cert must be the path of the CA certificate")
+        required: object = self.require_client_cert
+        if not isinstance(required, bool):
+            problems.append(f"require_client_cert must be true or false, not {required!r}")
+        if bool(self.cert) != bool(self.key):
+            problems.append("cert and key must be given together")
+        elif not self.cert and self.require_client_cert:
+            problems.append("cert and key must be given, unless require_client_cert is off")
+        return problems + self._name_problems() + self._role_problems()
+
+    def _name_problems(self) -> list[str]:
+        problems = []
+        override: object = self.server_name_override
+        template: object = self.node_name
+        if override != "" and not (isinstance(override, str) and _DNS_NAME.fullmatch(override)):
+            problems.append(f"server_name_override must be a DNS name, not {override!r}")
+        if template == "":
+            return problems
+        if not isinstance(template, str) or template.count(_NAME) != 1:
+            problems.append(
+                f"node_name must be a DNS name with {_NAME} in it, not {template!r}: certificates "
+                "contain the name of the machine, not its node id"
+            )
+        elif template == _NAME or not _DNS_NAME.fullmatch(template.replace(_NAME, "a")):
+            problems.append(f"node_name must be like '{_NAME}.member.example', not {template!r}")
+        if not self.require_client_cert:
+            problems.append("node_name requires require_client_cert, to identify the callers")
+        return problems
+
+    def _role_problems(self) -> list[str]:
+        problems = []
+        for setting in _ROLE_SETTINGS:
+            given: object = getattr(self, setting)
+            if not isinstance(given, tuple):
+                problems.append(f"{setting} must be a tuple of DNS names, not {given!r:.60}")
+                continue
+            problems += [
+                f"{setting} must contain DNS names, not {name!r:.60}"
+                for name in given
+                if not (isinstance(name, str) and _DNS_NAME.fullmatch(name.removeprefix("*.")))
+            ]
+            if given and not self.node_name:
+                problems.append(
+                    f"{setting} requires node_name: otherwise all certificates can join"
+                )
+        return problems
+
+    def _file_problems(self) -> list[str]:
+        # The transport checks `crl`. A damaged list must not prevent the renewal of a certificate.
+        problems = []
+        for name, path in (("ca_cert", self.ca_cert), ("cert", self.cert), ("key", self.key)):
+            given: object = path
+            if not isinstance(given, str | Path) or given in ("", _HIDDEN):
+                continue
+            try:
+                text = Path(given).read_text(encoding="latin-1")
+            except OSError as error:
+                problems.append(f"cannot read {name} {path}: {error.strerror}")
+                continue
+            except ValueError:
+                problems.append(f"{name} {str(path)!r} is not a valid path")
+                continue
+            if name == "key" and any(mark in text for mark in _ENCRYPTED):
+                problems.append(f"key {path} is encrypted: decrypt it, and protect it by file mode")
+            elif name == "key" and not _KEY.search(text):
+                problems.append(f"key {path} contains no private key in PEM format")
+            elif name != "key" and _CERTIFICATE not in text:
+                problems.append(f"{name} {path} contains no certificate in PEM format")
+        return problems
+
+
+# The standard library can verify a certificate only during a TLS handshake. The following functions
+# therefore perform a handshake of the certificate with itself, in memory.
+
+
+def _certificate_problems(ca_cert: _Path, cert: _Path | None, key: _Path | None) -> list[str]:
+    """Return damaged files, a key that does not match, expired and untrusted certificates."""
+    try:
+        ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT).load_verify_locations(cafile=ca_cert)
+    except (ssl.SSLError, OSError) as error:
+        return [f"ca_cert {ca_cert} cannot be read as a certificate: {_reason(error)}"]
+    if not cert or not key:
+        return []
+    try:
+        _own_context(cert, key, ssl.PROTOCOL_TLS_SERVER)
+    except (ssl.SSLError, OSError) as error:
+        if getattr(error, "reason", "") == "KEY_VALUES_MISMATCH":
+            return [f"key {key} is not the key of cert {cert}"]
+        return [f"cert {cert} and key {key} cannot be read: {_reason(error)}"]
+    client_problem = _verification_problem(ca_cert, cert, key, as_client=True)
+    # The certificate of a client or server may be restricted to this use. One success is enough.
+    if client_problem and _verification_problem(ca_cert, cert, key, as_client=False):
+        return [f"the verification of cert {cert} with ca_cert {ca_cert} failed: {client_problem}"]
+    return []
+
+
+def _node_use_problem(ca_cert: _Path, cert: _Path, key: _Path) -> str:
+    """Return why a certificate cannot be used by a node, which is client and server; else ""."""
+    for as_client, usage in ((False, "serverAuth"), (True, "clientAuth")):
+        problem = _verification_problem(ca_cert, cert, key, as_client=as_client)
+        if problem:
+            return (
+                f"a node cannot use cert {cert}: {problem} (it needs the role member; "
+                f"if the certificate has an extended key usage, it must include {usage})"
+            )
+    return ""
+
+
+def _dns_names(ca_cert: _Path, cert: _Path, key: _Path) -> tuple[str, ...]:
+    """Return the DNS names in a valid certificate."""
+    content = _handshake(ca_cert, cert, key, as_client=False)
+    return tuple(str(value) for kind, value in content.get("subjectAltName", ()) if kind == "DNS")
+
+
+def _verification_problem(ca_cert: _Path, cert: _Path, key: _Path, *, as_client: bool) -> str:
+    try:
+        _handshake(ca_cert, cert, key, as_client=as_client)
+    except (ssl.SSLError, OSError) as error:
+        return _reason(error)
+    return ""
+
+
+def _handshake(ca_cert: _Path, cert: _Path, key: _Path, *, as_client: bool) -> dict[str, Any]:
+    """Verify a certificate with `ca_cert`, as that of a client or a server, and return its content.
+
+    Raises:
+        ssl.SSLError: the verification failed.
+    """
+    client = _own_context(cert, key, ssl.PROTOCOL_TLS_CLIENT)
+    server = _own_context(cert, key, ssl.PROTOCOL_TLS_SERVER)
+    client.check_hostname = False
+    client.verify_mode = ssl.CERT_NONE
+    verifier = server if as_client else client
+    verifier.load_verify_locations(cafile=ca_cert)
+    verifier.verify_mode = ssl.CERT_REQUIRED
+    to_server, to_client = ssl.MemoryBIO(), ssl.MemoryBIO()
+    client_end = client.wrap_bio(to_client, to_server, server_side=False)
+    server_end = server.wrap_bio(to_server, to_client, server_side=True)
+    for _ in range(3):  # ClientHello, ServerHello, client certificate
+        for end in (client_end, server_end):
+            try:
+                end.do_handshake()
+            except ssl.SSLWantReadError:
+                continue
+    return dict((server_end if as_client else client_end).getpeercert() or {})
+
+
+def _own_context(cert: _Path, key: _Path, side: int) -> ssl.SSLContext:
+    context = ssl.SSLContext(side)
+    # Without a password argument, OpenSSL would ask for one at the terminal.
+    context.load_cert_chain(cert, key, password="")
+    return context
+
+
+def _reason(error: Exception) -> str:
+    if isinstance(error, ssl.SSLCertVerificationError):
+        return error.verify_message
+    if isinstance(error, ssl.SSLError):
+        return (error.reason or str(error)).replace("_", " ").lower()
+    return str(error)

@@ -1,0 +1,1 @@
+"""Committed entries and the user's state machine."""

@@ -1,0 +1,341 @@
+"""Applier: applies committed entries to the state machine, at the state machine's own speed."""
+
+from __future__ import annotations
+
+import asyncio
+import errno
+import logging
+from collections import deque
+from collections.abc import Awaitable, Callable, Sequence
+from typing import BinaryIO, Final
+
+from raftify.core.types import INVALID_INDEX, Entry, EntryType, Snapshot
+from raftify.errors import (
+    Compacted,
+    ConfigError,
+    InvariantViolation,
+    LogTemporarilyUnavailable,
+    SnapshotOutOfDate,
+    StateMachineError,
+    StorageError,
+)
+from raftify.raft.latency import Latencies
+from raftify.raft.node.apply.runner import StateMachineRunner
+from raftify.raft.storage.interface import StableStorage
+from raftify.raft.wire.records import SkipEntry, SnapshotDescriptor, StateCommand
+
+#: `Entry.context` of a proposal without data, which would otherwise look like the empty entry of a
+#: new leader.
+EMPTY_PROPOSAL: Final = b"\x00"
+#: Maximum size of the entries that are read from the log and applied together.
+_BATCH_BYTES: Final = 1 << 20
+#: Maximum number of entries that wait in memory. The applier reads the others from the log.
+_MAX_QUEUED_ENTRIES = 1 << 16
+#: Seconds until entries that the storage is still fetching are read again.
+FETCH_RETRY_INTERVAL: Final = 0.05
+#: Error numbers if the process or the system has too many open files.
+_NO_FILES: Final = (errno.EMFILE, errno.ENFILE)
+#: Seconds until a snapshot is opened again after such an error.
+_OPEN_RETRY_INTERVAL: Final = 1.0
+
+
+class Applier:
+    """Applies each committed entry once, in log order, and restores received snapshots.
+
+    RaftLoop only sets the index up to which entries may be applied. The applier reads the entries
+    from the log, where the storage caches recent ones. So a slow state machine does not delay
+    heartbeats, and the memory for waiting entries is limited (decision 3).
+
+    `on_applied(entries, results)` is called after each batch, `on_restored(snapshot)` after each
+    restore. `on_command(index, command)` is called when all entries up to `index` are applied.
+    `on_failed(index)` is called repeatedly while an entry blocks this node; see `FailedEntries`.
+    """
+
+    def __init__(
+        self,
+        storage: StableStorage,
+        runner: StateMachineRunner,
+        on_applied: Callable[[Sequence[Entry], Sequence[bytes]], None],
+        on_restored: Callable[[Snapshot], None],
+        on_command: Callable[[int, StateCommand], Awaitable[None]],
+        on_failed: Callable[[int], Awaitable[None]],
+        logger: logging.Logger,
+        latencies: Latencies,
+    ) -> None:
+        self._latencies = latencies
+        self._storage = storage
+        self._runner = runner
+        self._on_applied = on_applied
+        self._on_restored = on_restored
+        self._on_command = on_command
+        self._on_failed = on_failed
+        self._logger = logger
+        #: The last entry that may be applied.
+        self._target = INVALID_INDEX
+        #: No entry is applied until the state has reached this index by a restore.
+        self._pending_snapshot_index = INVALID_INDEX
+        self._snapshot: Snapshot | None = None
+        self._wake = asyncio.Event()
+        self._queued: deque[list[Entry]] = deque()
+        self._queued_count = 0
+        #: Commands that follow, with their indexes.
+        self._commands: deque[tuple[int, StateCommand]] = deque()
+        #: The last entry of the batch that is being applied.
+        self._busy_until = INVALID_INDEX
+        self.applied = INVALID_INDEX
+
+    def enqueue(self, entries: list[Entry]) -> None:
+        """Offer committed entries that are in memory, to avoid reading them from the log.
+
+        They are ignored if too many are queued already, or if they do not follow the queued ones.
+        """
+        first, count = entries[0].index, len(entries)
+        if self._queued:
+            follows = self._queued[-1][-1].index + 1 == first
+        else:
+            follows = self.applied + 1 == first or self._busy_until + 1 == first
+        if follows and self._queued_count + count <= _MAX_QUEUED_ENTRIES:
+            self._queued.append(entries)
+            self._queued_count += count
+
+    def add_command(self, index: int, command: StateCommand) -> None:
+        """Call `on_command` when the entries up to `index` are applied, before any later one."""
+        if isinstance(command, SkipEntry):  # it concerns an earlier entry
+            self._runner.skips.setdefault(command.index, (index, command.reason))
+        else:
+            self._commands.append((index, command))
+
+    @property
+    def expects_snapshot(self) -> bool:
+        """True if a received snapshot is about to replace the state."""
+        return self.applied < self._pending_snapshot_index
+
+    def advance_to(self, index: int) -> None:
+        """Allow entries up to `index` to be applied. They are committed, and durable here."""
+        if index > self._target:
+            self._target = index
+            self._wake.set()
+
+    def pause_for_snapshot(self, index: int) -> None:
+        """Apply nothing until `restore`: a received snapshot is about to replace the log."""
+        self._pending_snapshot_index = max(self._pending_snapshot_index, index)
+        self._queued.clear()
+        self._queued_count = 0
+
+    def restore(self, snapshot: Snapshot) -> None:
+        """Replace the state machine's state by `snapshot`, which is durable now."""
+        self._snapshot = snapshot
+        self.pause_for_snapshot(snapshot.metadata.index)
+        self._wake.set()
+
+    async def restore_initial_snapshot(self, snapshot: Snapshot) -> None:
+        """Restore the latest snapshot when the node starts, before `run`.
+
+        A persistent state machine already has the state if it has not lost its data.
+        """
+        if self._runner.stored_index >= snapshot.metadata.index:
+            if SnapshotDescriptor.decode(snapshot.data).file_id:
+                with await self._open(snapshot) as file:
+                    await self._runner.restore_only_sessions(file)
+            self._finish_restore(snapshot)
+            return
+        self._pending_snapshot_index = snapshot.metadata.index
+        try:
+            await self._restore(snapshot)
+        finally:
+            self._runner.resume(is_consistent=False)  # no effect after a successful restore
+
+    async def run(self) -> None:
+        """Apply entries until cancelled.
+
+        Raises:
+            StateMachineError: the state machine raised an exception.
+            StorageError: the log or a snapshot cannot be read.
+        """
+        try:
+            await self._run()
+        finally:
+            self._runner.resume(is_consistent=False)
+
+    async def _run(self) -> None:
+        while True:
+            await self._wake.wait()
+            self._wake.clear()
+            while self._snapshot is not None or self._can_apply():
+                snapshot, self._snapshot = self._snapshot, None
+                if snapshot is None:
+                    await self._advance()
+                elif snapshot.metadata.index >= self.applied:
+                    # A requested snapshot also replaces the state at the same index.
+                    await self._restore(snapshot)
+
+    def _can_apply(self) -> bool:
+        return self.applied < self._target and not self.expects_snapshot
+
+    async def _advance(self) -> None:
+        """Apply the next entries, or repair a state that contains a failed or skipped entry."""
+        runner, missed = self._runner, 0
+        if runner.skips:
+            oldest = min(self.applied, self._storage.latest_snapshot().metadata.index)
+            for skipped in [i for i, (at, _) in runner.skips.items() if at <= oldest]:
+                del runner.skips[skipped]
+            missed = runner.first_missed_skip(self.applied, runner.sessions.skipped)
+        if not (index := missed or runner.failed_index):
+            await self._apply_batch()
+            return
+        await runner.suspend()
+        runner.is_blocked = True
+        while index not in runner.skips and not self.expects_snapshot:
+            await self._on_failed(index)
+        runner.is_blocked = False
+        while not self.expects_snapshot:
+            try:
+                await self._rebuild(self._storage.latest_snapshot())
+            except (Compacted, SnapshotOutOfDate, LogTemporarilyUnavailable):
+                await asyncio.sleep(FETCH_RETRY_INTERVAL)  # usually, there is a newer snapshot
+            else:
+                self._logger.warning("skipped entry %d: %s", index, runner.skips[index][1])
+                runner.resume()
+                return
+
+    async def _rebuild(self, snapshot: Snapshot) -> None:
+        """Build the state at `applied` again from `snapshot` and the log."""
+        runner, index = self._runner, snapshot.metadata.index
+        has_file = SnapshotDescriptor.decode(snapshot.data).file_id
+        with await self._open(snapshot) as file:
+            await runner.restore(index, file if has_file else None)
+        while index < self.applied:
+            entries = self._storage.entries(index + 1, self.applied + 1, _BATCH_BYTES)
+            index += len(await runner.apply(index + 1, [*map(state_machine_payload, entries)]))
+            if runner.failed_index:
+                raise StateMachineError(
+                    f"entry {index + 1} failed when it was applied a second time: "
+                    f"{runner.failure_reason}. Correct the cause, and start this node again",
+                    index=index + 1,
+                )
+
+    async def _apply_batch(self) -> None:
+        low = self.applied + 1
+        try:
+            entries = self._take_queued(low) or self._storage.entries(
+                low, self._target + 1, _BATCH_BYTES
+            )
+        except LogTemporarilyUnavailable:
+            await asyncio.sleep(FETCH_RETRY_INTERVAL)
+            return
+        except Compacted as error:
+            if self.expects_snapshot:
+                return  # a received snapshot has just replaced the log and is restored next
+            raise InvariantViolation(
+                f"entry {low} is to be applied but was compacted: {error}"
+            ) from error
+        command = self._next_command(low)
+        if command is not None and command[0] < entries[-1].index:
+            self._put_back(entries[command[0] + 1 - low :])
+            entries = entries[: command[0] + 1 - low]
+        self._busy_until = entries[-1].index
+        payloads = [
+            state_machine_payload(entry)
+            if entry.entry_type or entry.context
+            else entry.data or None
+            for entry in entries
+        ]
+        start = asyncio.get_running_loop().time() if self._latencies.is_on else None
+        try:
+            results = await self._runner.apply(low, payloads)
+        except StateMachineError as error:
+            if self._runner.can_skip and isinstance(error.__cause__, ConfigError):
+                raise  # a deliberate stop, whose message has the remedy
+            raise StateMachineError(
+                f"{error}. This entry of term {entries[error.index - low].term} is committed and "
+                "cannot be skipped. If it fails on all nodes, make `apply` raise RejectEntry for "
+                "it; otherwise correct the cause on this machine. Then start the stopped nodes "
+                "with their existing data",
+                index=error.index,
+            ) from error.__cause__
+        if start is not None:
+            self._latencies.apply.observe_since(start)
+        if len(results) < len(entries):
+            entries, rest = entries[: len(results)], entries[len(results) :]
+            self._put_back(rest)
+            if index := self._runner.failed_index:
+                self._logger.error("cannot apply entry %d: %s", index, self._runner.failure_reason)
+            if not entries:
+                return
+        self.applied = entries[-1].index
+        self._on_applied(entries, results)
+        if command is not None and command[0] == self.applied:
+            await self._on_command(*command)
+
+    def _next_command(self, low: int) -> tuple[int, StateCommand] | None:
+        """Return the first command from index `low` on. A snapshot can have replaced others."""
+        while self._commands and self._commands[0][0] < low:
+            self._commands.popleft()
+        return self._commands[0] if self._commands else None
+
+    def _put_back(self, entries: list[Entry]) -> None:
+        """Queue entries that were taken but not applied, unless a snapshot will replace them."""
+        if self._pending_snapshot_index < entries[0].index:
+            self._queued.appendleft(entries)
+            self._queued_count += len(entries)
+
+    def _take_queued(self, low: int) -> list[Entry] | None:
+        """Return the queued entries that start at `low`, if all of them may be applied."""
+        while self._queued:
+            if self._queued[0][0].index == low and self._queued[0][-1].index > self._target:
+                return None
+            entries = self._queued.popleft()
+            self._queued_count -= len(entries)
+            if entries[0].index == low:
+                return entries
+        return None
+
+    async def _restore(self, snapshot: Snapshot) -> None:
+        index = snapshot.metadata.index
+        if SnapshotDescriptor.decode(snapshot.data).file_id:
+            try:
+                file = await self._open(snapshot)
+            except SnapshotOutOfDate:
+                if self._pending_snapshot_index > index:
+                    return  # a newer snapshot has replaced this one and is restored next
+                raise
+            failed = self._runner.failed_index
+            with file:
+                await self._runner.restore(index, file)
+            if failed:
+                self._logger.warning("installed the leader's state after entry %d failed", failed)
+            self._runner.resume()
+        self._finish_restore(snapshot)
+
+    async def _open(self, snapshot: Snapshot) -> BinaryIO:
+        """Open the file of a snapshot. Wait while the process cannot open any file."""
+        while True:
+            try:
+                return self._storage.open_snapshot(snapshot)
+            except StorageError as error:
+                cause = error.__cause__
+                if not isinstance(cause, OSError) or cause.errno not in _NO_FILES:
+                    raise
+                self._logger.warning("restoring a snapshot must wait: %s", error)
+            await asyncio.sleep(_OPEN_RETRY_INTERVAL)
+
+    def _finish_restore(self, snapshot: Snapshot) -> None:
+        pause_ms = SnapshotDescriptor.decode(snapshot.data).pause_ms
+        if self._runner.snapshot_pause is None and pause_ms:
+            self._runner.snapshot_pause = pause_ms / 1000
+        self.applied = snapshot.metadata.index
+        self._target = max(self._target, self.applied)
+        self._on_restored(snapshot)
+
+
+def state_machine_payload(entry: Entry) -> bytes | None:
+    """Return the data that the state machine applies for `entry`, or None if there is none.
+
+    Configuration changes, internal commands and the empty entries of new leaders are not passed to
+    the state machine.
+    """
+    if entry.entry_type is not EntryType.NORMAL:
+        return None
+    if not entry.context:
+        return entry.data or None
+    return b"" if entry.context == EMPTY_PROPOSAL else None

@@ -1,0 +1,565 @@
+"""StateMachineRunner: calls the user's state machine, on its thread or on the event loop."""
+
+from __future__ import annotations
+
+import asyncio
+import inspect
+import io
+import traceback
+from collections.abc import Awaitable, Callable, Collection, Sequence
+from functools import partial
+from hashlib import blake2b
+from pathlib import Path
+from typing import BinaryIO, Final, ParamSpec, TypeVar
+
+from raftify.concurrency.tasks import Executors
+from raftify.core.types import SnapshotMetadata
+from raftify.errors import (
+    ConfigError,
+    NodeStopped,
+    QueryFailed,
+    RejectEntry,
+    ReplicaFailure,
+    StateMachineError,
+    StorageError,
+)
+from raftify.errors.text import short_line
+from raftify.raft.node.shared.state import StateMachineCall
+from raftify.raft.sessions import (
+    NO_RESULT,
+    SESSION_PREFIX,
+    Rejection,
+    SessionTable,
+    file_header,
+    split_snapshot,
+)
+from raftify.raft.state_machine import AbstractStateMachine, StreamingStateMachine
+from raftify.raft.wire.records import SnapshotSink
+
+P = ParamSpec("P")
+T = TypeVar("T")
+
+#: Size of the chunks in which the bytes of a snapshot are written to its file.
+_WRITE_BYTES: Final = 1 << 20
+#: `apply` returns the results so far after this many seconds. The callers that wait for the first
+#: entries, and the shutdown of the node, then do not have to wait for the rest of the batch.
+_BATCH_SECONDS: Final = 0.02
+#: Seconds after which a batch of coroutines yields to the event loop.
+_LOOP_SHARE_SECONDS: Final = 0.002
+#: Seconds after which `query_some` starts no further query.
+_QUERY_SECONDS: Final = 0.002
+
+
+class StateMachineRunner:
+    """The only caller of the user's state machine. Its calls never overlap.
+
+    Coroutine functions run on the event loop, all others on the state machine's thread. Exceptions
+    in `apply`, `snapshot` and `restore` become StateMachineError, except RejectEntry in `apply`.
+    """
+
+    def __init__(self, state_machine: AbstractStateMachine, executors: Executors) -> None:
+        self.state_machine = state_machine
+        #: Seconds for which the latest snapshot stopped `apply`, and that it took in total. None if
+        #: they are not known.
+        self.snapshot_pause: float | None = None
+        self.snapshot_seconds: float | None = None
+        #: The last entry in the state that a persistent state machine has loaded. Until the node
+        #: has reached it again, the state is newer than `NodeState.applied`.
+        self.stored_index = 0
+        #: The end of the log when the node started.
+        self.start_index = 0
+        self.sessions = SessionTable(state_machine)
+        #: The state machine may raise ReplicaFailure.
+        self.can_skip = (
+            type(state_machine).restore_initial_state
+            is not AbstractStateMachine.restore_initial_state
+        )
+        #: The entry for which it has done so, or 0.
+        self.failed_index = 0
+        self.failure_reason = ""
+        #: For each entry that must not be applied: the index of its `SkipEntry`, and the reason.
+        self.skips: dict[int, tuple[int, str]] = {}
+        #: The applier waits for the members' decision about `failed_index`.
+        self.is_blocked = False
+        self._is_suspended = False
+        self._worker = executors.machine
+        self._writer = executors.writer
+        self._lock = asyncio.Lock()
+        #: The call that holds the lock.
+        self._call = StateMachineCall(state_machine)
+        self._is_inconsistent = False
+        self._apply_is_async = inspect.iscoroutinefunction(state_machine.apply)
+
+    # -- changes of the state ---------------------------------------------------------------
+
+    async def apply(self, first_index: int, payloads: Sequence[bytes | None]) -> list[bytes]:
+        """Apply consecutive entries; return their results.
+
+        If it takes long, only the first entries are applied, and the list is shorter. None stands
+        for an entry that the state machine does not receive; its result is empty. After a
+        ReplicaFailure, `failed_index` is set and the runner is suspended.
+        """
+        was_suspended = await self.suspend()
+        try:
+            self._begin_change("apply")
+            if first_index <= self.stored_index or first_index in self.skips:
+                results = self._omit(first_index, payloads)
+            else:
+                if later := [index for index in self.skips if index > first_index]:
+                    payloads = payloads[: min(later) - first_index]
+                if self._apply_is_async:
+                    with self._call:
+                        results = await self._apply_on_loop(first_index, payloads)
+                else:
+                    results = await self._run(self._apply_on_thread, first_index, payloads)
+            self._is_inconsistent = bool(self.failed_index)
+            return results
+        finally:
+            if not was_suspended and not self.failed_index:
+                self.resume()
+
+    def _omit(self, first_index: int, payloads: Sequence[bytes | None]) -> list[bytes]:
+        """Update only the sessions for the first entries: they are stored already, or skipped."""
+        sessions, results = self.sessions, []
+        for index, payload in enumerate(payloads, first_index):
+            result: bytes
+            if index <= self.stored_index:
+                result = NO_RESULT if payload and payload.startswith(SESSION_PREFIX) else b""
+            elif index in self.skips:
+                sessions.skipped = {i: at for i, at in sessions.skipped.items() if at > index}
+                sessions.skipped[index], reason = self.skips[index]
+                result = Rejection.of(RejectEntry(f"{reason}; the request had no effect"))
+            else:
+                break
+            self.state_machine.entry_index = index
+            results.append(sessions.omit(payload or b"", result))
+        return results
+
+    def first_missed_skip(self, index: int, skipped: Collection[int]) -> int:
+        """Return an entry that the state at `index` must lack but is not in `skipped`, or 0."""
+        missed = [i for i, (at, _) in self.skips.items() if i <= index < at and i not in skipped]
+        return min(missed, default=0)
+
+    async def suspend(self) -> bool:
+        """Let reads and snapshots wait until `resume`. Return True if they do so already."""
+        if self._is_suspended:
+            return True
+        await self._lock.acquire()
+        self._is_suspended = True
+        return False
+
+    def resume(self, *, is_consistent: bool = True) -> None:
+        """End `suspend`. If the state is not consistent, the waiting calls fail."""
+        if self._is_suspended:
+            self._is_suspended = False
+            self._is_inconsistent |= not is_consistent
+            self._lock.release()
+
+    async def restore(self, index: int, file: BinaryIO | None) -> None:
+        """Replace the state by the one in `file` or the initial one. Call `resume` afterwards."""
+        await self.suspend()
+        self._begin_change("restore")
+        self.state_machine.entry_index = index
+        self.stored_index = 0
+        await self._guard("restore", index, self._restore(file))
+        self.failed_index = 0
+        self._is_inconsistent = False
+
+    def _read_sessions(self, file: BinaryIO) -> BinaryIO:
+        """Read the sessions from a snapshot file; return its remaining part. This can block."""
+        table, rest = split_snapshot(file)
+        self.sessions.restore(table)
+        return rest
+
+    async def restore_only_sessions(self, file: BinaryIO) -> None:
+        """Restore the sessions for a persistent state machine, which has its own state already."""
+        await self._worker.run(self._read_sessions, file)
+
+    async def load(self, last_index: int) -> None:
+        """Set `stored_index`. `last_index` is the end of this node's log.
+
+        Raises:
+            StateMachineError: the state contains entries that the log does not have.
+        """
+        self.start_index = last_index
+        if type(self.state_machine).applied_index is AbstractStateMachine.applied_index:
+            return
+        async with self._lock:
+            self._set_call("applied_index")
+            load = self._run(self.state_machine.applied_index)
+            index: object = await self._guard("applied_index", last_index, load) or 0
+        if not isinstance(index, int):
+            error = TypeError(f"it returned {type(index).__name__}, not an index")
+            raise self._failure("applied_index", last_index, error)
+        if not 0 <= index <= last_index:
+            raise StateMachineError(
+                f"the state machine has entries up to index {index}, but this node's log "
+                f"ends at {last_index}: they belong to another log. Delete the data of the state "
+                "machine, not the log; the node restores the state",
+                index=last_index,
+                operation="applied_index",
+            )
+        self.stored_index = index
+
+    def _begin_change(self, name: str) -> None:
+        """Mark the state machine as inconsistent until the caller has completed its change.
+
+        After an exception or a cancellation, its state matches no log index. A snapshot of it would
+        cause entries to be applied twice, so `_check_consistent` rejects all further calls.
+        """
+        self._set_call(name)
+        self._is_inconsistent = True
+
+    def current_call(self, now: float) -> tuple[str, float]:
+        """Return the name and the duration in seconds of the running call; ("", 0) if none runs."""
+        call = self._call
+        return (call.name, now - call.start) if self._lock.locked() else ("", 0.0)
+
+    def _set_call(self, name: str) -> None:
+        now = asyncio.get_running_loop().time()
+        self._call = StateMachineCall(self.state_machine, name, now)
+
+    def _run(
+        self, function: Callable[P, T], *args: P.args, **kwargs: P.kwargs
+    ) -> asyncio.Future[T]:
+        """Run a function of the state machine on its thread, as part of the current call."""
+        call = self._call
+
+        def run() -> T:
+            try:
+                return call.run(function, *args, **kwargs)
+            except StopIteration as error:
+                # A future of Python 3.11 cannot hold this exception, and would never be done.
+                raise RuntimeError("the method raised StopIteration") from error
+
+        return self._worker.run(run)
+
+    def _check_consistent(self) -> None:
+        if self._is_inconsistent:
+            raise NodeStopped("the state machine was stopped in the middle of an entry")
+
+    async def _apply_on_loop(
+        self, first_index: int, payloads: Sequence[bytes | None]
+    ) -> list[bytes]:
+        machine, apply, sessions = self.state_machine, self.state_machine.apply, self.sessions
+        loop = asyncio.get_running_loop()
+        start = loop.time()
+        yield_at, end = start + _LOOP_SHARE_SECONDS, start + _BATCH_SECONDS
+        results: list[bytes] = []
+        for index, payload in enumerate(payloads, first_index):
+            if payload is None:
+                results.append(b"")
+                continue
+            machine.entry_index = index
+            data = sessions.begin(payload) if payload.startswith(SESSION_PREFIX) else payload
+            if data is None:
+                results.append(sessions.result)
+                continue
+            try:
+                result = await apply(data)  # type: ignore[misc]  # `_apply_is_async` is set
+            except RejectEntry as error:
+                result = Rejection.of(error)
+            except Exception as error:  # noqa: BLE001 - raised or recorded
+                self._on_apply_failed(index, error)
+                break
+            results.append(result if type(result) is bytes else self._checked(result, index))
+            if data is not payload:
+                sessions.finish(results[-1])
+            now = loop.time()
+            if now > end:
+                break
+            # A coroutine that never waits would otherwise delay heartbeats.
+            if now > yield_at:
+                self._call.is_active = False
+                await asyncio.sleep(0)
+                self._call.is_active = True
+                yield_at = loop.time() + _LOOP_SHARE_SECONDS
+        return results
+
+    def _apply_on_thread(self, first_index: int, payloads: Sequence[bytes | None]) -> list[bytes]:
+        # `loop.time` of uvloop must not be called from another thread.
+        clock = self._worker.clock
+        machine, apply, sessions = self.state_machine, self.state_machine.apply, self.sessions
+        end = clock() + _BATCH_SECONDS
+        results: list[bytes] = []
+        for index, payload in enumerate(payloads, first_index):
+            if payload is None:
+                results.append(b"")
+                continue
+            machine.entry_index = index
+            data = sessions.begin(payload) if payload.startswith(SESSION_PREFIX) else payload
+            if data is None:
+                results.append(sessions.result)
+                continue
+            try:
+                result = apply(data)
+            except RejectEntry as error:
+                result = Rejection.of(error)
+            except Exception as error:  # noqa: BLE001 - raised or recorded
+                self._on_apply_failed(index, error)
+                break
+            results.append(result if type(result) is bytes else self._checked(result, index))
+            if data is not payload:
+                sessions.finish(results[-1])
+            if clock() > end:
+                break
+        return results
+
+    def _on_apply_failed(self, index: int, error: Exception) -> None:
+        if not (self.can_skip and isinstance(error, ReplicaFailure)):
+            raise self._failure("apply", index, error) from error
+        self.failure_reason, self.failed_index = short_line(str(error)), index
+
+    def _checked(self, result: object, index: int) -> bytes:
+        if isinstance(result, bytes):
+            return result
+        if result is None:
+            return b""
+        if isinstance(result, bytearray | memoryview):
+            return bytes(result)
+        error = TypeError(f"apply returned {type(result).__name__}, not bytes")
+        raise self._failure("apply", index, error)
+
+    async def _restore(self, file: BinaryIO | None) -> None:
+        machine = self.state_machine
+        if file is None:
+            self.sessions.restore(b"")
+            await self._run(machine.restore_initial_state)
+            return
+        if isinstance(machine, StreamingStateMachine):
+            await self._run(lambda: machine.read_snapshot(self._read_sessions(file)))
+            return
+        data = await self._worker.run(lambda: _read_all(self._read_sessions(file)))
+        if inspect.iscoroutinefunction(machine.restore):
+            with self._call:
+                await machine.restore(data)
+        else:
+            await self._run(machine.restore, data)
+
+    # -- snapshots --------------------------------------------------------------------------
+
+    async def snapshot(
+        self, get_metadata: Callable[[], SnapshotMetadata | None], sink: SnapshotSink
+    ) -> SnapshotMetadata | None:
+        """Write a snapshot of the state to `sink`; return its metadata.
+
+        `get_metadata` is called while no entry is being applied, so that it describes exactly this
+        state. If it returns None, no snapshot is taken.
+        """
+        machine, loop = self.state_machine, asyncio.get_running_loop()
+        file = _SnapshotWriter(sink)
+        try:
+            async with self._lock:
+                self._check_consistent()
+                metadata = get_metadata()
+                if metadata is None or metadata.index < self.stored_index:
+                    return None
+                self._set_call("snapshot")
+                start = loop.time()
+                encode = self.sessions.encode
+                file.header = await self._worker.run(encode) if len(self.sessions) else encode()
+                if isinstance(machine, StreamingStateMachine):
+                    writing = self._run(machine.write_snapshot, file)
+                    finish = await self._guard("snapshot", metadata.index, writing)
+                else:
+                    finish = partial(file.write, await self._snapshot_bytes(metadata.index))
+                self.snapshot_pause = loop.time() - start
+            # Entries are applied again while the rest is written.
+            if finish is not None:
+                await self._guard("snapshot", metadata.index, self._writer.run(finish))
+            await self._writer.run(file.flush)
+        finally:
+            file.stop()
+        self.snapshot_seconds = loop.time() - start
+        return metadata
+
+    async def _snapshot_bytes(self, index: int) -> bytes:
+        machine = self.state_machine
+        data: object
+        if inspect.iscoroutinefunction(machine.snapshot):
+            with self._call:
+                data = await self._guard("snapshot", index, machine.snapshot())
+        else:
+            data = await self._guard("snapshot", index, self._run(machine.snapshot))
+        if not isinstance(data, bytes | bytearray | memoryview):
+            error = TypeError(f"snapshot returned {type(data).__name__}, not bytes")
+            raise self._failure("snapshot", index, error)
+        return bytes(data)
+
+    async def _guard(self, operation: str, index: int, call: Awaitable[T]) -> T:
+        """Await `call`; convert the state machine's exceptions to StateMachineError."""
+        try:
+            return await call
+        except (StorageError, NodeStopped):
+            raise  # from the file of the snapshot
+        except Exception as error:
+            raise self._failure(operation, index, error) from error
+
+    def _name(self) -> str:
+        return self.state_machine.name_in_errors or type(self.state_machine).__name__
+
+    def _failure(self, operation: str, index: int, error: Exception) -> StateMachineError:
+        name = self._name()
+        frames = traceback.extract_tb(error.__traceback__)
+        if operation == "apply" and frames and not isinstance(error, ConfigError):
+            # The text of the exception often contains the entry, and clients receive this message.
+            frame = frames[:2][-1]  # that of `apply`, if it was entered
+            detail = f"see {Path(frame.filename).name}, line {frame.lineno}"
+        else:
+            detail = str(error)
+        return StateMachineError(
+            f"{operation} of {name} raised {type(error).__name__} at index {index}: {detail}",
+            index=index,
+            operation=operation,
+        )
+
+    # -- queries ----------------------------------------------------------------------------
+
+    async def query(self, data: bytes) -> bytes:
+        """Return the state machine's response to a query, or raise QueryFailed."""
+        return await self._read("query", self.state_machine.query, data)
+
+    async def query_some(
+        self, queries: Sequence[bytes], results: list[bytes | QueryFailed]
+    ) -> None:
+        """Call a plain `query` for each of `queries`, and add its response or error to `results`.
+
+        If this takes long, the remaining queries are left out, so that entries can be applied.
+        """
+
+        def run() -> None:
+            clock, query = self._worker.clock, self.state_machine.query
+            end = clock() + _QUERY_SECONDS
+            for data in queries:
+                try:
+                    result: object = query(data)
+                except Exception as error:  # noqa: BLE001 - passed to the caller
+                    result = error
+                results.append(result if type(result) is bytes else self._response("query", result))
+                if clock() > end:
+                    break
+
+        await self._read_on_thread("query", run)
+
+    @property
+    def has_digest(self) -> bool:
+        """Return True if the state machine implements `digest`."""
+        return type(self.state_machine).digest is not AbstractStateMachine.digest
+
+    async def digest(self, index: int) -> bytes:
+        """Return 16 bytes that identify the state at the current `index`, or raise QueryFailed."""
+        self.state_machine.entry_index = index
+        digest = await self._read("digest", self.state_machine.digest)
+        # A state machine can return its complete state. That must not leave this node.
+        return blake2b(digest, digest_size=16).digest()
+
+    async def encode(self) -> bytes:
+        """Return the encoded state machine, or raise QueryFailed."""
+        return await self._read("encode", self.state_machine.encode)
+
+    async def _read(self, operation: str, method: Callable[..., object], *args: object) -> bytes:
+        """Call a method that does not change the state. Its exceptions do not stop the node."""
+        try:
+            if inspect.iscoroutinefunction(method):
+                async with self._lock:
+                    self._check_consistent()
+                    self._set_call(operation)
+                    with self._call:
+                        result: object = await method(*args)
+            else:
+                result = await self._read_on_thread(operation, method, *args)
+        except NodeStopped:
+            raise
+        except Exception as error:  # noqa: BLE001 - the cause of the QueryFailed
+            result = error
+        response = self._response(operation, result)
+        if isinstance(response, QueryFailed):
+            raise response
+        return response
+
+    def _response(self, operation: str, result: object) -> bytes | QueryFailed:
+        """Convert what a method has returned or raised."""
+        if isinstance(result, bytes | bytearray | memoryview):
+            return bytes(result)
+        name = f"{operation} of {self._name()}"
+        if not isinstance(result, Exception):
+            return QueryFailed(f"{name} returned {type(result).__name__}, not bytes")
+        failure = QueryFailed(f"{name} raised {type(result).__name__}: {result}")
+        failure.__cause__ = result
+        return failure
+
+    async def _read_on_thread(self, operation: str, method: Callable[..., T], *args: object) -> T:
+        """Call `method` on the thread, and hold the lock until it has returned.
+
+        The call continues on the thread if its caller is cancelled. Without the lock, a coroutine
+        of the state machine could then run at the same time.
+        """
+        await self._lock.acquire()
+        try:
+            self._check_consistent()
+            self._set_call(operation)
+            future = self._run(method, *args)
+        except BaseException:
+            self._lock.release()
+            raise
+        future.add_done_callback(self._on_read)
+        return await asyncio.shield(future)
+
+    def _on_read(self, future: asyncio.Future[T]) -> None:
+        self._lock.release()
+        if not future.cancelled():
+            future.exception()  # if the caller was cancelled, asyncio would log the exception
+
+
+def _read_all(file: BinaryIO) -> bytes:
+    # Seeking empties the buffer. Otherwise `read` copies all data to join it with the buffer.
+    file.seek(0, io.SEEK_END)
+    file.seek(0)
+    return file.read()
+
+
+class _SnapshotWriter:
+    """The file that the state machine writes its snapshot to. It joins small writes.
+
+    After `stop` it rejects further data, so that the node can stop while a thread is writing.
+    """
+
+    def __init__(self, sink: SnapshotSink) -> None:
+        self._sink = sink
+        self._buffer = bytearray()
+        #: Precedes the state machine's data. None when it is written.
+        self.header: bytes | None = b""
+        self._is_stopped = False
+
+    def write(self, data: bytes, /) -> int:
+        if self._is_stopped:
+            raise NodeStopped("the node stopped before its snapshot was complete")
+        if len(data) < _WRITE_BYTES:
+            self._buffer += data
+            if len(self._buffer) >= _WRITE_BYTES:
+                self.flush()
+            return len(data)
+        self._write_header(data)
+        self.flush()
+        view = memoryview(data)
+        for start in range(0, len(data), _WRITE_BYTES):
+            if not self._is_stopped:
+                self._sink.write(bytes(view[start : start + _WRITE_BYTES]))
+        return len(data)
+
+    def _write_header(self, following: bytes = b"") -> None:
+        header, self.header = self.header, None
+        size = len(SESSION_PREFIX)
+        if header == b"" and (self._buffer[:size] + following[:size]).startswith(SESSION_PREFIX):
+            header = file_header(b"")  # otherwise the data would be read as a header
+        if header:
+            self._sink.write(header)
+
+    def flush(self) -> None:
+        self._write_header()
+        data, self._buffer = self._buffer, bytearray()
+        if data:
+            self._sink.write(bytes(data))
+
+    def stop(self) -> None:
+        self._is_stopped = True

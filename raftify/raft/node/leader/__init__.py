@@ -1,0 +1,1 @@
+"""Reach the leader; pass on leadership."""

@@ -1,0 +1,1 @@
+"""The task that owns RawNode, and what runs in it."""

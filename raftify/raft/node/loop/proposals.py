@@ -1,0 +1,363 @@
+"""Proposals and linearizable reads: passes them to the core in batches, and resolves their futures.
+
+A waiting call is matched to its entry by term and index, never by data in the entry. Only term and
+index distinguish the entry from another one that replaced it.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Sequence
+from contextlib import suppress
+from itertools import repeat
+from typing import Final, Generic, TypeVar
+
+from raftify.core.types import Entry, EntryType, Role
+from raftify.errors import (
+    DeadlineExceeded,
+    LeaderTransferring,
+    NodeStopped,
+    NotLeader,
+    Overloaded,
+    ProposalDropped,
+    QuotaExceeded,
+    RaftifyError,
+    Rejected,
+    UnsupportedFeatureLevel,
+)
+from raftify.raft.node.apply.applier import EMPTY_PROPOSAL
+from raftify.raft.node.loop.clock import LeaderClock
+from raftify.raft.node.loop.quota import StorageQuota
+from raftify.raft.node.shared.context import NodeContext
+from raftify.raft.node.shared.loop_queue import Proposal
+from raftify.raft.sessions import Rejection
+
+T = TypeVar("T")
+
+#: Maximum number of proposals in one iteration of RaftLoop, so that heartbeats are not delayed.
+_MAX_PROPOSALS_PER_ITERATION: Final = 4096
+
+
+class RequestQueue:
+    """Passes the queued proposals and reads to the core, once in each iteration of RaftLoop.
+
+    `on_sent` is called when entries were sent to all followers. `not_leader` returns the error for
+    requests that only the leader can process.
+    """
+
+    def __init__(
+        self,
+        context: NodeContext,
+        quota: StorageQuota,
+        clock: LeaderClock,
+        on_sent: Callable[[], None],
+        not_leader: Callable[[], NotLeader],
+    ) -> None:
+        self._raw = context.raw
+        self._queue = context.queue
+        self._quota = quota
+        self._clock = clock
+        self._on_sent = on_sent
+        self._not_leader = not_leader
+        self._max_reads = context.config.max_pending_requests
+        self._max_uncommitted_bytes = context.config.raft_config.max_uncommitted_size
+        self._new_reads: list[tuple[asyncio.Future[int], float]] = []
+        self.proposals: EntryWaiters[bytes] = EntryWaiters("proposal")
+        self.reads = ReadWaiters()
+        #: The leader accepts no further proposals.
+        self._is_stopping = False
+
+    def read(self, future: asyncio.Future[int], deadline: float) -> None:
+        """Request a read index for `future`. All reads of one iteration share one round.
+
+        Raises:
+            Overloaded: too many reads are pending already.
+            NodeStopped: the node is not running.
+        """
+        self._queue.check_open()
+        if len(self._new_reads) + len(self.reads) >= self._max_reads:
+            raise Overloaded(f"{self._max_reads} reads are pending already; retry more slowly")
+        self._new_reads.append((future, deadline))
+        self._queue.wake()
+
+    def stop(self) -> None:
+        """Reject all further proposals, because the node is about to stop."""
+        self._is_stopping = True
+
+    def process(self) -> None:
+        """Pass the queued requests to the core."""
+        if self._queue.proposals:
+            self._process_proposals()
+        if self._new_reads:
+            self._process_reads()
+
+    def on_applied(self, entries: Sequence[Entry], results: Sequence[bytes]) -> None:
+        """Resolve the proposals of `entries`, which the state machine has applied."""
+        if not self.proposals:
+            return
+        for entry, result in zip(entries, results, strict=True):
+            future = self.proposals.pop(entry.term, entry.index)
+            if future is None:
+                continue
+            if type(result) is Rejection:
+                future.set_exception(result.error())
+            else:
+                future.set_result(result)
+
+    def expire(self, now: float) -> None:
+        """Fail the requests whose deadline has passed."""
+        self.proposals.expire(now)
+        self.reads.expire(now)
+
+    def reject_pending(self, make_error: Callable[[], RaftifyError]) -> None:
+        """Fail all pending requests. Called when the node stops."""
+        for _, future, _, _ in self._queue.proposals:
+            _fail(future, make_error())
+        self._queue.proposals.clear()
+        for read, _ in self._new_reads:
+            _fail(read, make_error())
+        self._new_reads.clear()
+        self.proposals.fail_all(make_error)
+        self.reads.fail_all(make_error)
+
+    def _process_proposals(self) -> None:
+        queued = self._queue.proposals
+        if self._raw.raft.role is not Role.LEADER:
+            for _, future, _, _ in queued:
+                _fail(future, self._not_leader())
+            queued.clear()
+            return
+        if self._is_stopping:
+            for _, future, _, _ in queued:
+                _fail(future, LeaderTransferring("the leader is stopping; nothing was appended"))
+            queued.clear()
+            return
+        batch = queued[:_MAX_PROPOSALS_PER_ITERATION]
+        del queued[:_MAX_PROPOSALS_PER_ITERATION]
+        if queued:
+            self._queue.wake()
+        pending = []
+        for proposal in batch:
+            _, future, _, term = proposal
+            if not future.done() and (not term or self._check_term(future, term)):
+                pending.append(proposal)
+        self._propose(pending)
+
+    def _check_term(self, future: asyncio.Future[bytes], wanted: int) -> bool:
+        term = self._raw.raft.term
+        if wanted == term:
+            return True
+        future.set_exception(
+            NotLeader(
+                f"the proposal is for the leader of term {wanted}, but the term is now {term}; "
+                "nothing was appended"
+            )
+        )
+        return False
+
+    def _propose(self, proposals: list[Proposal]) -> None:
+        if not proposals:
+            return
+        payloads, futures, deadlines, terms = zip(*proposals, strict=True)
+        size = sum(map(len, payloads))
+        if size > self._max_uncommitted_bytes and len(proposals) > 1:
+            # If nothing else is uncommitted, the core accepts a batch of any size.
+            self._propose_halves(proposals)
+            return
+        try:
+            self._quota.check(size, len(proposals))
+            term, index = self._propose_entries(self._clock.stamp(payloads, terms), futures)
+        except (Overloaded, QuotaExceeded, UnsupportedFeatureLevel) as error:
+            if len(proposals) == 1:
+                _fail(futures[0], error)
+                return
+            # The core accepts all entries of a batch or none. Half of them may fit.
+            self._propose_halves(proposals)
+            return
+        except Rejected as error:
+            for future in futures:
+                _fail(future, _clone_error(error))
+            return
+        self._quota.admit(size, len(proposals))
+        self._clock.on_appended()
+        self._on_sent()
+        self.proposals.add_all(term, index, futures, deadlines)
+
+    def _propose_entries(
+        self, payloads: Sequence[bytes], futures: Sequence[asyncio.Future[bytes]]
+    ) -> tuple[int, int]:
+        normal = EntryType.NORMAL
+        try:
+            return self._raw.propose_batch(
+                [Entry(normal, 0, 0, data, b"" if data else EMPTY_PROPOSAL) for data in payloads]
+            )
+        except Rejected:
+            raise
+        except Exception as error:
+            # The node stops with this error. The futures are in no queue anymore, so
+            # `reject_pending` would not find them.
+            for future in futures:
+                _fail(future, NodeStopped(f"the node stopped because of: {error}"))
+            raise
+
+    def _propose_halves(self, proposals: list[Proposal]) -> None:
+        half = len(proposals) // 2
+        self._propose(proposals[:half])
+        self._propose(proposals[half:])
+
+    def _process_reads(self) -> None:
+        reads, self._new_reads = self._new_reads, []
+        if self._raw.raft.role is not Role.LEADER:
+            for future, _ in reads:
+                _fail(future, self._not_leader())
+            return
+        self._raw.read_index(self.reads.start_round(reads))
+
+
+class EntryWaiters(Generic[T]):
+    """Futures that wait until the entry at their index is applied.
+
+    `kind` names the entries in error messages.
+    """
+
+    def __init__(self, kind: str) -> None:
+        self._kind = kind
+        #: By index: the term of the entry, the future, and its deadline.
+        self._waiters: dict[int, tuple[int, asyncio.Future[T], float]] = {}
+        self._next_deadline = float("inf")
+
+    def __len__(self) -> int:
+        return len(self._waiters)
+
+    def add(self, *, term: int, index: int, future: asyncio.Future[T], deadline: float) -> None:
+        self.add_all(term, index, [future], [deadline])
+
+    def add_all(
+        self,
+        term: int,
+        index: int,
+        futures: Sequence[asyncio.Future[T]],
+        deadlines: Sequence[float],
+    ) -> None:
+        """Add the futures of the consecutive entries from `index` on."""
+        self._waiters.update(enumerate(zip(repeat(term), futures, deadlines), index))
+        self._next_deadline = min(self._next_deadline, *deadlines)
+
+    def pop(self, term: int, index: int) -> asyncio.Future[T] | None:
+        """Remove and return the future that waits for this entry, or None.
+
+        A future that waits for another entry at the same index fails: that entry was replaced and
+        will never be applied.
+        """
+        waiter = self._waiters.pop(index, None)
+        if waiter is None:
+            return None
+        wanted_term, future, _ = waiter
+        if future.done():
+            return None
+        if wanted_term == term:
+            return future
+        future.set_exception(
+            ProposalDropped(
+                f"the {self._kind} at index {index} of term {wanted_term} was replaced by an "
+                f"entry of term {term}; it will never take effect"
+            )
+        )
+        return None
+
+    def fail_all(self, make_error: Callable[[], RaftifyError]) -> None:
+        waiters, self._waiters = self._waiters, {}
+        self._next_deadline = float("inf")
+        for _, future, _ in waiters.values():
+            if not future.done():
+                future.set_exception(make_error())
+
+    def expire(self, now: float) -> None:
+        """Fail the futures whose deadline has passed."""
+        if now < self._next_deadline:
+            return
+        self._next_deadline = float("inf")
+        for index, (_, future, deadline) in list(self._waiters.items()):
+            if deadline > now and not future.done():
+                self._next_deadline = min(self._next_deadline, deadline)
+                continue
+            del self._waiters[index]
+            if not future.done():
+                future.set_exception(
+                    DeadlineExceeded(
+                        f"the {self._kind} at index {index} was appended but not applied before "
+                        "its deadline; it may still take effect"
+                    )
+                )
+
+
+class ReadWaiters:
+    """Futures that wait for a read index. The reads of one round share a token."""
+
+    def __init__(self) -> None:
+        self._last_token = 0
+        self._count = 0
+        self._rounds: dict[bytes, list[tuple[asyncio.Future[int], float]]] = {}
+
+    def __len__(self) -> int:
+        return self._count
+
+    def start_round(self, reads: list[tuple[asyncio.Future[int], float]]) -> bytes:
+        """Add pairs of future and deadline; return the token of their round."""
+        self._last_token += 1
+        token = self._last_token.to_bytes(8, "big")
+        self._rounds[token] = reads
+        self._count += len(reads)
+        return token
+
+    def _pop(self, token: bytes) -> list[tuple[asyncio.Future[int], float]]:
+        reads = self._rounds.pop(token, [])
+        self._count -= len(reads)
+        return reads
+
+    def resolve(self, token: bytes, index: int) -> None:
+        for future, _ in self._pop(token):
+            if not future.done():
+                future.set_result(index)
+
+    def drop(self, token: bytes, make_error: Callable[[], RaftifyError]) -> None:
+        """Fail the reads of a round that the core dropped."""
+        for future, _ in self._pop(token):
+            if not future.done():
+                future.set_exception(make_error())
+
+    def fail_all(self, make_error: Callable[[], RaftifyError]) -> None:
+        for token in list(self._rounds):
+            self.drop(token, make_error)
+
+    def expire(self, now: float) -> None:
+        """Fail the reads whose deadline has passed."""
+        for token, reads in list(self._rounds.items()):
+            pending = []
+            for future, deadline in reads:
+                if future.done():
+                    continue
+                if deadline > now:
+                    pending.append((future, deadline))
+                else:
+                    future.set_exception(
+                        DeadlineExceeded("no quorum confirmed the leader before the deadline")
+                    )
+            self._count -= len(reads) - len(pending)
+            if pending:
+                self._rounds[token] = pending
+            else:
+                del self._rounds[token]
+
+
+def _fail(future: asyncio.Future[bytes] | asyncio.Future[int], error: RaftifyError) -> None:
+    """Set `error`, unless the caller has cancelled the future."""
+    with suppress(asyncio.InvalidStateError):
+        future.set_exception(error)
+
+
+def _clone_error(error: Rejected) -> Rejected:
+    """Return an equal exception: one that many tasks raise would collect all their tracebacks."""
+    if isinstance(error, NotLeader):
+        return NotLeader(str(error), leader_id=error.leader_id, leader_address=error.leader_address)
+    return type(error)(*error.args)

@@ -1,0 +1,306 @@
+"""StorageQuota: limits the entries of clients, so that the storage never becomes full."""
+
+from __future__ import annotations
+
+import asyncio
+from collections import deque
+from collections.abc import Callable, Sequence
+from contextlib import suppress
+from dataclasses import replace
+from typing import Final
+
+from raftify.core.types import EntryType, Message, MessageType
+from raftify.errors import QuotaExceeded, StorageFull
+from raftify.raft.node.apply.applier import EMPTY_PROPOSAL
+from raftify.raft.node.leader.leader_transfer import LeaderTransfer
+from raftify.raft.node.shared.context import NodeContext
+from raftify.raft.storage.backend import UNLIMITED, StorageSpace
+from raftify.raft.wire.records import SnapshotDescriptor, SnapshotSink
+
+#: Bytes that an entry needs in the log, in addition to its data.
+_ENTRY_OVERHEAD: Final = 48
+#: Seconds between two measurements. While the log grows fast, they are more frequent.
+_MEASURE_INTERVAL: Final = 1.0
+#: Seconds for which a follower asks for no appends, after an entry did not fit.
+_PAUSE_SECONDS: Final = 1.0
+#: Seconds for which the node tries to get space for an entry that did not fit.
+_WANTED_SECONDS: Final = 10.0
+#: Seconds without space after which a leader transfers leadership. A short snapshot takes less.
+_TRANSFER_SECONDS: Final = 2.0
+#: Bytes of a snapshot that are written between two measurements.
+_SNAPSHOT_STEP: Final = 1 << 20
+#: Unless they reject, these messages have the sender's available bytes plus 1 in `reject_hint`.
+REPORTS: Final = frozenset(
+    {MessageType.APPEND_RESPONSE, MessageType.HEARTBEAT_RESPONSE, MessageType.REQUEST_VOTE_RESPONSE}
+)
+
+
+class StorageQuota:
+    """Decides which entries of clients fit into the storage (decision 25). Sizes are in bytes.
+
+    The storage thread measures the space. Between two measurements, this class subtracts the
+    entries that it has admitted. Entries of the framework are always admitted: they use a reserve.
+    """
+
+    def __init__(self, context: NodeContext) -> None:
+        self._context = context
+        self._core = context.raw.raft
+        self._reserve = context.config.storage_reserve_bytes
+        self._check = context.storage.space_check() if self._reserve else None
+        self._space = StorageSpace(UNLIMITED, UNLIMITED, 0)
+        #: The space for entries at the last measurement.
+        self._measured = UNLIMITED
+        #: Running totals of the entries: admitted, written, and written before that measurement.
+        self._admitted = self._written = self._counted = 0
+        #: The number of each Ready that is being written, and `_admitted` at that time.
+        self._in_flight: deque[tuple[int, int]] = deque()
+        self._is_full = False
+        #: True if `Config.lmdb_map_size` leaves less space than the disk.
+        self._is_limited_by_map = False
+        #: The size of the last entry that did not fit, and when that was.
+        self._wanted, self._refused_at = 0, float("-inf")
+        #: True if the leader had sent that entry. This node then takes no later ones either.
+        self._is_behind = False
+        self._has_refused_snapshot = False
+        #: The space that the other nodes have reported in the term `_reports_term`.
+        self._reports: dict[int, int] = {}
+        self._reports_term = 0
+        self._wake = asyncio.Event()
+
+    # -- the space of this node -------------------------------------------------------------
+
+    @property
+    def is_enabled(self) -> bool:
+        return self._check is not None
+
+    def data_bytes(self) -> int | None:
+        """Return the size of the log and the latest snapshot, or None if it is not measured."""
+        if not self.is_enabled:
+            return None
+        snapshot = SnapshotDescriptor.decode(self._context.storage.latest_snapshot().data)
+        return self._space.log_bytes + snapshot.size_bytes
+
+    @property
+    def needs_compaction(self) -> bool:
+        """True if the log has used half of its space, and is large enough to make a difference."""
+        return self._space.log_bytes > max(self._measured - self._wanted, self._reserve // 32)
+
+    @property
+    def _available(self) -> int:
+        return self._measured - (self._admitted - self._counted)
+
+    @property
+    def _available_to_follower(self) -> int:
+        # The leader admits entries on the basis of older reports. If a majority refused them, no
+        # later entry of the framework could be committed.
+        return self._available + self._reserve // 4
+
+    @property
+    def _is_short(self) -> bool:
+        return self._is_full or self._measured < self._wanted
+
+    @property
+    def _remedy(self) -> str:
+        return "increase Config.lmdb_map_size" if self._is_limited_by_map else "free disk space"
+
+    def usage(self) -> tuple[int, int]:
+        """Return the size of the log and the space for entries, from the last measurement."""
+        return self._space.log_bytes, max(self._measured, 0)
+
+    def problem(self) -> str:
+        """Return the text for `HealthMonitor`. It is empty if there is enough space."""
+        if not self._is_short:
+            return ""
+        space = self._space
+        cause = (
+            f"the log has {space.log_bytes:,} of {space.max_log_bytes:,} bytes"
+            if self._is_limited_by_map
+            else f"the disk has only {space.disk_free_bytes:,} free bytes for the log, the next "
+            "snapshot and a reserve"
+        )
+        return (
+            f"the storage quota is exceeded: {cause}. If this lasts, {self._remedy}. Writes "
+            "continue while a majority has space"
+        )
+
+    async def run(self, transfer: LeaderTransfer) -> None:
+        """Measure until cancelled. Transfer leadership if a quorum of other nodes has space."""
+        loop = asyncio.get_running_loop()
+        had_space_at = loop.time()
+        while True:
+            with suppress(TimeoutError):
+                async with asyncio.timeout(_MEASURE_INTERVAL):
+                    await self._wake.wait()
+            self._wake.clear()
+            await self.measure()
+            if not self._is_short:
+                had_space_at = loop.time()
+            elif loop.time() - had_space_at >= _TRANSFER_SECONDS:
+                others = self._peers_with(max(self._wanted, 1))
+                if self._core.tracker.has_quorum(others):
+                    await transfer.transfer_unless_recent(timeout=float("inf"), among=others)
+
+    async def measure(self) -> None:
+        """Measure the space on the storage thread. Raises StorageError."""
+        if self._check is None:
+            return
+        context = self._context
+        space = self._space = await context.executors.storage.run(self._check)
+        self._counted = self._written
+        reserve = self._reserve = space.reserve(context.config.storage_reserve_bytes)
+        snapshot = SnapshotDescriptor.decode(context.storage.latest_snapshot().data)
+        # An entry needs space in the log. It may also enlarge the state, which is on the disk twice
+        # while one snapshot replaces another.
+        disk = space.disk_free_bytes - reserve - snapshot.size_bytes - 2 * space.log_bytes
+        on_disk = min((disk + space.reusable_bytes) // 3, disk // 2)
+        in_map = space.max_log_bytes - reserve - space.log_bytes
+        self._measured, self._is_limited_by_map = min(on_disk, in_map), in_map < on_disk
+        # With a single limit, each small change of the free space could change the state.
+        self._is_full = self._measured < reserve // (8 if self._is_full else 16)
+        if self._has_refused_snapshot:
+            self._has_refused_snapshot = False
+            self._refuse(self._measured + 1)
+        elif asyncio.get_running_loop().time() - self._refused_at > _WANTED_SECONDS:
+            self._wanted = 0
+
+    def _refuse(self, size: int, *, is_proposal: bool = False) -> None:
+        self._is_behind = not is_proposal
+        self._wanted, self._refused_at = max(size, 1), asyncio.get_running_loop().time()
+
+    def on_ready(self, number: int, messages: Sequence[Message]) -> None:
+        """Record that Ready `number` has all admitted entries. Add reports to its `messages`."""
+        if self._check is None:
+            return
+        self._in_flight.append((number, self._admitted))
+        for message in messages:
+            if message.msg_type in REPORTS and not message.reject:
+                takes_nothing = self._is_full or (self._is_behind and self._is_short)
+                message.reject_hint = 1 + (0 if takes_nothing else max(self._available, 0))
+                message.reject = (
+                    message.msg_type is MessageType.HEARTBEAT_RESPONSE
+                    and self._wanted > self._available_to_follower
+                    and asyncio.get_running_loop().time() < self._refused_at + _PAUSE_SECONDS
+                )
+
+    def on_persisted(self, number: int) -> None:
+        """Record that the Readies up to `number` are written."""
+        while self._in_flight and self._in_flight[0][0] <= number:
+            _, self._written = self._in_flight.popleft()
+        if self._written - self._counted > max(self._measured // 8, 0):
+            self._wake.set()
+
+    # -- on the leader ----------------------------------------------------------------------
+
+    def on_report(self, message: Message) -> None:
+        """Record the space of the sender. The type of `message` is in `REPORTS`."""
+        if message.term != self._core.term:
+            return
+        if message.term != self._reports_term:
+            self._reports, self._reports_term = {}, message.term
+        has_report = not message.reject or message.msg_type is MessageType.HEARTBEAT_RESPONSE
+        if has_report and message.from_ in self._core.tracker.progress:
+            # Release 0.1.0 and nodes without a quota send 0.
+            self._reports[message.from_] = (message.reject_hint or UNLIMITED) - 1
+
+    def _peers_with(self, size: int) -> set[int]:
+        """Return the other active nodes that have reported at least this space."""
+        is_inactive = self._context.activity.is_inactive
+        return {i for i, space in self._reports.items() if space >= size and not is_inactive(i)}
+
+    def check(self, size: int, count: int) -> None:
+        """Raise QuotaExceeded unless this leader and a quorum have space for `count` entries."""
+        core, log = self._core, self._core.raft_log
+        size += count * _ENTRY_OVERHEAD
+        if self._is_full or size > self._available:
+            # A compaction cannot help an entry that is larger than the space of the whole log.
+            if count == 1 and size <= self._measured + self._space.log_bytes:
+                self._refuse(size, is_proposal=True)
+            raise self._exceeded({core.id}, self._remedy)
+        # The reports of a quorum include all committed entries.
+        size += core.uncommitted_size() + (log.last_index() - log.committed) * _ENTRY_OVERHEAD
+        if size > min(self._reports.values(), default=UNLIMITED):
+            active, fitting = self._peers_with(0), self._peers_with(size)
+            has_quorum = core.tracker.has_quorum
+            if has_quorum({core.id, *active}) and not has_quorum({core.id, *fitting}):
+                # The reports do not contain the cause.
+                raise self._exceeded(active - fitting, "see the cause in `raftify-cli status`")
+
+    def _exceeded(self, node_ids: set[int], remedy: str) -> QuotaExceeded:
+        address_of = self._context.state.membership.address_of
+        nodes = ", ".join(f"node {i} at {address_of(i)}" for i in sorted(node_ids))
+        return QuotaExceeded(
+            f"the proposal exceeds the storage quota of {nodes}; nothing was appended. Retry "
+            f"later: a snapshot may free space. If this lasts, use smaller entries, or {remedy}"
+        )
+
+    def admit(self, size: int, count: int) -> None:
+        """Record that `count` entries with this total size were appended."""
+        self._admitted += size + count * _ENTRY_OVERHEAD
+
+    # -- on a follower ----------------------------------------------------------------------
+
+    def limit_append(self, message: Message) -> Message:
+        """Return the append with only its first entries that fit. The leader repeats the others."""
+        if self._check is None or message.index > self._core.raft_log.last_index():
+            return message  # the core rejects an append after a gap
+        entries = message.entries
+        size = sum([len(entry.data) for entry in entries])
+        if size + len(entries) * _ENTRY_OVERHEAD <= self._available_to_follower:
+            self.admit(size, len(entries))
+            return message
+        for position, entry in enumerate(entries):
+            is_of_client = entry.entry_type is EntryType.NORMAL and (
+                entry.data or entry.context == EMPTY_PROPOSAL
+            )
+            if is_of_client and not self._core.raft_log.match_term(entry.index, entry.term):
+                size = len(entry.data) + _ENTRY_OVERHEAD
+                if size > self._available_to_follower:
+                    self._refuse(size)
+                    return replace(message, entries=entries[:position])
+                self._admitted += size
+        return message
+
+    # -- snapshot files, on any thread ------------------------------------------------------
+
+    def create_snapshot_sink(self, file_id: str = "", size: int = 0) -> SnapshotSink:
+        """Create a snapshot file that raises StorageFull before it fills the disk.
+
+        On a full disk, the next write to the log would stop the node. A snapshot that is received
+        has a `file_id` and a `size`.
+        """
+        if size:
+            try:
+                self._check_disk(size)
+            except StorageFull:
+                self._has_refused_snapshot = True
+                raise
+        sink = self._context.storage.create_snapshot_sink(file_id)
+        return _LimitedSink(sink, self._check_disk) if self.is_enabled else sink
+
+    def _check_disk(self, size: int) -> int:
+        """Return the space for snapshots. Raise StorageFull if it is less than `size`."""
+        if self._check is None:
+            return UNLIMITED
+        unwritten = self._admitted - self._written
+        space = self._check().disk_free_bytes - self._reserve // 4 - unwritten
+        if space < size:
+            raise StorageFull(
+                f"{self._context.state.label} has no space for the snapshot: free disk space"
+            )
+        return space
+
+
+class _LimitedSink:
+    """A SnapshotSink that checks the free space regularly, see `StorageQuota._check_disk`."""
+
+    def __init__(self, sink: SnapshotSink, check_disk: Callable[[int], int]) -> None:
+        self._sink = sink
+        self._check_disk = check_disk
+        self._allowed = 0
+        self.finish, self.abort = sink.finish, sink.abort
+
+    def write(self, data: bytes, /) -> int:
+        if len(data) > self._allowed:
+            self._allowed = min(self._check_disk(len(data)), _SNAPSHOT_STEP)
+        self._allowed -= len(data)
+        return self._sink.write(data)

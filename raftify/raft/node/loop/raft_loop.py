@@ -1,0 +1,529 @@
+"""RaftLoop: the task that owns the core, and processes its queue and its Readies."""
+
+from __future__ import annotations
+
+import asyncio
+from collections import deque
+from collections.abc import Awaitable, Callable, Iterable, Sequence
+from contextlib import suppress
+from typing import Final, NamedTuple
+
+from raftify.core.ready import Ready
+from raftify.core.types import Entry, Message, MessageType, Role, Snapshot
+from raftify.errors import (
+    LeadershipLost,
+    MalformedMessage,
+    NodeStopped,
+    NotLeader,
+    RaftifyError,
+    Rejected,
+)
+from raftify.raft.node.apply.applier import Applier
+from raftify.raft.node.apply.runner import StateMachineRunner
+from raftify.raft.node.loop.catch_up import CatchUpPacer
+from raftify.raft.node.loop.clock import LeaderClock
+from raftify.raft.node.loop.log_writer import LogWriter, WriteBehindLog
+from raftify.raft.node.loop.proposals import RequestQueue
+from raftify.raft.node.loop.quota import REPORTS, StorageQuota
+from raftify.raft.node.membership.checks import ConfChangeApplier
+from raftify.raft.node.shared.context import NodeContext
+from raftify.raft.node.shared.state import RuntimeConfig
+from raftify.raft.peers import Membership
+from raftify.raft.storage.interface import WriteBatch
+from raftify.raft.wire.records import SnapshotDescriptor, StateCommand
+
+#: Seconds that one iteration spends on messages at most, and then on Readies.
+_ITERATION_BUDGET: Final = 0.02
+#: Minimum seconds between two warnings about invalid messages.
+_WARNING_INTERVAL: Final = 30.0
+#: An election timeout, in ticks, that is never reached.
+_NEVER: Final = 1 << 62
+#: Message types that followers of raft-rs forward to their leader. Nodes of this package use RPCs
+#: instead, which return a result. The leader checks RPCs, but would not check these messages.
+_FORWARDED: Final = frozenset(
+    {
+        MessageType.PROPOSE,
+        MessageType.READ_INDEX,
+        MessageType.READ_INDEX_RESP,
+        MessageType.TRANSFER_LEADER,
+    }
+)
+#: Message types with which a member can start the log of a new node, see `RaftLoop.first_log`.
+_FIRST_MESSAGES: Final = frozenset(
+    {MessageType.REQUEST_VOTE, MessageType.APPEND, MessageType.HEARTBEAT}
+)
+#: See `RaftLoop.broadcast_commits`.
+_BROADCAST_SECONDS: Final = 1.0
+#: Message types in which a follower reports its commit index.
+_RESPONSES: Final = frozenset({MessageType.APPEND_RESPONSE, MessageType.HEARTBEAT_RESPONSE})
+
+
+class _InFlightReady(NamedTuple):
+    """A Ready that is not durable yet, with the actions that must wait for it."""
+
+    number: int
+    messages: list[Message]
+    snapshot: Snapshot | None
+    membership: Membership | None
+
+
+class RaftLoop:
+    """Steps RawNode with everything in `RaftLoopQueue`, and processes its Readies.
+
+    Only this task changes RawNode. An iteration never waits: other tasks and threads write to the
+    disk, send messages and apply entries. They report back through the queue.
+    """
+
+    def __init__(
+        self,
+        context: NodeContext,
+        log: WriteBehindLog,
+        runner: StateMachineRunner,
+        on_applied: Callable[[Sequence[Entry], Sequence[bytes]], None],
+        on_restored: Callable[[Snapshot], None],
+        on_command: Callable[[int, StateCommand], Awaitable[None]],
+        on_failed: Callable[[int], Awaitable[None]],
+    ) -> None:
+        raw, config = context.raw, context.config
+        self._raw = raw
+        self._config = config
+        self._state = context.state
+        self._storage = context.storage
+        self._log = log
+        self._queue = context.queue
+        self._transport = context.transport
+        self._addresses = context.addresses
+        self._activity = context.activity
+        self._latencies = context.latencies
+        self._leader_term = 0
+        self._logger = context.logger
+        self._in_flight: deque[_InFlightReady] = deque()
+        self._persisted_number = 0
+        self._campaign_requested = False
+        self._commit_broadcaster = CommitBroadcaster(
+            config.commit_broadcast_delay, self._broadcast_commit
+        )
+        self._skips_broadcast = raw.raft.skip_bcast_commit
+        self._broadcast_until = 0.0
+        self._next_warning = 0.0
+        #: The first log of the cluster that this new node belongs to. It is stored together with
+        #: the first vote. Before that, nodes that lose their disks can create another cluster.
+        self.first_log: Snapshot | None = None
+        self.runtime_config = RuntimeConfig()
+        self.applier = Applier(
+            context.storage, runner, on_applied, on_restored, on_command, on_failed, context.logger,
+            context.latencies,
+        )  # fmt: skip
+        self.conf_changes = ConfChangeApplier(
+            raw, context.state.membership, context.logger, self.applier.add_command
+        )
+        self._pacer = CatchUpPacer(context)
+        self.quota = StorageQuota(context)
+        self.clock = LeaderClock(context, runner.sessions)
+        self.requests = RequestQueue(
+            context,
+            self.quota,
+            self.clock,
+            on_sent=lambda: self._commit_broadcaster.on_sent(raw.raft.raft_log.committed),
+            not_leader=self.not_leader,
+        )
+        self.writer = LogWriter(
+            context.storage, context.executors.storage, self._on_persisted, context.latencies
+        )
+
+    # -- the loop ---------------------------------------------------------------------------
+
+    async def run(self) -> None:
+        """Process the queue until cancelled. Raises the error that the core failed with."""
+        self._run_once()
+        while True:
+            await self._queue.wait()
+            self._run_once()
+
+    def _run_once(self) -> None:
+        if self._queue.messages:
+            self._step_messages()
+        if self._queue.calls:
+            self._run_calls()
+        self.requests.process()
+        self._pacer.process()
+        self._process_tick()
+        self._process_readies()
+        self._publish_state()
+
+    def _step_messages(self) -> None:
+        loop = asyncio.get_running_loop()
+        now = loop.time()
+        end = now + _ITERATION_BUDGET
+        messages = self._queue.messages
+        while messages:
+            if (now := loop.time()) >= end:
+                self._queue.wake()
+                break
+            message = messages.popleft()
+            self._activity.record_contact(message.from_, now)
+            if message.msg_type in _FORWARDED:
+                self._logger.debug("ignored a forwarded %s", message.msg_type.name)
+                continue
+            try:
+                if self.first_log is not None and message.msg_type in _FIRST_MESSAGES:
+                    first, self.first_log = self.first_log, None
+                    self._raw.bootstrap(first)
+                if message.msg_type is MessageType.APPEND:
+                    message = self.quota.limit_append(message)
+                elif message.msg_type in REPORTS:
+                    self.quota.on_report(message)
+                self._raw.step(message)
+                if message.msg_type is MessageType.SNAPSHOT and not self._state.cluster_uid:
+                    self._bind_to_cluster()
+            except MalformedMessage as error:
+                if now >= self._next_warning:
+                    self._next_warning = now + _WARNING_INTERVAL
+                    self._logger.warning("ignored an invalid message: %s", error)
+            except Rejected as error:
+                # For example, a late response of a removed member. Raft does not depend on it.
+                self._logger.debug("ignored %s: %s", message.msg_type.name, error)
+        self._queue.notify_capacity()
+
+    def _run_calls(self) -> None:
+        calls = self._queue.calls
+        while calls:
+            try:
+                calls.popleft()()
+            except Rejected as error:
+                self._logger.debug("ignored a report: %s", error)
+
+    def _process_tick(self) -> None:
+        # Messages are processed before the tick: after a pause of the process, a heartbeat in the
+        # queue must reset the election timer before the timer expires.
+        if not self._queue.tick_due:
+            return
+        self._queue.tick_due = False
+        now = asyncio.get_running_loop().time()
+        self.requests.expire(now)
+        self.conf_changes.waiters.expire(now)
+        self._step_down_if_disk_stalled(now)
+        if now >= self._broadcast_until:
+            self._raw.skip_bcast_commit(skip=self._skips_broadcast)
+        # A storage that raised LogTemporarilyUnavailable does not report when it has the entries,
+        # so the core reads them again at every tick. Without such entries the call has no effect.
+        self._raw.on_entries_fetched()
+        self._tick()
+
+    def _tick(self) -> None:
+        raft, enabled = self._raw.raft, self.runtime_config
+        if not enabled.tick:
+            return
+        if raft.role is Role.LEADER and not enabled.heartbeat:
+            # Heartbeats never become due. The leader's quorum check continues.
+            raft.heartbeat_elapsed = -1
+        if not enabled.elect or self._state.rival_uid:
+            # The election timer still runs, so that the lease of an unreachable leader expires.
+            raft.randomized_election_timeout = _NEVER
+        elif raft.randomized_election_timeout == _NEVER:
+            raft.reset_randomized_election_timeout()
+        self._raw.tick()
+
+    def _step_down_if_disk_stalled(self, now: float) -> None:
+        # Heartbeats do not need the disk. Without this check, a leader with a stalled disk would
+        # continue to lead, but could not commit anything (hashicorp/raft#503).
+        stalled = self.writer.stalled_for(now)
+        if stalled > self._config.disk_stall_timeout and self._raw.raft.role is Role.LEADER:
+            self._logger.error("disk write stalled for %.1f s: stepping down", stalled)
+            self._raw.step_down()
+
+    # -- requests of other parts of the node ------------------------------------------------
+
+    def bootstrap(self, first: Snapshot, *, campaign: bool = True) -> None:
+        """Start the log with the membership in `first`.
+
+        Args:
+            campaign: start an election when it is durable, without waiting for the timeout.
+
+        Raises:
+            ConfChangeRejected: this node has a log already.
+        """
+        self._raw.bootstrap(first)
+        self.first_log = None
+        self._bind_to_cluster()
+        if campaign:
+            self.campaign_when_idle()
+
+    def _bind_to_cluster(self) -> None:
+        """After the first snapshot, accept messages from its cluster only.
+
+        Before that, this node accepts any caller, because it may join any cluster. Messages that it
+        has not processed yet may be from another cluster, so they are dropped.
+        """
+        snapshot = self._raw.snap()
+        if snapshot is not None:
+            membership = SnapshotDescriptor.decode(snapshot.data).membership
+            self._state.joining_cluster_uid = membership.cluster_uid
+            self._queue.drop_messages()
+
+    def campaign_when_idle(self) -> None:
+        """Campaign when all committed entries have been processed and all writes are durable.
+
+        A pending configuration change would prevent the campaign.
+        """
+        self._campaign_requested = True
+        self._queue.wake()
+
+    def _campaign(self) -> None:
+        reason = self._raw.why_cannot_campaign()
+        if reason is not None:
+            self._logger.debug("node %d does not campaign: %s", self._state.node_id, reason)
+            return
+        self._raw.campaign()
+        self._queue.wake()
+
+    def not_leader(self) -> NotLeader:
+        """Return the error for a request that only the leader can process."""
+        leader_id = self._raw.raft.leader_id
+        return NotLeader(
+            leader_id=leader_id, leader_address=self.conf_changes.membership.address_of(leader_id)
+        )
+
+    def reject_pending(self, make_error: Callable[[], RaftifyError]) -> None:
+        """Fail all pending requests. Called when the node stops."""
+        self._commit_broadcaster.close()
+        self.requests.reject_pending(make_error)
+        self.conf_changes.fail_waiters(make_error)
+
+    # -- Readies ----------------------------------------------------------------------------
+
+    def _process_readies(self) -> None:
+        """Process Readies until there are none, or until the time budget is used up.
+
+        After a restart with a long log, each Ready contains one page of committed entries. The next
+        iteration continues, so that this node can respond to its peers in between.
+        """
+        loop = asyncio.get_running_loop()
+        end = loop.time() + _ITERATION_BUDGET
+        while True:
+            self._process_persisted()
+            if not self._raw.has_ready():
+                break
+            if loop.time() >= end:
+                self._queue.wake()
+                return
+            self._handle_ready(self._raw.ready())
+        if self._campaign_requested and not self._in_flight:
+            self._campaign_requested = False
+            self._campaign()
+
+    def _handle_ready(self, ready: Ready) -> None:
+        if self._latencies.is_on and ready.entries and self._raw.raft.role is Role.LEADER:
+            self._latencies.on_appended(ready.entries[-1].index)
+        if ready.messages:
+            self._transport.send(ready.messages)
+        self._pacer.on_sent(ready.messages)
+        for read_state in ready.read_states:
+            self.requests.reads.resolve(read_state.request_ctx, read_state.index)
+        for context in ready.dropped_reads:
+            self.requests.reads.drop(context, self.not_leader)
+        membership = self._begin_snapshot(ready.snapshot)
+        committed = ready.committed_entries
+        if committed:
+            membership = self.conf_changes.apply(committed) or membership
+        if membership is not None:
+            self._state.membership = membership
+            self._addresses.publish()
+        snapshot = None if ready.snapshot.is_empty() else ready.snapshot
+        conf_applied = committed[-1].index if committed else self._state.conf_applied_index
+        if ready.persisted_messages and self._raw.raft.raft_log.committed > conf_applied:
+            cap_reported_commit(conf_applied, ready.persisted_messages)
+        self._in_flight.append(
+            _InFlightReady(ready.number, ready.persisted_messages, snapshot, membership)
+        )
+        self.quota.on_ready(ready.number, ready.persisted_messages)
+        self._log.add_in_flight(ready.number, snapshot, ready.entries)
+        self.writer.submit(
+            ready.number,
+            WriteBatch(
+                snapshot=snapshot,
+                entries=ready.entries,
+                hard_state=ready.hs,
+                membership=membership,
+                must_sync=ready.must_sync or membership is not None,
+            ),
+        )
+        self._raw.advance_append_async(ready)
+        if committed:
+            self.applier.enqueue(committed)
+            self._advance_applied(conf_applied)
+
+    def _begin_snapshot(self, snapshot: Snapshot) -> Membership | None:
+        """Apply the membership of a received snapshot, and pause the applier until the restore."""
+        if snapshot.is_empty():
+            return None
+        membership = SnapshotDescriptor.decode(snapshot.data).membership
+        self.conf_changes.membership = membership
+        self.applier.pause_for_snapshot(snapshot.metadata.index)
+        return membership
+
+    def _advance_applied(self, index: int) -> None:
+        # The core does not wait for the state machine, which may be slow. An entry is "applied"
+        # when the membership contains it (decision 2).
+        self._state.conf_applied_index = max(self._state.conf_applied_index, index)
+        self._raw.advance_apply_to(index)
+        self._advance_applier()
+
+    def _advance_applier(self) -> None:
+        # With `max_apply_unpersisted_log_limit`, entries may be committed before they are durable
+        # on this node.
+        self.applier.advance_to(min(self._state.conf_applied_index, self._storage.last_index()))
+
+    def _on_persisted(self, number: int) -> None:
+        self.quota.on_persisted(number)
+        self._persisted_number = number
+        self._queue.wake()
+
+    def _process_persisted(self) -> None:
+        """Complete the Readies that are durable now."""
+        number = self._persisted_number
+        if not self._in_flight or self._in_flight[0].number > number:
+            return
+        self._log.remove_in_flight(number)
+        self._raw.on_persist_ready(number)
+        while self._in_flight and self._in_flight[0].number <= number:
+            _, messages, snapshot, membership = self._in_flight.popleft()
+            if membership is not None:
+                self._state.durable_membership = membership
+            if snapshot is not None:
+                self.applier.restore(snapshot)
+                self._advance_applied(snapshot.metadata.index)
+            if messages:
+                self._transport.send(messages)
+        self._advance_applier()
+
+    # -- changes of the published state -----------------------------------------------------
+
+    def _publish_state(self) -> None:
+        raft, state = self._raw.raft, self._state
+        if raft.role is not state.role or raft.leader_id != state.leader_id:
+            self._on_soft_state(raft.role, raft.leader_id)
+        state.term = raft.term
+        if state.term != self._leader_term and state.leader_id:
+            self._leader_term = state.term
+            state.leader_changes += 1
+        if raft.raft_log.committed > state.committed:
+            if state.is_leader and state.committed:  # 0 before the stored index is published
+                state.committed_as_leader += raft.raft_log.committed - state.committed
+                if self._latencies.uncommitted:
+                    self._latencies.on_committed(raft.raft_log.committed)
+            state.committed = raft.raft_log.committed
+            if raft.role is Role.LEADER and raft.skip_bcast_commit:
+                self._commit_broadcaster.on_commit(state.committed)
+        state.notify()
+
+    def _on_soft_state(self, role: Role, leader_id: int) -> None:
+        state, term = self._state, self._raw.raft.term
+        was_leader, former_leader_id = state.role is Role.LEADER, state.leader_id
+        state.role, state.leader_id = role, leader_id
+        if role is Role.LEADER:
+            if not was_leader:
+                self._logger.info("node %d became leader at term %d", state.node_id, term)
+                self._activity.on_become_leader(asyncio.get_running_loop().time())
+            return
+        self._latencies.uncommitted.clear()
+        if was_leader:
+            self._logger.info("node %d lost leadership at term %d", state.node_id, term)
+            self._fail_requests_of_leader(term)
+        elif former_leader_id and former_leader_id != leader_id:
+            self._logger.info(
+                "node %d lost leader %d at term %d", state.node_id, former_leader_id, term
+            )
+        if leader_id and former_leader_id != leader_id:
+            self._logger.info(
+                "node %d follows leader %d at term %d", state.node_id, leader_id, term
+            )
+
+    def _fail_requests_of_leader(self, term: int) -> None:
+        def lost() -> RaftifyError:
+            return LeadershipLost(
+                f"node {self._state.node_id} lost leadership (the term is now {term}) before the "
+                "entry was applied; it may still take effect"
+            )
+
+        self.requests.proposals.fail_all(lost)
+        self.conf_changes.fail_waiters(lost)
+        self.requests.reads.fail_all(self.not_leader)
+
+    def broadcast_commits(self) -> None:
+        """Send the commit index to the followers without delay, also after the next commits.
+
+        Called when a follower receives the results of its proposals. It waits until it has applied
+        them, too, and should do this at the same time as this leader.
+        """
+        now = asyncio.get_running_loop().time()
+        if now >= self._broadcast_until and self._raw.raft.skip_bcast_commit:
+            with suppress(NodeStopped):
+                self._queue.put_call(lambda: self._raw.skip_bcast_commit(skip=False))
+            self._broadcast_commit()
+        self._broadcast_until = now + _BROADCAST_SECONDS
+
+    def _broadcast_commit(self) -> None:
+        """Send heartbeats in the next iteration: they contain the commit index."""
+        with suppress(NodeStopped):
+            self._queue.put_call(self._raw.ping)
+
+
+def cap_reported_commit(max_index: int, messages: Iterable[Message]) -> None:
+    """Lower `commit` to `max_index` in append and heartbeat responses. Modifies `messages`.
+
+    The leader reads `commit` as "this follower has persisted the membership up to here", and lets
+    removed nodes shut down on that basis. `max_index` is the last entry whose membership change is
+    on disk when the responses are sent; anything above it could be lost in a crash.
+    """
+    for message in messages:
+        if message.msg_type in _RESPONSES and message.commit > max_index:
+            message.commit = max_index
+
+
+class CommitBroadcaster:
+    """Calls `broadcast` if followers lack the latest commit index `delay` seconds after it.
+
+    Every append contains the commit index, so under load no separate message is needed.
+    """
+
+    def __init__(self, delay: float, broadcast: Callable[[], None]) -> None:
+        self._delay = delay
+        self._broadcast = broadcast
+        self._committed = 0
+        self._sent = 0
+        self._last_commit_time = 0.0
+        self._timer: asyncio.TimerHandle | None = None
+
+    def on_commit(self, index: int) -> None:
+        """Record that the entries up to `index` are committed."""
+        if self._delay <= 0:
+            return  # the core sends each new commit index immediately
+        loop = asyncio.get_running_loop()
+        self._committed = index
+        self._last_commit_time = loop.time()
+        if self._timer is None:
+            self._timer = loop.call_later(self._delay, self._on_timer)
+
+    def on_sent(self, index: int) -> None:
+        """Record that appends with this commit index were sent to all followers."""
+        self._sent = index
+
+    def close(self) -> None:
+        if self._timer is not None:
+            self._timer.cancel()
+            self._timer = None
+
+    def _on_timer(self) -> None:
+        self._timer = None
+        if self._committed <= self._sent:
+            return
+        loop = asyncio.get_running_loop()
+        remaining = self._last_commit_time + self._delay - loop.time()
+        # Timers may fire slightly early. A very short timer might not advance the clock at all, and
+        # would be started again and again.
+        if remaining > self._delay / 100:
+            self._timer = loop.call_later(remaining, self._on_timer)
+            return
+        self._sent = self._committed
+        self._broadcast()

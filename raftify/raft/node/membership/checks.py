@@ -1,0 +1,500 @@
+"""Configuration changes: the checks before a leader proposes one, and its effect when committed."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Callable, Iterable, Sequence
+from dataclasses import replace
+from typing import Final
+
+from raftify.core.membership.confchange_codec import (
+    decode_conf_change,
+    decode_conf_change_v2,
+    into_v2,
+)
+from raftify.core.raw_node import RawNode
+from raftify.core.status import describe_conf_state
+from raftify.core.types import (
+    ConfChangeSingle,
+    ConfChangeTransition,
+    ConfChangeType,
+    ConfChangeV2,
+    Entry,
+    EntryType,
+)
+from raftify.errors import (
+    ConfChangeRejected,
+    JoinRejected,
+    MalformedMessage,
+    PermissionDenied,
+    RaftifyError,
+    UnsupportedStorageVersion,
+)
+from raftify.raft.node.apply.applier import EMPTY_PROPOSAL
+from raftify.raft.node.loop.proposals import EntryWaiters
+from raftify.raft.node.shared.state import PeerActivity
+from raftify.raft.peers import (
+    MAX_FEATURE_LEVEL,
+    MIN_FEATURE_LEVEL,
+    Membership,
+    Peer,
+    check_node_id,
+    check_peer,
+)
+from raftify.raft.wire.records import (
+    BlockMachines,
+    CompareStates,
+    ReserveId,
+    SetAddresses,
+    SetFeatureLevel,
+    SkipEntry,
+    StateCommand,
+    StateDifference,
+    decode_command,
+    decode_peers,
+    encode_peers,
+)
+
+#: A new id can be at most this far above the highest one. Lower ids count as used, so without a
+#: limit one change could use up all ids.
+_MAX_ID_STEP: Final = 1 << 32
+
+# -- before the proposal --------------------------------------------------------------------
+
+
+def normalize_conf_change(change: ConfChangeV2, membership: Membership) -> ConfChangeV2 | None:
+    """Return `change` with complete peers, or None if it would have no effect.
+
+    Raises:
+        ConfChangeRejected: the change is not possible in the current membership.
+        JoinRejected: the id of an added node was removed before, or belongs to another store.
+    """
+    if not change.changes:
+        return change if membership.conf_state.voters_outgoing else None
+    peers = {peer.node_id: peer for peer in added_peers(change)}
+    for single in change.changes:
+        check_node_id(single.node_id)
+        if single.change_type is not ConfChangeType.REMOVE_NODE:
+            _check_added_node(single.node_id, peers.get(single.node_id), membership)
+    _check_addresses(peers.values(), membership)
+    change = _for_joining_nodes(change, peers.values(), membership)
+    if not voters_after(change, membership):
+        raise ConfChangeRejected(
+            "the change would leave no voter: add one in the same change; to stop the last node "
+            "of a cluster use `quit`"
+        )
+    if all(_is_already_applied(s, peers.get(s.node_id), membership) for s in change.changes):
+        return None
+    complete = [_merge_known_fields(peer, membership) for peer in peers.values()]
+    return replace(change, context=encode_peers(complete))
+
+
+def voters_after(change: ConfChangeV2, membership: Membership) -> set[int]:
+    """Return the voters after `change`, when a joint configuration has been left."""
+    voters = set(membership.conf_state.voters)
+    for single in change.changes:
+        if single.change_type is ConfChangeType.ADD_NODE:
+            voters.add(single.node_id)
+        else:
+            voters.discard(single.node_id)
+    return voters
+
+
+def _check_added_node(node_id: int, peer: Peer | None, membership: Membership) -> None:
+    if membership.was_removed(node_id):
+        raise JoinRejected(
+            f"id {node_id} was removed from this cluster and is never used again: request a new "
+            "one with Raft.request_id and start with an empty log directory"
+        )
+    known = membership.peers.get(node_id)
+    if known is None:
+        if peer is None or not peer.address:
+            raise ConfChangeRejected(
+                f"the change contains no address for node {node_id}: add the node to its peers"
+            )
+        if node_id > membership.max_id + _MAX_ID_STEP:
+            raise ConfChangeRejected(
+                f"id {node_id} is more than 2**32 above the highest id of this cluster, and lower "
+                f"ids could not be used afterwards: use id {membership.max_id + 1}"
+            )
+        if peer.machine_name in membership.blocked_names:
+            raise JoinRejected(
+                f"the machine {peer.machine_name!r} is blocked in this cluster; an administrator "
+                "can undo this with `raftify-cli member unblock`"
+            )
+        return
+    if peer is not None and peer.store_id and known.store_id not in ("", peer.store_id):
+        raise JoinRejected(
+            f"node {node_id} is a member already, with another store. If its disk was lost, remove "
+            f"node {node_id} from the cluster and join again with a new id"
+        )
+
+
+def check_adds_only_itself(name: str, change: ConfChangeV2, membership: Membership) -> None:
+    """Raise PermissionDenied unless `change` only adds one node of the machine `name`."""
+    peers = added_peers(change)
+    if len(change.changes) == len(peers) == 1:
+        single, peer = change.changes[0], peers[0]
+        known = membership.peers.get(peer.node_id)
+        # An administrator may have added the node already, without knowing its name and its store.
+        is_free = known is None or not (known.name or known.store_id)
+        if (
+            is_free
+            and peer.store_id
+            and (peer.node_id, peer.name) == (single.node_id, name)
+            and single.change_type is not ConfChangeType.REMOVE_NODE
+            and change.transition is ConfChangeTransition.AUTO
+        ):
+            return
+    raise PermissionDenied(
+        f"the machine {name!r} is not a member, so it can only add itself: other changes need the "
+        "certificate of an administrator"
+    )
+
+
+def _check_addresses(peers: Iterable[Peer], membership: Membership) -> None:
+    owners = {p.address: p.node_id for p in membership.peers.values()}
+    for peer in peers:
+        check_peer(peer)
+        owner = owners.setdefault(peer.address, peer.node_id)
+        # A machine that lost its disk joins with a new id. Its old id is removed later.
+        is_replacement = (
+            peer.is_joining
+            and owner in membership.peers
+            and membership.peers[owner].machine_name == peer.machine_name
+        )
+        if owner != peer.node_id and not is_replacement:
+            raise ConfChangeRejected(
+                f"node {peer.node_id} cannot use the address {peer.address}: node {owner} has it"
+            )
+
+
+def _for_joining_nodes(
+    change: ConfChangeV2, added: Iterable[Peer], membership: Membership
+) -> ConfChangeV2:
+    """Adapt a change that adds nodes with `Peer.is_joining`.
+
+    A node that repeats its request after it became a voter remains one. A learner that did not
+    finish joining is removed if its machine joins again with a new id.
+    """
+    joining = {peer.node_id: peer.machine_name for peer in added if peer.is_joining}
+    if not joining:
+        return change
+    voters = membership.conf_state.voters
+    changes = [s for s in change.changes if not (s.node_id in joining and s.node_id in voters)]
+    changes += [
+        ConfChangeSingle(ConfChangeType.REMOVE_NODE, peer.node_id)
+        for peer in membership.peers.values()
+        if peer.is_joining and peer.machine_name in joining.values() and peer.node_id not in joining
+    ]
+    return replace(change, changes=tuple(changes))
+
+
+def learners_first(change: ConfChangeV2, membership: Membership) -> ConfChangeV2 | None:
+    """Return a change that adds the new voters of `change` as learners; None if there are none.
+
+    The leader promotes them, unless `change` requests a joint configuration for that.
+    """
+    is_joining = change.transition is ConfChangeTransition.AUTO
+    new = {
+        single.node_id
+        for single in change.changes
+        if single.change_type is ConfChangeType.ADD_NODE
+        and (
+            not membership.is_member(single.node_id) or membership.peers[single.node_id].is_joining
+        )
+    }
+    peers = [replace(p, is_joining=is_joining) for p in added_peers(change) if p.node_id in new]
+    singles = (ConfChangeSingle(ConfChangeType.ADD_LEARNER_NODE, i) for i in sorted(new))
+    return ConfChangeV2(changes=tuple(singles), context=encode_peers(peers)) if new else None
+
+
+def check_machine_names(
+    change: ConfChangeV2, membership: Membership, is_inactive: Callable[[int], bool]
+) -> None:
+    """Reject a joining node if another machine uses its name.
+
+    Raises:
+        JoinRejected: an active member has the name.
+    """
+    for peer in added_peers(change):
+        for other in membership.peers.values():
+            if (
+                peer.is_joining
+                and other.node_id != peer.node_id
+                and other.machine_name == peer.machine_name
+                and not is_inactive(other.node_id)
+            ):
+                raise JoinRejected(
+                    f"two machines use the name {peer.machine_name!r}: node {other.node_id} at "
+                    f"{other.address} is active. Give each machine its own `name` and address, and "
+                    "with TLS its own certificate"
+                )
+
+
+def _is_already_applied(
+    single: ConfChangeSingle, peer: Peer | None, membership: Membership
+) -> bool:
+    conf = membership.conf_state
+    if conf.voters_outgoing:
+        return False
+    match single.change_type:
+        case ConfChangeType.REMOVE_NODE:
+            return not membership.is_member(single.node_id)
+        case ConfChangeType.ADD_NODE:
+            has_role = single.node_id in conf.voters
+        case ConfChangeType.ADD_LEARNER_NODE:
+            has_role = single.node_id in conf.learners
+    known = membership.peers.get(single.node_id)
+    return has_role and (peer is None or _merge_known_fields(peer, membership) == known)
+
+
+def _merge_known_fields(peer: Peer, membership: Membership) -> Peer:
+    """Return `peer`, with empty fields taken from the membership."""
+    known = membership.peers.get(peer.node_id)
+    if known is None:
+        return peer
+    return replace(
+        peer,
+        store_id=peer.store_id or known.store_id,
+        name=peer.name or known.name,
+        peer_address=peer.peer_address
+        or (known.peer_address if peer.address == known.address else ""),
+        metadata=peer.metadata or known.metadata,
+    )
+
+
+def check_learner_caught_up(
+    change: ConfChangeV2,
+    membership: Membership,
+    raw: RawNode,
+    is_inactive: Callable[[int], bool],
+    *,
+    max_lag: int,
+) -> None:
+    """Reject the promotion of a learner that lags behind: commits could have to wait for it.
+
+    Raises:
+        ConfChangeRejected: a learner does not respond to this leader, or lacks more than `max_lag`
+            committed entries.
+    """
+    raft = raw.raft
+    learners = membership.conf_state.learners
+    for single in change.changes:
+        progress = raft.tracker.progress.get(single.node_id)
+        is_voter = single.change_type is ConfChangeType.ADD_NODE
+        if not is_voter or single.node_id not in learners or progress is None:
+            continue
+        lag = raft.raft_log.committed - progress.matched
+        if lag > max_lag:
+            raise ConfChangeRejected(
+                f"learner {single.node_id} is {lag} entries behind, more than "
+                f"Config.learner_max_lag ({max_lag}): wait until it has caught up "
+                "(add_learner does), or use force=True"
+            )
+    for node_id in silent_learners(change, membership, raw, is_inactive):
+        raise ConfChangeRejected(
+            f"learner {node_id} does not respond at {membership.address_of(node_id)}, so it cannot "
+            "become a voter: check that it is running and that the address is correct, or use "
+            "force=True"
+        )
+
+
+def silent_learners(
+    change: ConfChangeV2, membership: Membership, raw: RawNode, is_inactive: Callable[[int], bool]
+) -> list[int]:
+    """Return the learners that `change` promotes and that have not responded to this leader."""
+    progress, learners = raw.raft.tracker.progress, membership.conf_state.learners
+    promoted = [s.node_id for s in change.changes if s.change_type is ConfChangeType.ADD_NODE]
+    return [
+        node_id
+        for node_id in promoted
+        if node_id in learners and (not progress[node_id].matched or is_inactive(node_id))
+    ]
+
+
+def check_active_quorum(
+    change: ConfChangeV2, membership: Membership, is_inactive: Callable[[int], bool]
+) -> None:
+    """Reject the removal of voters if the remaining active voters could not form a quorum.
+
+    A change that does not make the situation worse is accepted, for example the removal of an
+    inactive voter. New members count as active (decision 17).
+
+    Raises:
+        ConfChangeRejected: the cluster could not commit after the change.
+    """
+    before = set(membership.conf_state.voters)
+    after = voters_after(change, membership)
+    if before <= after or not after:
+        return
+    inactive = {i for i in before | after if membership.is_member(i) and is_inactive(i)}
+    spare = _spare_voters(after, inactive)
+    if spare >= 0 or spare >= _spare_voters(before, inactive):
+        return
+    missing = sorted(after & inactive)
+    raise ConfChangeRejected(
+        f"without {_nodes(before - after)} the voters would be {_nodes(after)}, but "
+        f"{_nodes(missing)} {'was' if len(missing) == 1 else 'were'} inactive for an election "
+        f"timeout, and {len(after) - len(missing)} of {len(after)} voters cannot commit. Start or "
+        f"remove {_nodes(missing)} first, or use force=True"
+    )
+
+
+def next_feature_level(
+    membership: Membership, own_id: int, activity: PeerActivity, start: float
+) -> tuple[int, list[str]]:
+    """Return the highest feature level of the members' releases, and the members without it.
+
+    A member counts only if it has sent a message since the time `start`. An absent one may return
+    with an older release.
+    """
+    levels = {own_id: MAX_FEATURE_LEVEL} | {
+        i: activity.feature_levels.get(i, MIN_FEATURE_LEVEL)
+        for i in membership.member_ids() - {own_id}
+        if activity.has_contact_since(i, start)
+    }
+    highest = max(levels.values())
+    return highest, [
+        f"node {i} at {membership.address_of(i)} "
+        + (f"supports only level {levels[i]}" if i in levels else "is not connected")
+        for i in sorted(membership.member_ids())
+        if levels.get(i) != highest
+    ]
+
+
+def _spare_voters(voters: set[int], inactive: set[int]) -> int:
+    """Return the number of active voters beyond a quorum; negative if there is no quorum."""
+    return len(voters - inactive) - (len(voters) // 2 + 1)
+
+
+def _nodes(ids: Iterable[int]) -> str:
+    names = [str(i) for i in sorted(ids)]
+    if len(names) == 1:
+        return f"node {names[0]}"
+    return f"nodes {', '.join(names[:-1])} and {names[-1]}"
+
+
+# -- after the commit -----------------------------------------------------------------------
+
+
+class ConfChangeApplier:
+    """Applies committed entries to the membership: configuration changes and internal commands.
+
+    RaftLoop calls it in log order, before the state machine receives the entries. So a slow state
+    machine does not delay a configuration change (decision 2).
+
+    `waiters` receive the membership after their entry. If the entry enters a joint configuration
+    that the leader leaves automatically, they receive the membership after that.
+
+    `on_state_command` receives the commands that concern the state machine.
+    """
+
+    def __init__(
+        self,
+        raw: RawNode,
+        membership: Membership,
+        logger: logging.Logger,
+        on_state_command: Callable[[int, StateCommand], None],
+    ) -> None:
+        self._raw = raw
+        self._on_state_command = on_state_command
+        self._logger = logger
+        self.membership = membership
+        self.waiters: EntryWaiters[Membership] = EntryWaiters("configuration change")
+        self._awaiting_joint_exit: list[asyncio.Future[Membership]] = []
+
+    def apply(self, entries: Sequence[Entry]) -> Membership | None:
+        """Apply `entries`; return the membership if it changed."""
+        before = self.membership
+        for entry in entries:
+            # This condition skips proposals of users, which are nearly all entries.
+            if (entry.entry_type or entry.context) and entry.context != EMPTY_PROPOSAL:
+                self._apply_entry(entry)
+        return self.membership if self.membership is not before else None
+
+    def fail_waiters(self, make_error: Callable[[], RaftifyError]) -> None:
+        self.waiters.fail_all(make_error)
+        waiters, self._awaiting_joint_exit = self._awaiting_joint_exit, []
+        for future in waiters:
+            if not future.done():
+                future.set_exception(make_error())
+
+    def _apply_entry(self, entry: Entry) -> None:
+        waiter = self.waiters.pop(term=entry.term, index=entry.index)
+        try:
+            if entry.index <= self.membership.index and (
+                entry.entry_type or not isinstance(decode_command(entry.context), SkipEntry)
+            ):
+                return  # after a restart: the membership on disk contains this entry already
+            if entry.entry_type is EntryType.NORMAL:
+                self._apply_command(entry)
+                resolved = [waiter]
+            else:
+                resolved = self._apply_conf_change(entry, waiter)
+        except (ConfChangeRejected, MalformedMessage) as error:
+            # The entry is committed, and every node ignores it for the same reason.
+            self._logger.warning("ignored invalid entry %d: %s", entry.index, error)
+            if waiter is not None:
+                waiter.set_exception(error)
+            return
+        for future in resolved:
+            if future is not None and not future.done():
+                future.set_result(self.membership)
+
+    def _apply_command(self, entry: Entry) -> None:
+        match decode_command(entry.context):
+            case ReserveId(identity):
+                self.membership = self.membership.reserve(identity, index=entry.index)
+            case SetAddresses(peers):
+                self.membership = self.membership.with_addresses(peers, index=entry.index)
+            case BlockMachines(names, unblock):
+                self.membership = self.membership.with_blocked(
+                    names, unblock=unblock, index=entry.index
+                )
+                self._logger.info(
+                    "%s the machines %s", "unblocked" if unblock else "blocked", list(names)
+                )
+            case CompareStates() | StateDifference() | SkipEntry() as command:
+                self._on_state_command(entry.index, command)
+            case SetFeatureLevel(level):
+                level = max(level, self.membership.feature_level)
+                self.membership = replace(self.membership, index=entry.index, feature_level=level)
+                self._logger.info("the feature level is %d since index %d", level, entry.index)
+            case None:
+                # If this node ignored the entry, its state could differ from that of newer nodes.
+                raise UnsupportedStorageVersion(
+                    f"entry {entry.index} was written by a newer release of raftify, because the "
+                    "feature level of the cluster was raised: install that release on this node"
+                )
+
+    def _apply_conf_change(
+        self, entry: Entry, waiter: asyncio.Future[Membership] | None
+    ) -> list[asyncio.Future[Membership] | None]:
+        """Apply a configuration change; return the futures that it resolves."""
+        change = decode_change(entry)
+        peers = added_peers(change)
+        conf_state = self._raw.apply_conf_change(change)
+        self.membership = self.membership.with_configuration(conf_state, peers, index=entry.index)
+        self._logger.info(
+            "membership changed at index %d: %s", entry.index, describe_conf_state(conf_state)
+        )
+        waiters = [*self._awaiting_joint_exit, waiter]
+        if conf_state.voters_outgoing and conf_state.auto_leave:
+            self._awaiting_joint_exit = [future for future in waiters if future is not None]
+            return []
+        self._awaiting_joint_exit = []
+        return waiters
+
+
+def decode_change(entry: Entry) -> ConfChangeV2:
+    """Return the configuration change in `entry`, also if it has the older format."""
+    if entry.entry_type is EntryType.CONF_CHANGE:
+        return into_v2(decode_conf_change(entry.data))
+    return decode_conf_change_v2(entry.data)
+
+
+def added_peers(change: ConfChangeV2) -> tuple[Peer, ...]:
+    """Return the peers that `change` adds or updates."""
+    return decode_peers(change.context)

@@ -1,0 +1,174 @@
+"""MembershipMonitor: keeps the cluster's information about this node correct."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Coroutine
+from collections.abc import Set as AbstractSet
+from dataclasses import replace
+from typing import Final
+
+from raftify.core.types import INVALID_INDEX, Message, MessageType
+from raftify.errors import RaftifyError
+from raftify.raft.node.leader.leader_client import LeaderClient
+from raftify.raft.node.shared.context import NodeContext
+from raftify.raft.peers import Peer
+
+#: The term of a probe message; see `_send_handshakes`.
+_OLDEST_TERM: Final = 1
+
+
+class MembershipMonitor:
+    """Checks once per election timeout that the membership has this node, at its current address.
+
+    A removed node must not stop as soon as it has applied its removal, because the others may need
+    its vote to commit the removal (etcd-io/etcd#10563). It contacts all members instead, and stops
+    when enough of them reject the handshake with NodeRemoved (see
+    `PeerServiceImpl.report_rejected`).
+    """
+
+    def __init__(self, context: NodeContext, leader: LeaderClient) -> None:
+        config = context.config
+        self._state = context.state
+        self._transport = context.transport
+        self._raft = context.raw.raft
+        self._background = context.background
+        self._logger = context.logger
+        self._leader = leader
+        self._ticks_per_check = config.raft_config.election_tick
+        self._timeout = config.conf_change_request_timeout
+        self._ticks = 0
+        self._contact_requested = False
+        self._removal_logged = False
+        #: Reports this node's address.
+        self._task: asyncio.Task[None] | None = None
+
+    def on_tick(self) -> None:
+        self._ticks += 1
+        if self._contact_requested:
+            self._contact_requested = False
+            self.contact_members()
+        is_due = self._ticks % self._ticks_per_check == 0
+        state = self._state
+        own = state.membership.peers.get(state.node_id)
+        if own is not None and not own.store_id and (is_due or self._ticks == 1):
+            self._announce_store_id()
+        # Until the membership has the store id, new members cannot verify this node.
+        is_urgent = own is not None and not own.store_id and self._task is None
+        if own is not None and (is_due or is_urgent) and not self._is_busy():
+            current = self._current(own)
+            if current != own and (is_due or state.leader_id):
+                self._start(self._update_own_peer(own, current), "report its address")
+        if not is_due:
+            return
+        if own is None:
+            if state.membership.was_removed(state.node_id):
+                self._confirm_removal()
+            return
+        self._check_leader()
+
+    def _current(self, own: Peer) -> Peer:
+        """Return what the membership should contain about this node."""
+        state = self._state
+        own = replace(own, address=state.address, name=state.name or own.name)
+        if not state.membership.has_secret_store_ids:
+            return own  # release 0.1.0 would ignore the other fields
+        store_id = own.store_id or state.identity.store_id
+        return replace(own, store_id=store_id, peer_address=state.peer_address)
+
+    def _check_leader(self) -> None:
+        """Contact the members if this learner had no contact with a leader for a long time.
+
+        A voter contacts the others by campaigning. A learner only sends responses. It may have been
+        removed while it was down, or the leader may have its old address.
+        """
+        raft = self._raft
+        if not raft.promotable and raft.election_elapsed >= raft.election_timeout:
+            self.contact_members()
+
+    # -- probes -----------------------------------------------------------------------------
+
+    def contact_members_soon(self) -> None:
+        """Call `contact_members` at the next tick. A rejection would otherwise cause the next probe
+        immediately, without end."""
+        self._contact_requested = True
+
+    def contact_members(self, *others: int) -> None:
+        """Contact all members, and the known peers `others`.
+
+        A member that knows of this node's removal rejects the handshake. The others learn this
+        node's address from it.
+        """
+        self._send_handshakes({*self._state.membership.peers, *others})
+
+    def _confirm_removal(self) -> None:
+        if not self._removal_logged:
+            self._removal_logged = True
+            self._logger.warning(
+                "node %d was removed; waiting for confirmation by a quorum before shutdown",
+                self._state.node_id,
+            )
+        self.contact_members()
+
+    def _announce_store_id(self) -> None:
+        """Let the members record this node's proof until the log has its store id (decision 19).
+
+        Without it they could not detect that this node lost its disk and returned with an empty
+        one. Followers may have no other reason to contact each other before the first election. The
+        announcement is repeated, because a member may be unreachable, or may not know the
+        membership yet and record nothing.
+        """
+        self._send_handshakes(self._state.membership.peers.keys() - {self._state.node_id})
+
+    def _send_handshakes(self, node_ids: AbstractSet[int]) -> None:
+        # The message has no effect in Raft; the handshake before it matters. It must not have this
+        # node's term. A higher one would depose a leader that cannot reach this node, and with an
+        # equal one the leader would count this node as active in its quorum check.
+        self._transport.send(
+            [
+                Message(
+                    MessageType.HEARTBEAT_RESPONSE,
+                    to=node_id,
+                    from_=self._state.node_id,
+                    term=_OLDEST_TERM,
+                    commit=INVALID_INDEX,
+                )
+                for node_id in node_ids
+            ]
+        )
+
+    # -- tasks ------------------------------------------------------------------------------
+
+    def _is_busy(self) -> bool:
+        return self._task is not None and not self._task.done()
+
+    def _start(self, work: Coroutine[None, None, None], purpose: str) -> None:
+        self._task = asyncio.create_task(work)
+        self._background.add(self._task, purpose)
+
+    async def close(self) -> None:
+        """Cancel the current task."""
+        if self._task is not None and not self._task.done():
+            self._task.cancel()
+            await asyncio.wait([self._task])
+
+    async def _update_own_peer(self, old: Peer, peer: Peer) -> None:
+        """Ask the leader to record this node's addresses, name and store id in the membership."""
+        state = self._state
+        try:
+            await self._leader.call(
+                lambda leader, remaining: leader.set_peers([peer], timeout=remaining),
+                timeout=self._timeout,
+                what="the change of this node's address",
+            )
+        except RaftifyError as error:
+            if state.leader_id or old.address != peer.address:
+                self._logger.warning("could not update own address to %s: %s", state.address, error)
+        else:
+            if (old.address, old.name) != (peer.address, peer.name):
+                self._logger.info(
+                    "node %d moved from %s to %s",
+                    state.node_id,
+                    old.machine_name,
+                    peer.machine_name,
+                )

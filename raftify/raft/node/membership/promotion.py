@@ -1,0 +1,113 @@
+"""JoiningMembers: the leader promotes nodes that join, when they have caught up."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable, Sequence
+from typing import Final
+
+from raftify.core.types import ConfChangeSingle, ConfChangeType, ConfChangeV2
+from raftify.errors import RaftifyError
+from raftify.raft.node.shared.context import NodeContext
+from raftify.raft.peers import Peer
+
+#: Seconds after which a change that was rejected is repeated.
+_RETRY_DELAY: Final = 1.0
+
+
+class JoiningMembers:
+    """Promotes learners with `Peer.is_joining` to voters.
+
+    A node becomes a voter only after it has received the log: an unreachable voter could stop the
+    cluster. If the machine has lost its disk, the same change removes its old id.
+    """
+
+    def __init__(
+        self, context: NodeContext, execute_change: Callable[[ConfChangeV2], Awaitable[object]]
+    ) -> None:
+        self._state = context.state
+        self._raft = context.raw.raft
+        self._activity = context.activity
+        self._is_inactive = context.activity.is_inactive
+        self._background = context.background
+        self._logger = context.logger
+        self._max_lag = context.config.learner_max_lag
+        self._execute_change = execute_change
+        self._task: asyncio.Task[None] | None = None
+        self._retry_at = 0.0
+
+    def on_tick(self) -> None:
+        """Start the next promotion, if this node leads and none is in progress."""
+        state = self._state
+        is_busy = self._task is not None and not self._task.done()
+        if not state.is_leader or is_busy or asyncio.get_running_loop().time() < self._retry_at:
+            return
+        membership = state.membership
+        if membership.conf_state.voters_outgoing:
+            return
+        for node_id in membership.conf_state.learners:
+            peer = membership.peers.get(node_id)
+            if peer is None or not peer.is_joining:
+                continue
+            earlier = [
+                other.node_id
+                for other in membership.peers.values()
+                if other.machine_name == peer.machine_name and other.node_id != node_id
+            ]
+            active = next(filter(self._has_contact, earlier), None)
+            if active is not None:
+                work = self._remove(peer, active)
+            elif self._has_caught_up(node_id) and all(map(self._is_inactive, earlier)):
+                work = self._promote(node_id, earlier)
+            else:
+                continue
+            self._task = asyncio.create_task(work)
+            self._background.add(self._task, f"promote or remove node {node_id}")
+            return
+
+    def _has_contact(self, node_id: int) -> bool:
+        """Return True if this leader has received a message from `node_id`, and not long ago.
+
+        `is_inactive` alone is not sufficient: a new leader sees no member as inactive.
+        """
+        now = asyncio.get_running_loop().time()
+        has_called = self._activity.last_contact_as_leader(node_id, now) is not None
+        return has_called and not self._is_inactive(node_id)
+
+    def _has_caught_up(self, node_id: int) -> bool:
+        # While there are new writes, the last ones are always on their way to the learner.
+        progress = self._raft.tracker.progress.get(node_id)
+        return (
+            progress is not None
+            and progress.recent_active
+            and progress.matched > 0
+            and progress.matched + self._max_lag >= self._raft.raft_log.committed
+            and not self._is_inactive(node_id)
+        )
+
+    async def _promote(self, node_id: int, earlier: Sequence[int]) -> None:
+        """Make the learner a voter, and remove the earlier ids of its machine."""
+        singles = [ConfChangeSingle(ConfChangeType.ADD_NODE, node_id)]
+        singles += [ConfChangeSingle(ConfChangeType.REMOVE_NODE, i) for i in earlier]
+        if await self._change(singles):
+            text = f", which replaces node {earlier[0]}" if earlier else ""
+            self._logger.info("node %d is a voter now%s", node_id, text)
+
+    async def _remove(self, peer: Peer, active_id: int) -> None:
+        """Remove a learner that has the name of another machine, or whose old disk has returned."""
+        if await self._change([ConfChangeSingle(ConfChangeType.REMOVE_NODE, peer.node_id)]):
+            self._logger.warning(
+                "node %d was removed before it became a voter, because node %d of the same machine "
+                "(%s) is active", peer.node_id, active_id, peer.machine_name,
+            )  # fmt: skip
+
+    async def _change(self, singles: Sequence[ConfChangeSingle]) -> bool:
+        """Change the membership. Return False if this leader or the next one must try again."""
+        change = ConfChangeV2(changes=tuple(singles))
+        try:
+            await self._execute_change(change)
+        except RaftifyError as error:
+            self._retry_at = asyncio.get_running_loop().time() + _RETRY_DELAY
+            self._logger.info("the change of a joining node must be repeated: %s", error)
+            return False
+        return True

@@ -1,0 +1,216 @@
+"""VoterRemoval: the steps of a leader before and after a change that removes voters."""
+
+from __future__ import annotations
+
+import asyncio
+from contextlib import suppress
+from typing import Final
+
+from raftify.core.types import ConfChangeSingle, ConfChangeType, ConfChangeV2
+from raftify.errors import DeadlineExceeded, LeadershipLost, NodeRemoved, NodeStopped, RaftifyError
+from raftify.raft.node.leader.leader_client import LeaderClient
+from raftify.raft.node.leader.leader_transfer import LeaderTransfer
+from raftify.raft.node.membership.checks import normalize_conf_change, voters_after
+from raftify.raft.node.shared.context import NodeContext
+from raftify.raft.node.shared.state import NodeState
+from raftify.raft.peers import Membership
+
+_ADVICE: Final = (
+    "keep the removed node running, because the others may still need its vote; it stops when they "
+    "have confirmed its removal. Then repeat the call"
+)
+
+
+class VoterRemoval:
+    """Ensures that a removed voter can be shut down when the membership change returns.
+
+    Before the change, leadership is transferred to a remaining voter. After it, the call waits for
+    a majority of the remaining voters to persist the change. Without this, a new leader could
+    need the vote of the removed node to learn that the change is committed (etcd-io/etcd#10563).
+    """
+
+    def __init__(
+        self, context: NodeContext, leader_transfer: LeaderTransfer, leader: LeaderClient
+    ) -> None:
+        self._state = context.state
+        self._raw = context.raw
+        self._queue = context.queue
+        self._leader_transfer = leader_transfer
+        self._is_inactive = context.activity.is_inactive
+        self._ping_interval = context.config.tick_interval
+        self._leader = leader
+
+    def removes_leader(self, change: ConfChangeV2, membership: Membership) -> bool:
+        """Return True if this node leads, and `change` would remove its vote.
+
+        Return False if the core will reject `change`: in a joint configuration it only accepts the
+        empty change.
+        """
+        return (
+            self._state.is_leader
+            and not (change.changes and membership.conf_state.voters_outgoing)
+            and self._state.node_id not in voters_after(change, membership)
+            and normalize_conf_change(change, membership) is not None
+        )
+
+    async def transfer_leadership(
+        self, change: ConfChangeV2, membership: Membership, *, timeout: float
+    ) -> None:
+        """Transfer leadership to a voter that remains after `change`.
+
+        If a leader removed itself, it could stop before the others know that the change is
+        committed. Of two voters, the other one could then not be elected.
+        """
+        among = voters_after(change, membership)
+        await self._leader_transfer.transfer_unless_recent(timeout=timeout, among=among)
+
+    async def wait_until_quorum_persisted(
+        self,
+        change: ConfChangeV2,
+        before: Membership,
+        after: Membership,
+        *,
+        timeout: float,
+        force: bool,
+    ) -> None:
+        """Wait until `after` is on this node's disk and, if `change` removed a vote, at a majority.
+
+        If a voter is lost afterwards, another one still has the change and passes it on in an
+        election. The call does not wait for added voters: they may not be running yet.
+
+        Args:
+            before: the membership before `change`.
+            after: the membership that contains `change`.
+            force: do not wait for a majority while too few voters are active.
+
+        Raises:
+            DeadlineExceeded: not persisted within `timeout` seconds. The change is applied.
+            LeadershipLost: another node leads, and did not confirm it either.
+        """
+        state, loop = self._state, asyncio.get_running_loop()
+        deadline = loop.time() + timeout
+        await state.wait_until(
+            lambda: state.durable_membership.index >= after.index,
+            timeout=timeout,
+            what="the write of the new membership to this node's disk",
+        )
+        if not _removes_voters(change) or after.conf_state.voters_outgoing:
+            return
+
+        def is_settled() -> bool:
+            return self._is_confirmed(after.index, force=force) or self._has_new_leader(after)
+
+        while not is_settled():
+            remaining = deadline - loop.time()
+            if remaining <= 0:
+                raise DeadlineExceeded(
+                    "the change is applied, but a majority of the remaining voters has not "
+                    f"confirmed it: {_ADVICE}"
+                )
+            with suppress(DeadlineExceeded):
+                await state.wait_until(
+                    is_settled, timeout=min(remaining, self._ping_interval), what=""
+                )
+            # The followers report their commit index in the responses to heartbeats.
+            with suppress(NodeStopped):
+                self._queue.put_call(self._raw.ping)
+        if self._has_new_leader(after):
+            removed_ids = permanently_removed_ids(change, before, after)
+            remaining = max(deadline - loop.time(), 0)
+            await self._wait_through_new_leader(removed_ids, timeout=remaining, force=force)
+
+    async def _wait_through_new_leader(
+        self, removed_ids: set[int], *, timeout: float, force: bool
+    ) -> None:
+        """Let the new leader wait until a majority has persisted the change.
+
+        This node sends it a change that has no effect, but for which the leader waits in the same
+        way: the removal of the ids that were already removed. If there are none, it sends the empty
+        change, which would leave a joint configuration. The original change must not be sent again,
+        because another change may have reverted it meanwhile.
+        """
+        singles = (ConfChangeSingle(ConfChangeType.REMOVE_NODE, i) for i in sorted(removed_ids))
+        change = ConfChangeV2(changes=tuple(singles))
+        try:
+            await self._leader.call(
+                lambda leader, remaining: leader.change_config(
+                    change, timeout=remaining, force=force
+                ),
+                timeout=timeout,
+                what="the request to confirm the change",
+            )
+        except RaftifyError as error:
+            # Even if this request was rejected, the original change is applied.
+            raise LeadershipLost(
+                f"node {self._state.node_id} lost leadership after the change was applied, but "
+                f"before a majority of the remaining voters confirmed it: {_ADVICE} ({error})"
+            ) from error
+
+    def is_persisted_by_quorum(self) -> bool:
+        """Return True if this leader knows that a majority has persisted its current membership."""
+        return self._state.is_leader and self._quorum_persisted(
+            self._state.durable_membership.index
+        )
+
+    def _is_confirmed(self, index: int, *, force: bool) -> bool:
+        state = self._state
+        if not state.is_leader:
+            return state.removal_confirmed
+        voters = state.membership.conf_state.voters
+        return self._quorum_persisted(index) or (
+            force and 2 * sum(not self._is_inactive(v) for v in voters) <= len(voters)
+        )
+
+    def _quorum_persisted(self, index: int) -> bool:
+        progress, own_id = self._raw.raft.tracker.progress, self._state.node_id
+        # The durable membership, because a later change could be lost in a crash.
+        voters = self._state.durable_membership.conf_state.voters
+        acked = [v for v in voters if v in progress and progress[v].committed_index >= index]
+        return 2 * len({own_id, *acked} & {*voters}) > len(voters)
+
+    def _has_new_leader(self, membership: Membership) -> bool:
+        """Return True if this node lost leadership, but is still a member."""
+        state = self._state
+        return not (
+            state.is_leader or state.removal_confirmed or not membership.is_member(state.node_id)
+        )
+
+
+def check_not_removed(node_id: int, state: NodeState, removal: VoterRemoval) -> None:
+    """Raise NodeRemoved if node `node_id` was removed from the cluster.
+
+    The node stops when it receives this error. So the removal must be on this node's disk: after a
+    crash, this node could otherwise need the vote of the stopped node to learn of the removal. A
+    node that was removed itself does not answer for the cluster.
+    """
+    known = state.durable_membership
+    if known.was_removed(node_id) and not known.was_removed(state.node_id):
+        raise NodeRemoved(
+            f"node {node_id} was removed from the cluster; to add the machine again, start it "
+            "with --rejoin or rejoin=True, which keeps the old data in a subdirectory. A blocked "
+            "machine must be unblocked first",
+            acked_by_quorum=removal.is_persisted_by_quorum(),
+        )
+
+
+def permanently_removed_ids(
+    change: ConfChangeV2, before: Membership, after: Membership
+) -> set[int]:
+    """Return the ids that `change`, or an earlier change, has removed. They are never used again.
+
+    A change may also "remove" an id that was not assigned yet. Such an id is not returned: a new
+    node may receive it at any time.
+    """
+    named = {s.node_id for s in change.changes if s.change_type is ConfChangeType.REMOVE_NODE}
+    missing = named | (before.member_ids() - after.member_ids())
+    return {node_id for node_id in missing if after.was_removed(node_id)}
+
+
+def _removes_voters(change: ConfChangeV2) -> bool:
+    """Return True if `change` may have removed a vote.
+
+    It removes a member, or makes it a learner, or it is the empty change, which leaves a joint
+    configuration.
+    """
+    singles = change.changes
+    return not singles or any(s.change_type is not ConfChangeType.ADD_NODE for s in singles)

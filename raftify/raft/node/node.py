@@ -1,0 +1,512 @@
+"""RaftNode: the runtime of one node."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import time
+from collections.abc import Callable, Collection, Coroutine, Iterable, Sequence
+from contextlib import suppress
+from dataclasses import replace
+from functools import partial
+from random import Random
+from typing import Any, Final, Generic
+
+from raftify.concurrency.fork import FORK_HINT, forbid_after_fork
+from raftify.concurrency.tasks import (
+    BackgroundTasks,
+    Executors,
+    SerialExecutor,
+    cancel_and_wait,
+    run_shielded,
+)
+from raftify.core.config import RaftConfig
+from raftify.core.raw_node import RawNode
+from raftify.core.types import INVALID_ID, Entry, Role, Snapshot
+from raftify.errors import (
+    ConfigError,
+    DeadlineExceeded,
+    NodeRemoved,
+    NodeStopped,
+    RaftifyError,
+    StorageError,
+)
+from raftify.errors.text import line_logger
+from raftify.raft.config import Config
+from raftify.raft.latency import Latencies
+from raftify.raft.node.apply.reads import ReadBatcher
+from raftify.raft.node.apply.runner import StateMachineRunner
+from raftify.raft.node.loop.log_writer import WriteBehindLog
+from raftify.raft.node.loop.raft_loop import RaftLoop
+from raftify.raft.node.membership.monitor import MembershipMonitor
+from raftify.raft.node.membership.promotion import JoiningMembers
+from raftify.raft.node.service.node_service import NodeService
+from raftify.raft.node.service.peer_service import PeerServiceImpl
+from raftify.raft.node.shared.context import NodeContext, PeerAddresses
+from raftify.raft.node.shared.loop_queue import RaftLoopQueue
+from raftify.raft.node.shared.state import NodeState, PeerActivity, RunningState
+from raftify.raft.node.snapshots.manager import SnapshotManager
+from raftify.raft.node.start.cluster_finder import ClusterFinder
+from raftify.raft.node.start.discovery import ClusterSettings
+from raftify.raft.node.start.open_store import can_campaign_at_start, release_storage
+from raftify.raft.node.status.metrics import MetricsCollector
+from raftify.raft.node.status.problems import HealthMonitor
+from raftify.raft.node.status.readiness import Readiness
+from raftify.raft.node.status.report import describe_node, last_entries
+from raftify.raft.node.status.timeline import NodeTimeline
+from raftify.raft.peers import DiscoveryAnswer
+from raftify.raft.state_machine import Machine_co
+from raftify.raft.storage.interface import StableStorage, WriteBatch
+from raftify.raft.transport.interface import RemoteNode, Transport
+from raftify.raft.wire.records import StateCommand
+
+#: Id of the core until the node has one. It sends no messages before.
+_ANY_ID: Final = 1
+#: Seconds between two calls of `ClusterFinder.on_tick`. Its time limits do not depend on ticks.
+_FINDER_INTERVAL: Final = 0.1
+#: Seconds between two checks of the log directory. Each makes two system calls.
+_DIRECTORY_CHECK_INTERVAL: Final = 2.0
+
+
+class RaftNode(Generic[Machine_co]):
+    """Creates the parts of a node, runs and supervises their tasks, and stops them in order.
+
+    The storage must be initialized. The node closes it when it stops.
+    """
+
+    def __init__(
+        self,
+        *,
+        address: str,
+        config: Config,
+        storage: StableStorage,
+        state_machine: Machine_co,
+        transport: Transport,
+        random: Random,
+        logger: logging.Logger,
+        executors: Executors | None = None,
+        cluster: ClusterSettings | None = None,
+    ) -> None:
+        self.config, self.storage = config, storage
+        self.state_machine = state_machine
+        self.random = random
+        self.logger = line_logger(logger)
+        cluster = cluster or ClusterSettings()
+        self.state = self._create_state(address, cluster)
+        log = WriteBehindLog(storage, self._on_snapshot_missing)
+        self.context = self._create_context(log, transport, executors)
+        self._runner = StateMachineRunner(state_machine, self.context.executors)
+        loop = self.raft_loop = RaftLoop(
+            self.context,
+            log,
+            self._runner,
+            self._on_applied,
+            self._on_restored,
+            self._on_command,
+            self._on_failed,
+        )
+        self._snapshots = SnapshotManager(
+            self.context,
+            self._runner,
+            self.raft_loop.quota,
+            lambda is_urgent: self.api.snapshot_turns.turn(is_urgent=is_urgent),
+            self._confirm_snapshot,
+            self._on_snapshot_saved,
+        )
+        self.metrics = MetricsCollector(self.context)
+        self.api = NodeService(
+            self.context, loop, self._snapshots, self._runner, self._answer, self._describe
+        )
+        self.leader = self.api.leader
+        self.reads = ReadBatcher(self.context, self.leader, self._runner)
+        self.readiness = Readiness(self.context, self.leader, self.metrics)
+        self._monitor = MembershipMonitor(self.context, self.leader)
+        self._finder = ClusterFinder(
+            self.context, cluster, self.raft_loop, self._monitor, random, self._on_rejected
+        )
+        self._joining = JoiningMembers(
+            self.context,
+            partial(
+                self.api.execute_change, timeout=self.context.config.conf_change_request_timeout
+            ),
+        )
+        self._health = HealthMonitor(
+            self.context, self._runner, loop.writer.stalled_for, loop.quota.problem
+        )
+        self._timeline = NodeTimeline(self.context)
+        self._last_report: dict[str, object] = {}
+        self._rejection: RaftifyError | None = None
+        self._quit_before_run = False
+        self._stop, self._finished = asyncio.Event(), asyncio.Event()
+        forbid_after_fork(self, NodeStopped(f"{self.state.label} is not available: {FORK_HINT}"))
+
+    def _create_state(self, address: str, cluster: ClusterSettings) -> NodeState:
+        identity = self.storage.identity()
+        if identity is None:
+            raise ConfigError("the storage was not initialized")
+        state = NodeState(identity, address, self.storage.membership(), cluster.name)
+        state.state_machine, state.peer_address = self.state_machine, cluster.peer_address
+        return state
+
+    def _create_context(
+        self, log: WriteBehindLog, transport: Transport, executors: Executors | None
+    ) -> NodeContext:
+        config, state = self.config, self.state
+        election_timeout = config.raft_config.election_tick * config.tick_interval
+        return NodeContext(
+            config=config,
+            state=state,
+            storage=self.storage,
+            raw=self._create_raw_node(log),
+            queue=RaftLoopQueue(config.max_pending_requests, config.max_proposal_bytes),
+            transport=transport,
+            addresses=PeerAddresses(state, transport, config.initial_peers),
+            activity=PeerActivity(state, election_timeout),
+            executors=executors or Executors.threads(),
+            background=BackgroundTasks(self.logger),
+            latencies=Latencies(),
+            logger=self.logger,
+            wall_clock=self._wall_clock,
+        )
+
+    def _wall_clock(self) -> float:
+        return time.time()
+
+    def _create_raw_node(self, log: WriteBehindLog) -> RawNode:
+        return RawNode(self._raft_config(), log, random=self.random)
+
+    def _raft_config(self) -> RaftConfig:
+        settings = self.config.raft_config
+        return replace(
+            settings,
+            id=self.state.node_id or _ANY_ID,
+            applied=self.storage.latest_snapshot().metadata.index,
+            skip_bcast_commit=settings.skip_bcast_commit or self.config.commit_broadcast_delay > 0,
+        )
+
+    def _answer(self, caller_address: str, cluster_uid: str, store_id: str) -> DiscoveryAnswer:
+        return self._finder.discovery.answer(caller_address, cluster_uid, store_id)
+
+    def has_problem(self, kind: str) -> bool:
+        return self._health.has_problem(kind)
+
+    def report(self) -> dict[str, object]:
+        """Return the internal state as plain values. A stopped node returns its last state."""
+        return self._last_report or self._describe() | {"last_entries": last_entries(self.storage)}
+
+    def _describe(self) -> dict[str, object]:
+        now = self.state.loop.time() if self.state.loop else 0.0
+        node = describe_node(self.context, self.raft_loop, self.state_machine, self.metrics.read())
+        return node | self._health.describe(now) | self._timeline.describe(now)
+
+    def connect(
+        self, address: str, config: Config, *, cluster_id: str = "", to_id: int = 0
+    ) -> RemoteNode:
+        """Connect to another node through this node's transport, which sends its cluster's id."""
+        return self.context.transport.connect(address, to_id=to_id)
+
+    # -- run and stop -----------------------------------------------------------------------
+
+    async def run(self) -> None:
+        """Run the node until `quit`, or until it fails.
+
+        Raises:
+            RaftifyError: the cause of the failure, for example StateMachineError, StorageError,
+                AddressInUse or NodeRemoved.
+        """
+        if self._quit_before_run:
+            return
+        if self.state.running is not RunningState.NEW:
+            raise NodeStopped("a node can only run once, and `Raft.open` runs it: create a new one")
+        self.state.loop = asyncio.get_running_loop()
+        self.state.running = RunningState.STARTING
+        try:
+            await self._start()
+            if not self._stop.is_set():
+                self.state.running = RunningState.RUNNING
+                self.state.notify()
+                await self._run_tasks()
+        except asyncio.CancelledError:
+            raise
+        except BaseException as error:
+            self.state.failure = error
+            self.logger.error("%s stops: %s", self.state.label, error)  # noqa: TRY400 - raised to the caller
+            raise
+        finally:
+            await run_shielded(self._shut_down())
+
+    async def quit(self, *, handover: bool = True) -> None:
+        """Stop this node; see `Raft.quit`."""
+        self.state.check_loop()
+        if self.state.running is RunningState.NEW:
+            self._quit_before_run = True
+            await run_shielded(self._shut_down())
+        try:
+            if handover and self.state.running is RunningState.RUNNING:
+                await self.api.failed_entries.decide_before_shutdown(self.raft_loop.requests.stop)
+                await self.api.leader_transfer.transfer_before_shutdown()
+        finally:
+            self._stop.set()
+        await self._finished.wait()
+
+    async def wait_until_stopped(self) -> None:
+        """Wait until this node has stopped, and raise its error if it failed."""
+        self.state.check_loop()
+        await self.state.check_started()
+        await self._finished.wait()
+        if self.state.failure is not None:
+            raise self.state.failure
+
+    async def confirm_removal(self, *, for_seconds: float) -> bool:
+        """Ask the other members to confirm this node's removal, and wait for `for_seconds`.
+
+        Return True if enough of them confirmed it. The node stops then.
+
+        Raises:
+            NodeStopped: the node stopped for another reason.
+        """
+        if self.state.removal_confirmed:
+            return True
+        if self.state.running is RunningState.RUNNING:
+            self._monitor.contact_members()
+        with suppress(DeadlineExceeded):
+            await self.state.wait_until(
+                lambda: self.state.removal_confirmed,
+                timeout=max(for_seconds, 0),
+                what="the confirmation",
+            )
+        return self.state.removal_confirmed
+
+    async def _start(self) -> None:
+        """Restore the latest snapshot, and start the transport. `quit` interrupts it."""
+        name = f"raftify-{self.state.node_id}"
+        start = asyncio.create_task(self._restore_and_listen(), name=f"{name}-start")
+        stop = asyncio.create_task(self._stop.wait(), name=f"{name}-stop")
+        self._health.on_tick()
+        ticker = run_ticker(self.config.tick_interval, (self._health.on_tick,))
+        health = asyncio.create_task(ticker, name=f"{name}-health")
+        try:
+            await asyncio.wait([start, stop], return_when=asyncio.FIRST_COMPLETED)
+            if start.done():
+                start.result()
+        finally:
+            await self._cancel(start, stop, health)
+
+    async def _restore_and_listen(self) -> None:
+        """Start the state machine and the transport. Campaign if no other node could lead."""
+        snapshot = self.storage.latest_snapshot()
+        await self._runner.load(self.storage.last_index())
+        if not snapshot.is_empty():
+            await self.raft_loop.applier.restore_initial_snapshot(snapshot)
+            self.state.conf_applied_index = snapshot.metadata.index
+        await self.raft_loop.quota.measure()
+        service = PeerServiceImpl(
+            self.context,
+            self.api,
+            self._snapshots,
+            self._monitor,
+            self._finder.discovery,
+            self.readiness,
+            self._on_rejected,
+        )
+        await self.context.transport.start(service)
+        self.context.addresses.publish()
+        if not self.state.rival_uid and can_campaign_at_start(
+            self.state, self.storage, self.config
+        ):
+            self.raft_loop.campaign_when_idle()
+
+    async def _run_tasks(self) -> None:
+        """Run the tasks of all parts until `_stop` is set or one of them fails."""
+        on_tick = (
+            self.context.queue.put_tick,
+            self._snapshots.on_tick,
+            self._monitor.on_tick,
+            self._joining.on_tick,
+            self.raft_loop.clock.on_tick,
+            self.api.state_comparison.on_tick,
+            self._health.on_tick,
+            self.context.latencies.on_tick,
+            self._timeline.on_tick,
+        )
+        coroutines: dict[str, Coroutine[object, object, None]] = {
+            "core": self.raft_loop.run(),
+            "storage": self.raft_loop.writer.run(),
+            "applier": self.raft_loop.applier.run(),
+            "snapshots": self._snapshots.run(),
+            "ticker": run_ticker(self.config.tick_interval, on_tick),
+            "finder": run_ticker(_FINDER_INTERVAL, (self._finder.on_tick,)),
+        }
+        if self.raft_loop.quota.is_enabled:
+            coroutines["quota"] = self.raft_loop.quota.run(self.api.leader_transfer)
+        check = self.storage.directory_check()
+        if check is not None:
+            coroutines["directory-check"] = watch_log_directory(
+                check, self.context.executors.storage
+            )
+        name = f"raftify-{self.state.node_id}"
+        tasks = {n: asyncio.create_task(c, name=f"{name}-{n}") for n, c in coroutines.items()}
+        stop = asyncio.create_task(self._stop.wait(), name=f"{name}-stop")
+        try:
+            done, _ = await asyncio.wait(
+                [*tasks.values(), stop], return_when=asyncio.FIRST_COMPLETED
+            )
+            self._raise_failure(done - {stop})
+            await self._finish_writes(tasks["storage"])
+        except BaseException as error:
+            if not isinstance(error, asyncio.CancelledError):
+                self.state.failure = error
+            raise
+        finally:
+            # Before the tasks are cancelled: without the ticker, the deadlines of pending requests
+            # would not expire.
+            self._reject_pending()
+            await self._cancel(*tasks.values(), stop)
+
+    def _raise_failure(self, done: Iterable[asyncio.Task[Any]]) -> None:
+        for task in done:
+            task.result()  # raises the exception that the task failed with
+        if self._rejection is not None:
+            raise self._rejection
+
+    async def _finish_writes(self, storage_task: asyncio.Task[None]) -> None:
+        """Wait until the storage thread has written all queued batches."""
+        self.state.running = RunningState.STOPPING
+        self.raft_loop.writer.finish()
+        _, late = await asyncio.wait([storage_task], timeout=self.config.shutdown_timeout)
+        if late:
+            self.logger.warning("pending disk writes did not finish before the node stopped")
+        else:
+            storage_task.result()
+
+    def _reject_pending(self) -> None:
+        """Fail all pending requests, and reject new ones."""
+        failed = self.state.failure is not None
+        self.state.running = RunningState.FAILED if failed else RunningState.STOPPING
+        # From now on, this node must not report that it leads.
+        self.state.role, self.state.leader_id = Role.FOLLOWER, INVALID_ID
+        self.context.queue.close(self.state.stopped_error())
+        self.raft_loop.reject_pending(self.state.stopped_error)
+        self.api.reject_pending(self.state.stopped_error)
+        self.readiness.close()
+        self._finder.reject_pending(self.state.stopped_error)
+        self.state.notify()
+
+    async def _cancel(self, *tasks: asyncio.Task[Any]) -> None:
+        await cancel_and_wait(tasks, timeout=self.config.shutdown_timeout, logger=self.logger)
+
+    async def _shut_down(self) -> None:
+        """Release all resources. If one part fails to stop, the others are stopped anyway."""
+        self._reject_pending()
+        try:
+            for close in (self._monitor.close, self.leader.close, self._stop_transport):
+                try:
+                    await close()
+                except Exception:
+                    self.logger.exception("node %d did not stop cleanly", self.state.node_id)
+            await self.context.background.end(timeout=self.config.shutdown_timeout)
+            await self._close_storage()
+        finally:
+            if self.state.failure is None:
+                self.state.running = RunningState.STOPPED
+            self.state.notify()
+            self._finished.set()
+
+    async def _stop_transport(self) -> None:
+        await self.context.transport.stop(grace=0.5)
+
+    async def _close_storage(self) -> None:
+        timeout = self.config.shutdown_timeout
+        if self.state.removal_confirmed:
+            await self._record_removal(timeout)
+        if not await self.context.executors.close(timeout=timeout, logger=self.logger):
+            return
+        self._last_report = self.report()
+        try:
+            self.storage.close()
+        except StorageError as error:
+            # If the node failed already, for example because of its disk, keep the first error.
+            if self.state.failure is None:
+                raise
+            self.logger.warning("closing the storage failed: %s", error)
+        finally:
+            release_storage(self.storage)
+
+    async def _record_removal(self, timeout: float) -> None:
+        """Store that this node was removed, so that the next start does not ask the members."""
+        membership = self.state.membership.without(self.state.node_id)
+        writing = self.context.executors.storage.run(
+            self.storage.write, WriteBatch(membership=membership)
+        )
+        done, _ = await asyncio.wait([writing], timeout=timeout)
+        for task in done:
+            if (error := task.exception()) is not None:
+                self.logger.warning("could not record the removal of this node: %s", error)
+
+    # -- events of the parts ----------------------------------------------------------------
+
+    def _on_applied(self, entries: Sequence[Entry], results: Sequence[bytes]) -> None:
+        self.state.applied = entries[-1].index
+        self.raft_loop.requests.on_applied(entries, results)
+        self._snapshots.on_applied(entries)
+        self.state.notify()
+
+    async def _on_command(self, index: int, command: StateCommand) -> None:
+        await self.api.state_comparison.apply(index, command)
+
+    async def _on_failed(self, index: int) -> None:
+        await self.api.failed_entries.resolve(index)
+
+    async def _confirm_snapshot(self, index: int, skipped: Collection[int]) -> bool:
+        return await self.api.failed_entries.confirm_snapshot(index, skipped)
+
+    def _on_restored(self, snapshot: Snapshot) -> None:
+        self.state.applied = snapshot.metadata.index
+        self.api.state_comparison.on_restored()
+        self.state.notify()
+
+    def _on_snapshot_missing(self, index: int, _to: int) -> None:
+        # A follower rejects a snapshot whose configuration does not contain it. So the snapshot
+        # must be at least as new as the membership that contains the follower.
+        self._snapshots.request_for_follower(max(index, self.state.membership.index))
+
+    def _on_snapshot_saved(self, _snapshot: Snapshot) -> None:
+        # After a heartbeat, a follower that waits for the snapshot requests it immediately.
+        if self.state.is_leader:
+            self.context.queue.put_call(self.context.raw.ping)
+        self.state.notify()
+
+    def _on_rejected(self, error: RaftifyError) -> None:
+        """Stop, because the cluster has rejected this node permanently."""
+        if isinstance(error, NodeRemoved):
+            # A waiting `leave` call returns before the node stops.
+            self.state.removal_confirmed = True
+            self.state.notify()
+        if not (self.state.pending_leave_calls and isinstance(error, NodeRemoved)):
+            self._rejection = error
+        self._stop.set()
+
+
+async def run_ticker(interval: float, calls: Sequence[Callable[[], None]]) -> None:
+    """Call each of `calls` every `interval` seconds, until cancelled.
+
+    Ticks that were missed while the process was paused are skipped. Repeated together, they could
+    exceed an election timeout at once.
+    """
+    loop = asyncio.get_running_loop()
+    due = loop.time() + interval
+    while True:
+        await asyncio.sleep(max(due - loop.time(), 0))
+        for call in calls:
+            call()
+        due = max(due + interval, loop.time())
+
+
+async def watch_log_directory(check: Callable[[], None], worker: SerialExecutor) -> None:
+    """Call `check` regularly on the storage thread; raise the StorageError that it raises.
+
+    Another program may delete or replace the log directory of a running node.
+    """
+    while True:
+        await asyncio.sleep(_DIRECTORY_CHECK_INTERVAL)
+        await worker.run(check)

@@ -1,0 +1,256 @@
+"""Authenticator: proves this node's identity to peers, and verifies theirs (decision 24)."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import replace
+
+from raftify.core.types import INVALID_ID
+from raftify.errors import NodeRemoved, PeerRejected, PermissionDenied, StoreIdMismatch
+from raftify.raft.node.shared.context import NodeContext
+from raftify.raft.peers import MIN_FEATURE_LEVEL, Peer
+from raftify.raft.transport.interface import Handshake
+from raftify.raft.transport.protocol.handshake import (
+    is_same_secret,
+    receiver_proof,
+    rejection_proof,
+    sender_proof,
+)
+from raftify.raft.transport.roles import Caller, CallerRole
+
+
+class Authenticator:
+    """Decides whether a caller belongs to this cluster.
+
+    Store ids are the secrets: only members know them. A member in this node's membership proves
+    its own store id. A newer member, which this node does not know yet, proves the store id of this
+    node. `has_leader` returns True while this node leads or is in contact with a leader.
+    """
+
+    def __init__(self, context: NodeContext, has_leader: Callable[[], bool]) -> None:
+        self._context = context
+        self._state = context.state
+        self._has_leader = has_leader
+        tls = context.config.tls
+        self._needs_certificate = tls is not None and bool(tls.node_name)
+        #: For members whose store id is not in the membership yet: the proof at the first contact.
+        #: At feature level 0, it is the store id itself.
+        self._first_contact = context.storage.known_store_ids()
+        #: A cluster at feature level 0 has called this node before it had a membership.
+        self._has_old_caller = False
+        #: Each batch of messages needs this node's handshake and a check of the sender's. These
+        #: are the results for members, by id. They are valid while `_inputs` is unchanged.
+        self._own: dict[int, Handshake] = {}
+        self._verified: dict[int, Handshake] = {}
+        self._inputs: tuple[object, ...] = ()
+        self._warn_of_own_identity()
+
+    def _warn_of_own_identity(self) -> None:
+        state, logger = self._state, self._context.logger
+        own = self._member(state.node_id)
+        if self._needs_certificate and own is not None and own.name not in ("", state.name):
+            logger.error(
+                "the members know this machine as %r, so they reject its certificate for %r: use "
+                "one with the old name, or see 'Turning TLS on' in docs/guide/security.md",
+                own.name, state.name,
+            )  # fmt: skip
+        if state.cluster_uid == state.identity.store_id and not self._needs_certificate:
+            logger.warning(
+                "release 0.1.0 made the store id of this node public as the cluster UID: use TLS, "
+                "or remove this node and let it join again"
+            )
+
+    # -- this node --------------------------------------------------------------------------
+
+    def handshake(self, to_id: int) -> Handshake:
+        """See `PeerService.handshake`."""
+        self._drop_old_results()
+        handshake = self._own.get(to_id)
+        if handshake is None:
+            handshake = self._create_handshake(to_id)
+            if to_id == INVALID_ID or self._member(to_id) is not None:
+                self._own[to_id] = handshake
+        return handshake
+
+    def _drop_old_results(self) -> None:
+        state = self._state
+        inputs = (
+            state.identity, state.membership, state.durable_membership, state.address,
+            state.peer_address, state.joining_cluster_uid, self._has_old_caller,
+        )  # fmt: skip
+        if inputs != self._inputs:
+            self._own, self._verified = {}, {}
+        self._inputs = inputs
+
+    def _create_handshake(self, to_id: int) -> Handshake:
+        state, identity = self._state, self._state.identity
+        own_id, store_id, peer = identity.node_id, identity.store_id, self._member(to_id)
+        has_receiver = to_id != INVALID_ID
+        return Handshake(
+            cluster_id=identity.cluster_id,
+            from_id=own_id,
+            from_store_id=store_id if has_receiver and self._has_old_members() else "",
+            to_id=to_id,
+            from_address=state.peer_address or state.address,
+            cluster_uid=state.cluster_uid,
+            feature_level=max(state.membership.feature_level, MIN_FEATURE_LEVEL),
+            sender_proof=sender_proof(store_id, own_id, to_id) if has_receiver else "",
+            receiver_proof=receiver_proof(peer.store_id, own_id, to_id) if peer else "",
+            to_name=peer.name if peer else "",
+        )
+
+    def _has_old_members(self) -> bool:
+        """Return True if members may run release 0.1.0, which knows no proofs."""
+        membership = self._state.membership
+        return not membership.has_secret_store_ids if membership.peers else self._has_old_caller
+
+    def _member(self, node_id: int) -> Peer | None:
+        """Return a member. A removed one counts until its removal is on this node's disk."""
+        state = self._state
+        return state.membership.peers.get(node_id) or state.durable_membership.peers.get(node_id)
+
+    # -- callers ----------------------------------------------------------------------------
+
+    def is_verified(self, handshake: Handshake) -> bool:
+        """Return True if this object has passed all checks with the current membership."""
+        self._drop_old_results()
+        return self._verified.get(handshake.from_id) is handshake
+
+    def record_verified(self, handshake: Handshake) -> None:
+        """Record that `handshake` has just passed all checks."""
+        member = self._member(handshake.from_id)
+        # The checks of other senders also depend on the leader and on earlier contacts.
+        if member is not None and member.store_id:
+            self._verified[member.node_id] = handshake
+
+    def check_certificate(self, handshake: Handshake) -> None:
+        """Raise PermissionDenied if a caller without a member certificate claims to be a node."""
+        if self._needs_certificate and not handshake.from_name:
+            raise PermissionDenied(
+                f"the caller claims to be node {handshake.from_id}, but has no member certificate: "
+                "see TlsConfig.node_name"
+            )
+
+    def check_sender(self, handshake: Handshake) -> None:
+        """Check the proof of a node that sends Raft messages.
+
+        Raises:
+            StoreIdMismatch: the id belongs to a member with another store.
+            PermissionDenied: the caller has no valid proof, or its certificate belongs to another
+                or to a blocked machine.
+        """
+        self._check_not_blocked(handshake.from_name)
+        member = self._member(handshake.from_id)
+        if member is not None:
+            self._check_member(member, handshake)
+        elif not self._may_be_newer_member(handshake):
+            raise PermissionDenied(
+                f"node {handshake.from_id} is not a member of cluster {handshake.cluster_id!r} as "
+                f"far as {self._state.label} knows: it must join before it sends messages"
+            )
+        if handshake.from_store_id:
+            self._has_old_caller = not self._state.expects_proof
+
+    def identify(self, certified: Caller, handshake: Handshake | None) -> Caller:
+        """See `PeerService.identify`."""
+        name = certified.machine_name
+        if handshake is None:
+            self._check_not_blocked(name)
+            if name and self._state.has_machine(name):
+                return replace(certified, role=CallerRole.ADMINISTRATOR)
+            return certified
+        self.check_certificate(handshake)
+        member = self._member(handshake.from_id)
+        if member is None:
+            # Not NodeRemoved: a client whose call was forwarded must try another member.
+            raise PeerRejected(
+                f"node {handshake.from_id} is not a member of cluster {handshake.cluster_id!r}: it "
+                "was removed, or has not joined yet"
+            )
+        self.check_sender(handshake)
+        return Caller(CallerRole.MEMBER, name, member.node_id)
+
+    def _check_not_blocked(self, name: str) -> None:
+        """Raise PermissionDenied if the machine `name` is blocked and no longer a member."""
+        if self._state.is_blocked(name):
+            raise PermissionDenied(
+                f"the machine {name!r} is blocked in this cluster; an administrator can undo this "
+                "with `raftify-cli member unblock`"
+            )
+
+    def _check_member(self, member: Peer, handshake: Handshake) -> None:
+        node_id, own_id = member.node_id, self._state.node_id
+        if node_id == own_id:
+            raise PeerRejected(f"the caller claims to be node {own_id}, which is this node")
+        if self._needs_certificate and member.name not in ("", handshake.from_name):
+            raise PermissionDenied(
+                f"node {node_id} is the machine {member.name!r}, but the caller's certificate "
+                f"belongs to {handshake.from_name!r}"
+            )
+        is_old = self._has_old_members()
+        shown = (is_old and handshake.from_store_id) or handshake.sender_proof
+        valid = self._valid_proofs(member)
+        if not valid and shown:
+            # After a return to release 0.1.0, that release would read a proof as a store id.
+            if not is_old or handshake.from_store_id:
+                self._record_first_contact(node_id, shown)
+        elif not any(is_same_secret(shown, proof) for proof in valid):
+            raise StoreIdMismatch(
+                f"node {node_id} has another store than before: its disk was wiped or replaced, so "
+                f"its votes are lost. Remove node {node_id} from the cluster and let the machine "
+                "join with a new id"
+            )
+
+    def _valid_proofs(self, member: Peer) -> tuple[str, ...]:
+        """Return the values that identify `member`; none before its first contact."""
+        known = member.store_id or self._first_contact.get(member.node_id, "")
+        return (sender_proof(known, member.node_id, self._state.node_id), known) if known else ()
+
+    def _record_first_contact(self, node_id: int, proof: str) -> None:
+        context = self._context
+        self._first_contact[node_id] = proof
+        context.background.add(
+            context.executors.storage.run(context.storage.save_peer_store_id, node_id, proof),
+            "save the store id of a peer",
+        )
+
+    def _may_be_newer_member(self, handshake: Handshake) -> bool:
+        """Return True if a sender outside the local membership is accepted (thesis section 4.1)."""
+        state = self._state
+        if state.cluster_uid and not handshake.cluster_uid:
+            return False
+        # A removed node knows the store ids, too, and could invent a new id. A node with a leader
+        # needs no unknown sender: that leader sends the membership, or steps down without a quorum.
+        if (
+            self._context.config.raft_config.check_quorum
+            and self._has_leader()
+            and handshake.from_id != state.leader_id
+        ):
+            return False
+        if state.membership.peers:
+            own = state.membership.peers.get(state.node_id)
+            expects_proof = not self._has_old_members() and (own is None or bool(own.store_id))
+        else:
+            expects_proof = state.expects_proof
+        proof = receiver_proof(state.identity.store_id, handshake.from_id, state.node_id)
+        return not expects_proof or is_same_secret(handshake.receiver_proof, proof)
+
+    # -- rejections -------------------------------------------------------------------------
+
+    def sign(self, error: NodeRemoved | StoreIdMismatch, handshake: Handshake) -> None:
+        """Add this node's proof to its rejection of `handshake`."""
+        key = self.handshake(handshake.from_id).sender_proof
+        error.proof = rejection_proof(key, error, handshake)
+
+    def is_from_member(self, node_id: int, error: NodeRemoved | StoreIdMismatch) -> bool:
+        """Return True if member `node_id` sent `error`, and not another program at its address."""
+        if not self._state.membership.peers:
+            return True  # this node has no data, and nothing to verify the sender with
+        member = self._member(node_id)
+        if member is None:
+            return False
+        if self._has_old_members():
+            return True
+        own = self.handshake(node_id)
+        proofs = (rejection_proof(key, error, own) for key in self._valid_proofs(member))
+        return any(is_same_secret(error.proof, proof) for proof in proofs)

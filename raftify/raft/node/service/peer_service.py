@@ -1,0 +1,224 @@
+"""PeerServiceImpl: the side of a node that its transport calls."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Callable, Sequence
+from typing import BinaryIO, Final
+
+from raftify.core.raw_node import SnapshotStatus
+from raftify.core.types import INVALID_ID, ConfChangeV2, Message, Snapshot
+from raftify.errors import (
+    CertificateRejected,
+    NodeRemoved,
+    NodeStopped,
+    PeerRejected,
+    RaftifyError,
+    StoreIdMismatch,
+)
+from raftify.raft.node.membership.checks import check_adds_only_itself
+from raftify.raft.node.membership.monitor import MembershipMonitor
+from raftify.raft.node.membership.removal import check_not_removed
+from raftify.raft.node.service.authentication import Authenticator
+from raftify.raft.node.service.node_service import NodeService
+from raftify.raft.node.shared.context import NodeContext
+from raftify.raft.node.snapshots.manager import SnapshotManager
+from raftify.raft.node.start.discovery import Discovery
+from raftify.raft.node.status.readiness import Readiness
+from raftify.raft.transport.interface import Handshake, check_cluster_uid
+from raftify.raft.transport.protocol.handshake import check_feature_levels
+from raftify.raft.transport.roles import Caller
+from raftify.raft.wire.records import SnapshotDescriptor, SnapshotSink
+
+#: Seconds after which an unchanged rejection is logged again, as a warning.
+_REPEAT_INTERVAL: Final = 30.0
+
+
+class PeerServiceImpl:
+    """Checks the handshakes of peers, and passes their messages to RaftLoop.
+
+    `on_rejected(error)` is called when the cluster has rejected this node permanently; see
+    `report_rejected`.
+    """
+
+    def __init__(
+        self,
+        context: NodeContext,
+        api: NodeService,
+        snapshots: SnapshotManager,
+        monitor: MembershipMonitor,
+        discovery: Discovery,
+        readiness: Readiness,
+        on_rejected: Callable[[RaftifyError], None],
+    ) -> None:
+        self._context = context
+        self._state = context.state
+        self._storage = context.storage
+        self._queue = context.queue
+        self._logger = context.logger
+        self._snapshots = snapshots
+        self._monitor = monitor
+        self._discovery = discovery
+        self._on_rejected = on_rejected
+        #: Members that rejected this node permanently.
+        self._rejected_by: set[int] = set()
+        #: The last error of each peer, and when it was logged. It repeats about once a second.
+        self._logged: dict[int, tuple[str, float]] = {}
+        self._authenticator = Authenticator(context, discovery.has_leader)
+        self.api = api
+        self.leader = api.leader
+        self.latencies = context.latencies
+        self.check_health = readiness.check
+
+    # -- handshakes -------------------------------------------------------------------------
+
+    def handshake(self, to_id: int = INVALID_ID) -> Handshake:
+        return self._authenticator.handshake(to_id)
+
+    def is_member(self, node_id: int) -> bool:
+        return node_id in self._state.membership.peers
+
+    def identify(self, certified: Caller, handshake: Handshake | None) -> Caller:
+        return self._authenticator.identify(certified, handshake)
+
+    def check_join(self, machine_name: str, change: ConfChangeV2) -> None:
+        check_adds_only_itself(machine_name, change, self._state.membership)
+
+    def check_handshake(self, handshake: Handshake) -> None:
+        """Check the caller's identity, and record its address.
+
+        Raises:
+            PeerRejected: the caller belongs to another cluster, possibly of the same name, or looks
+                for another node, or its release does not support the feature level of this cluster.
+            PermissionDenied: the caller has not proved that it belongs to this cluster.
+            NodeRemoved: the caller was removed from the cluster.
+            StoreIdMismatch: the caller's id is known with another store, so its disk was wiped.
+        """
+        if not self._authenticator.is_verified(handshake):
+            self._verify(handshake)
+            self._authenticator.record_verified(handshake)
+        if handshake.from_id in self._state.membership.peers:
+            self._context.activity.feature_levels[handshake.from_id] = handshake.max_feature_level
+        if handshake.from_address:
+            self._context.addresses.record_address(handshake.from_id, handshake.from_address)
+
+    def _verify(self, handshake: Handshake) -> None:
+        identity, membership = self._state.identity, self._state.membership
+        self._authenticator.check_certificate(handshake)
+        if handshake.cluster_id != identity.cluster_id:
+            raise PeerRejected(
+                f"this node belongs to cluster {identity.cluster_id!r}, the caller to "
+                f"{handshake.cluster_id!r}: check the addresses and Config.cluster_id"
+            )
+        if self._discovery.is_searching():
+            # The caller tries again soon. This node asks it for its cluster.
+            self._discovery.record_caller(handshake.from_address, handshake.cluster_uid)
+            raise NodeStopped("this node is new and looks for its cluster")
+        check_cluster_uid(handshake.cluster_uid, self._state.cluster_uid, identity.cluster_id)
+        if handshake.to_id not in (0, identity.node_id):
+            raise PeerRejected(
+                f"the caller expects node {handshake.to_id} here, but this is node "
+                f"{identity.node_id}. If the machine has lost its disk, the leader will remove "
+                f"node {handshake.to_id}; otherwise correct its address with set_peers"
+            )
+        check_feature_levels(
+            handshake.feature_level,
+            handshake.max_feature_level,
+            required=membership.feature_level,
+        )
+        try:
+            check_not_removed(handshake.from_id, self._state, self.api.voter_removal)
+            self._authenticator.check_sender(handshake)
+        except (NodeRemoved, StoreIdMismatch) as error:
+            self._authenticator.sign(error, handshake)
+            raise
+
+    # -- messages and reports ---------------------------------------------------------------
+
+    def broadcast_commit(self) -> None:
+        self.api.broadcast_commit()
+
+    async def receive(self, messages: Sequence[Message]) -> None:
+        await self._queue.put_messages(messages)
+
+    def report_unreachable(self, node_id: int) -> None:
+        self._call_if_running(lambda: self._context.raw.report_unreachable(node_id))
+
+    def report_snapshot(self, node_id: int, *, success: bool) -> None:
+        status = SnapshotStatus.FINISH if success else SnapshotStatus.FAILURE
+        self._call_if_running(lambda: self._context.raw.report_snapshot(node_id, status))
+
+    def _call_if_running(self, call: Callable[[], None]) -> None:
+        try:
+            self._queue.put_call(call)
+        except NodeStopped:
+            self._logger.debug("ignored a report after the node stopped")
+
+    def report_rejected(self, node_id: int, error: RaftifyError) -> None:
+        """Handle the rejection of this node's handshake by peer `node_id`.
+
+        NodeRemoved stops this node if more than half of the other voters sent it, or if the leader
+        sent it and confirmed that a majority of the remaining voters has persisted the removal. One
+        of these voters can then be elected without this node's vote, so the others learn of the
+        removal in any case (etcd#10563).
+
+        StoreIdMismatch stops this node if more than half of the other members sent it: at the
+        address of a single member there could be a node of another cluster.
+
+        Rejections with either error count together. If this node has no membership to compare with,
+        one rejection is sufficient.
+        """
+        is_from_member = self._authenticator.is_from_member
+        if isinstance(error, NodeRemoved | StoreIdMismatch) and not is_from_member(node_id, error):
+            # Its text is not logged: it could advise the operator to delete data.
+            error = PeerRejected(f"ignored {type(error).__name__} without the proof of a member")
+        self._log_rejection(node_id, error)
+        if not isinstance(error, NodeRemoved | StoreIdMismatch):
+            return
+        self._rejected_by.add(node_id)
+        membership = self._state.membership
+        others = membership.member_ids() - {self._state.node_id}
+        if isinstance(error, NodeRemoved):
+            others = others.intersection(membership.conf_state.voters) or others
+        acked = isinstance(error, NodeRemoved) and error.acked_by_quorum
+        if acked or not others or 2 * len(self._rejected_by & others) > len(others):
+            self._on_rejected(error)
+        else:
+            # While this node has a leader, it does not contact other members. Members that did
+            # not know of the removal at the last probe may know of it now, so each rejection
+            # triggers another probe.
+            self._monitor.contact_members_soon()
+
+    def _log_rejection(self, node_id: int, error: RaftifyError) -> None:
+        """Log the error. It is a warning if it lasts, or if it says that this node must stop.
+
+        Other errors are normal for a moment, for example while a lost disk is replaced.
+        """
+        now = asyncio.get_running_loop().time()
+        text, since = self._logged.get(node_id, ("", now))
+        if text != str(error):
+            self._logged[node_id] = (str(error), now)
+            is_leaving = isinstance(error, NodeRemoved) and self._state.pending_leave_calls > 0
+            must_stop = isinstance(error, NodeRemoved | StoreIdMismatch) and not is_leaving
+            needs_operator = must_stop or isinstance(error, CertificateRejected)
+            level = logging.WARNING if needs_operator else logging.INFO
+        elif now - since >= _REPEAT_INTERVAL:
+            self._logged[node_id] = (text, now)
+            level = logging.WARNING
+        else:
+            level = logging.DEBUG
+        self._logger.log(level, "handshake rejected by node %d: %s", node_id, error)
+
+    # -- snapshot files ---------------------------------------------------------------------
+
+    def report_damaged_snapshot(self, snapshot: Snapshot, error: Exception) -> None:
+        self._snapshots.replace_corrupted(snapshot, error)
+
+    def open_snapshot(self, snapshot: Snapshot) -> BinaryIO | None:
+        if not SnapshotDescriptor.decode(snapshot.data).file_id:
+            return None
+        return self._storage.open_snapshot(snapshot)
+
+    def create_snapshot_sink(self, snapshot: Snapshot) -> SnapshotSink | None:
+        return self._snapshots.create_sink_for(snapshot)

@@ -1,0 +1,137 @@
+"""The objects that all parts of a node share."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass, replace
+from typing import Final
+
+from raftify.concurrency.tasks import BackgroundTasks, Executors
+from raftify.core.raw_node import RawNode
+from raftify.raft.config import Config
+from raftify.raft.latency import Latencies
+from raftify.raft.node.shared.loop_queue import RaftLoopQueue
+from raftify.raft.node.shared.state import NodeState, PeerActivity
+from raftify.raft.peers import Peer, Peers
+from raftify.raft.storage.interface import StableStorage
+from raftify.raft.transport.interface import Transport
+
+#: Number of callers outside the membership whose addresses are kept. The oldest is dropped first.
+_MAX_NON_MEMBERS: Final = 16
+#: Seconds for which the address in a handshake has priority. Answers to Discover are not older.
+_HANDSHAKE_PRIORITY: Final = 10.0
+
+
+class PeerAddresses:
+    """Determines the current address of each peer, and passes it to the transport.
+
+    A node that was restarted at another address contacts its peers before the membership contains
+    that address, and a new leader may have joined while this node was down. This node must respond
+    to them, or it never receives the membership that contains them. Therefore the address in a
+    caller's handshake is used until the membership contains a newer one.
+    """
+
+    def __init__(self, state: NodeState, transport: Transport, configured: Peers | None) -> None:
+        self._state = state
+        self._transport = transport
+        #: Callers that are not in this node's membership, by id.
+        self._non_members: dict[int, Peer] = {}
+        #: By id: the reported address, and the member's address at that time.
+        self._reported: dict[int, tuple[str, str]] = {}
+        #: By id: when the last handshake of a member was checked.
+        self._handshake_at: dict[int, float] = {}
+        # All nodes of a static cluster may be restarted at other addresses at the same time.
+        for node_id, peer in (configured or {}).items():
+            if state.membership.address_of(node_id) not in ("", peer.address):
+                self._record(node_id, peer.address)
+
+    def publish(self) -> None:
+        """Pass the current addresses to the transport."""
+        membership = self._state.membership
+        members = membership.peers
+        self._non_members = {
+            node_id: peer
+            for node_id, peer in self._non_members.items()
+            if node_id not in members and not membership.was_removed(node_id)
+        }
+        self._reported = {
+            node_id: (address, before)
+            for node_id, (address, before) in self._reported.items()
+            if node_id in members and members[node_id].address_for_members == before
+        }
+        self._handshake_at = {i: at for i, at in self._handshake_at.items() if i in members}
+        peers = {**self._non_members}
+        for node_id, member in members.items():
+            address, _ = self._reported.get(node_id, (member.address_for_members, ""))
+            peers[node_id] = replace(member, address=address)
+        # A machine that lost its disk joins at the address of its old id, which no longer exists.
+        joining = {peer.address: i for i, peer in peers.items() if peer.is_joining}
+        self._transport.update_peers(
+            {i: peer for i, peer in peers.items() if joining.get(peer.address, i) == i}
+        )
+
+    def record_address(self, node_id: int, address: str) -> None:
+        """Use `address` for node `node_id`, which has sent it in a valid handshake."""
+        self._handshake_at[node_id] = asyncio.get_running_loop().time()
+        if self._record(node_id, address):
+            self.publish()
+
+    def suggest_address(self, node_id: int, address: str) -> None:
+        """Use an address from an answer or a ticket, unless the node has just sent its own.
+
+        The answer may be older. It would then redirect the responses to a node that has moved.
+        """
+        oldest = asyncio.get_running_loop().time() - _HANDSHAKE_PRIORITY
+        if self._handshake_at.get(node_id, oldest) <= oldest and self._record(node_id, address):
+            self.publish()
+
+    def add_peers(self, peers: Mapping[int, Peer]) -> None:
+        """Add the members in a join ticket: a joining node must be able to respond to them."""
+        for peer in peers.values():
+            self.suggest_address(peer.node_id, peer.address_for_members)
+
+    def _record(self, node_id: int, address: str) -> bool:
+        """Return True if the address was not known."""
+        if node_id == self._state.node_id:
+            return False
+        member = self._state.membership.peers.get(node_id)
+        if member is None:
+            before = self._non_members.pop(node_id, None)
+            while len(self._non_members) >= _MAX_NON_MEMBERS:
+                # A caller can invent ids, and this node connects to each address.
+                del self._non_members[next(iter(self._non_members))]
+            self._non_members[node_id] = Peer(node_id, address)
+            return before is None or before.address != address
+        known, _ = self._reported.get(node_id, (member.address_for_members, ""))
+        if address == known:
+            return False
+        if address == member.address_for_members:
+            self._reported.pop(node_id, None)
+        else:
+            self._reported[node_id] = (address, member.address_for_members)
+        return True
+
+
+@dataclass(frozen=True, slots=True)
+class NodeContext:
+    """Created by `RaftNode` and passed to each part of the node.
+
+    Only the task of `RaftLoop` may call methods of `raw` that change it. Other tasks use `queue`.
+    """
+
+    config: Config
+    state: NodeState
+    storage: StableStorage
+    raw: RawNode
+    queue: RaftLoopQueue
+    transport: Transport
+    addresses: PeerAddresses
+    activity: PeerActivity
+    executors: Executors
+    background: BackgroundTasks
+    latencies: Latencies
+    logger: logging.Logger
+    #: Returns the seconds since the Unix epoch.
+    wall_clock: Callable[[], float]

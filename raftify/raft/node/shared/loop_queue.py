@@ -1,0 +1,231 @@
+"""How other tasks reach the core: a queue that only the task of `RaftLoop` processes.
+
+A message handler therefore cannot change the Raft state outside of that task (hashicorp/raft#695).
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections import deque
+from collections.abc import Callable, Sequence
+from typing import Any, TypeAlias, TypeVar
+
+from raftify.core.raw_node import RawNode
+from raftify.core.types import NO_LIMIT, Message, Role
+from raftify.errors import (
+    DeadlineExceeded,
+    InvariantViolation,
+    NodeStopped,
+    NotLeader,
+    Overloaded,
+    ProposalTooLarge,
+    RaftifyError,
+)
+from raftify.raft.node.shared.state import NodeState
+
+T = TypeVar("T")
+
+#: The data of a proposed entry, the future for its result, the deadline as a time of the event
+#: loop, and a term. If that is not 0, only its leader may append the entry. Optimized: creating an
+#: instance of a class takes several times as long.
+Proposal: TypeAlias = tuple[bytes, asyncio.Future[bytes], float, int]
+
+
+class RaftLoopQueue:
+    """Messages, function calls, proposals and ticks that `RaftLoop` has not processed yet.
+
+    `limit` is the maximum number of messages, and of proposals. Calls have no limit: only a few
+    exist at a time.
+    """
+
+    def __init__(self, limit: int, max_proposal_bytes: int = NO_LIMIT) -> None:
+        self._max_bytes = max_proposal_bytes
+        self._limit = limit
+        self._wake = asyncio.Event()
+        self._has_capacity = asyncio.Event()
+        self._has_capacity.set()
+        self._closed: BaseException | None = None
+        self._drop_count = 0
+        self.messages: deque[Message] = deque()
+        self.calls: deque[Callable[[], None]] = deque()
+        self.proposals: list[Proposal] = []
+        self.tick_due = False
+
+    def __len__(self) -> int:
+        return len(self.messages) + len(self.calls) + len(self.proposals)
+
+    async def wait(self) -> None:
+        """Wait until there is something to process. Always yields to the event loop."""
+        if self._wake.is_set():
+            # `Event.wait` returns without yielding if the event is set.
+            await asyncio.sleep(0)
+        else:
+            await self._wake.wait()
+        self._wake.clear()
+
+    def wake(self) -> None:
+        """Make `wait` return."""
+        self._wake.set()
+
+    async def put_messages(self, messages: Sequence[Message]) -> None:
+        """Add messages from a peer. While the queue is full, wait: this slows down the sender.
+
+        Raises:
+            NodeStopped: the node is not running.
+        """
+        drop_count = self._drop_count
+        while len(self.messages) >= self._limit and self._closed is None:
+            self._has_capacity.clear()
+            await self._has_capacity.wait()
+        self.check_open()
+        if drop_count == self._drop_count:
+            self.messages.extend(messages)
+            self._wake.set()
+
+    async def put_message(self, message: Message, *, timeout: float) -> None:
+        """Add one message that did not arrive on a peer's stream.
+
+        Raises:
+            DeadlineExceeded: the queue was full for `timeout` seconds. The message was dropped.
+            NodeStopped: the node is not running.
+        """
+        try:
+            async with asyncio.timeout(timeout):
+                await self.put_messages([message])
+        except TimeoutError:
+            raise DeadlineExceeded(
+                f"the queue of Raft messages was full for {timeout:g} s; the message was dropped"
+            ) from None
+
+    def drop_messages(self) -> None:
+        """Drop all messages, including those that wait for capacity. Raft sends them again."""
+        self._drop_count += 1
+        self.messages.clear()
+        self.notify_capacity()
+
+    def put_call(self, call: Callable[[], None]) -> None:
+        """Run `call` on the task of `RaftLoop`.
+
+        Raises:
+            NodeStopped: the node is not running.
+        """
+        self.check_open()
+        self.calls.append(call)
+        self._wake.set()
+
+    def put_proposal(
+        self, data: bytes, loop: asyncio.AbstractEventLoop, deadline: float, term: int = 0
+    ) -> asyncio.Future[bytes]:
+        """Add a `Proposal`. Return its future, which also receives all errors."""
+        future: asyncio.Future[bytes] = loop.create_future()
+        proposals = self.proposals
+        if len(data) > self._max_bytes:
+            future.set_exception(
+                ProposalTooLarge(
+                    f"the proposal has {len(data)} bytes; Config.max_proposal_bytes allows "
+                    f"{self._max_bytes}"
+                )
+            )
+        elif self._closed is not None:
+            future.set_exception(NodeStopped(str(self._closed)))
+        elif len(proposals) >= self._limit:
+            future.set_exception(
+                Overloaded(f"{self._limit} proposals are pending already; retry more slowly")
+            )
+        else:
+            if not proposals:
+                self._wake.set()
+            proposals.append((data, future, deadline, term))
+        return future
+
+    def put_tick(self) -> None:
+        """Request a tick. Ticks that were not processed in time count as one."""
+        self.tick_due = True
+        self._wake.set()
+
+    def notify_capacity(self) -> None:
+        """Wake the callers of `put_messages` if the queue has capacity again."""
+        if len(self.messages) < self._limit:
+            self._has_capacity.set()
+
+    def check_open(self) -> None:
+        """Raise NodeStopped if the node is not running."""
+        if self._closed is not None:
+            raise NodeStopped(str(self._closed)) from None
+
+    def close(self, reason: BaseException) -> None:
+        """Reject all further requests, and those that wait for capacity."""
+        self._closed = reason
+        self._has_capacity.set()
+        self._wake.set()
+
+
+class RaftLoopExecutor:
+    """Runs functions on the task of `RaftLoop`, and waits for their results."""
+
+    def __init__(
+        self,
+        state: NodeState,
+        raw: RawNode,
+        queue: RaftLoopQueue,
+        not_leader: Callable[[], NotLeader],
+    ) -> None:
+        self._state = state
+        self._raw = raw
+        self._queue = queue
+        self._not_leader = not_leader
+        # A dict keeps the order, so that a repeated simulation run fails the calls in the same one.
+        self._pending: dict[asyncio.Future[Any], None] = {}
+
+    def fail_all(self, make_error: Callable[[], RaftifyError]) -> None:
+        """Fail the pending calls, which `RaftLoop` will not process anymore."""
+        for future in list(self._pending):
+            if not future.done():
+                future.set_exception(make_error())
+
+    async def submit(
+        self,
+        function: Callable[[asyncio.Future[T], float], None],
+        timeout: float,
+        *,
+        leader_only: bool = True,
+    ) -> T:
+        """Run `function(future, deadline)` on the task of `RaftLoop`; return the future's result.
+
+        The function may set the result itself, or pass the future on, for example to the waiters
+        for an entry. A RaftifyError that it raises is raised here.
+
+        Raises:
+            NotLeader: `leader_only` is set and this node does not lead.
+            DeadlineExceeded: no result within `timeout` seconds. The function may still run.
+            NodeStopped: the node is not running.
+        """
+        self._state.check_loop()
+        loop = asyncio.get_running_loop()
+        future: asyncio.Future[T] = loop.create_future()
+        deadline = loop.time() + timeout
+
+        def call() -> None:
+            if future.done():
+                return
+            try:
+                if leader_only and self._raw.raft.role is not Role.LEADER:
+                    raise self._not_leader()
+                function(future, deadline)
+            except RaftifyError as error:
+                future.set_exception(error)
+                if isinstance(error, InvariantViolation) or self._raw.failure is not None:
+                    # The core failed. `RaftLoop` must stop the node with this error as the cause.
+                    raise
+
+        self._pending[future] = None
+        try:
+            self._queue.put_call(call)
+            async with asyncio.timeout_at(deadline):
+                return await future
+        except TimeoutError:
+            raise DeadlineExceeded(
+                f"the request was not processed within {timeout:g} s; it may still take effect"
+            ) from None
+        finally:
+            self._pending.pop(future, None)

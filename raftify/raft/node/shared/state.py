@@ -1,0 +1,359 @@
+"""The state of a node that its parts share: NodeState, PeerActivity, RuntimeConfig."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+from contextvars import ContextVar
+from dataclasses import dataclass
+from enum import StrEnum
+from heapq import heappop, heappush
+from typing import Final, ParamSpec, Self, TypeVar
+
+from raftify.core.types import INVALID_ID, Role
+from raftify.errors import ConfigError, DeadlineExceeded, NodeStopped
+from raftify.raft.peers import Membership
+from raftify.raft.storage.interface import StoreIdentity
+
+P = ParamSpec("P")
+T = TypeVar("T")
+
+
+class RunningState(StrEnum):
+    """The phases of a node, from `Raft.bootstrap` to the stop. The last two are final."""
+
+    NEW = "new"
+    STARTING = "starting"
+    RUNNING = "running"
+    STOPPING = "stopping"
+    STOPPED = "stopped"
+    FAILED = "failed"
+
+
+class StateMachineCall:
+    """Marks the code that runs in a call of a state machine, also in the tasks that it creates.
+
+    Such code must not wait for the node, which waits for the state machine. Threads that a state
+    machine starts itself are not recognized.
+    """
+
+    def __init__(self, state_machine: object, name: str = "", start: float = 0.0) -> None:
+        self.state_machine = state_machine
+        self.name = name
+        self.start = start
+        #: False while the call yields to other code.
+        self.is_active = False
+
+    def __enter__(self) -> Self:
+        self._token = _CURRENT_CALL.set(self)
+        self.is_active = True
+        return self
+
+    def __exit__(self, *error: object) -> None:
+        self.is_active = False
+        _CURRENT_CALL.reset(self._token)
+
+    def run(self, function: Callable[P, T], *args: P.args, **kwargs: P.kwargs) -> T:
+        """Call `function` in this call, on the current thread."""
+        with self:
+            return function(*args, **kwargs)
+
+
+_CURRENT_CALL: Final[ContextVar[StateMachineCall | None]] = ContextVar("call", default=None)
+# Optimized: reading a global is faster than reading an enum member.
+_LEADER: Final = Role.LEADER
+_RUNNING: Final = RunningState.RUNNING
+
+
+class NodeState:
+    """The current state of this node. It can be read at any time, and waited for.
+
+    Three indexes show the progress: `committed` >= `conf_applied_index` >= `applied`.
+    """
+
+    def __init__(
+        self, identity: StoreIdentity, address: str, membership: Membership, name: str = ""
+    ) -> None:
+        self.identity = identity
+        self.address = address
+        self.membership = membership
+        #: The membership that is on this node's disk, so that it survives a crash.
+        self.durable_membership = membership
+        #: True if enough members have confirmed that this node was removed.
+        self.removal_confirmed = False
+        #: The UID of the cluster that this node joins, from the join ticket, or from the first
+        #: snapshot while that is being written.
+        self.joining_cluster_uid = ""
+        #: `Peer.name` of this node, from its settings.
+        self.name = name
+        #: `Peer.peer_address` of this node, from its settings.
+        self.peer_address = ""
+        #: For a node without a membership: True if the members of its cluster have its store id.
+        self.expects_proof = False
+        #: What a node without a leader waits for, for messages to the user.
+        self.waiting_for = ""
+        #: The UID of another cluster to which this machine belongs, or of a predecessor that still
+        #: runs. While it is set, the node does not lead.
+        self.rival_uid = ""
+        self.role = Role.FOLLOWER
+        self.term = 0
+        self.leader_id = INVALID_ID
+        self.committed = 0
+        #: The last entry that was applied to the membership.
+        self.conf_applied_index = 0
+        #: The last entry that was applied to the state machine.
+        self.applied = 0
+        #: Counters since the start, for the exporter.
+        self.leader_changes = self.committed_as_leader = self.snapshot_failures = 0
+        self.has_last_snapshot_failed = False
+        self.running = RunningState.NEW
+        #: The event loop that the node runs on; None before `run`.
+        self.loop: asyncio.AbstractEventLoop | None = None
+        self.failure: BaseException | None = None
+        #: The user's state machine.
+        self.state_machine: object = None
+        #: What stops this node or its cluster at the moment, see `HealthMonitor`.
+        self.problems: tuple[str, ...] = ()
+        #: Number of `leave` calls in progress. Being removed is not an error then.
+        self.pending_leave_calls = 0
+        #: Called at each `notify`, for observers. It must not change the state.
+        self.on_change: Callable[[], None] | None = None
+        self._waiters: list[tuple[Callable[[], bool], asyncio.Future[None]]] = []
+        #: The calls of `wait_for_applied` by index, and a heap of these indexes. With a condition
+        #: for each call, `notify` would take longer with each waiting read or forwarded proposal.
+        self._apply_waiters: dict[int, dict[asyncio.Future[None], None]] = {}
+        self._awaited_indexes: list[int] = []
+
+    @property
+    def node_id(self) -> int:
+        return self.identity.node_id
+
+    @property
+    def label(self) -> str:
+        """This node in messages, for example "node 3". A new node has no id yet."""
+        return f"node {self.node_id}" if self.node_id else f"the new node {self.address}"
+
+    @property
+    def cluster_uid(self) -> str:
+        """The UID of this node's cluster (`Membership.cluster_uid`), or "" if it is not known."""
+        return self.membership.cluster_uid or self.joining_cluster_uid
+
+    @property
+    def is_leader(self) -> bool:
+        return self.role is _LEADER and self.running is _RUNNING
+
+    @property
+    def leader_address(self) -> str:
+        return self.membership.address_of(self.leader_id)
+
+    def has_machine(self, name: str) -> bool:
+        """Return True if the machine `name` is a member, or its removal is not on disk yet."""
+        memberships = (self.membership, self.durable_membership)
+        return any(peer.name == name for known in memberships for peer in known.peers.values())
+
+    def is_blocked(self, name: str) -> bool:
+        """Return True if the machine `name` is blocked. A member keeps its rights until removal."""
+        return name in self.membership.blocked_names and not self.has_machine(name)
+
+    def check_loop(self) -> asyncio.AbstractEventLoop:
+        """Return the running event loop. Raise ConfigError if the caller could wait forever.
+
+        A future that is resolved from another event loop does not wake its waiter. A call from
+        inside the state machine waits for itself.
+        """
+        call = _CURRENT_CALL.get()
+        if call is not None and call.is_active and call.state_machine is self.state_machine:
+            raise ConfigError(
+                f"`{call.name}` of the state machine called its own node, which waits until "
+                f"`{call.name}` returns: make the call outside of the state machine"
+            )
+        try:
+            loop = asyncio.get_running_loop()
+        except RuntimeError:  # the caller is a thread without an event loop
+            loop = None
+        if loop is None or (loop is not self.loop and self.loop is not None):
+            raise ConfigError(
+                f"{self.label} runs on another event loop: call it from there, for example "
+                "with asyncio.run_coroutine_threadsafe, or connect to it with create_client"
+            )
+        return loop
+
+    def has_ended(self) -> bool:
+        return self.running in (RunningState.STOPPED, RunningState.FAILED)
+
+    def stopped_error(self) -> NodeStopped:
+        if self.failure is not None:
+            return NodeStopped(f"{self.label} stopped because of: {self.failure}")
+        return NodeStopped(f"{self.label} is {self.running}")
+
+    async def check_started(self) -> None:
+        """Raise NodeStopped if `run` was not called: waiting for this node would be useless."""
+        if self.running is RunningState.NEW:
+            # A task that was just created for `run` starts in the next iteration of the event loop.
+            await asyncio.sleep(0)
+        if self.running is RunningState.NEW:
+            raise NodeStopped(
+                f"{self.label} is not running: start it with "
+                "asyncio.create_task(raft.run()) or `async with raft`"
+            )
+
+    def notify(self) -> None:
+        """Check the conditions of all waiting calls. Call it after each change of the state."""
+        if self.on_change is not None:
+            self.on_change()
+        indexes = self._awaited_indexes
+        while indexes and (indexes[0] <= self.applied or self.has_ended()):
+            for future in self._apply_waiters.pop(heappop(indexes), ()):
+                if not future.done():
+                    future.set_result(None)
+        if not self._waiters:
+            return
+        pending = []
+        for condition, future in self._waiters:
+            if future.done():
+                continue
+            if self.has_ended():
+                future.set_exception(self.stopped_error())
+                continue
+            try:
+                if condition():
+                    future.set_result(None)
+                else:
+                    pending.append((condition, future))
+            except Exception as error:  # noqa: BLE001 - the condition may be the user's
+                future.set_exception(error)
+        self._waiters = pending
+
+    async def wait_until(self, condition: Callable[[], bool], *, timeout: float, what: str) -> None:
+        """Wait until `condition()` is true.
+
+        Args:
+            what: describes the condition in the error message.
+
+        Raises:
+            DeadlineExceeded: not within `timeout` seconds.
+            NodeStopped: the node stopped before.
+        """
+        # The condition of a proposal on a leader is true already. Creating a timer for it took a
+        # third of the time of a proposal.
+        if self._check(condition):
+            return
+        try:
+            async with asyncio.timeout(timeout):
+                await self._wait(condition)
+        except TimeoutError:
+            raise DeadlineExceeded(f"{what} did not happen within {timeout:g} s") from None
+
+    async def wait_for_applied(self, index: int, *, timeout: float) -> None:
+        """Wait until the state machine has applied entry `index`. Raises as `wait_until` does."""
+        if self._check(lambda: self.applied >= index):
+            return
+        if index not in self._apply_waiters:
+            heappush(self._awaited_indexes, index)
+        future: asyncio.Future[None] = asyncio.get_running_loop().create_future()
+        waiters = self._apply_waiters.setdefault(index, {})
+        waiters[future] = None
+        try:
+            async with asyncio.timeout(timeout):
+                await future
+        except TimeoutError:
+            raise DeadlineExceeded(
+                f"applying up to index {index} did not happen within {timeout:g} s"
+            ) from None
+        finally:
+            del waiters[future]
+            if not waiters:
+                self._apply_waiters.pop(index, None)
+            if len(self._awaited_indexes) > 2 * len(self._apply_waiters):
+                # While the state machine is blocked, the indexes of expired calls would remain.
+                self._awaited_indexes = sorted(self._apply_waiters)
+        if self.applied < index:
+            raise self.stopped_error()
+
+    async def wait_forever_until(self, condition: Callable[[], bool]) -> None:
+        """Wait until `condition()` is true, without a deadline. For calls that follow the node.
+
+        Raises:
+            NodeStopped: the node stopped before.
+        """
+        if not self._check(condition):
+            await self._wait(condition)
+
+    def _check(self, condition: Callable[[], bool]) -> bool:
+        if self.has_ended():
+            raise self.stopped_error()
+        self.check_loop()
+        return condition()
+
+    async def _wait(self, condition: Callable[[], bool]) -> None:
+        future: asyncio.Future[None] = asyncio.get_running_loop().create_future()
+        self._waiters.append((condition, future))
+        try:
+            await future
+        finally:
+            future.cancel()
+
+
+class PeerActivity:
+    """Records when each peer last sent a message. Times are those of the event loop, in seconds."""
+
+    def __init__(self, state: NodeState, election_timeout: float) -> None:
+        self._state = state
+        self._election_timeout = election_timeout
+        self._last_contact: dict[int, float] = {}
+        #: When this node last became leader.
+        self.leader_since = 0.0
+        #: The highest feature level that the release of each member supports, from the handshake of
+        #: its current process. The membership does not contain it: it would be wrong while a member
+        #: is down, because it may return with an older release.
+        self.feature_levels: dict[int, int] = {}
+
+    def record_contact(self, node_id: int, now: float) -> None:
+        """Record that a message from `node_id` arrived."""
+        self._last_contact[node_id] = now
+
+    def on_become_leader(self, now: float) -> None:
+        """Record that this node became leader. Earlier messages do not support its leadership."""
+        self.leader_since = now
+
+    def last_contact_seconds(self, node_id: int, now: float) -> float | None:
+        """Return the seconds since the last message from `node_id`, or None if there was none."""
+        last = self._last_contact.get(node_id)
+        return None if last is None else now - last
+
+    def has_contact_since(self, node_id: int, start: float) -> bool:
+        """Return True if a message from `node_id` arrived at the time `start` or later."""
+        return self._last_contact.get(node_id, start - 1) >= start
+
+    def last_contact_as_leader(self, node_id: int, now: float) -> float | None:
+        """Like `last_contact_seconds`, but ignore messages from before this node became leader."""
+        last = self._last_contact.get(node_id)
+        return None if last is None or last < self.leader_since else now - last
+
+    def is_inactive(self, node_id: int) -> bool:
+        """Return True if this leader received nothing from `node_id` for one election timeout.
+
+        The time starts when this node became leader, so a new leader sees no member as inactive.
+        """
+        if node_id == self._state.node_id:
+            return False
+        last = max(self._last_contact.get(node_id, self.leader_since), self.leader_since)
+        return asyncio.get_running_loop().time() - last > self._election_timeout
+
+
+@dataclass(slots=True)
+class RuntimeConfig:
+    """The automatic activities of a running node. Changes take effect at the next tick.
+
+    Attributes:
+        tick: advance the timers of Raft. Without it there are no elections, no heartbeats and no
+            timeout of a leader transfer. The deadlines of calls still expire.
+        heartbeat: send heartbeats when they are due, if this node leads. Without them, the other
+            nodes elect another leader.
+        elect: campaign when the election timeout has passed. A node still campaigns when
+            `Raft.campaign` is called or when leadership is transferred to it.
+    """
+
+    tick: bool = True
+    heartbeat: bool = True
+    elect: bool = True

@@ -1,0 +1,1 @@
+"""Snapshots, compaction, backups."""

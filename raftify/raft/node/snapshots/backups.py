@@ -1,0 +1,230 @@
+"""BackupSource: sends the latest snapshot and the log after it as a backup file (decision 32)."""
+
+from __future__ import annotations
+
+import asyncio
+import secrets
+from contextlib import suppress
+from dataclasses import replace
+from hashlib import sha256
+from typing import BinaryIO, Final
+
+from raftify.core.types import Entry, Snapshot
+from raftify.errors import (
+    DeadlineExceeded,
+    LogTemporarilyUnavailable,
+    MalformedMessage,
+    NoLeader,
+    Overloaded,
+    RaftifyError,
+    Rejected,
+    StorageCorrupted,
+    Unavailable,
+)
+from raftify.raft.node.apply.applier import FETCH_RETRY_INTERVAL, state_machine_payload
+from raftify.raft.node.apply.runner import StateMachineRunner
+from raftify.raft.node.leader.leader_client import LeaderClient
+from raftify.raft.node.shared.context import NodeContext
+from raftify.raft.node.snapshots.manager import SnapshotManager
+from raftify.raft.storage.history.backup_file import BackupHeader, encode_backup_entries
+from raftify.raft.transport.connection.channel import payload_limit
+from raftify.raft.wire.records import BackupChunk, SkipEntry, SnapshotDescriptor, decode_command
+
+_MAX_BACKUPS: Final = 8
+#: Seconds without a request after which a backup releases its snapshot file and its entries.
+_IDLE_SECONDS: Final = 60.0
+_CHUNK_BYTES: Final = 1 << 20
+#: Limits the time for which reading the log blocks the event loop.
+_BATCH_ENTRIES: Final = 2048
+
+
+class _Transfer:
+    """The bytes of one backup on their way to the caller. At most one chunk waits."""
+
+    def __init__(self, chunk_bytes: int) -> None:
+        self.id = secrets.token_hex(16)
+        self.chunks: asyncio.Queue[BackupChunk | RaftifyError] = asyncio.Queue()
+        self.hash = sha256()
+        self.sent_bytes = self.total_bytes = 0
+        self._chunk_bytes = chunk_bytes
+
+    async def write(self, data: bytes) -> None:
+        for start in range(0, len(data), self._chunk_bytes):
+            part = data[start : start + self._chunk_bytes]
+            self.hash.update(part)
+            self.sent_bytes += len(part)
+            await self.send(BackupChunk(self.id, part, self.total_bytes))
+
+    async def send(self, item: BackupChunk | RaftifyError) -> None:
+        """Wait until a request has taken `item`. Raises TimeoutError."""
+        self.chunks.put_nowait(item)
+        async with asyncio.timeout(_IDLE_SECONDS):
+            await self.chunks.join()
+
+
+class BackupSource:
+    """Serves backups without a call of the state machine, and without a write to the disk."""
+
+    def __init__(
+        self,
+        context: NodeContext,
+        runner: StateMachineRunner,
+        snapshots: SnapshotManager,
+        leader: LeaderClient,
+    ) -> None:
+        self._context = context
+        self._state = context.state
+        self._storage = context.storage
+        self._runner = runner
+        self._snapshots = snapshots
+        self._leader = leader
+        self._transfers: dict[str, _Transfer] = {}
+
+    async def read(self, backup_id: str, *, timeout: float, stale: bool) -> BackupChunk:
+        """See `NodeApi.backup`."""
+        deadline = asyncio.get_running_loop().time() + timeout
+        transfer = self._transfers.get(backup_id or await self._begin(deadline, stale=stale))
+        if transfer is None:
+            raise Rejected(
+                f"the node has restarted, or the backup paused for {_IDLE_SECONDS:g} s: repeat it"
+            )
+        try:
+            async with asyncio.timeout_at(deadline):
+                item = await transfer.chunks.get()
+        except TimeoutError:
+            raise DeadlineExceeded(f"the node read no data within {timeout:.1f} s") from None
+        transfer.chunks.task_done()
+        if isinstance(item, RaftifyError):
+            raise item
+        return item
+
+    async def _begin(self, deadline: float, *, stale: bool) -> str:
+        context, state, storage = self._context, self._state, self._storage
+        await state.check_started()
+        if storage.latest_snapshot().is_empty():
+            raise Rejected("this node has no data yet: use a member of the cluster")
+        if not stale:
+            await self._catch_up(deadline)
+        if len(self._transfers) >= _MAX_BACKUPS:
+            raise Overloaded(f"this node sends {_MAX_BACKUPS} backups already: retry in a minute")
+        snapshot = storage.latest_snapshot()
+        descriptor = SnapshotDescriptor.decode(snapshot.data)
+        last_index = storage.last_index() if stale else self._end_of_applied()
+        header = BackupHeader(
+            cluster_id=state.identity.cluster_id,
+            node_id=state.node_id,
+            term=context.raw.raft.term,
+            time=int(context.wall_clock()),
+            is_stale=stale,
+            last_index=last_index,
+            snapshot_index=snapshot.metadata.index,
+            snapshot_term=snapshot.metadata.term,
+            snapshot=replace(descriptor, membership=state.membership.redacted()),
+        )
+        transfer = _Transfer(min(_CHUNK_BYTES, payload_limit(context.config) // 2))
+        self._transfers[transfer.id] = transfer
+        sending = self._send(transfer, header, snapshot, last_index if stale else state.applied)
+        context.background.add(asyncio.create_task(sending), "send a backup")
+        return transfer.id
+
+    async def _catch_up(self, deadline: float) -> None:
+        """Wait until this node has applied all writes that were acknowledged before the call."""
+        state, storage, now = self._state, self._storage, asyncio.get_running_loop().time
+        try:
+            index = await self._leader.call(
+                lambda leader, remaining: leader.read_index(timeout=remaining),
+                timeout=max(deadline - now(), 0),
+                what="the backup",
+                repeatable=True,
+            )
+            await state.wait_until(
+                lambda: (
+                    state.applied >= max(index, storage.latest_snapshot().metadata.index)
+                    and self._end_of_applied() <= min(state.committed, storage.last_index())
+                ),
+                timeout=max(deadline - now(), 0),
+                what=f"applying entry {index}",
+            )
+        except (NoLeader, DeadlineExceeded) as error:
+            raise Rejected(
+                f"node {state.node_id} cannot confirm that it has all acknowledged writes "
+                f"({error}). Use another member, or --stale to save the data that it has"
+            ) from error
+
+    def _end_of_applied(self) -> int:
+        """Return the applied index, or that of a later `SkipEntry` for an applied entry."""
+        applied, runner = self._state.applied, self._runner
+        skips = {i: at for i, (at, _) in runner.skips.items()} | runner.sessions.skipped.copy()
+        return max([applied, *(at for index, at in skips.items() if index <= applied)])
+
+    async def _send(
+        self, transfer: _Transfer, header: BackupHeader, snapshot: Snapshot, last_proposal: int
+    ) -> None:
+        try:
+            try:
+                # The open file stays readable after the next snapshot, so it is sent last.
+                file = self._storage.open_snapshot(snapshot)
+                try:
+                    await self._send_log(transfer, header, last_proposal)
+                    await self._send_snapshot(transfer, header, snapshot, file)
+                finally:
+                    await asyncio.to_thread(file.close)  # slow for a large, deleted file
+            except RaftifyError as error:
+                await transfer.send(error)
+        except TimeoutError:
+            self._context.logger.warning("cancelled a backup: its caller has stopped reading")
+        finally:
+            del self._transfers[transfer.id]
+
+    async def _send_log(
+        self, transfer: _Transfer, header: BackupHeader, last_proposal: int
+    ) -> None:
+        storage, positions = self._storage, self._snapshots.backup_positions
+        last, last_term = header.last_index, storage.term(header.last_index)
+        index = positions[transfer.id] = header.snapshot_index
+        try:
+            await transfer.write(header.encode())
+            while index < last:
+                end = min(index + _BATCH_ENTRIES, last) + 1
+                try:
+                    entries = storage.entries(index + 1, end, _CHUNK_BYTES)
+                except LogTemporarilyUnavailable:
+                    await asyncio.sleep(FETCH_RETRY_INTERVAL)
+                    continue
+                if storage.term(last) != last_term:  # a stale backup has uncommitted entries
+                    raise Unavailable(f"a new leader has replaced entry {last}")
+                index = positions[transfer.id] = entries[-1].index
+                kept = [_for_backup(entry, last_proposal) for entry in entries]
+                await transfer.write(encode_backup_entries(kept))
+        finally:
+            del positions[transfer.id]
+
+    async def _send_snapshot(
+        self, transfer: _Transfer, header: BackupHeader, snapshot: Snapshot, file: BinaryIO
+    ) -> None:
+        remaining = header.snapshot.size_bytes + transfer.hash.digest_size
+        transfer.total_bytes = transfer.sent_bytes + remaining
+        try:
+            # Not on the snapshot thread: writing the next snapshot can occupy it for minutes.
+            while data := await asyncio.to_thread(file.read, _CHUNK_BYTES):
+                await transfer.write(data)
+        except StorageCorrupted as error:
+            self._snapshots.replace_corrupted(snapshot, error)
+            raise StorageCorrupted(
+                f"the snapshot of node {header.node_id} is corrupted: check its disk. The node "
+                "takes a new one; repeat the backup"
+            ) from error
+        await transfer.write(transfer.hash.digest())
+        self._context.logger.info("sent a backup up to index %d", header.last_index)
+
+
+def _for_backup(entry: Entry, last_proposal: int) -> Entry:
+    """Return `entry` if the state depends on it. Others can contain store ids, and become empty."""
+    if state_machine_payload(entry) is not None:
+        if entry.index <= last_proposal:
+            return entry
+    elif not entry.entry_type:
+        with suppress(MalformedMessage):  # all nodes ignore such an entry
+            if isinstance(decode_command(entry.context), SkipEntry):
+                return entry
+    return Entry(term=entry.term, index=entry.index)

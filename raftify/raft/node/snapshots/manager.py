@@ -1,0 +1,476 @@
+"""SnapshotManager: takes snapshots of the state machine, and compacts the log after them."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import logging
+from collections import deque
+from collections.abc import Awaitable, Callable, Collection, Sequence
+from contextlib import AbstractAsyncContextManager
+from pathlib import Path
+from typing import Final
+
+from raftify.concurrency.tasks import SerialExecutor
+from raftify.core.membership.progress import ProgressState
+from raftify.core.types import Entry, Snapshot, SnapshotMetadata
+from raftify.errors import (
+    Compacted,
+    LogTemporarilyUnavailable,
+    RaftifyError,
+    SnapshotOutOfDate,
+    StateMachineError,
+    StorageCorrupted,
+    StorageError,
+    StorageFull,
+    StorageIdentityMismatch,
+)
+from raftify.raft.config import Config
+from raftify.raft.node.apply.runner import StateMachineRunner
+from raftify.raft.node.loop.quota import StorageQuota
+from raftify.raft.node.shared.context import NodeContext
+from raftify.raft.peers import Membership, fingerprint
+from raftify.raft.storage.history.log_archive import LogArchive
+from raftify.raft.storage.interface import StableStorage
+from raftify.raft.wire.records import SnapshotDescriptor, SnapshotSink
+
+#: Seconds between a failed automatic snapshot, for example on a full disk, and the next attempt.
+_RETRY_SECONDS: Final = 10.0
+#: Maximum size of the entries that are read and archived together.
+_ARCHIVE_BATCH_BYTES: Final = 16 << 20
+
+
+class SnapshotManager:
+    """Takes a snapshot when the policy in `Config`, the quota, a follower or a caller requires one.
+
+    Only one snapshot is taken at a time, and only in this node's `turn` (see `SnapshotTurns`).
+    `confirm` is `FailedEntries.confirm_snapshot`. `on_saved` is called with each new snapshot.
+    """
+
+    def __init__(
+        self,
+        context: NodeContext,
+        runner: StateMachineRunner,
+        quota: StorageQuota,
+        take_turn: Callable[[bool], AbstractAsyncContextManager[None]],
+        confirm: Callable[[int, Collection[int]], Awaitable[bool]],
+        on_saved: Callable[[Snapshot], None],
+    ) -> None:
+        self._config = context.config
+        self._state = context.state
+        self._storage = context.storage
+        self._latencies = context.latencies
+        self._runner = runner
+        self._quota = quota
+        self._raft = context.raw.raft
+        self._is_inactive = context.activity.is_inactive
+        #: The space of all entries up to this index is free, see `_reclaim_space`.
+        self._reclaimed_index = 0
+        self._reclaim_time = 0.0
+        self._storage_worker = context.executors.storage
+        self._writer = context.executors.writer
+        self._take_turn = take_turn
+        self._confirm = confirm
+        #: The recently skipped entries that the current snapshot lacks.
+        self._skipped: set[int] = set()
+        self._on_saved = on_saved
+        self._logger = context.logger
+        self._archiver = Archiver(context.config, context.storage, self._writer, context.logger)
+        #: The last entry that each running backup has read. Compaction treats it like a follower.
+        self.backup_positions: dict[str, int] = {}
+        self._wake = asyncio.Event()
+        #: A follower needs a snapshot that covers this index.
+        self._required_index = 0
+        self._corrupted: Snapshot | None = None
+        self._sizes = AppliedSizes(context.config.snapshot_keep_bytes)
+        #: Total size of the applied entries when the latest snapshot, and the current one, began.
+        self._bytes_before_snapshot = self._bytes_at_snapshot = 0
+        self._last_snapshot_time = 0.0
+        self._retry_time = 0.0
+        self._closed_error: Callable[[], RaftifyError] | None = None
+        self._requests: list[asyncio.Future[Snapshot | None]] = []
+
+    # -- reasons for a snapshot -------------------------------------------------------------
+
+    def request(self) -> asyncio.Future[Snapshot | None]:
+        """Request a snapshot. The future's result is None if none can be taken at the moment.
+
+        The task of `run` takes it, so it also stops with the node.
+        """
+        if self._closed_error is not None:
+            raise self._closed_error()
+        future: asyncio.Future[Snapshot | None] = asyncio.get_running_loop().create_future()
+        self._requests.append(future)
+        self._wake.set()
+        return future
+
+    def fail_requests(self, make_error: Callable[[], RaftifyError]) -> None:
+        """Fail the pending and all future requests, because the node stops."""
+        self._closed_error = make_error
+        requests, self._requests = self._requests, []
+        for future in requests:
+            if not future.done():
+                future.set_exception(make_error())
+
+    def request_for_follower(self, index: int) -> None:
+        """Take a snapshot that covers `index` as soon as possible: a follower needs it."""
+        # An index that is never committed would make all later requests ineffective.
+        index = min(index, self._state.committed)
+        if index > self._required_index:
+            self._required_index = index
+            self._wake.set()
+
+    def replace_corrupted(self, snapshot: Snapshot, error: Exception) -> None:
+        """Take a new snapshot because the file of `snapshot` cannot be read.
+
+        The state machine and the log are intact, so no data is lost. But a follower that needs the
+        snapshot could never receive it. If `snapshot` is not the latest one, nothing happens.
+        """
+        if snapshot != self._corrupted and snapshot == self._storage.latest_snapshot():
+            self._corrupted = snapshot
+            self._logger.error(
+                "node %d cannot read snapshot %d and takes a new one; check the disk: %s",
+                self._state.node_id, snapshot.metadata.index, error,
+            )  # fmt: skip
+            self._wake.set()
+
+    def on_applied(self, entries: Sequence[Entry]) -> None:
+        """Check the policy after `entries` were applied."""
+        self._sizes.add(entries[-1].index, sum([len(entry.data) for entry in entries]))
+        self.on_tick()
+
+    def on_tick(self) -> None:
+        if self._is_due() or self._can_reclaim():
+            self._wake.set()
+
+    def _is_due(self) -> bool:
+        config, applied = self._config, self._state.applied
+        snapshot = self._storage.latest_snapshot()
+        latest = snapshot.metadata.index
+        if self._state.membership.index > applied:
+            return False
+        now = asyncio.get_running_loop().time()
+        if now < self._retry_time:
+            return False
+        if self._is_needed_now():
+            return True
+        if applied <= latest:
+            return False
+        by_entries = 0 < config.snapshot_entries <= applied - latest
+        new_bytes = self._sizes.total - self._bytes_before_snapshot
+        by_bytes = 0 < config.snapshot_bytes <= new_bytes
+        by_time = 0 < config.snapshot_interval <= now - self._last_snapshot_time
+        return by_entries or by_bytes or by_time or self._frees_space(latest)
+
+    def _frees_space(self, latest: int) -> bool:
+        """Return True if space is short, and a new snapshot would free most of the log."""
+        config, applied = self._config, self._state.applied
+        return (
+            self._quota.needs_compaction
+            and any((config.snapshot_entries, config.snapshot_bytes, config.snapshot_interval))
+            and self._reclaimed_index == latest
+            and applied - latest >= self._state.committed - applied
+        )
+
+    def _can_reclaim(self) -> bool:
+        return (
+            self._quota.needs_compaction
+            and self._reclaimed_index < self._storage.latest_snapshot().metadata.index
+            and asyncio.get_running_loop().time() >= self._reclaim_time
+        )
+
+    def _is_needed_now(self) -> bool:
+        """Return True if a caller or a follower waits for a new snapshot."""
+        snapshot, applied = self._storage.latest_snapshot(), self._state.applied
+        latest = snapshot.metadata.index
+        return (
+            bool(self._requests)
+            or latest < self._required_index <= applied
+            or (snapshot == self._corrupted and applied >= latest)
+        )
+
+    # -- taking a snapshot ------------------------------------------------------------------
+
+    async def run(self) -> None:
+        """Take snapshots until cancelled.
+
+        If an attempt fails, for example because the disk is full, the next one follows later: the
+        log still contains all entries.
+
+        Raises:
+            StorageCorrupted: the log is damaged.
+        """
+        self._last_snapshot_time = asyncio.get_running_loop().time()
+        while True:
+            await self._wake.wait()
+            self._wake.clear()
+            await self._reclaim_space()
+            while self._requests or self._is_due():
+                async with self._take_turn(self._is_needed_now()):
+                    is_done = await self._take_for_requests()
+                if not is_done:
+                    break
+
+    async def _reclaim_space(self) -> None:
+        """If space is short, also delete the entries that are normally kept before the snapshot."""
+        if not self._can_reclaim():
+            return
+        index = self._storage.latest_snapshot().metadata.index
+        try:
+            if await self.purge(index) >= index:
+                await self._storage_worker.run(self._storage.reclaim_space)
+                await self._quota.measure()
+                self._reclaimed_index = index
+                return
+        except StorageFull as error:
+            self._logger.warning("compacting the log failed: %s", error)
+        self._reclaim_time = asyncio.get_running_loop().time() + _RETRY_SECONDS
+
+    def _indexes_of_followers(self) -> list[int]:
+        """Return the last index of each follower that catches up, or that of its snapshot.
+
+        Without the later entries, it would need another snapshot, and might never catch up.
+        """
+        return [
+            max(progress.pending_snapshot, progress.matched)
+            for node_id, progress in self._raft.tracker.progress.items()
+            if self._state.is_leader
+            and progress.state is not ProgressState.PROBE
+            and progress.next_idx <= self._state.committed
+            and not self._is_inactive(node_id)
+        ]
+
+    def create_sink_for(self, received: Snapshot) -> SnapshotSink | None:
+        """See `PeerService.create_snapshot_sink`."""
+        descriptor = SnapshotDescriptor.decode(received.data)
+        if not descriptor.file_id:
+            return None
+        return self._quota.create_snapshot_sink(descriptor.file_id, descriptor.size_bytes)
+
+    async def _take_for_requests(self) -> bool:
+        """Take a snapshot for all pending requests; return False if none can be taken now."""
+        requests, self._requests = self._requests, []
+        try:
+            snapshot = await self._take()
+        except StorageCorrupted:
+            self._requests = requests + self._requests
+            raise
+        except (StorageError, StateMachineError) as error:
+            # Log writes do not depend on it. If the disk is broken, they fail themselves.
+            self._retry_time = asyncio.get_running_loop().time() + _RETRY_SECONDS
+            self._state.snapshot_failures += 1
+            self._state.has_last_snapshot_failed = True
+            self._logger.warning("taking a snapshot failed: %s", error)
+            _resolve(requests, error)
+            return False
+        except BaseException:
+            # The node stops, and `fail_requests` fails them with the cause.
+            self._requests = requests + self._requests
+            raise
+        if snapshot is not None:
+            self._state.has_last_snapshot_failed = False
+        _resolve(requests, snapshot)
+        return snapshot is not None
+
+    async def _take(self) -> Snapshot | None:
+        """Take a snapshot; return it, or the latest one if nothing was applied since.
+
+        Return None if none can be taken yet: the state machine has not applied the latest
+        membership change, or a received snapshot is to be restored.
+        """
+        latest = self._storage.latest_snapshot()
+        index = latest.metadata.index
+        is_covered = self._state.applied <= index and self._required_index <= index
+        if is_covered and latest != self._corrupted:
+            return latest
+        start = asyncio.get_running_loop().time()
+        memberships: list[Membership] = []
+        sinks: list[SnapshotSink] = []
+        try:
+            # Creating the file may block. The thread stores the sink in the list, so that the file
+            # is removed even if this task is cancelled meanwhile.
+            await self._writer.run(lambda: sinks.append(self._quota.create_snapshot_sink()))
+            sink = sinks[0]
+            metadata = await self._runner.snapshot(lambda: self._get_metadata(memberships), sink)
+            if metadata is None:
+                return None
+            if self._runner.can_skip and not await self._confirm(metadata.index, self._skipped):
+                return None
+            pause_ms = max(int((self._runner.snapshot_pause or 0) * 1000), 1)
+            descriptor = SnapshotDescriptor(
+                *await self._writer.run(sink.finish), memberships[0], pause_ms
+            )
+            snapshot = Snapshot(descriptor.encode(), metadata)
+        finally:
+            await self._writer.run(_abort, sinks)
+        snapshot = await self._save(snapshot, latest)
+        if self._latencies.is_on:
+            self._latencies.snapshot.observe_since(start)
+        return snapshot
+
+    def _get_metadata(self, memberships: list[Membership]) -> SnapshotMetadata | None:
+        """Return the metadata of the applied state, and add its membership to `memberships`."""
+        membership = self._state.membership
+        index = self._state.applied
+        # The snapshot must contain the membership at its index. With a newer one, a follower would
+        # apply the changes in between a second time.
+        if membership.index > index:
+            return None
+        try:
+            term = self._storage.term(index)
+        except Compacted:
+            return None  # a received snapshot has replaced the log and is to be restored
+        self._skipped = {*self._runner.sessions.skipped}
+        memberships.append(membership)
+        self._bytes_at_snapshot = self._sizes.total
+        return SnapshotMetadata(membership.conf_state, index, term)
+
+    async def _save(self, snapshot: Snapshot, previous: Snapshot) -> Snapshot:
+        """Replace `previous`, the latest snapshot, by `snapshot`, and compact the log."""
+
+        def save() -> None:
+            latest = self._storage.latest_snapshot()
+            if latest != previous and latest.metadata.index >= snapshot.metadata.index:
+                # This node requested it from the leader, and the state is to be replaced by it.
+                raise SnapshotOutOfDate("a snapshot was received meanwhile")
+            self._storage.save_snapshot(snapshot)
+
+        try:
+            await self._storage_worker.run(save)
+        except SnapshotOutOfDate:
+            return self._storage.latest_snapshot()
+        index = snapshot.metadata.index
+        readers = [*self._indexes_of_followers(), *self.backup_positions.values()]
+        kept = min([index - self._config.snapshot_keep_entries, *readers])
+        await self.purge(max(kept, self._sizes.index_before_limit()))
+        await self._reclaim_space()
+        self._bytes_before_snapshot = self._bytes_at_snapshot
+        self._last_snapshot_time = asyncio.get_running_loop().time()
+        self._logger.info("node %d took a snapshot at index %d", self._state.node_id, index)
+        self._on_saved(snapshot)
+        return snapshot
+
+    async def purge(self, index: int) -> int:
+        """Compact the log up to `index`, but not beyond the latest snapshot.
+
+        Each step removes a limited number of entries, so that appends are not delayed. If the
+        archive is enabled, entries that cannot be archived are kept. Returns the last compacted
+        index.
+        """
+        storage = self._storage
+        target = min(index, storage.latest_snapshot().metadata.index) + 1
+        while (first := storage.first_index()) < target:
+            end = min(target, first + self._config.compaction_batch_entries)
+            # A received snapshot may have replaced the log meanwhile.
+            with contextlib.suppress(Compacted):
+                end = await self._archiver.archive(first, end)
+                if end == first:
+                    break
+                await self._storage_worker.run(storage.compact, end)
+        return storage.first_index() - 1
+
+
+class AppliedSizes:
+    """Records the total size of the applied entries, to limit the log by bytes.
+
+    `limit` is the maximum size in bytes of the entries that are kept before a snapshot.
+    """
+
+    def __init__(self, limit: int) -> None:
+        self.total = 0
+        self._limit = limit
+        self._step = limit // 32
+        #: Pairs of an index and the total size up to it. They cover twice the limit.
+        self._marks: deque[tuple[int, int]] = deque([(0, 0)], maxlen=64)
+
+    def add(self, last_index: int, size: int) -> None:
+        """Record that entries of `size` bytes were applied, up to `last_index`."""
+        self.total += size
+        if self.total - self._marks[-1][1] >= self._step:
+            self._marks.append((last_index, self.total))
+
+    def index_before_limit(self) -> int:
+        """Return the last index after which the applied entries have at least the limit's size."""
+        old = [index for index, total in self._marks if self.total - total >= self._limit]
+        return old[-1] if old else 0
+
+
+class Archiver:
+    """Copies entries to the log archive before they are compacted, if `Config` enables it.
+
+    It uses the snapshot thread, so that appends to the log are not delayed.
+    """
+
+    def __init__(
+        self, config: Config, storage: StableStorage, writer: SerialExecutor, logger: logging.Logger
+    ) -> None:
+        self._config = config
+        self._storage = storage
+        self._writer = writer
+        self._logger = logger
+        self._archive: LogArchive | None = None
+
+    async def archive(self, low: int, high: int) -> int:
+        """Archive the first entries of `[low, high)`; return the index before which to compact.
+
+        That is `low` if no entry could be archived. The log then keeps them.
+
+        Raises:
+            StorageError: the log cannot be read.
+        """
+        if not self._config.archive_compacted_logs:
+            return high
+        try:
+            entries = await self._writer.run(self._storage.entries, low, high, _ARCHIVE_BATCH_BYTES)
+        except LogTemporarilyUnavailable:
+            return low  # the next compaction archives them
+        try:
+            if self._archive is None:
+                self._archive = await self._writer.run(open_archive, self._config, self._storage)
+            await self._writer.run(self._archive.append, entries)
+        except StorageError as error:
+            self._logger.error(  # noqa: TRY400 - the message contains the cause
+                "archiving the entries from %d on failed, so the log is not compacted: %s",
+                low, error,
+            )  # fmt: skip
+            return low
+        return entries[-1].index + 1
+
+
+def open_archive(config: Config, storage: StableStorage) -> LogArchive:
+    """Open the archive of the log in `storage`.
+
+    If `Config.compacted_log_dir` has the archive of another store, for example because this machine
+    lost its disk and joined with a new id, the archive is in a subdirectory.
+
+    Raises:
+        StorageError: the archive cannot be read or created.
+    """
+    identity = storage.identity()
+    if identity is None:
+        raise StorageError("the log was not initialized, so it cannot be archived")
+    path, max_bytes = Path(config.compacted_log_dir), config.compacted_log_size_threshold
+    try:
+        return LogArchive(storage.archive_folder(path), identity, max_bytes)
+    except StorageIdentityMismatch:
+        # Paths appear in logs, and the store id is secret. Release 0.1.0 used it as the name.
+        old, hashed = path / identity.store_id, path / fingerprint(identity.store_id)[1:]
+        folder = storage.archive_folder(old if old.is_dir() else hashed)
+        return LogArchive(folder, identity, max_bytes)
+
+
+def _resolve(
+    requests: list[asyncio.Future[Snapshot | None]], result: Snapshot | RaftifyError | None
+) -> None:
+    for future in requests:
+        if future.done():
+            continue
+        if isinstance(result, RaftifyError):
+            future.set_exception(result)
+        else:
+            future.set_result(result)
+
+
+def _abort(sinks: list[SnapshotSink]) -> None:
+    for sink in sinks:
+        sink.abort()

@@ -1,0 +1,693 @@
+"""ClusterFinder: how a running node gets its cluster. It resumes, joins, creates one, or waits."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Callable, Coroutine, Iterable, Mapping
+from dataclasses import replace
+from random import Random
+from typing import Final
+
+from raftify.core.types import (
+    INVALID_ID,
+    ConfChangeSingle,
+    ConfChangeType,
+    ConfChangeV2,
+    Snapshot,
+)
+from raftify.errors import (
+    ConfChangeRejected,
+    JoinRejected,
+    PeerRejected,
+    RaftifyError,
+    StorageError,
+    StoreIdMismatch,
+)
+from raftify.raft.node.loop.raft_loop import RaftLoop
+from raftify.raft.node.membership.monitor import MembershipMonitor
+from raftify.raft.node.shared.context import NodeContext
+from raftify.raft.node.shared.loop_queue import RaftLoopExecutor
+from raftify.raft.node.shared.state import RunningState
+from raftify.raft.node.start.discovery import ClusterSettings, Discovery
+from raftify.raft.node.start.open_store import first_membership
+from raftify.raft.peers import (
+    DiscoveryAnswer,
+    InitialRole,
+    Membership,
+    Peer,
+    fingerprint,
+)
+from raftify.raft.storage.log_state import BOOTSTRAP_INDEX, bootstrap_state
+from raftify.raft.wire.records import encode_peers
+
+#: Seconds for which a new node listens for calls before it creates a cluster. The answers that it
+#: uses are not older. So a node that has created a cluster and was restarted as a new one, because
+#: its disk is missing, cannot be counted with its earlier answer.
+_LISTEN: Final = 3.0
+#: Seconds for which the only voter of a cluster listens for calls before it leads. If the machine
+#: belongs to another cluster, its members call this address once a second.
+_LISTEN_BEFORE_LEADING: Final = 1.5
+#: Value of `NodeState.rival_uid` during this time.
+_UNKNOWN: Final = "unknown"
+#: Seconds between two requests to join.
+_JOIN_INTERVAL: Final = 1.0
+#: Seconds after which a node gives up if another machine uses its name, in addition to two election
+#: timeouts.
+_NAME_CONFLICT_TIMEOUT: Final = 10.0
+#: The same for a node with a fixed id whose disk was lost.
+_LOST_DISK_TIMEOUT: Final = 3.0
+#: Seconds after which a reason for waiting is logged. Most reasons last for a shorter time.
+_LOG_DELAY: Final = 1.5
+#: Seconds after which it is logged again.
+_LOG_INTERVAL: Final = 30.0
+
+
+class ClusterFinder:
+    """Decides at each answer of another node what this node does; see `Raft.open`.
+
+    The first case that applies:
+
+    - The node has a leader: nothing to do.
+    - Other nodes know a cluster with this node's store: it belongs to it (`_adopt`), or contacts
+      the leader.
+    - Other nodes know the cluster of this node, but without it: it joins again.
+    - The node is new, and there is a cluster: it joins when there is a leader.
+    - The node is new, and so are all others: they create a cluster (`_create_or_wait`).
+    - Otherwise it waits, and logs the reason.
+
+    Independently of this, `_fence` looks for predecessors and other clusters with this machine.
+
+    `on_failed(error)` is called if the node must stop.
+    """
+
+    def __init__(
+        self,
+        context: NodeContext,
+        settings: ClusterSettings,
+        raft_loop: RaftLoop,
+        monitor: MembershipMonitor,
+        random: Random,
+        on_failed: Callable[[RaftifyError], None],
+    ) -> None:
+        self._context = context
+        self._state = context.state
+        self._settings = settings
+        self._raft_loop = raft_loop
+        self._monitor = monitor
+        self._on_failed = on_failed
+        self._logger = context.logger
+        config = context.config
+        self._timeout = config.conf_change_request_timeout
+        self._election_timeout = config.raft_config.election_tick * config.tick_interval
+        self._executor = RaftLoopExecutor(
+            context.state, context.raw, context.queue, raft_loop.not_leader
+        )
+        self.discovery = Discovery(
+            context, settings, random, on_answer=self._decide, plan=self._planned_uid
+        )
+        if settings.addresses and self._state.membership.conf_state.voters == (
+            self._state.node_id,
+        ):
+            self._state.rival_uid = _UNKNOWN
+        #: The program has set the id of this node, or gets it from `Raft.request_id`.
+        self._has_fixed_id = settings.initial_peers is not None or not settings.addresses
+        self._started_at = 0.0
+        self._log_at = 0.0
+        self._wait_level = logging.INFO
+        self._join_at = 0.0
+        self._conflict_since: float | None = None
+        self._has_warned = False
+        #: The UIDs of other clusters that were reported, but do not stop this node from leading.
+        self._reported_clusters: set[str] = set()
+        self._has_found_cluster = False
+        self._task: asyncio.Task[None] | None = None
+
+    def on_tick(self) -> None:
+        if not self._started_at:
+            self._started_at = asyncio.get_running_loop().time()
+        self.discovery.on_tick()
+        self._decide()
+
+    def reject_pending(self, make_error: Callable[[], RaftifyError]) -> None:
+        """Fail all pending requests. Called when the node stops."""
+        self._executor.fail_all(make_error)
+
+    # -- decisions --------------------------------------------------------------------------
+
+    def _decide(self) -> None:
+        state = self._state
+        is_busy = self._task is not None and not self._task.done()
+        if state.running is not RunningState.RUNNING or is_busy:
+            return
+        answers = self.discovery.answers()
+        self._fence(answers)
+        if self.discovery.has_leader():
+            self._wait_for("")
+            self._check_settings()
+            return
+        is_new = self.discovery.is_new()
+        if not is_new:
+            answers = {a: answer for a, answer in answers.items() if self.discovery.is_listed(a)}
+        self._record_addresses(answers.values())
+        members = [
+            answer
+            for address, answer in answers.items()
+            if answer.membership.member_ids() and self._is_relevant(address, answer)
+        ]
+        if state.cluster_uid and not is_new:
+            members = [a for a in members if a.membership.cluster_uid == state.cluster_uid]
+        elif own := [a for a in members if self._find_own(a.membership) is not None]:
+            members = own
+        elif self._is_ambiguous(members):
+            return
+        else:
+            members = _without_predecessors(members)
+        if members:
+            self._has_found_cluster = True
+            self._find_leader(members, answers)
+        elif is_new:
+            self._create_or_wait()
+        else:
+            self._wait_for_leader(state.membership, answers, state.node_id)
+
+    def _check_settings(self) -> None:
+        """Log once if the settings do not protect this node from creating a second cluster."""
+        state = self._state
+        is_alone = self._settings.addresses == (state.address,)
+        if is_alone and len(state.membership.peers) > 1 and not self._has_warned:
+            self._has_warned = True
+            self._logger.warning(
+                "`cluster` contains only this node, but its cluster has %d: add their addresses. "
+                "Otherwise this node can create a second cluster if its data directory is missing",
+                len(state.membership.peers),
+            )
+
+    def _record_addresses(self, answers: Iterable[DiscoveryAnswer]) -> None:
+        """Use the new addresses of members. All nodes can move at the same time.
+
+        A member that is still new may not know its id.
+        """
+        membership = self._state.membership
+        ids = {_store(peer): i for i, peer in membership.peers.items() if peer.store_id}
+        for answer in answers:
+            is_member = answer.membership.cluster_uid == membership.cluster_uid
+            node_id = answer.node.node_id if is_member else ids.get(_store(answer.node), 0)
+            if node_id in membership.peers:
+                self._context.addresses.suggest_address(node_id, answer.node.address_for_members)
+
+    def _is_relevant(self, address: str, answer: DiscoveryAnswer) -> bool:
+        """Return True if the answer is from the configured cluster, or one with this machine."""
+        return (
+            self._find_own(answer.membership) is not None
+            or answer.membership.cluster_uid == self._state.cluster_uid
+            or address in self.discovery.addresses
+            or (self._settings.initial_peers is None and self._has_this_machine(answer))
+        )
+
+    def _find_leader(
+        self, members: list[DiscoveryAnswer], answers: Mapping[str, DiscoveryAnswer]
+    ) -> None:
+        """Contact the leader, join the cluster, or wait, according to the newest membership."""
+        state = self._state
+        newest = max(members, key=lambda answer: answer.membership.index).membership
+        if newest.index < state.membership.index:
+            newest = state.membership
+        own = self._find_own(newest)
+        is_new = self.discovery.is_new()
+        if is_new and own and not self._is_assigned(own.node_id, newest.cluster_uid):
+            self._start(self._adopt(newest, own), "start with the membership of the cluster")
+            return
+        leader = next((a for a in members if a.leader_id != INVALID_ID and a.leader_address), None)
+        if leader is None or leader.leader_id == state.node_id:
+            self._conflict_since = None
+            own_id = INVALID_ID if is_new else state.node_id
+            self._wait_for_leader(newest, answers, own_id)
+        elif is_new and self._has_fixed_id and self._has_lost_disk(newest):
+            error = StoreIdMismatch(
+                f"the cluster knows node {state.node_id} with another store: its disk was wiped or "
+                "replaced, so its votes are lost. Remove the node from the cluster and let the "
+                "machine join with a new id. `Raft.open` does this automatically"
+            )
+            # If other disks are lost, too, the leader is about to step down.
+            self._fail_if_repeated(error, after=_LOST_DISK_TIMEOUT)
+        elif own or (newest.is_member(state.node_id) and (self._has_fixed_id or not is_new)):
+            # The leader may have an old address of this node, or this node one of the leader.
+            known = state.membership.peers.get(leader.leader_id)
+            if leader.membership.index >= state.membership.index or known is None:
+                known = leader.membership.peers.get(leader.leader_id)
+            address = known.address_for_members if known else leader.leader_address
+            self._context.addresses.suggest_address(leader.leader_id, address)
+            self._monitor.contact_members(leader.leader_id)
+        elif is_new or not newest.was_removed(state.node_id):
+            if is_new and not self._settings.addresses:
+                return  # `join_cluster` was not called yet
+            # A cluster regards ids below its highest one as used. So lower ids must join first.
+            lower = [i for i in self._settings.initial_peers or () if i < state.node_id]
+            missing = [i for i in lower if not newest.is_member(i) and not newest.was_removed(i)]
+            if missing:
+                self._wait_for(f"nodes {missing} to join before it, because their ids are lower")
+                return
+            if asyncio.get_running_loop().time() >= self._join_at:
+                self._start(self._join(leader), "join the cluster")
+
+    def _has_lost_disk(self, membership: Membership) -> bool:
+        """Return True if `membership` contains this node's id with another store."""
+        known = membership.peers.get(self._state.node_id)
+        return known is not None and _store(known) not in ("", _store(self.discovery.own_peer()))
+
+    def _create_or_wait(self) -> None:
+        plan, missing = self._plan()
+        if not self._settings.addresses:
+            return
+        loop, state, settings = asyncio.get_running_loop(), self._state, self._settings
+        answers = self.discovery.answers(max_age=_LISTEN).values()
+        callers = self._callers_with_data()
+        if plan is None:
+            self._wait_for(missing)
+        elif callers:
+            self._wait_for(f"the cluster of {', '.join(callers)}, which called this node")
+        elif self._has_found_cluster and settings.addresses == (state.address,):
+            # A longer list needs the answers of others, which can also have lost their disks.
+            self._wait_for(
+                "the cluster of this machine, which has answered before. If it no longer exists, "
+                "start this node again"
+            )
+        elif settings.was_member:
+            self._wait_for(
+                "a cluster to join. Its data directory has the log of an earlier member in a "
+                "subdirectory, so it creates no cluster. To continue with that log, stop the node "
+                f"and run `raftify-cli recover {self._context.storage.path}`. To start without "
+                "data, use an empty directory"
+            )
+        elif not settings.can_create:
+            self._wait_for(
+                "a cluster to join. It must not create one, because `create` is False, or because "
+                "`cluster` is a DNS name and `initial_size` is missing"
+            )
+        elif any(a.planned_uid not in ("", plan.cluster_uid) for a in answers):
+            self._wait_for(
+                "the same settings on all nodes: their lists of nodes differ, or their releases",
+                needs_operator=True,
+            )
+        elif not all(a.planned_uid for a in answers):
+            self._wait_for("the other new nodes; their logs contain the reason")
+        elif loop.time() - self._started_at >= _LISTEN or settings.initial_peers is not None:
+            self._create(plan, loop.time() - self._started_at)
+
+    def _create(self, plan: Membership, running_seconds: float) -> None:
+        """Create the cluster `plan`, or wait for the call of the node that does it.
+
+        The first node creates it. If it is not allowed to, the next one does it a second later. The
+        nodes of a static cluster all start their logs at once.
+        """
+        own = self._find_own(plan)
+        assert own is not None
+        is_static = self._settings.initial_peers is not None
+        if is_static or running_seconds >= _LISTEN + own.node_id - 1:
+            names = ", ".join(peer.address for peer in plan.peers.values())
+            self._logger.info("creating a cluster of %s", names)
+            self._start(self._adopt(plan, own, creates=True), "create a cluster")
+        elif not self._is_assigned(own.node_id, plan.cluster_uid):
+            self._start(self._adopt(plan, own), "create a cluster")
+
+    def _find_own(self, membership: Membership) -> Peer | None:
+        """Return the member that has this node's store."""
+        own = _store(self.discovery.own_peer())
+        return next((p for p in membership.peers.values() if _store(p) == own), None)
+
+    def _callers_with_data(self) -> list[str]:
+        """Return the callers of existing clusters. While there are any, this node creates none.
+
+        With `initial_peers`, all nodes know the whole cluster. Other callers do not matter.
+        """
+        if self._settings.initial_peers is not None:
+            return []
+        # A new node also calls the others when it expects the same new cluster.
+        found = self.discovery.answers(max_age=_LISTEN)
+        return [a for a in self.discovery.callers() if a not in found or not found[a].is_new]
+
+    def _planned_uid(self) -> str:
+        """Return the UID of the cluster that this node is ready to create with the others."""
+        plan, _ = self._plan()
+        is_ready = self.discovery.is_new() and not self._settings.was_member
+        if plan is None or not is_ready or self._callers_with_data():
+            return ""
+        return plan.cluster_uid
+
+    def _plan(self) -> tuple[Membership | None, str]:
+        """Return the first membership of the cluster that this node would create.
+
+        Without it, return None and what is missing. All new nodes compute the same membership from
+        the same answers.
+        """
+        settings, discovery = self._settings, self.discovery
+        answers = discovery.answers(max_age=_LISTEN)
+        # Behind some routers, a node cannot reach its own address.
+        nodes = {self._state.address: discovery.own_peer()}
+        nodes.update((a, discovery.with_store_id(answer.node)) for a, answer in answers.items())
+        peers = {nodes[a].store_id: nodes[a] for a in discovery.addresses if a in nodes}
+        # The nodes must also reach each other at the addresses that will be in the membership.
+        needed = dict.fromkeys([*discovery.addresses, *(p.address for p in peers.values())])
+        silent = [address for address in needed if address not in nodes]
+        if silent or not peers:
+            rejections = [discovery.rejections[a] for a in silent if a in discovery.rejections]
+            names = ", ".join(silent or self._settings.addresses)
+            return None, "; ".join([f"an answer of {names}", *dict.fromkeys(rejections)])
+        old = [nodes[a].address for a in needed if a in answers and not answers[a].is_new]
+        if old:
+            return None, f"a leader: {', '.join(old)} has data of a cluster"
+        if self._state.identity.store_id not in peers:
+            return None, (
+                f"a cluster to join: `cluster` does not contain this node ({self._state.address}), "
+                "so it cannot create one"
+            )
+        wrong = [p.address for p in peers.values() if nodes[p.address].store_id != p.store_id]
+        if wrong:
+            return None, f"other settings: the address {wrong[0]} leads to another node"
+        if settings.initial_size is None and len(peers) < len(discovery.addresses):
+            return None, "other settings: two addresses in `cluster` lead to the same node"
+        if settings.initial_size is not None and len(peers) != settings.initial_size:
+            return None, f"{settings.initial_size} new nodes; {len(peers)} were found"
+        if len({peer.machine_name for peer in peers.values()}) < len(peers):
+            names = ", ".join(f"{p.machine_name!r} at {p.address}" for p in peers.values())
+            return (
+                None,
+                f"unique machine names: two nodes have the same `name` or certificate: {names}",
+            )
+        if settings.initial_peers is not None:
+            unknown = [p for p in peers.values() if p.node_id not in settings.initial_peers]
+            if unknown or len(peers) < len(settings.initial_peers):
+                return None, "nodes with the ids and addresses in Config.initial_peers"
+        hidden = [peer.address for peer in peers.values() if peer.store_id == _store(peer)]
+        if hidden:
+            return None, f"a call of {', '.join(hidden)}; perhaps their lists of nodes differ"
+        cluster_id = self._state.identity.cluster_id
+        return first_membership(cluster_id, peers.values(), settings.initial_peers), ""
+
+    def _is_ambiguous(self, members: Iterable[DiscoveryAnswer]) -> bool:
+        """Return True if a new node finds two clusters that are not related by a recovery."""
+        uids = {a.membership.cluster_uid: a.node.address for a in _without_predecessors(members)}
+        if len(uids) > 1:
+            self._wait_for(
+                "an operator: there are two clusters with this name, at "
+                f"{' and '.join(sorted(uids.values()))}. Stop the nodes of one of them",
+                needs_operator=True,
+            )
+        return len(uids) > 1
+
+    def _wait_for_leader(
+        self, membership: Membership, answers: Mapping[str, DiscoveryAnswer], own_id: int
+    ) -> None:
+        """Say which members are missing for a leader. `own_id` is 0 if this node is new."""
+        voters = [
+            membership.peers[i] for i in membership.conf_state.voters if i in membership.peers
+        ]
+        stores = {_store(a.node) for a in answers.values() if not a.is_new}
+        present = {a.node.node_id for a in answers.values() if _store(a.node) in stores} | {own_id}
+        # The last answer of a node that stopped just after the creation of the cluster was that it
+        # is new, but its disk is the one in the membership.
+        empty = [
+            peer.address
+            for peer in voters
+            if peer.address in answers
+            and answers[peer.address].is_new
+            and _store(answers[peer.address].node) != _store(peer)
+            and peer.node_id not in present
+        ]
+        silent = [
+            p.address for p in voters if p.node_id not in present and p.address not in answers
+        ]
+        needed = len(voters) // 2 + 1
+        if self._state.rival_uid not in ("", _UNKNOWN):
+            self._wait_for(
+                "an operator: it does not lead because of another cluster with the same name",
+                needs_operator=True,
+            )
+        elif voters and len(voters) - len(empty) < needed:
+            self._wait_for(
+                f"a majority that is lost: the disks of {', '.join(empty)} are empty, and {needed} "
+                f"of {len(voters)} voters are needed. If the original disks cannot be attached "
+                "again (a backup is not sufficient), stop all nodes and run `raftify-cli recover "
+                "DATA_DIR` on the one with the newest data",
+                needs_operator=True,
+            )
+        elif silent:
+            self._wait_for(f"a leader, and for an answer of {', '.join(silent)}")
+        else:
+            self._wait_for("a leader")
+
+    def _wait_for(self, reason: str, *, needs_operator: bool = False) -> None:
+        """Set what this node waits for, and log it if it takes longer than `_LOG_DELAY`.
+
+        It is a warning if it takes longer than `_LOG_INTERVAL`, or if waiting does not help.
+        """
+        state, now = self._state, asyncio.get_running_loop().time()
+        if reason != state.waiting_for:
+            state.waiting_for = reason
+            self._log_at = now + _LOG_DELAY
+            self._wait_level = logging.WARNING if needs_operator else logging.INFO
+        if reason and now >= self._log_at:
+            self._log_at = now + _LOG_INTERVAL
+            self._logger.log(self._wait_level, "%s waits for %s", state.address, reason)
+            self._wait_level = logging.WARNING
+
+    # -- actions ----------------------------------------------------------------------------
+
+    def _start(self, work: Coroutine[None, None, None], purpose: str) -> None:
+        self._task = asyncio.create_task(work)
+        self._context.background.add(self._task, purpose)
+
+    def _is_assigned(self, node_id: int, cluster_uid: str) -> bool:
+        return (self._state.node_id, self._state.cluster_uid) == (node_id, cluster_uid)
+
+    async def _assign_id(
+        self,
+        node_id: int,
+        cluster_uid: str,
+        first_log: Snapshot | None = None,
+        *,
+        creates: bool = False,
+    ) -> None:
+        """Use the id that this new node has in cluster `cluster_uid`, and store it.
+
+        Args:
+            first_log: see `RaftLoop.first_log`.
+            creates: start the log now, and campaign. In a static cluster, only the node with
+                `InitialRole.LEADER` campaigns immediately.
+        """
+        state, context = self._state, self._context
+        identity = replace(state.identity, node_id=node_id)
+
+        def assign(future: asyncio.Future[asyncio.Future[None]], _deadline: float) -> None:
+            if not self.discovery.is_new():
+                raise ConfChangeRejected("another node has started the log of this node")
+            context.raw.assign_id(node_id)
+            state.identity = identity
+            # From now on, this node accepts messages of this cluster only.
+            state.joining_cluster_uid = cluster_uid
+            context.queue.drop_messages()
+            # The storage thread executes this before it writes a log or a vote.
+            future.set_result(
+                context.executors.storage.run(context.storage.initialize, identity, Membership())
+            )
+            self._raft_loop.first_log = first_log
+            if creates and first_log is not None:
+                static = self._settings.initial_peers
+                is_leader = static is None or static[node_id].initial_role is InitialRole.LEADER
+                self._raft_loop.bootstrap(first_log, campaign=is_leader)
+
+        writing = await self._executor.submit(assign, self._timeout, leader_only=False)
+        try:
+            await writing
+        except StorageError as error:
+            self._on_failed(error)
+            raise
+
+    async def _adopt(self, membership: Membership, own: Peer, *, creates: bool = False) -> None:
+        """Become the member `own` of a cluster that is created with this node's store.
+
+        All members start with the same log if they have the first membership. After a change of
+        the membership, only the leader can send the log.
+        """
+        self._state.expects_proof = membership.has_secret_store_ids
+        is_first = membership.index == BOOTSTRAP_INDEX and own.store_id != _store(own)
+        first_log = bootstrap_state(membership).snapshot if is_first else None
+        await self._assign_id(own.node_id, membership.cluster_uid, first_log, creates=creates)
+        self._context.addresses.add_peers(membership.peers)
+        self._monitor.contact_members(*membership.peers)
+        self._logger.info(
+            "%s is node %d of cluster %s",
+            self._state.address,
+            own.node_id,
+            membership.cluster_uid,
+        )
+
+    async def _join(self, leader: DiscoveryAnswer) -> None:
+        """Ask the leader to add this node as a learner. The leader promotes it later."""
+        state = self._state
+        peer = replace(self.discovery.own_peer(), is_joining=True)
+        is_new = self.discovery.is_new()
+        if is_new:
+            state.joining_cluster_uid = leader.membership.cluster_uid
+        connect = self._context.transport.connect
+        remote = connect(leader.leader_address)
+        try:
+            if is_new and not self._has_fixed_id:
+                ticket = await remote.request_id(peer.address, peer.store_id, timeout=self._timeout)
+                state.expects_proof = leader.membership.has_secret_store_ids
+                await self._assign_id(ticket.reserved_id, ticket.cluster_uid)
+                # With TLS, a leader of release 0.1.0 needs this id in the metadata.
+                await remote.close()
+                remote = connect(leader.leader_address)
+            self._context.addresses.add_peers(leader.membership.peers)
+            peer = replace(peer, node_id=state.node_id)
+            single = ConfChangeSingle(ConfChangeType.ADD_LEARNER_NODE, peer.node_id)
+            change = ConfChangeV2(changes=(single,), context=encode_peers([peer]))
+            await remote.change_config(change, timeout=self._timeout)
+        except JoinRejected as error:
+            # A machine that was just lost still counts as active.
+            self._fail_if_repeated(error, after=_NAME_CONFLICT_TIMEOUT)
+        except RaftifyError as error:
+            self._wait_for(f"the leader {leader.leader_address} to add this node: {error}")
+        else:
+            self._conflict_since = None
+            self._logger.info("joined cluster %s as node %d", state.cluster_uid, state.node_id)
+        finally:
+            self._join_at = asyncio.get_running_loop().time() + _JOIN_INTERVAL
+            await remote.close()
+
+    def _fail_if_repeated(self, error: RaftifyError, *, after: float) -> None:
+        """Stop the node if the cluster still rejects it `after` seconds after the first time.
+
+        A leader needs an election timeout to find out that a member is lost, or to step down.
+        """
+        now = asyncio.get_running_loop().time()
+        after += 2 * self._election_timeout
+        if self._conflict_since is None:
+            self._conflict_since = now
+        if now - self._conflict_since >= after:
+            self._on_failed(error)
+        self._wait_for(f"the cluster to accept it: {error}", needs_operator=True)
+
+    # -- other clusters ---------------------------------------------------------------------
+
+    def _fence(self, answers: Mapping[str, DiscoveryAnswer]) -> None:
+        """Stop leading while another cluster, to which this machine belongs, has as many nodes.
+
+        This happens if a node lost its disk while all other members were down, and created a new
+        cluster, or if the old members still run after a recovery. Clients would write to both.
+        """
+        state, own_uid = self._state, self._state.cluster_uid
+        has_work = answers or state.rival_uid or self._reported_clusters
+        if not has_work or not state.membership.member_ids():
+            return
+        self._check_successor(answers, own_uid)
+        # This node can also answer itself, at another name for its address.
+        nodes = {own_uid: {self.discovery.process_id}}
+        claiming: set[str] = set()
+        stores = {_store(peer) for peer in state.membership.peers.values()}
+        predecessors = state.membership.predecessor_uids
+        for answer in answers.values():
+            uid = answer.membership.cluster_uid
+            if uid not in predecessors and _store(answer.node) in stores:
+                uid = own_uid  # a new node may belong to this cluster, and need this leader
+            nodes.setdefault(uid, set()).add(answer.process_id)
+            if uid in predecessors or (uid != own_uid and self._has_this_machine(answer)):
+                claiming.add(uid)
+        supporters = len(nodes[own_uid])
+        if state.is_leader:
+            is_inactive = self._context.activity.is_inactive
+            supporters = sum(not is_inactive(node_id) for node_id in state.membership.peers)
+        credible = sorted(claiming & self._credible_clusters(answers))
+        rival = next((uid for uid in credible if len(nodes[uid]) >= supporters), "")
+        reported, self._reported_clusters = self._reported_clusters, claiming - {rival}
+        for uid in sorted(self._reported_clusters - reported):
+            self._report(uid, answers, is_rival=False)
+        if not rival and state.rival_uid == _UNKNOWN:
+            if asyncio.get_running_loop().time() - self._started_at >= _LISTEN_BEFORE_LEADING:
+                state.rival_uid = ""
+                self._raft_loop.campaign_when_idle()
+            return
+        if rival and rival != state.rival_uid:
+            self._report(rival, answers, is_rival=True)
+        elif state.rival_uid and not rival:
+            is_alone = state.membership.conf_state.voters == (state.node_id,)
+            if is_alone and state.rival_uid not in predecessors:
+                return  # The other cluster is only down, and its clients may come back.
+            self._logger.info("cluster %s does not answer: leading is allowed", state.rival_uid)
+        state.rival_uid = rival
+        if rival and state.is_leader:
+            self._context.queue.put_call(self._context.raw.step_down)
+
+    def _report(self, uid: str, answers: Mapping[str, DiscoveryAnswer], *, is_rival: bool) -> None:
+        where = ", ".join(sorted(a for a, x in answers.items() if x.membership.cluster_uid == uid))
+        state = self._state
+        effect = f"node {state.node_id} does not lead and accepts no writes"
+        if state.leader_id and not state.is_leader:
+            effect = f"node {state.node_id} does not become leader"
+        if uid in self._state.membership.predecessor_uids:
+            text = f"this cluster was recovered, but old members still run at {where}: stop them"
+            text += f". Until then, {effect}" if is_rival else ""
+        elif is_rival:
+            text = (
+                f"this machine also belongs to another cluster with the same name ({uid}, at "
+                f"{where}): {effect}. If its data directory was missing at the last start, stop it "
+                "and start it with the old directory; or stop the nodes of the other cluster"
+            )
+        else:
+            text = (
+                f"another cluster with the same name ({uid}) also contains this machine, but fewer "
+                f"nodes answer for it at known addresses: stop its nodes at {where}"
+            )
+        self._logger.error("%s", text)
+
+    def _credible_clusters(self, answers: Mapping[str, DiscoveryAnswer]) -> set[str]:
+        """Return the UIDs of the clusters that can stop this node from leading.
+
+        Any caller can invent a cluster. Only a node that could create its cluster without asking
+        other nodes depends on callers, and only on those whose cluster contains this machine.
+        """
+        state = self._state
+        is_alone = len(state.membership.conf_state.voters) == 1
+        trusts_callers = is_alone or self._settings.addresses == (state.address,)
+        return {
+            answer.membership.cluster_uid
+            for address, answer in answers.items()
+            if self.discovery.is_listed(address)
+            or (trusts_callers and self._has_this_machine(answer))
+        }
+
+    def _has_this_machine(self, answer: DiscoveryAnswer) -> bool:
+        own, peers = self.discovery.own_peer(), answer.membership.peers.values()
+        return any(p.machine_name == own.machine_name or p.address == own.address for p in peers)
+
+    def _check_successor(self, answers: Mapping[str, DiscoveryAnswer], own_uid: str) -> None:
+        """Stop if `raftify-cli recover` has created a new cluster from this node's cluster.
+
+        Only the address of a member proves it: a copy of a data directory can be recovered on any
+        machine, and can claim any address.
+        """
+        for peer in self._state.membership.peers.values():
+            answer = answers.get(peer.address)
+            if answer is not None and own_uid in answer.membership.predecessor_uids:
+                self._on_failed(
+                    PeerRejected(
+                        f"the cluster of node {self._state.node_id} was recovered at "
+                        f"{peer.address} as a new cluster. Keep this data directory until "
+                        "you have compared the data, and join with an empty one"
+                    )
+                )
+                return
+
+
+def _store(peer: Peer) -> str:
+    """Return a value that identifies the store of `peer`. Most answers have no store ids."""
+    return fingerprint(peer.store_id)
+
+
+def _without_predecessors(members: Iterable[DiscoveryAnswer]) -> list[DiscoveryAnswer]:
+    """Return the answers without those of clusters that were recovered as another one."""
+    members = list(members)
+    old = {uid for a in members for uid in a.membership.predecessor_uids}
+    return [answer for answer in members if answer.membership.cluster_uid not in old]

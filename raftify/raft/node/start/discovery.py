@@ -1,0 +1,336 @@
+"""Discovery: asks other nodes which cluster they belong to, and answers the same question.
+
+A node without a leader asks the nodes in its configuration and the members that it knows. A leader
+asks members that are absent. In a healthy cluster there are no questions.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Collection, Coroutine
+from dataclasses import dataclass, replace
+from random import Random
+from typing import Final, NamedTuple
+
+from raftify.core.types import INVALID_ID, INVALID_INDEX, HardState
+from raftify.errors import ConfigError, PeerRejected, PermissionDenied, RaftifyError
+from raftify.raft.config.tls import MACHINE_NAME
+from raftify.raft.node.shared.context import NodeContext
+from raftify.raft.peers import Address, DiscoveryAnswer, Peer, Peers, fingerprint
+from raftify.raft.storage.log_state import BOOTSTRAP_INDEX
+from raftify.raft.transport.protocol.handshake import is_same_secret
+
+#: Seconds between two questions to the same address.
+_INTERVAL: Final = 1.0
+#: The same for the first questions of a new node, and their number.
+_FAST_INTERVAL: Final = 0.2
+_FAST_ROUNDS: Final = 25
+#: Number of rounds between two DNS queries of a leader.
+_DNS_ROUNDS: Final = 30
+#: Key of the DNS query among the questions to addresses.
+_DNS: Final = "the name server"
+#: Seconds that an answer may take.
+_TIMEOUT: Final = 2.0
+#: Seconds after which answers and callers are forgotten.
+_EXPIRY: Final = 10.0
+#: Maximum number of callers of other clusters that this node asks in return.
+_MAX_CALLERS: Final = 16
+#: Maximum number of addresses that this node asks because answers named them.
+_MAX_NAMED: Final = 16
+#: Limits for the store ids that a new node keeps from the questions of other new nodes.
+_MAX_STORE_IDS: Final = 256
+_MAX_STORE_ID_LENGTH: Final = 64
+
+
+@dataclass(frozen=True, slots=True)
+class ClusterSettings:
+    """How a node finds or creates its cluster; see `Raft.open`.
+
+    Attributes:
+        addresses: `host:port` of nodes that may belong to the cluster.
+        initial_size: number of nodes that create the cluster, if the addresses are DNS names that
+            can have several or missing records. None: each address is one node.
+        name: name of this machine; empty for its address.
+        peer_address: see `Peer.peer_address`.
+        can_create: create a cluster if all nodes are new.
+        was_member: the data directory has the log of an earlier member. The node then creates no
+            cluster.
+        initial_peers: the ids, roles and metadata of these nodes (`Config.initial_peers`). None:
+            they get ids in the order of their names.
+    """
+
+    addresses: tuple[str, ...] = ()
+    initial_size: int | None = None
+    name: str = ""
+    can_create: bool = False
+    was_member: bool = False
+    initial_peers: Peers | None = None
+    peer_address: str = ""
+
+
+class _Received(NamedTuple):
+    answer: DiscoveryAnswer
+    #: Time of the question.
+    asked_at: float
+
+
+class Discovery:
+    """Keeps the latest answer of each address.
+
+    `on_answer` is called after each answer. `plan` returns the `planned_uid` for this node's own
+    answers.
+    """
+
+    def __init__(
+        self,
+        context: NodeContext,
+        settings: ClusterSettings,
+        random: Random,
+        *,
+        on_answer: Callable[[], None],
+        plan: Callable[[], str],
+    ) -> None:
+        self._state = context.state
+        self._raft = context.raw.raft
+        self._transport = context.transport
+        self._activity = context.activity
+        self._background = context.background
+        self._settings = settings
+        self._on_answer = on_answer
+        self._plan = plan
+        tls = context.config.tls
+        self._has_certified_names = tls is not None and bool(tls.node_name)
+        self.process_id = f"{random.getrandbits(64):016x}"
+        self._next_round = 0.0
+        self._rounds = 0
+        self._received: dict[str, _Received] = {}
+        #: Rejections of addresses, for example because they belong to a cluster of another name.
+        self.rejections: dict[str, str] = {}
+        self._callers: dict[str, float] = {}
+        #: The store ids of new nodes, by fingerprint.
+        self._store_ids: dict[str, str] = {}
+        self._asking: dict[str, asyncio.Task[None]] = {}
+        #: The configured addresses. DNS names are replaced by their addresses if `initial_size` is
+        #: set.
+        self.addresses: tuple[str, ...] = settings.addresses
+
+    # -- answers ----------------------------------------------------------------------------
+
+    def answer(self, caller_address: str, cluster_uid: str, store_id: str) -> DiscoveryAnswer:
+        """Return this node's answer; see `NodeApi.discover`."""
+        state = self._state
+        if caller_address:
+            self.record_caller(caller_address, cluster_uid)
+        if 0 < len(store_id) <= _MAX_STORE_ID_LENGTH and self.is_new():
+            self._store_ids[fingerprint(store_id)] = store_id
+            if len(self._store_ids) > _MAX_STORE_IDS:
+                del self._store_ids[next(iter(self._store_ids))]
+        node, membership = self.own_peer(), state.membership
+        # All nodes that create a cluster store the same first membership.
+        needs_first_log = membership.index == BOOTSTRAP_INDEX and any(
+            is_same_secret(store_id, peer.store_id) for peer in membership.peers.values()
+        )
+        has_old_members = membership.peers and not membership.has_secret_store_ids
+        if not (needs_first_log or has_old_members):
+            membership = membership.redacted(fingerprints=True)
+            node = replace(node, store_id=fingerprint(node.store_id))
+        return DiscoveryAnswer(
+            process_id=self.process_id,
+            node=node,
+            is_new=self.is_new(),
+            planned_uid=self._plan(),
+            leader_id=state.leader_id,
+            leader_address=state.leader_address,
+            membership=membership,
+        )
+
+    def own_peer(self) -> Peer:
+        """Return this node as a peer. Its id is 0 if it has none yet."""
+        state = self._state
+        return Peer(
+            state.node_id,
+            state.address,
+            state.identity.store_id,
+            name=state.name,
+            peer_address=state.peer_address,
+        )
+
+    def with_store_id(self, node: Peer) -> Peer:
+        """Replace the fingerprint in an answer by the store id, if that node has sent it.
+
+        Any program can ask, so answers contain no store ids. A new node sends its own one in its
+        questions, and only to the addresses in its settings.
+        """
+        own = self._state.identity.store_id
+        known = {**self._store_ids, fingerprint(own): own}
+        return replace(node, store_id=known.get(node.store_id, node.store_id))
+
+    def is_new(self) -> bool:
+        """Return True if this node has no log and no vote, and did not receive a join ticket."""
+        raft = self._raft
+        return (
+            raft.raft_log.last_index() == INVALID_INDEX
+            and HardState(raft.term, raft.vote, 0) == HardState()
+            and (bool(self._settings.addresses) or not self._state.joining_cluster_uid)
+        )
+
+    def is_searching(self) -> bool:
+        """Return True if this new node looks for its cluster. It accepts no Raft messages then."""
+        state = self._state
+        has_cluster = bool(state.cluster_uid) and state.node_id != INVALID_ID
+        return self.is_new() and bool(self._settings.addresses) and not has_cluster
+
+    def record_caller(self, address: str, cluster_uid: str) -> None:
+        """Ask the node at `address` too, if it calls this node and belongs to another cluster.
+
+        The call has no other effect, because any program can make it. A new node asks all callers,
+        also those of the cluster that it tries to join: it must not create another one.
+        """
+        if not cluster_uid or (cluster_uid == self._state.cluster_uid and not self.is_new()):
+            return
+        try:
+            address = Address.parse(address)
+        except ConfigError:
+            return
+        if address not in self._callers:
+            self._next_round = 0.0  # ask it at the next tick
+        if address in self._callers or len(self._callers) < _MAX_CALLERS:
+            self._callers[address] = asyncio.get_running_loop().time()
+
+    def callers(self) -> Collection[str]:
+        """Return the addresses of nodes of other clusters that called this node recently."""
+        return self._callers
+
+    # -- questions --------------------------------------------------------------------------
+
+    def answers(self, *, max_age: float = _EXPIRY) -> dict[str, DiscoveryAnswer]:
+        """Return the latest answer of each address, if it is at most `max_age` seconds old."""
+        oldest = asyncio.get_running_loop().time() - max_age
+        return {a: found.answer for a, found in self._received.items() if found.asked_at >= oldest}
+
+    def is_listed(self, address: str) -> bool:
+        """Return True if the settings or the membership contain `address`.
+
+        Any program can make this node ask another address, and answer there.
+        """
+        members = self._state.membership.peers.values()
+        return address in self.addresses or any(peer.address == address for peer in members)
+
+    def has_leader(self) -> bool:
+        """Return True if this node leads, or is in contact with a leader."""
+        state, raft = self._state, self._raft
+        return state.is_leader or (
+            state.leader_id != INVALID_ID and raft.election_elapsed < raft.election_timeout
+        )
+
+    def on_tick(self) -> None:
+        """Ask all addresses whose answer is needed. Has an effect once a second."""
+        now = asyncio.get_running_loop().time()
+        if now < self._next_round:
+            return
+        # New nodes usually start together. They find each other faster with more questions.
+        self._rounds += 1
+        is_starting = self._rounds <= _FAST_ROUNDS and self.is_new()
+        self._next_round = now + (_FAST_INTERVAL if is_starting else _INTERVAL)
+        oldest = now - _EXPIRY
+        self._callers = {a: at for a, at in self._callers.items() if at >= oldest}
+        self._received = {a: r for a, r in self._received.items() if r.asked_at >= oldest}
+        # A leader only looks for other clusters at these addresses.
+        needs_names = not self.has_leader() or (
+            self._state.is_leader and self._rounds % _DNS_ROUNDS == 0
+        )
+        if self._settings.initial_size is not None and needs_names and _DNS not in self._asking:
+            self._start(_DNS, self._resolve())
+        for address in sorted(self._addresses_to_ask()):
+            if address not in self._asking:
+                self._start(address, self._ask(address, now))
+
+    def _addresses_to_ask(self) -> set[str]:
+        state = self._state
+        members = state.membership.peers.values()
+        wanted = {*self._callers}
+        if state.is_leader or not self.has_leader():
+            wanted.update(self.addresses, (peer.address for peer in members))
+        if state.is_leader:
+            active = {i for i in state.membership.peers if not self._activity.is_inactive(i)}
+            wanted -= {peer.address for peer in members if peer.node_id in active}
+            # `cluster` can have other names for the addresses of members.
+            wanted -= {
+                address
+                for address, answer in self.answers().items()
+                if answer.membership.cluster_uid == state.cluster_uid
+                and answer.node.node_id in active
+            }
+        named: list[str] = []
+        for address, answer in self.answers().items():
+            if self.is_new() and address in self.addresses:
+                wanted.add(answer.node.address)
+            elif self.is_new():
+                named.append(answer.node.address)
+            elif answer.membership.cluster_uid not in ("", state.cluster_uid):
+                # Count all members of another cluster, not only the ones that call.
+                named += (peer.address for peer in answer.membership.peers.values())
+        wanted.update(list(dict.fromkeys(named))[:_MAX_NAMED])
+        if not self.is_new():
+            wanted.discard(state.address)
+        return wanted
+
+    def _start(self, key: str, work: Coroutine[None, None, None]) -> None:
+        task = asyncio.create_task(work)
+        self._asking[key] = task
+        task.add_done_callback(lambda _: self._asking.pop(key, None))
+        self._background.add(task, f"ask {key}")
+
+    async def _resolve(self) -> None:
+        found: list[str] = []
+        for address in self._settings.addresses:
+            try:
+                found += await self._transport.resolve(address)
+            except RaftifyError as error:
+                self.rejections[address] = str(error)
+            else:
+                self.rejections.pop(address, None)
+        self.addresses = tuple(dict.fromkeys(found))
+
+    async def _ask(self, address: str, now: float) -> None:
+        try:
+            answer = await self._call(address)
+            if self._has_certified_names:
+                answer = await self._call_machine(address, answer.node.name)
+        except (PeerRejected, PermissionDenied) as error:
+            if address in self.addresses:  # any program can cause a question to another address
+                self.rejections[address] = str(error)
+            self._received.pop(address, None)
+        except RaftifyError:
+            # The last answer expires.
+            return
+        else:
+            self.rejections.pop(address, None)
+            self._received[address] = _Received(answer, now)
+        self._on_answer()
+
+    async def _call(self, address: str, name: str = "") -> DiscoveryAnswer:
+        state, is_new = self._state, self.is_new()
+        remote = self._transport.connect(address, name=name)
+        try:
+            return await remote.discover(
+                state.address,
+                "" if is_new else state.cluster_uid,
+                store_id=state.identity.store_id if is_new and address in self.addresses else "",
+                timeout=_TIMEOUT,
+            )
+        finally:
+            await remote.close()
+
+    async def _call_machine(self, address: str, name: str) -> DiscoveryAnswer:
+        """Ask again, and require the certificate of the machine `name`, which is not blocked.
+
+        gRPC does not show the certificate of a server, so the first answer could have any name.
+        """
+        if MACHINE_NAME.fullmatch(name) and not self._state.is_blocked(name):
+            answer = await self._call(address, name)
+            if answer.node.name == name:
+                return answer
+        raise PeerRejected(
+            f"the name {name!r:.60} of the machine at {address} is blocked or invalid"
+        )

@@ -1,0 +1,186 @@
+"""HealthMonitor: reports conditions that stop a running node or its cluster."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass
+from typing import Final
+
+from raftify.core.types import INVALID_ID
+from raftify.raft.node.apply.runner import StateMachineRunner
+from raftify.raft.node.shared.context import NodeContext
+from raftify.raft.node.shared.state import RunningState
+
+#: Seconds between two checks.
+_CHECK_INTERVAL: Final = 1.0
+#: A condition is a problem if it lasts this many election timeouts. An election takes one or two.
+_ELECTION_TIMEOUTS: Final = 5
+#: Seconds after which a call of the state machine or a disk write is reported.
+_SLOW_CALL: Final = 10.0
+#: Seconds for which a blocked event loop is reported.
+_KEEP_SECONDS: Final = 60.0
+#: Seconds until an unchanged problem is logged again, and the factor for the next time.
+_REPEAT_SECONDS: Final = 60.0
+_REPEAT_FACTOR: Final = 10
+
+
+@dataclass(slots=True)
+class _Report:
+    """When a problem is logged again."""
+
+    next_time: float
+    interval: float
+
+
+class HealthMonitor:
+    """Finds problems, and logs each one once and later rarely. `NodeState.problems` has all.
+
+    `disk_stalled_for(now)` returns the seconds since the start of the current log write.
+    """
+
+    def __init__(
+        self,
+        context: NodeContext,
+        runner: StateMachineRunner,
+        disk_stalled_for: Callable[[float], float],
+        quota_problem: Callable[[], str],
+    ) -> None:
+        config = context.config
+        self._state = context.state
+        self._activity = context.activity
+        self._logger = context.logger
+        self._runner = runner
+        self._disk_stalled_for = disk_stalled_for
+        self._quota_problem = quota_problem
+        self._tick_interval = config.tick_interval
+        election_timeout = config.raft_config.election_tick * config.tick_interval
+        self._limit = _ELECTION_TIMEOUTS * election_timeout
+        self._max_delay = election_timeout / 2
+        self._last_tick = self._next_check = 0.0
+        #: When this node last had a leader, and when another node was last its leader.
+        self._last_leader = self._last_other_leader = 0.0
+        #: When this node first expected a contact with each member.
+        self._known_since: dict[int, float] = {}
+        #: The last delay of the event loop in seconds, and when it ended.
+        self._delay, self._delay_end = 0.0, float("-inf")
+        self._reports: dict[str, _Report] = {}
+        #: The text and the start of each current problem, by its kind.
+        self._problems: dict[str, tuple[str, float]] = {}
+
+    def describe(self, now: float) -> dict[str, object]:
+        """Return the problems and the contacts with their ages, for `describe_node`."""
+        state = self._state
+        return {
+            "problems": [
+                {"kind": kind, "text": text, "seconds": now - start}
+                for kind, (text, start) in self._problems.items()
+            ],
+            "without_leader_seconds": None if state.leader_id else now - (self._last_leader or now),
+            "last_contact_seconds": {
+                str(i): self._activity.last_contact_seconds(i, now) for i in state.membership.peers
+            },
+        }
+
+    def on_tick(self) -> None:
+        state, now = self._state, asyncio.get_running_loop().time()
+        delay = now - (self._last_tick or now) - self._tick_interval
+        if delay > self._max_delay:
+            self._delay, self._delay_end = delay, now
+            self._reports.pop("event loop", None)  # log each delay
+        is_running = state.running is RunningState.RUNNING
+        if state.leader_id or not is_running:
+            self._last_leader = now
+        if state.leader_id not in (INVALID_ID, state.node_id) or not is_running:
+            self._last_other_leader = now
+        self._last_tick = now
+        if now >= self._next_check:
+            self._next_check = now + _CHECK_INTERVAL
+            self._problems = self._find(now)
+            found = {kind: text for kind, (text, _) in self._problems.items()}
+            state.problems = tuple(found.values())
+            self._log(found, now)
+
+    def has_problem(self, kind: str) -> bool:
+        return kind in self._problems
+
+    def _find(self, now: float) -> dict[str, tuple[str, float]]:
+        """Return a description and the start of each current problem, by its kind."""
+        state, found = self._state, {}
+        if now - self._delay_end < _KEEP_SECONDS:
+            found["event loop"] = (
+                (
+                    f"the event loop was blocked for {self._delay:.1f} s, and this node sent no "
+                    "heartbeats meanwhile: the program made a blocking call on it, or the "
+                    "process was paused. Run blocking calls with asyncio.to_thread"
+                ),
+                self._delay_end - self._delay,
+            )
+        name, seconds = self._runner.current_call(now)
+        if index := self._runner.failed_index:
+            found["state machine"] = (
+                f"entry {index} cannot be applied: {self._runner.failure_reason}",
+                self._first_seen("state machine", now),
+            )
+        elif seconds > _SLOW_CALL:
+            found["state machine"] = (
+                (
+                    f"`{name}` of the state machine has not returned for {seconds:.0f} s, and no "
+                    "entry is applied meanwhile"
+                ),
+                now - seconds,
+            )
+        if (stalled := self._disk_stalled_for(now)) > _SLOW_CALL:
+            found["disk"] = (
+                f"a write to the log has not finished for {stalled:.0f} s",
+                now - stalled,
+            )
+        if problem := self._quota_problem():
+            found["storage quota"] = problem, self._first_seen("storage quota", now)
+        is_running = state.running is RunningState.RUNNING
+        if is_running and state.membership.is_member(state.node_id):
+            found |= self._problems_of_cluster(now)
+        return found
+
+    def _first_seen(self, kind: str, now: float) -> float:
+        return self._problems[kind][1] if kind in self._problems else now
+
+    def _problems_of_cluster(self, now: float) -> dict[str, tuple[str, float]]:
+        state, found = self._state, dict[str, tuple[str, float]]()
+        without_leader = now - self._last_leader
+        if without_leader > self._limit:
+            found["leader"] = (
+                f"there has been no leader for {without_leader:.0f} s, so no write is possible",
+                self._last_leader,
+            )
+        if not state.is_leader and "leader" not in found:
+            self._known_since = {}
+            return found  # followers have no regular contact to each other
+        peers = state.membership.peers
+        self._known_since = {i: self._known_since.get(i, now) for i in peers}
+        for node_id, peer in peers.items():
+            contact = self._activity.last_contact_seconds(node_id, now)
+            silent = now - max(self._last_other_leader, self._known_since[node_id])
+            silent = silent if contact is None else min(silent, contact)
+            if node_id != state.node_id and silent > self._limit:
+                found[f"node {node_id}"] = (
+                    f"node {node_id} at {peer.address} has not responded for {silent:.0f} s",
+                    now - silent,
+                )
+        return found
+
+    def _log(self, found: Mapping[str, str], now: float) -> None:
+        label = self._state.label
+        for kind, text in found.items():
+            report = self._reports.get(kind)
+            if report is None:
+                self._reports[kind] = _Report(now + _REPEAT_SECONDS, _REPEAT_SECONDS)
+            elif now >= report.next_time:
+                report.interval *= _REPEAT_FACTOR
+                report.next_time = now + report.interval
+            else:
+                continue
+            self._logger.warning("%s: %s", label, text)
+        for kind in self._reports.keys() - found.keys():
+            del self._reports[kind]
+            self._logger.info("%s: the problem with the %s has ended", label, kind)

@@ -1,0 +1,122 @@
+"""Readiness: the results of the health checks of a node."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+from contextlib import suppress
+from typing import Final
+
+from raftify.errors import MalformedMessage, Overloaded, RaftifyError
+from raftify.raft.node.leader.leader_client import LeaderClient
+from raftify.raft.node.shared.context import NodeContext
+from raftify.raft.node.shared.state import RunningState
+from raftify.raft.node.status.metrics import MetricsCollector
+from raftify.raft.transport.interface import Health, NodeApi
+
+#: Election timeouts without a message after which the leader, or its quorum, counts as lost.
+_MAX_SILENCE: Final = 2
+#: Election timeouts by which the state of a ready node can be out of date.
+_MAX_LAG: Final = 5
+#: Seconds for which a check waits for a confirmation. Probes of Kubernetes have one second.
+_PATIENCE: Final = 0.5
+
+
+class Readiness:
+    """From the first check on, obtains a read index regularly and waits until it is applied.
+
+    The local commit index is not sufficient: heartbeats limit it to the follower's own log, so a
+    follower that waits for a snapshot has applied all that it knows. The limit for the lag is a
+    time, because a follower under load is always some entries behind.
+    """
+
+    def __init__(
+        self, context: NodeContext, leader: LeaderClient, metrics: MetricsCollector
+    ) -> None:
+        config = context.config
+        self._context = context
+        self._state = context.state
+        self._leader = leader
+        self._metrics = metrics
+        self._election_timeout = config.raft_config.election_tick * config.tick_interval
+        self._max_lag = _MAX_LAG * self._election_timeout
+        #: This node has applied all entries that were committed before this time.
+        self._confirmed_at = float("-inf")
+        self._task: asyncio.Task[None] | None = None
+
+    async def check(self) -> Health:
+        """Like `read`, but wait a moment if only the confirmation is missing."""
+        if not self.read().leader:
+            with suppress(RaftifyError):
+                await self._state.wait_until(self._is_confirmed, timeout=_PATIENCE, what="a read")
+        return self.read()
+
+    def read(self) -> Health:
+        """Return the current results. Call it on the event loop if the node is running."""
+        state = self._state
+        if state.running is not RunningState.RUNNING:
+            reason = "the node has failed" if state.failure else f"the node is {state.running}"
+            return Health(reason if state.has_ended() else "", reason, reason)
+        if self._task is None:
+            self._task = asyncio.create_task(self._run(), name="raftify-readiness")
+            self._context.background.add(self._task, "check the readiness")
+        if reason := self._leader_problem():
+            return Health("", reason, "the node needs a leader")
+        peer = state.membership.peers.get(state.node_id)
+        if peer is None or peer.is_joining:
+            return Health("", "", "the node is joining or leaving the cluster")
+        if not self._is_confirmed():
+            return Health("", "", f"the node is behind the leader, at entry {state.applied}")
+        return Health("", "", "")
+
+    def close(self) -> None:
+        if self._task is not None:
+            self._task.cancel()
+
+    def _is_confirmed(self) -> bool:
+        return asyncio.get_running_loop().time() - self._confirmed_at <= self._max_lag
+
+    def _leader_problem(self) -> str:
+        state, now = self._state, asyncio.get_running_loop().time()
+        if not state.leader_id:
+            return f"the node waits for {state.waiting_for or 'an election'}"
+        # A learner keeps the id of a lost leader, and so does a leader without `check_quorum`.
+        if state.is_leader:
+            other, silence = "a majority", self._metrics.last_quorum_contact(now)
+        else:
+            other = f"leader {state.leader_id}"
+            silence = self._context.activity.last_contact_seconds(state.leader_id, now)
+        if silence is None or silence > _MAX_SILENCE * self._election_timeout:
+            return f"the node has no contact with {other}"
+        return ""
+
+    async def _run(self) -> None:
+        while self._state.running is RunningState.RUNNING:
+            start = asyncio.get_running_loop().time()
+            try:
+                await self._state.wait_for_applied(await self._read_index(), timeout=self._max_lag)
+            except RaftifyError:
+                await asyncio.sleep(self._context.config.tick_interval)
+            else:
+                self._confirmed_at = start
+                self._state.notify()
+                await asyncio.sleep(self._election_timeout)
+
+    async def _read_index(self) -> int:
+        return await self._leader.call(
+            _commit_index,
+            timeout=_MAX_SILENCE * self._election_timeout,
+            what="the health check",
+            repeatable=True,
+        )
+
+
+async def _commit_index(leader: NodeApi, timeout: float) -> int:
+    """Return a read index, or the unconfirmed commit index of a leader with too many reads."""
+    with suppress(Overloaded):  # an overload must not make all nodes unready together
+        return await leader.read_index(timeout=timeout)
+    report = await leader.debug_node(timeout=timeout)
+    try:
+        return int(json.loads(report)["committed"])
+    except (ValueError, LookupError, TypeError) as error:
+        raise MalformedMessage("the leader has not reported its commit index") from error

@@ -1,0 +1,188 @@
+"""The classes that a user implements: the replicated state machine, and its log entries."""
+
+from __future__ import annotations
+
+from abc import ABC, abstractmethod
+from collections.abc import Awaitable, Callable
+from io import BytesIO
+from typing import TYPE_CHECKING, BinaryIO, Protocol, Self
+
+if TYPE_CHECKING:
+    # typing_extensions is part of every type checker and not needed at run time.
+    from typing_extensions import TypeVar
+
+    #: The state machine class in `Raft[MyMachine]`. `Raft` alone accepts any state machine.
+    Machine_co = TypeVar(
+        "Machine_co", bound="AbstractStateMachine", default="AbstractStateMachine", covariant=True
+    )
+else:
+    from typing import TypeVar
+
+    Machine_co = TypeVar("Machine_co", bound="AbstractStateMachine", covariant=True)
+
+#: The user's state machine class as a parameter of a function.
+Machine = TypeVar("Machine", bound="AbstractStateMachine")
+
+
+class BinaryWriter(Protocol):
+    """A binary file or another object with a `write` method for bytes."""
+
+    def write(self, data: bytes, /) -> int: ...
+
+
+class AbstractLogEntry(ABC):
+    """Base class for typed log entries. `Raft.propose` accepts them and replicates their bytes."""
+
+    @abstractmethod
+    def encode(self) -> bytes:
+        """Return the bytes to propose."""
+
+    @classmethod
+    @abstractmethod
+    def decode(cls, data: bytes) -> Self:
+        """Return the entry that `encode` converted to `data`."""
+
+
+class AbstractStateMachine(ABC):
+    """The replicated state of an application. Each node has one instance.
+
+    All nodes apply the same entries in the same order. `apply` must be deterministic, or the nodes
+    diverge: it must not depend on the clock, random numbers, `hash()` of strings, the order of a
+    set, files or the network. Compute such values before you propose, and store them in the entry.
+
+    A new instance must be empty. After a restart the node restores its latest snapshot and applies
+    all later entries again. A state machine that keeps its data on a disk implements
+    `applied_index`, so that no entry is applied twice.
+
+    A client can propose any bytes. `apply` raises RejectEntry for an invalid entry, before it
+    changes the state: only this request fails. After any other exception in `apply` or `restore`,
+    the node stops with StateMachineError, because it must not skip an entry.
+
+    `apply`, `query`, `snapshot` and `restore` are never called at the same time. Each of them can
+    be a plain `def` or an `async def`. A plain `def` runs on a thread of the state machine, so a
+    slow call does not delay heartbeats. An `async def` runs on the event loop and must not block.
+    It costs less per entry.
+    """
+
+    #: The log index of the entry that `apply` receives, or of the state that `restore` receives.
+    #: The node sets it before each of these calls, and before `digest`.
+    entry_index: int = 0
+    #: The leader's wall clock when it appended the latest entry of a `Session`, in seconds since
+    #: the Unix epoch. It is equal on all members and never goes back. Use it for timestamps only.
+    entry_time: float = 0.0
+    #: The seconds that leaders have measured until then. This clock is never fast.
+    entry_elapsed: float = 0.0
+    #: How often the data was recovered or restored into a new cluster until then.
+    entry_recoveries: int = 0
+    #: True if the leader's own program proposed the entry that `apply` receives, with
+    #: `raft.propose(raftify.raft.sessions.LEADER_HEADER + data, term=term)`. Clients cannot do this.
+    entry_is_from_leader: bool = False
+    #: Replaces the name of this class in error messages, for example if it wraps another class.
+    name_in_errors: str = ""
+
+    @abstractmethod
+    def apply(self, data: bytes) -> bytes | Awaitable[bytes]:
+        """Apply one committed entry. The return value on the leader is the result of `propose`."""
+
+    @abstractmethod
+    def snapshot(self) -> bytes | Awaitable[bytes]:
+        """Return the complete state as bytes. The node writes them to a snapshot file.
+
+        No entry is applied meanwhile. The members take turns, and a leader first transfers its
+        leadership, so the cluster continues. `StreamingStateMachine` avoids the pause.
+        """
+
+    @abstractmethod
+    def restore(self, data: bytes) -> Awaitable[None] | None:
+        """Replace the complete state by `data`, which `snapshot` returned on some node."""
+
+    def query(self, data: bytes) -> bytes | Awaitable[bytes]:
+        """Return the response to a read request, without changing the state; see `Raft.query`.
+
+        This method is optional. If it raises, the caller gets QueryFailed and the node continues.
+        """
+        raise NotImplementedError(f"{type(self).__name__} has no query method")
+
+    def applied_index(self) -> int | None:
+        """Return the index of the last entry in the state that this object loaded from a disk.
+
+        This method is optional, for a state machine that keeps its data in a database or in files.
+        The node calls it once, on a thread, when it starts. It then applies only later entries.
+        `apply` must store `entry_index` in the same transaction as the effect of the entry, and
+        `restore` must store it together with the new state. Return 0 if there is no data yet.
+
+        If it returns None, the node restores its latest snapshot.
+        """
+        return None
+
+    def restore_initial_state(self) -> None:
+        """Replace the complete state by that of a new instance. It runs on a thread.
+
+        This method is optional. With it, `apply` may raise ReplicaFailure, also after a change of
+        the state. If another voter has applied the entry, this node installs a snapshot. Otherwise
+        all members build their state again without the entry, and the caller gets RejectEntry.
+        """
+        raise NotImplementedError(f"{type(self).__name__} has no restore_initial_state method")
+
+    def digest(self) -> bytes | Awaitable[bytes]:
+        """Return a checksum of the complete state. It must be equal for equal states.
+
+        This method is optional. The members compare their checksums once a minute, and detect
+        replicas that have diverged because `apply` is not deterministic. No entry is applied during
+        the call, so it should take a few milliseconds at most: for a large state, update the
+        checksum in `apply`. Raise NotImplementedError to omit this member from one comparison, for
+        example during an upgrade.
+        """
+        raise NotImplementedError(f"{type(self).__name__} has no digest method")
+
+    @abstractmethod
+    def encode(self) -> bytes:
+        """Return the complete state as bytes, for tools that show or copy it."""
+
+    @classmethod
+    @abstractmethod
+    def decode(cls, data: bytes) -> Self:
+        """Return a state machine with the state that `encode` converted to `data`."""
+
+
+class StreamingStateMachine(AbstractStateMachine):
+    """A state machine whose state is too large for one `bytes` object, or for a pause.
+
+    It writes its snapshots to a file and reads them from a file. Both methods run on a thread of
+    the state machine and may block.
+    """
+
+    @abstractmethod
+    def write_snapshot(self, file: BinaryWriter) -> Callable[[], object] | None:
+        """Write the complete state to `file`, with any number of `write` calls.
+
+        No entry is applied during the call. To avoid a long pause, fix the current state in a short
+        time, and return a function that writes it:
+
+            def write_snapshot(self, file):
+                values = dict(self.values)  # copies the references only
+
+                def write():
+                    for item in values.items():
+                        file.write(json.dumps(item).encode() + b"\\n")
+
+                return write
+
+        The function runs on another thread while `apply` continues, so it must not use data that
+        `apply` modifies. Encode the state in small parts: one call of `json.dumps` for a large
+        object stops all threads of the process.
+        """
+
+    @abstractmethod
+    def read_snapshot(self, file: BinaryIO) -> None:
+        """Replace the complete state by the content of `file`, written by `write_snapshot`."""
+
+    def snapshot(self) -> bytes:
+        buffer = BytesIO()
+        finish = self.write_snapshot(buffer)
+        if finish is not None:
+            finish()
+        return buffer.getvalue()
+
+    def restore(self, data: bytes) -> None:
+        self.read_snapshot(BytesIO(data))

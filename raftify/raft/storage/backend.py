@@ -1,0 +1,328 @@
+"""Interfaces between `RecordStorage` and the database and files that it uses.
+
+`Environment` is a key-value database with atomic transactions, `Directory` a flat directory of
+files. `LmdbEnvironment`, `RocksEnvironment` and `LocalDirectory` implement them. The simulator
+implements them with a simulated disk, so that it tests the code of `LmdbStorage` without changes.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import errno
+import os
+import shutil
+import sys
+import threading
+from collections.abc import Iterator
+from contextlib import AbstractContextManager
+from dataclasses import dataclass
+from pathlib import Path
+from typing import TYPE_CHECKING, Any, Final, Protocol, Self, TypeAlias, runtime_checkable
+
+from raftify.errors import StorageError, StorageFull
+from raftify.raft.storage.permissions import (
+    DIRECTORY_MODE,
+    private_opener,
+)
+
+if TYPE_CHECKING:
+    from _typeshed import WriteableBuffer
+
+#: A handle of one database in an environment. Only the environment knows its type.
+Database: TypeAlias = Any
+
+#: Error numbers for "no space". EFBIG and EDQUOT are the limits of the process and of the user.
+FULL_ERRORS: Final = frozenset(
+    code for code in (errno.ENOSPC, errno.EFBIG, getattr(errno, "EDQUOT", None)) if code
+)
+
+#: Ends the messages about corrupted data. They do not recommend to restore a backup of the log: a
+#: node with an old log has lost votes and acknowledged entries, which Raft does not tolerate.
+RECOVERY_HINT: Final = (
+    "Move the directory away and start the node with an empty one: with Raft.open, it receives the "
+    "data from the other nodes"
+)
+
+_WRITE_BUFFER_BYTES: Final = 1 << 20
+
+#: A number of bytes that is never reached.
+UNLIMITED: Final = 1 << 62
+
+
+@dataclass(frozen=True, slots=True)
+class StorageSpace:
+    """The used and the free space of a storage."""
+
+    #: Size of the file system with the log and the snapshots, and its free space.
+    disk_bytes: int
+    disk_free_bytes: int
+    #: Space that the entries occupy.
+    log_bytes: int
+    #: Limit of `log_bytes`, apart from the disk.
+    max_log_bytes: int = UNLIMITED
+    #: Unused space within the files of the log. It is available for entries, but not for snapshots.
+    reusable_bytes: int = 0
+
+    def reserve(self, configured_bytes: int) -> int:
+        """Return `Config.storage_reserve_bytes`, reduced if this storage is small."""
+        return min(configured_bytes, self.disk_bytes // 8, self.max_log_bytes // 4)
+
+
+class Cursor(Protocol):
+    """A position in one database, in the order of the keys. Works like `lmdb.Cursor`.
+
+    Methods that move the cursor return False if there is no record at the new position. The key is
+    then empty. `delete` moves the cursor to the next record.
+    """
+
+    def first(self) -> bool: ...
+    def last(self) -> bool: ...
+    def next(self) -> bool: ...
+    def prev(self) -> bool: ...
+    def set_key(self, key: bytes, /) -> bool: ...
+    def set_range(self, key: bytes, /) -> bool: ...
+    def key(self) -> bytes: ...
+    def item(self) -> tuple[bytes, bytes]: ...
+    def delete(self) -> bool: ...
+    def __iter__(self) -> Iterator[tuple[bytes, bytes]]: ...
+    def __enter__(self) -> Self: ...
+    def __exit__(self, *args: object) -> None: ...
+
+
+class Transaction(Protocol):
+    """An open transaction. Works like `lmdb.Transaction`."""
+
+    def id(self) -> int:
+        """Return the transaction number.
+
+        Each write transaction has the next number. A read transaction has the number of the last
+        committed write transaction that it sees.
+        """
+        ...
+
+    def get(self, key: bytes, *, db: Database) -> bytes | None: ...
+    def put(self, key: bytes, value: bytes, *, append: bool = False, db: Database) -> bool: ...
+    def delete(self, key: bytes, *, db: Database) -> bool: ...
+    def drop(self, db: Database, delete: bool = True) -> None: ...  # noqa: FBT001, FBT002 - LMDB's
+    def cursor(self, db: Database) -> Cursor: ...
+
+    def stat(self, db: Database) -> Any:
+        """Return a mapping with the number of records in `db` under the key "entries"."""
+        ...
+
+
+class Environment(Protocol):
+    """An open key-value store with the databases `log` and `meta`.
+
+    Keys are sorted bytewise. All methods raise only StorageError and its subclasses.
+    """
+
+    #: Used in error messages.
+    path: Path
+    log_db: Database
+    meta_db: Database
+
+    def reading(self) -> AbstractContextManager[Transaction]:
+        """Begin a read transaction. It sees one committed state. Can be called from any thread."""
+        ...
+
+    def writing(self) -> AbstractContextManager[Transaction]:
+        """Begin a write transaction. Called from one thread at a time.
+
+        The transaction is committed and synced when the block ends. If the block raises, nothing is
+        stored.
+        """
+        ...
+
+    def reserved_space(self) -> AbstractContextManager[None]:
+        """Make some extra space available, so that entries can be deleted when the store is full.
+
+        Databases that need no space for this do nothing.
+        """
+        ...
+
+    def last_txn_id(self) -> int:
+        """Return the number of the last committed write transaction."""
+        ...
+
+    def is_more_than_half_full(self) -> bool:
+        """Return True if deleted records should be removed now instead of with later writes."""
+        ...
+
+    def reader_check(self) -> None:
+        """Release the pages that killed reader processes still reserve."""
+        ...
+
+    def close(self) -> None: ...
+
+
+@runtime_checkable
+class MeasuredEnvironment(Protocol):
+    """Optional methods of an `Environment`. The storage quota needs them."""
+
+    def space(self) -> StorageSpace:
+        """Measure the space. Can be called from any thread."""
+        ...
+
+    def reclaim_space(self) -> None:
+        """Free the space of deleted records now, if the database would do it later."""
+        ...
+
+
+class Lock(Protocol):
+    """The lock of an open log directory. It prevents a second store from opening the directory."""
+
+    def release(self) -> None: ...
+
+
+class NewFile(Protocol):
+    """A file that is being written. Methods raise OSError."""
+
+    def write(self, data: bytes, /) -> object: ...
+
+    def sync(self) -> None:
+        """Sync the file's data to the disk. `Directory.sync` syncs its name."""
+        ...
+
+    def close(self) -> None: ...
+
+
+class OpenFile(Protocol):
+    """An unbuffered file that is being read. Methods raise OSError."""
+
+    def readinto(self, buffer: WriteableBuffer, /) -> int | None: ...
+    def readall(self) -> bytes: ...
+    def seek(self, offset: int, whence: int = 0, /) -> int: ...
+    def tell(self) -> int: ...
+    def fileno(self) -> int: ...
+    def close(self) -> None: ...
+
+
+class Directory(Protocol):
+    """A directory that contains only files. Methods raise OSError, except `make` and `sync`."""
+
+    #: Used in error messages.
+    path: Path
+
+    def make(self) -> None:
+        """Create and sync the directory if it does not exist. Raises StorageError or OSError."""
+        ...
+
+    def names(self) -> list[str]: ...
+    def size(self, name: str) -> int: ...
+    def create(self, name: str) -> NewFile: ...
+    def open(self, name: str) -> OpenFile: ...
+
+    def rename(self, name: str, new_name: str) -> None:
+        """Rename a file. An existing file called `new_name` is replaced."""
+        ...
+
+    def remove(self, name: str) -> None:
+        """Delete a file. Does nothing if it does not exist."""
+        ...
+
+    def sync(self) -> None:
+        """Sync created, renamed and deleted names to the disk. Raises StorageError."""
+        ...
+
+
+class LocalDirectory:
+    """A `Directory` on the real disk."""
+
+    def __init__(self, path: Path) -> None:
+        self.path = path
+
+    def make(self) -> None:
+        make_directories(self.path)
+
+    def names(self) -> list[str]:
+        return [path.name for path in self.path.iterdir()]
+
+    def size(self, name: str) -> int:
+        return (self.path / name).stat().st_size
+
+    def create(self, name: str) -> DiskFile:
+        return DiskFile(self.path / name)
+
+    def open(self, name: str) -> OpenFile:
+        return (self.path / name).open("rb", buffering=0)
+
+    def rename(self, name: str, new_name: str) -> None:
+        (self.path / name).replace(self.path / new_name)
+
+    def remove(self, name: str) -> None:
+        # The kernel frees the space when the last descriptor is closed. For 1 GB this takes half a
+        # second, and the storage thread must write the log meanwhile.
+        path, descriptor = self.path / name, None
+        if os.name == "posix":
+            with contextlib.suppress(OSError):
+                descriptor = os.open(path, os.O_RDONLY)
+        path.unlink(missing_ok=True)
+        if descriptor is not None:
+            threading.Thread(target=os.close, args=(descriptor,), name="raftify-free").start()
+
+    def sync(self) -> None:
+        sync_directory(self.path)
+
+
+class DiskFile:
+    """A `NewFile` on the real disk."""
+
+    def __init__(self, path: Path) -> None:
+        self._file = open(path, "xb", _WRITE_BUFFER_BYTES, opener=private_opener)  # noqa: SIM115 - see `close`
+        self.write = self._file.write
+
+    def sync(self) -> None:
+        self._file.flush()
+        os.fsync(self._file.fileno())
+
+    def close(self) -> None:
+        self._file.close()
+
+
+def disk_space(path: Path) -> tuple[int, int]:
+    """Return the size and the free bytes of the file system with `path`; UNLIMITED if unknown."""
+    with contextlib.suppress(OSError):
+        usage = shutil.disk_usage(path)
+        if usage.total:
+            return usage.total, usage.free
+    return UNLIMITED, UNLIMITED
+
+
+def make_directories(path: Path) -> None:
+    """Create the directory `path` and its missing parents, and sync their names.
+
+    Raises StorageError or OSError.
+    """
+    path = path.absolute()
+    missing = [directory for directory in (path, *path.parents) if not directory.exists()]
+    for directory in (*reversed(missing[1:]), path):
+        directory.mkdir(DIRECTORY_MODE, exist_ok=True)
+    for directory in missing:
+        sync_directory(directory.parent)
+
+
+def sync_directory(path: Path) -> None:
+    """Sync the file names in the directory `path` to the disk. Raises StorageError.
+
+    Does nothing on Windows, which has no such call.
+    """
+    if sys.platform == "win32":
+        return
+    try:
+        descriptor = os.open(path, os.O_RDONLY)
+        try:
+            os.fsync(descriptor)
+        finally:
+            os.close(descriptor)
+    except OSError as error:
+        raise from_os_error(error, path, "sync the directory") from error
+
+
+def from_os_error(error: OSError, path: Path, action: str) -> StorageError:
+    """Convert `error` to a StorageError with the message "cannot ACTION PATH: ..."."""
+    if error.errno in FULL_ERRORS:
+        return StorageFull(
+            f"cannot {action} {path}: {error.strerror}. Free some disk space. No data was lost"
+        )
+    return StorageError(f"cannot {action} {path}: {error.strerror or error}")

@@ -1,0 +1,1 @@
+"""Log data outside of a running node."""

@@ -1,0 +1,215 @@
+"""The format of a backup file (decision 32). Its parts are, in this order:
+
+- `MAGIC`
+- a frame with the `BackupHeader`
+- frames with the entries after the snapshot
+- the file of the snapshot
+- the SHA-256 of all bytes before
+
+A frame begins with its size and the inverted size, so a damaged size is not used to allocate
+memory.
+"""
+
+from __future__ import annotations
+
+import zlib
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass
+from hashlib import sha256
+from pathlib import Path
+from struct import Struct
+from typing import BinaryIO, Final, NamedTuple
+
+from raftify.core.types import Entry
+from raftify.errors import (
+    MalformedMessage,
+    StorageCorrupted,
+    StorageError,
+    UnsupportedStorageVersion,
+)
+from raftify.raft.peers import MAX_FEATURE_LEVEL
+from raftify.raft.storage.backend import from_os_error
+from raftify.raft.wire import codec
+from raftify.raft.wire import raft_service_pb2 as pb
+from raftify.raft.wire.records import SnapshotDescriptor
+
+MAGIC: Final = b"raftify backup 1\n"
+_FRAME: Final = Struct("<qq")
+_READ_BYTES: Final = 1 << 20
+#: Limit for indexes and node ids. The restored cluster needs higher ones.
+_MAX_NUMBER: Final = (1 << 63) - 1
+
+
+@dataclass(frozen=True, slots=True)
+class BackupHeader:
+    """Describes a backup.
+
+    Attributes:
+        node_id, term, time: the member that made it, its term, and its Unix time in seconds.
+        is_stale: no majority has confirmed that it contains all acknowledged writes.
+        snapshot: has the latest membership instead of that of the snapshot, without store ids.
+    """
+
+    cluster_id: str
+    node_id: int
+    term: int
+    time: int
+    is_stale: bool
+    last_index: int
+    snapshot_index: int
+    snapshot_term: int
+    snapshot: SnapshotDescriptor
+
+    def encode(self) -> bytes:
+        """Return the beginning of the file."""
+        fields = {name: getattr(self, name) for name in self.__dataclass_fields__}
+        fields["snapshot"] = self.snapshot.encode()
+        return MAGIC + _frame(pb.BackupHeader(**fields).SerializeToString())
+
+    @classmethod
+    def decode(cls, frame: bytes) -> BackupHeader:
+        """Decode the content of the first frame. Raises MalformedMessage."""
+        wire = codec.parse(pb.BackupHeader, frame)
+        fields = {name: getattr(wire, name) for name in cls.__dataclass_fields__}
+        fields["snapshot"] = SnapshotDescriptor.decode(wire.snapshot)
+        header = cls(**fields)
+        if not 0 < header.snapshot_index <= header.last_index <= _MAX_NUMBER:
+            raise MalformedMessage("its indexes are invalid")
+        if header.snapshot.membership.max_id > _MAX_NUMBER:
+            raise MalformedMessage("its node ids are invalid")
+        return header
+
+
+class VerifiedBackup(NamedTuple):
+    """The result of `read_backup`. `checksum` is hexadecimal."""
+
+    header: BackupHeader
+    size_bytes: int
+    checksum: str
+
+
+def encode_backup_entries(entries: Sequence[Entry]) -> bytes:
+    return _frame(pb.BackupEntries(entries=codec.encode_entries(entries)).SerializeToString())
+
+
+def _frame(data: bytes) -> bytes:
+    return _FRAME.pack(len(data), ~len(data)) + data
+
+
+def find_header(path: Path) -> BackupHeader | None:
+    """Return the unverified header, or None for a link or another kind of file. Raises OSError."""
+    if path.is_symlink() or not path.is_file():
+        return None
+    with path.open("rb") as file:
+        try:
+            return _Reader(file, path.stat().st_size, lambda *_: None).read_header()
+        except MalformedMessage:
+            return None
+
+
+def find_complete_header(path: Path) -> BackupHeader | None:
+    """Like `find_header`, but also None if the file is truncated. It reads only the sizes."""
+    if (header := find_header(path)) is None:
+        return None
+    position = len(MAGIC)
+    end = path.stat().st_size - header.snapshot.size_bytes - sha256().digest_size
+    with path.open("rb") as file:
+        while position + _FRAME.size <= end:
+            file.seek(position)
+            size = int.from_bytes(file.read(_FRAME.size // 2), "little")
+            position += _FRAME.size + size
+    return header if position == end else None
+
+
+def read_backup(
+    path: Path,
+    on_progress: Callable[[int, int], object],
+    on_entries: Callable[[list[Entry]], object] = lambda _: None,
+    on_snapshot_data: Callable[[bytes], object] = lambda _: None,
+) -> VerifiedBackup:
+    """Read and check a whole backup. The callbacks receive its data before it is verified.
+
+    Args:
+        on_progress: takes the number of bytes that were read, and the size of the file.
+
+    Raises:
+        StorageCorrupted: the file is damaged, or is not a backup.
+        UnsupportedStorageVersion: the backup needs a newer release.
+        StorageError: the file cannot be read.
+    """
+    try:
+        if path.exists() and not path.is_file():
+            raise StorageError(f"{path} is not a regular file: pass the name of a backup file")
+        with path.open("rb") as file:
+            reader = _Reader(file, path.stat().st_size, on_progress)
+            header = reader.read_header()
+            reader.read_entries(header, on_entries)
+            reader.read_snapshot(header.snapshot, on_snapshot_data)
+            checksum = reader.read_checksum()
+    except OSError as error:
+        raise from_os_error(error, path, "read") from error
+    except MalformedMessage as error:
+        raise StorageCorrupted(f"{path} is not a valid backup: {error}. Use another one") from error
+    if header.snapshot.membership.feature_level > MAX_FEATURE_LEVEL:
+        raise UnsupportedStorageVersion(f"the backup {path} needs a newer release of raftify")
+    return VerifiedBackup(header, reader.size, checksum)
+
+
+class _Reader:
+    """Reads the parts of a file in their order. Methods raise MalformedMessage and OSError."""
+
+    def __init__(
+        self, file: BinaryIO, size: int, on_progress: Callable[[int, int], object]
+    ) -> None:
+        self.size = size
+        self._file = file
+        self._on_progress = on_progress
+        self._hash = sha256()
+
+    def read_header(self) -> BackupHeader:
+        if self._read(len(MAGIC)) != MAGIC:
+            raise MalformedMessage("it has another format, possibly that of a newer release")
+        return BackupHeader.decode(self._read_frame())
+
+    def read_entries(self, header: BackupHeader, use: Callable[[list[Entry]], object]) -> None:
+        index, term = header.snapshot_index, header.snapshot_term
+        while index != header.last_index:
+            wire = codec.parse(pb.BackupEntries, self._read_frame())
+            entries = codec.decode_entries([*wire.entries])
+            for entry in entries:
+                index += 1
+                if entry.index != index:
+                    raise MalformedMessage(f"entry {index} is missing")
+                if not term <= entry.term <= header.term:
+                    raise MalformedMessage(f"the term of entry {index} is invalid")
+                term = entry.term
+            use(entries)
+
+    def read_snapshot(self, snapshot: SnapshotDescriptor, use: Callable[[bytes], object]) -> None:
+        crc32 = 0
+        for remaining in range(snapshot.size_bytes, 0, -_READ_BYTES):
+            data = self._read(min(remaining, _READ_BYTES))
+            crc32 = zlib.crc32(data, crc32)
+            use(data)
+        if crc32 != snapshot.crc32:
+            raise MalformedMessage("the checksum of its snapshot is wrong")
+
+    def read_checksum(self) -> str:
+        expected = self._hash.digest()
+        if self._read(len(expected)) != expected or self._file.read(1):
+            raise MalformedMessage("its checksum is wrong")
+        return expected.hex()
+
+    def _read_frame(self) -> bytes:
+        size, inverted = _FRAME.unpack(self._read(_FRAME.size))
+        if size != ~inverted or size < 0:
+            raise MalformedMessage(f"it is damaged before byte {self._file.tell()}")
+        return self._read(size)
+
+    def _read(self, size: int) -> bytes:
+        data = self._file.read(min(size, self.size))
+        if len(data) < size:
+            raise MalformedMessage("it is truncated")
+        self._hash.update(data)
+        self._on_progress(self._file.tell(), self.size)
+        return data

@@ -1,0 +1,287 @@
+"""The archive of compacted entries (`Config.archive_compacted_logs`).
+
+The file `FIRST-LAST.entries` contains the entries from index FIRST to LAST (with 20 digits each):
+
+    one line of text   crc32 of the JSON in hexadecimal, a space, and a JSON array: format, cluster
+                       id, node id, store id
+    for each entry     size (4 bytes), crc32 (4 bytes), and the entry as protobuf eraftpb.Entry
+
+Numbers are little-endian. A file gets its name when it is complete and synced, and never changes.
+"""
+
+from __future__ import annotations
+
+import io
+import json
+import struct
+import zlib
+from collections.abc import Iterator, Sequence
+from contextlib import closing, suppress
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import BinaryIO, Final
+
+from raftify.core.types import Entry
+from raftify.errors import (
+    MalformedMessage,
+    NotALogDirectory,
+    StorageCorrupted,
+    StorageIdentityMismatch,
+)
+from raftify.raft.config.load import absolute_path
+from raftify.raft.storage.backend import Directory, LocalDirectory, from_os_error
+from raftify.raft.storage.interface import StoreIdentity
+from raftify.raft.wire.codec import decode_entry, encode_entry
+
+SUFFIX: Final = ".entries"
+_UNFINISHED_SUFFIX: Final = ".tmp"
+_FORMAT: Final = "raftify archive 1"
+_ENTRY_HEADER: Final = struct.Struct("<II")
+#: Maximum length of the first line.
+_MAX_FIRST_LINE_BYTES: Final = 4096
+
+
+@dataclass(frozen=True, slots=True, order=True)
+class Segment:
+    """One file of an archive. It contains the entries from `first_index` to `last_index`."""
+
+    first_index: int
+    last_index: int
+    directory: Directory = field(compare=False, repr=False)
+
+    @property
+    def name(self) -> str:
+        return f"{self.first_index:020}-{self.last_index:020}{SUFFIX}"
+
+    @property
+    def path(self) -> Path:
+        """The path of the file, for messages."""
+        return self.directory.path / self.name
+
+    @property
+    def size_bytes(self) -> int:
+        return self.directory.size(self.name)
+
+    def read(self) -> BinaryIO:
+        """Read the whole file into memory. Raises OSError."""
+        with closing(self.directory.open(self.name)) as file:
+            return io.BytesIO(file.readall())
+
+
+class LogArchive:
+    """Appends entries to an archive. Only one object may write to an archive at a time."""
+
+    def __init__(self, directory: Directory, identity: StoreIdentity, max_bytes: int) -> None:
+        """Open the archive in `directory`, or create it.
+
+        Args:
+            directory: contains only the files of the archive.
+            identity: the node that the entries belong to.
+            max_bytes: maximum total size of the files. If it is exceeded, the oldest files are
+                deleted. 0 means no limit.
+
+        Raises:
+            StorageIdentityMismatch: the archive belongs to another node or store.
+            StorageError: the archive cannot be read or created.
+        """
+        self._directory = directory
+        self._identity = identity
+        self._max_bytes = max_bytes
+        try:
+            directory.make()
+            for name in directory.names():
+                if name.endswith(_UNFINISHED_SUFFIX):
+                    directory.remove(name)
+            self._segments = find_segments(directory)
+        except OSError as error:
+            raise from_os_error(error, directory.path, "open the archive in") from error
+        if self._segments:
+            self._check_owner(self._segments[-1])
+
+    def _check_owner(self, segment: Segment) -> None:
+        owner = read_owner(segment)
+        if owner != self._identity:
+            raise StorageIdentityMismatch(
+                f"the archive in {self._directory.path} belongs to another store, of node "
+                f"{owner.node_id} in cluster {owner.cluster_id!r}: set compacted_log_dir to a "
+                "separate directory for each node"
+            )
+
+    @property
+    def last_index(self) -> int:
+        """The index of the last archived entry, or 0 if the archive is empty."""
+        return self._segments[-1].last_index if self._segments else 0
+
+    def append(self, entries: Sequence[Entry]) -> None:
+        """Write `entries` to a new file, except those that are already archived.
+
+        The entries must have consecutive indices. The file is synced when the call returns.
+
+        Raises:
+            StorageFull: the disk is full. No entry was archived.
+            StorageError: the file cannot be written.
+        """
+        entries = [entry for entry in entries if entry.index > self.last_index]
+        if not entries:
+            return
+        segment = Segment(entries[0].index, entries[-1].index, self._directory)
+        try:
+            self._write(segment.name + _UNFINISHED_SUFFIX, entries)
+            self._directory.rename(segment.name + _UNFINISHED_SUFFIX, segment.name)
+        except OSError as error:
+            raise from_os_error(error, segment.path, "write") from error
+        self._directory.sync()
+        self._segments.append(segment)
+        self._remove_oldest()
+
+    def _write(self, name: str, entries: Sequence[Entry]) -> None:
+        """Write and sync a file. Delete it if that fails."""
+        self._directory.remove(name)
+        file = self._directory.create(name)
+        try:
+            file.write(_make_header(self._identity))
+            for entry in entries:
+                data = entry.encoded or encode_entry(entry)
+                file.write(_ENTRY_HEADER.pack(len(data), zlib.crc32(data)) + data)
+            file.sync()
+            file.close()
+        except OSError:
+            # `close` writes buffered data, which fails again if the disk is full.
+            with suppress(OSError):
+                file.close()
+            with suppress(OSError):
+                self._directory.remove(name)
+            raise
+
+    def _remove_oldest(self) -> None:
+        """Delete the oldest files until the limit is met, but never the newest file."""
+        if not self._max_bytes:
+            return
+        try:
+            sizes = [segment.size_bytes for segment in self._segments]
+            total = sum(sizes)
+            while len(self._segments) > 1 and total > self._max_bytes:
+                self._directory.remove(self._segments[0].name)
+                del self._segments[0]
+                total -= sizes.pop(0)
+        except OSError as error:
+            raise from_os_error(error, self._directory.path, "delete old files in") from error
+
+
+class ArchiveReader:
+    """Reads an archive, also while its node appends to it. Later files are not seen."""
+
+    def __init__(self, directory: str | Path | Directory) -> None:
+        """Open the archive in `directory`.
+
+        Raises:
+            NotALogDirectory: `directory` has no archive.
+            StorageError: it cannot be read.
+        """
+        if isinstance(directory, str | Path):
+            directory = LocalDirectory(absolute_path(directory))
+        try:
+            self.segments: Sequence[Segment] = find_segments(directory)
+        except OSError as error:
+            raise from_os_error(error, directory.path, "open the archive in") from error
+        if not self.segments:
+            raise NotALogDirectory(f"{directory.path} has no archive of log entries")
+
+    @property
+    def first_index(self) -> int:
+        """The index of the first archived entry."""
+        return self.segments[0].first_index
+
+    @property
+    def last_index(self) -> int:
+        """The index of the last archived entry."""
+        return self.segments[-1].last_index
+
+    def owner(self) -> StoreIdentity:
+        """Return the node that the entries belong to."""
+        return read_owner(self.segments[-1])
+
+    def entries(self, low: int, high: int) -> Iterator[Entry]:
+        """Yield the archived entries of `[low, high)` in order.
+
+        There can be gaps: a node that received a snapshot never had the entries that it covers.
+
+        Raises:
+            StorageCorrupted: a file is corrupted. The entries yielded before are correct.
+        """
+        for segment in self.segments:
+            if segment.last_index >= low and segment.first_index < high:
+                for entry in _read(segment):
+                    if low <= entry.index < high:
+                        yield entry
+
+
+def find_segments(directory: Directory) -> list[Segment]:
+    """Return the files of the archive in `directory`, in order. Other files are ignored.
+
+    Raises OSError.
+    """
+    found = []
+    for name in directory.names():
+        first, _, last = name.removesuffix(SUFFIX).partition("-")
+        if name.endswith(SUFFIX) and first.isdigit() and last.isdigit():
+            found.append(Segment(int(first), int(last), directory))
+    return sorted(found)
+
+
+def read_owner(segment: Segment) -> StoreIdentity:
+    """Return the node that the entries of a file belong to. Raises StorageError."""
+    try:
+        return _read_header(segment.read(), segment)
+    except OSError as error:
+        raise from_os_error(error, segment.path, "read") from error
+
+
+def _make_header(owner: StoreIdentity) -> bytes:
+    """Return the first line of a file."""
+    text = json.dumps([_FORMAT, owner.cluster_id, owner.node_id, owner.store_id]).encode()
+    return b"%08x %s\n" % (zlib.crc32(text), text)
+
+
+def _read_header(file: BinaryIO, segment: Segment) -> StoreIdentity:
+    checksum, _, text = file.readline(_MAX_FIRST_LINE_BYTES).rstrip(b"\n").partition(b" ")
+    if checksum != b"%08x" % zlib.crc32(text):
+        raise _corrupted(segment, "the checksum of its first line is wrong")
+    format_name, *owner = json.loads(text)
+    if format_name != _FORMAT:
+        raise _corrupted(segment, f"its format is {format_name!r} instead of {_FORMAT!r}")
+    return StoreIdentity(*owner)
+
+
+def _read(segment: Segment) -> Iterator[Entry]:
+    """Check and yield all entries of a file."""
+    try:
+        file = segment.read()
+    except OSError as error:
+        raise from_os_error(error, segment.path, "read") from error
+    _read_header(file, segment)
+    for index in range(segment.first_index, segment.last_index + 1):
+        yield _read_entry(file, segment, index)
+    if file.read(1):
+        raise _corrupted(segment, f"there is data after index {segment.last_index}")
+
+
+def _read_entry(file: BinaryIO, segment: Segment, index: int) -> Entry:
+    header = file.read(_ENTRY_HEADER.size)
+    if len(header) != _ENTRY_HEADER.size:
+        raise _corrupted(segment, f"it ends before index {index}")
+    size, crc32 = _ENTRY_HEADER.unpack(header)
+    data = file.read(size)
+    if len(data) != size or zlib.crc32(data) != crc32:
+        raise _corrupted(segment, f"the checksum of index {index} is wrong")
+    try:
+        entry = decode_entry(data)
+    except MalformedMessage as error:
+        raise _corrupted(segment, f"index {index} cannot be decoded: {error}") from error
+    if entry.index != index:
+        raise _corrupted(segment, f"it has index {entry.index} instead of {index}")
+    return entry
+
+
+def _corrupted(segment: Segment, problem: str) -> StorageCorrupted:
+    return StorageCorrupted(f"{segment.path} is corrupted: {problem}")

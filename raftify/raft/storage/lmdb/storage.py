@@ -1,0 +1,106 @@
+"""`LmdbStorage`, the default storage backend."""
+
+from __future__ import annotations
+
+import logging
+from pathlib import Path
+from typing import Self
+
+from raftify.raft.config import Config
+from raftify.raft.storage.backend import LocalDirectory, Lock, sync_directory
+from raftify.raft.storage.lmdb.environment import LmdbEnvironment
+from raftify.raft.storage.lmdb.pages import check_pages
+from raftify.raft.storage.records import metadata as records
+from raftify.raft.storage.records.directory import (
+    DATA_FILE,
+    LOCK_FILE,
+    NEW_SUFFIX,
+    SNAPSHOT_DIRECTORY,
+    FileIdentity,
+    LogDirectory,
+    check_empty,
+)
+from raftify.raft.storage.records.origin import OriginFile
+from raftify.raft.storage.records.store import RecordStorage
+from raftify.raft.storage.snapshot_files import SnapshotFiles
+
+
+class LmdbStorage(RecordStorage):
+    """Stores the log of one node in an LMDB file, and its snapshots in files beside it.
+
+    Each node needs its own directory. Reads can come from any thread and never wait for a write.
+    Every write is one synced LMDB transaction, also with `must_sync` False: LMDB cannot skip the
+    sync of a single transaction without losing the order in which transactions reach the disk.
+    """
+
+    @classmethod
+    def create(
+        cls,
+        log_dir: str | Path | None = None,
+        config: Config | None = None,
+        logger: logging.Logger | None = None,
+    ) -> Self:
+        """Open the log in the directory `log_dir`, or create an empty one there.
+
+        Args:
+            log_dir: `config.log_dir` if not given.
+            config: `lmdb_map_size` limits the size of the log, `entry_cache_bytes` the memory for
+                recent entries.
+            logger: the logger `raftify.storage` if not given.
+
+        Raises:
+            StorageLocked: this process or another one has the directory open.
+            UnsupportedStorageVersion: a newer version of raftify wrote the log.
+            StorageCorrupted: the log is corrupted. Nothing was changed.
+            NotALogDirectory: `log.mdb` is not a log, or there is a log of another backend.
+            StorageFull: the disk is full.
+            ConfigError: an argument is invalid.
+        """
+        return cls._open(_open_directory, log_dir, config, logger)
+
+
+def _open_directory(path: Path, config: Config) -> LogDirectory:
+    return LogDirectory.open_with_lock(
+        path, lambda lock: _open_database(path, lock, config.lmdb_map_size)
+    )
+
+
+def _open_database(path: Path, lock: Lock, map_size: int) -> LogDirectory:
+    data_file = path / DATA_FILE
+    if not data_file.exists():
+        _create_database(path, map_size)
+    # LMDB does not check its file. If a page is missing, it crashes the process.
+    check_pages(data_file)
+    environment = LmdbEnvironment(data_file, map_size=map_size)
+    try:
+        environment.open_databases(create=False)
+        files = SnapshotFiles(LocalDirectory(path / SNAPSHOT_DIRECTORY))
+        identity = FileIdentity.of(path, path / LOCK_FILE, data_file)
+        return LogDirectory.from_environment(
+            path, lock, environment, files, OriginFile(path), file_identity=identity
+        )
+    except BaseException:
+        environment.close()
+        raise
+
+
+def _create_database(path: Path, map_size: int) -> None:
+    """Create an empty store.
+
+    The file is renamed to its final name when it is complete. A truncated file with this name is
+    therefore corrupted.
+    """
+    check_empty(path, DATA_FILE)
+    temporary = path / (DATA_FILE + NEW_SUFFIX)
+    lock_file = path / (temporary.name + "-lock")
+    temporary.unlink(missing_ok=True)
+    lock_file.unlink(missing_ok=True)
+    environment = LmdbEnvironment(temporary, map_size=map_size)
+    try:
+        environment.open_databases(create=True)
+        records.put_format(environment)
+    finally:
+        environment.close()
+    temporary.replace(path / DATA_FILE)
+    lock_file.unlink(missing_ok=True)
+    sync_directory(path)

@@ -1,0 +1,1 @@
+"""A log as records in any database."""

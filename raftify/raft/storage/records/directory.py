@@ -1,0 +1,462 @@
+"""Opening a log directory: its lock, its database and its snapshot files.
+
+A log directory contains:
+
+    LOCK            lock file; contains the process id of the node that has the directory open
+    log.mdb         the log of LmdbStorage; LMDB adds log.mdb-lock
+    log.rocksdb/    the log of RocksDbStorage, instead of log.mdb
+    snapshots/      snapshot files
+    ORIGIN          reveals copies of the directory, see `origin.py`
+    CONFLICT        written by `raftify-cli serve` after CommittedLogConflict; prevents its start
+    old-1/          a log that `set_aside_log` has moved, with its snapshots
+    restore.new/    exists until `raftify-cli restore` is complete
+"""
+
+from __future__ import annotations
+
+import contextlib
+import errno
+import os
+import shutil
+import sys
+from collections.abc import Callable, Iterator
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Final, Self
+
+from raftify.errors import (
+    ConfigError,
+    NotALogDirectory,
+    StorageCorrupted,
+    StorageError,
+    StorageLocked,
+)
+from raftify.raft.storage.backend import (
+    RECOVERY_HINT,
+    Environment,
+    Lock,
+    from_os_error,
+    make_directories,
+    sync_directory,
+)
+from raftify.raft.storage.log_state import decode_descriptor
+from raftify.raft.storage.permissions import (
+    DIRECTORY_MODE,
+    FILE_MODE,
+)
+from raftify.raft.storage.records import metadata as records
+from raftify.raft.storage.records.origin import ORIGIN_FILE, Origin, is_copy, replace_origin
+from raftify.raft.storage.snapshot_files import FINISHED_SUFFIX, SnapshotFiles
+
+if sys.platform == "win32":
+    import msvcrt
+else:
+    import fcntl
+
+CONFLICT_FILE: Final = "CONFLICT"
+LOCK_FILE: Final = "LOCK"
+SNAPSHOT_DIRECTORY: Final = "snapshots"
+#: Name of the LMDB file. LMDB adds a reader table with the suffix "-lock".
+DATA_FILE: Final = "log.mdb"
+ROCKSDB_NAME: Final = "log.rocksdb"
+#: Suffix of a new store until it is complete.
+NEW_SUFFIX: Final = ".new"
+_SET_ASIDE_PREFIX: Final = "old-"
+_RESTORE_DIRECTORY: Final = "restore.new"
+_RESTORED_NAMES: Final = (ORIGIN_FILE, SNAPSHOT_DIRECTORY, DATA_FILE, ROCKSDB_NAME)
+
+#: Errors of the operating system if another process has the lock. Other errors mean that the file
+#: system does not support locks.
+_LOCKED_ERRORS: Final = frozenset({errno.EWOULDBLOCK, errno.EAGAIN, errno.EACCES})
+
+
+@dataclass(frozen=True, slots=True)
+class LogDirectory:
+    """An open log directory. The owner must close `environment`, then release `lock`."""
+
+    path: Path
+    lock: Lock
+    environment: Environment
+    contents: records.Contents
+    files: SnapshotFiles
+    origin: Origin
+    #: True if the directory was copied or restored from a backup.
+    was_copied: bool = False
+    #: Identity of the files, to notice when they are deleted or replaced. None if they are
+    #: simulated.
+    file_identity: FileIdentity | None = None
+
+    @classmethod
+    def open_with_lock(
+        cls, path: Path, open_directory: Callable[[Lock], LogDirectory]
+    ) -> LogDirectory:
+        """Create the directory `path` if needed, lock it, and return `open_directory(lock)`.
+
+        If that fails, the lock is released.
+        """
+        try:
+            make_directories(path)
+        except OSError as error:
+            raise from_os_error(error, path, "create the directory") from error
+        lock = DirectoryLock(path / LOCK_FILE)
+        try:
+            _check_not_restoring(path)
+            return open_directory(lock)
+        except OSError as error:
+            lock.release()
+            raise from_os_error(error, path, "open the log in") from error
+        except BaseException:
+            lock.release()
+            raise
+
+    @classmethod
+    def from_environment(
+        cls,
+        path: Path,
+        lock: Lock,
+        environment: Environment,
+        files: SnapshotFiles,
+        origin: Origin,
+        *,
+        file_identity: FileIdentity | None = None,
+    ) -> LogDirectory:
+        """Read and check the contents of an open environment."""
+        with environment.reading() as txn:
+            contents = records.read_contents(environment, txn)
+        files.open(decode_descriptor(contents.state.snapshot))
+        was_copied = is_copy(contents, origin)
+        if not was_copied:
+            contents = replace_origin(environment, contents, origin)
+        return cls(path, lock, environment, contents, files, origin, was_copied, file_identity)
+
+
+def check_empty(path: Path, name: str) -> None:
+    """Check that a new log called `name` can be created in the directory `path`.
+
+    A new log beside an existing one would not contain the votes of the node. If a crash has
+    interrupted `set_aside_log`, this function completes it.
+
+    Raises:
+        NotALogDirectory: the directory has a log of the other backend.
+        StorageCorrupted: the directory has snapshots, so its log was deleted.
+    """
+    for other in (DATA_FILE, ROCKSDB_NAME):
+        if other != name and (path / other).exists():
+            raise NotALogDirectory(
+                f"{path} already has a log of another storage backend, {other}: open it with that "
+                "backend, or use an empty directory and a new node id"
+            )
+    _set_aside_snapshots(path)
+    if any((path / SNAPSHOT_DIRECTORY).glob("*" + FINISHED_SUFFIX)):
+        raise StorageCorrupted(
+            f"{path / name} is missing, but the directory has snapshots. {RECOVERY_HINT}"
+        )
+
+
+@contextlib.contextmanager
+def restored_directory(path: Path) -> Iterator[Path]:
+    """Yield a place for a new log. After the block, move the log to the empty directory `path`.
+
+    After an exception or a crash, no node can open `path`, because it could create a cluster
+    without the data. Repeating the call is safe. `path` can be a mount point.
+
+    Raises:
+        ConfigError: the directory is not empty.
+        StorageError: it is locked, or cannot be written.
+    """
+    temporary = path / _RESTORE_DIRECTORY
+    try:
+        make_directories(path)
+        _check_has_no_data(path)
+        lock = DirectoryLock(path / LOCK_FILE)
+        try:
+            _check_has_no_data(path)
+            make_directories(temporary)
+            for old in (*temporary.iterdir(), *(path / name for name in _RESTORED_NAMES)):
+                if old.is_dir():
+                    shutil.rmtree(old)
+                old.unlink(missing_ok=True)
+            yield temporary
+            if sys.platform != "win32" and os.geteuid() == 0 != (owner := path.stat()).st_uid:
+                for new in (path / LOCK_FILE, *temporary.rglob("*")):
+                    os.lchown(new, owner.st_uid, owner.st_gid)
+            for name in _RESTORED_NAMES:
+                if (temporary / name).exists():
+                    (temporary / name).rename(path / name)
+            sync_directory(path)
+            shutil.rmtree(temporary)
+            sync_directory(path)
+        finally:
+            lock.release()
+    except OSError as error:
+        raise from_os_error(error, path, "restore the backup to") from error
+
+
+def _check_has_no_data(path: Path) -> None:
+    names = {child.name for child in path.iterdir()} - {LOCK_FILE, "lost+found"}
+    if _RESTORE_DIRECTORY in names:
+        names -= {_RESTORE_DIRECTORY, *_RESTORED_NAMES, DATA_FILE + "-lock"}
+    # A restore would delete or overwrite the target of a link.
+    names |= {child.name for child in path.iterdir() if child.is_symlink()}
+    if names:
+        raise ConfigError(
+            f"{path} is not empty ({', '.join(sorted(names)[:5])}): stop its node and move the "
+            "files away, or use another directory"
+        )
+
+
+def _check_not_restoring(path: Path) -> None:
+    if (path / _RESTORE_DIRECTORY).exists():
+        raise NotALogDirectory(
+            f"`raftify-cli restore` did not finish in {path}: repeat it, or empty the directory"
+        )
+
+
+def set_aside_log(path: Path) -> None:
+    """Move the log of the directory `path` and its snapshots to a new subdirectory `old-N`.
+
+    The next start creates a new log. Nothing is deleted. This also works if `path` is a mount
+    point. After a crash at any step, the log is complete in one of the two places, and repeating
+    the call or opening the directory moves the remaining files.
+
+    Raises:
+        StorageLocked: the log is open. Close its storage first.
+        StorageError: the files cannot be moved.
+    """
+    lock = DirectoryLock(path / LOCK_FILE)
+    try:
+        for name in (DATA_FILE, ROCKSDB_NAME):
+            if (path / name).exists():
+                target = _next_subdirectory(path)
+                target.mkdir(DIRECTORY_MODE)
+                (path / name).rename(target / name)
+                sync_directory(target)
+        _set_aside_snapshots(path)
+        sync_directory(path)
+    except OSError as error:
+        raise from_os_error(error, path, "move the log in") from error
+    finally:
+        lock.release()
+
+
+def take_back_log(path: Path) -> None:
+    """Undo the last `set_aside_log`. The current log must be empty, and is deleted.
+
+    After a crash at any step, the log is complete in one of the two places, and repeating the call
+    is safe.
+
+    Raises:
+        StorageLocked: the log is open.
+        StorageError: the files cannot be moved.
+    """
+    lock = DirectoryLock(path / LOCK_FILE)
+    try:
+        old = logs_set_aside(path)[-1]
+        (path / DATA_FILE).unlink(missing_ok=True)
+        shutil.rmtree(path / ROCKSDB_NAME, ignore_errors=True)
+        if (old / SNAPSHOT_DIRECTORY).exists():
+            shutil.rmtree(path / SNAPSHOT_DIRECTORY, ignore_errors=True)
+            (old / SNAPSHOT_DIRECTORY).rename(path / SNAPSHOT_DIRECTORY)
+        for name in (DATA_FILE, ROCKSDB_NAME):
+            if (old / name).exists():
+                (old / name).rename(path / name)
+        sync_directory(path)
+    except OSError as error:
+        raise from_os_error(error, path, "move the log back to") from error
+    finally:
+        lock.release()
+
+
+def has_log_set_aside(path: Path) -> bool:
+    """Return True if `set_aside_log` has moved a log in the directory `path`.
+
+    A node with such a directory was a member of a cluster, so it must not create a new one.
+    """
+    return bool(logs_set_aside(path))
+
+
+def _subdirectories(path: Path) -> dict[int, Path]:
+    """Return the subdirectories `old-N` by number."""
+    found = [(old, old.name.removeprefix(_SET_ASIDE_PREFIX)) for old in path.glob("old-*")]
+    return {int(number): old for old, number in found if number.isdecimal()}
+
+
+def _next_subdirectory(path: Path) -> Path:
+    return path / f"{_SET_ASIDE_PREFIX}{max(_subdirectories(path), default=0) + 1}"
+
+
+def logs_set_aside(path: Path) -> list[Path]:
+    """Return the subdirectories with a log that was set aside, the oldest first."""
+    return [
+        old
+        for _, old in sorted(_subdirectories(path).items())
+        if (old / DATA_FILE).exists() or (old / ROCKSDB_NAME).exists()
+    ]
+
+
+def _set_aside_snapshots(path: Path) -> None:
+    """Move the snapshots after their log, unless this was done already."""
+    source = path / SNAPSHOT_DIRECTORY
+    for old in logs_set_aside(path)[-1:]:
+        if not (old / SNAPSHOT_DIRECTORY).exists():
+            source.mkdir(DIRECTORY_MODE, exist_ok=True)
+            source.rename(old / SNAPSHOT_DIRECTORY)
+            sync_directory(old)
+
+
+class DirectoryLock:
+    """An exclusive lock on a file. The operating system releases it when the process ends.
+
+    The file is not deleted. Otherwise two processes could lock two different files of this name.
+    """
+
+    def __init__(self, path: Path) -> None:
+        """Create the file `path` if needed, and lock it.
+
+        Raises:
+            StorageLocked: this process or another one has locked it.
+            StorageError: the file cannot be opened, or the file system does not support locks.
+        """
+        try:
+            self._descriptor = os.open(path, os.O_RDWR | os.O_CREAT, FILE_MODE)
+        except OSError as error:
+            raise StorageError(f"cannot open the lock file {path}: {error.strerror}") from error
+        self._held = True
+        _held_locks.add(self)
+        try:
+            _lock(self._descriptor)
+        except OSError as error:
+            lock_error = self._lock_error(path, error)
+            self.release()
+            raise lock_error from error
+        # The process id is only used in error messages, so a full disk is no problem here.
+        with contextlib.suppress(OSError):
+            os.ftruncate(self._descriptor, 0)
+            os.write(self._descriptor, str(os.getpid()).encode())
+
+    def _lock_error(self, path: Path, error: OSError) -> StorageError:
+        if error.errno not in _LOCKED_ERRORS:
+            return StorageError(
+                f"cannot lock {path}: {error.strerror or error}. Use a log directory on a file "
+                "system that supports locks"
+            )
+        owner = os.read(self._descriptor, 32).decode("ascii", "replace").strip()
+        return StorageLocked(
+            f"{path.parent} is already open in {_describe_process(owner)}: stop that node first, "
+            "or use another directory for this one"
+        )
+
+    def release(self) -> None:
+        """Release the lock. Further calls have no effect."""
+        if self._held:
+            self._held = False
+            _held_locks.discard(self)
+            with contextlib.suppress(OSError):
+                os.close(self._descriptor)
+
+
+_held_locks: Final[set[DirectoryLock]] = set()
+
+
+def _release_after_fork() -> None:
+    """Close the descriptors that a forked child inherits. They would keep the parent's locks."""
+    for lock in [*_held_locks]:
+        lock.release()
+
+
+if sys.platform != "win32":
+    os.register_at_fork(after_in_child=_release_after_fork)
+
+
+def _describe_process(pid: str) -> str:
+    if pid == str(os.getpid()):
+        return "this process"
+    return f"process {pid}" if pid.isdigit() else "another process"
+
+
+def is_possibly_locked(path: Path) -> bool:
+    """Return True if the lock file `path` is locked, or if that cannot be determined.
+
+    Needs only read permission.
+    """
+    try:
+        descriptor = os.open(path, os.O_RDONLY)
+    except FileNotFoundError:
+        return False
+    except OSError:
+        return True
+    try:
+        return not _is_free(descriptor)
+    finally:
+        os.close(descriptor)
+
+
+if sys.platform == "win32":
+
+    def _lock(descriptor: int) -> None:
+        # Lock a byte far behind the process id, because other processes cannot read a locked byte.
+        os.lseek(descriptor, 1 << 20, os.SEEK_SET)
+        msvcrt.locking(descriptor, msvcrt.LK_NBLCK, 1)
+        os.lseek(descriptor, 0, os.SEEK_SET)
+
+    def _is_free(_descriptor: int) -> bool:
+        return False  # cannot be determined without write permission
+
+else:
+
+    def _lock(descriptor: int) -> None:
+        fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
+
+    def _is_free(descriptor: int) -> bool:
+        try:
+            fcntl.flock(descriptor, fcntl.LOCK_SH | fcntl.LOCK_NB)
+        except OSError:
+            return False
+        return True
+
+
+@dataclass(frozen=True, slots=True)
+class FileIdentity:
+    """The device and inode numbers of open files, to notice when they are deleted or replaced.
+
+    A process can still read and write an open file after it was deleted, but the data is lost when
+    the process ends.
+    """
+
+    directory: Path
+    #: Path, and the pair of device and inode number.
+    files: tuple[tuple[Path, tuple[int, int]], ...]
+
+    @classmethod
+    def of(cls, directory: Path, *paths: Path) -> Self:
+        """Return the identity of the files at `paths`. Raises OSError."""
+        return cls(directory, tuple((path, _device_and_inode(path)) for path in paths))
+
+    def check(self) -> None:
+        """Raise StorageError if a file was deleted, moved or replaced.
+
+        Can be called from any thread. It may wait for the disk.
+        """
+        for path, number in self.files:
+            try:
+                found = _device_and_inode(path)
+            except (FileNotFoundError, NotADirectoryError):
+                raise self._lost(f"{path} does not exist") from None
+            except OSError:
+                # The disk failed. The next write reports it.
+                continue
+            if found != number:
+                raise self._lost(f"{path} is not the file that this node opened")
+
+    def _lost(self, reason: str) -> StorageError:
+        return StorageError(
+            f"the log directory {self.directory} was deleted, moved or replaced while the node was "
+            f"running: {reason}. The node stops, because data that it writes now would be lost. If "
+            "the directory was moved, move it back. Then start the node again: if the directory is "
+            "empty, Raft.open receives the data from the other nodes"
+        )
+
+
+def _device_and_inode(path: Path) -> tuple[int, int]:
+    stat = path.stat()
+    return stat.st_dev, stat.st_ino

@@ -1,0 +1,191 @@
+"""Detection of log directories that were copied or restored from a backup.
+
+A node must not continue with an old copy of its log: votes and entries that it has acknowledged
+since are missing. The log therefore contains the inode number and the birth time of the file
+`ORIGIN`. Copies of a file have other values.
+
+Each start replaces the file. `cp -r backup/. data/` overwrites existing files, which keep both
+values. But it restores a log that contains the values of an earlier file.
+
+Not detected are a copy of a whole volume or virtual machine, which keeps both values, and a backup
+of the running node that overwrites the files before the next start.
+"""
+
+from __future__ import annotations
+
+import ctypes
+import os
+import secrets
+import struct
+from contextlib import suppress
+from dataclasses import replace
+from pathlib import Path
+from typing import Final, Protocol
+
+from raftify.errors import StorageFull
+from raftify.raft.storage.backend import Environment, from_os_error, sync_directory
+from raftify.raft.storage.permissions import (
+    private_opener,
+)
+from raftify.raft.storage.records import format as schema
+from raftify.raft.storage.records import metadata as records
+from raftify.raft.storage.records.format import Origins
+
+ORIGIN_FILE: Final = "ORIGIN"
+_NEW_SUFFIX: Final = ".new"
+_NOTE: Final = "raftify uses this file to detect copies of the directory. Do not delete it.\n"
+
+#: Nanoseconds by which two values of the same birth time can differ.
+_BIRTH_TIME_PRECISION: Final = 1_000_000
+
+# Constants and offsets of statx(2), which Python does not offer before version 3.15.
+_AT_FDCWD: Final = -100
+_STATX_BTIME: Final = 0x800
+_STATX_BYTES: Final = 256
+_STATX_MASK: Final = struct.Struct("=I")
+_STATX_BTIME_OFFSET: Final = 80
+_STATX_TIME: Final = struct.Struct("=qI")
+
+
+class Origin(Protocol):
+    """The file `ORIGIN` of a log directory. Methods raise OSError or StorageError.
+
+    `Origins` contains the inode number and the birth time of a file, by the token in the file.
+    """
+
+    def read(self) -> Origins:
+        """Return the values of the current file; empty if there is none."""
+        ...
+
+    def create(self) -> Origins:
+        """Create and sync the next file under a temporary name, and return its values.
+
+        Raises StorageFull if there is no space.
+        """
+        ...
+
+    def activate(self) -> None:
+        """Replace the current file by the next one."""
+        ...
+
+
+class OriginFile:
+    """Implements `Origin` on the real disk."""
+
+    def __init__(self, directory: Path) -> None:
+        self._path = directory / ORIGIN_FILE
+        self._next = directory / (ORIGIN_FILE + _NEW_SUFFIX)
+
+    def read(self) -> Origins:
+        try:
+            token = self._path.read_text("ascii", "replace").partition("\n")[0]
+        except FileNotFoundError:
+            return {}
+        return _origin_of(self._path, token)
+
+    def create(self) -> Origins:
+        token = secrets.token_hex(8)
+        try:
+            self._next.unlink(missing_ok=True)
+            with open(self._next, "x", encoding="ascii", opener=private_opener) as file:
+                file.write(f"{token}\n{_NOTE}")
+                file.flush()
+                # An administrator can run `raftify-cli recover` for the user of the service.
+                if os.name == "posix":
+                    with suppress(OSError):
+                        os.fchown(file.fileno(), self._path.with_name("LOCK").stat().st_uid, -1)
+                os.fsync(file.fileno())
+        except OSError as error:
+            raise from_os_error(error, self._next, "create the file") from error
+        return _origin_of(self._next, token)
+
+    def activate(self) -> None:
+        self._next.replace(self._path)
+        sync_directory(self._path.parent)
+
+
+def is_copy(contents: records.Contents, origin: Origin) -> bool:
+    """Return True if the directory with these contents was copied or restored from a backup.
+
+    A store of an earlier version is not recognized before its first start with this version. A new
+    store without an owner has no votes, so its copies are harmless.
+    """
+    if contents.identity is None or not contents.origins:
+        return False
+    known = contents.origins
+    return not any(
+        token in known and _is_same_file(found, known[token])
+        for token, found in origin.read().items()
+    )
+
+
+def _is_same_file(one: tuple[int, int | None], other: tuple[int, int | None]) -> bool:
+    """Compare two values of `Origins`. An unknown birth time matches any other.
+
+    A new version of Python or of the operating system can make the birth time available, or return
+    it with another precision.
+    """
+    (inode, birth_time), (other_inode, other_birth_time) = one, other
+    if birth_time is None or other_birth_time is None:
+        return inode == other_inode
+    return inode == other_inode and abs(birth_time - other_birth_time) < _BIRTH_TIME_PRECISION
+
+
+def replace_origin(
+    environment: Environment, contents: records.Contents, origin: Origin
+) -> records.Contents:
+    """Replace the file `ORIGIN`, and return the contents with its values.
+
+    After a crash at any step, the log contains the values of the file in the directory. If the disk
+    is full, the file stays as it is.
+    """
+    current = origin.read()
+    try:
+        origins = current | origin.create()
+        if origins == contents.origins:
+            return contents  # a simulated file, which is never replaced
+        if not current:
+            origin.activate()
+        data, state = schema.encode_origins(origins), contents.state
+        with environment.reserved_space(), environment.writing() as txn:
+            checksums = records.put_record(
+                environment, txn, contents.checksums, schema.ORIGIN_KEY, data
+            )
+            records.put_state(environment, txn, state, state, checksums)
+    except StorageFull:
+        return contents
+    if current:
+        origin.activate()
+    txn_id = environment.last_txn_id()
+    return replace(contents, origins=origins, checksums=checksums, txn_id=txn_id)
+
+
+def existing_origins(origin: Origin) -> Origins:
+    """Return the values of the file `ORIGIN`, which is created if it is missing."""
+    origins = origin.read()
+    if not origins:
+        origins = origin.create()
+        origin.activate()
+    return origins
+
+
+def _origin_of(path: Path, token: str) -> Origins:
+    return {token: (path.stat().st_ino, _birth_time(path))}
+
+
+def _birth_time(path: Path) -> int | None:
+    """Return the birth time of a file in nanoseconds, or None if it is unknown. Raises OSError."""
+    seconds = getattr(path.stat(), "st_birthtime", None)
+    if seconds is not None:
+        return int(seconds * 1e9)
+    try:
+        statx = ctypes.CDLL(None).statx
+    except (AttributeError, OSError, TypeError):
+        return None
+    result = ctypes.create_string_buffer(_STATX_BYTES)
+    if statx(_AT_FDCWD, os.fsencode(path), 0, _STATX_BTIME, result) != 0:
+        return None
+    if not _STATX_MASK.unpack_from(result)[0] & _STATX_BTIME:
+        return None
+    whole_seconds, nanoseconds = _STATX_TIME.unpack_from(result, _STATX_BTIME_OFFSET)
+    return int(whole_seconds * 10**9 + nanoseconds)

@@ -1,0 +1,625 @@
+"""`RecordStorage`, the base class of the storage backends on disk.
+
+`LmdbStorage`, `RocksDbStorage` and the simulator's storage differ only in the `Environment` that
+stores their records.
+"""
+
+from __future__ import annotations
+
+import logging
+import os
+import threading
+from bisect import bisect_left, bisect_right
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from dataclasses import dataclass, replace
+from itertools import accumulate
+from pathlib import Path
+from typing import BinaryIO, Final, Self, TypeVar
+from uuid import uuid4
+
+from raftify.concurrency.fork import FORK_HINT, forbid_after_fork
+from raftify.core.types import INVALID_ID, NO_LIMIT, Entry, EntryType, RaftState, Snapshot
+from raftify.errors import ConfigError, StorageError, StorageFull
+from raftify.errors.text import line_logger
+from raftify.raft.config import Config
+from raftify.raft.config.load import absolute_path
+from raftify.raft.peers import Membership
+from raftify.raft.storage.backend import UNLIMITED, MeasuredEnvironment, StorageSpace
+from raftify.raft.storage.interface import StableStorage, StoreIdentity, WriteBatch
+from raftify.raft.storage.log_state import (
+    MAX_RECOVERED_TERM,
+    LogChange,
+    LogState,
+    bootstrap_state,
+    check_can_initialize,
+    decode_descriptor,
+    plan_compaction,
+    plan_recovery,
+    plan_saved_snapshot,
+    plan_write,
+    recovered_peer,
+)
+from raftify.raft.storage.permissions import (
+    ARCHIVE_NAMES,
+    LOG_NAMES,
+    restrict,
+)
+from raftify.raft.storage.records import entry_blocks
+from raftify.raft.storage.records import format as schema
+from raftify.raft.storage.records import metadata as records
+from raftify.raft.storage.records.directory import LogDirectory
+from raftify.raft.storage.records.origin import existing_origins
+from raftify.raft.wire.codec import encode_entries
+from raftify.raft.wire.records import SnapshotSink
+
+_T = TypeVar("_T")
+
+#: Compacted blocks are deleted in several transactions, so that none takes long: a compaction
+#: deletes this many, and each later write a few more.
+_BLOCKS_PER_COMPACTION: Final = 1024
+_BLOCKS_PER_WRITE: Final = 64
+#: LMDB reuses a page only after it was free for two transactions.
+_TRANSACTIONS_UNTIL_REUSE: Final = 2
+#: Seconds that a reader waits for `_publish` after a commit. This normally takes microseconds, but
+#: the operating system can suspend the writer in between.
+_PUBLISH_TIMEOUT: Final = 10.0
+
+#: Estimated memory for a cached entry, in addition to twice its encoded size (its data and its
+#: encoded form). Measured with tracemalloc on CPython 3.11.
+_ENTRY_OVERHEAD_BYTES: Final = 300
+#: When the cache exceeds its limit, it is reduced to this share of it, so that this happens rarely.
+_CACHE_SHARE_KEPT: Final = 0.75
+#: With more entries, reducing the cache and collecting garbage delay writes by 10 ms and more.
+_MAX_CACHED_ENTRIES: Final = 1 << 14
+
+
+class RecordStorage(StableStorage):
+    """Stores the log of one node in an `Environment`, and its snapshots in files.
+
+    Reads use an immutable view of the last committed state, so they never wait for a write.
+
+    Every write is synced, also with `must_sync` False. No environment can skip the sync of a single
+    transaction without losing the order in which transactions reach the disk.
+    """
+
+    def __init__(self, directory: LogDirectory, config: Config, logger: logging.Logger) -> None:
+        """Create the storage from an open directory, which `close` closes."""
+        self.path = directory.path
+        self._origin = directory.origin
+        self._was_copied = directory.was_copied
+        self._lock = directory.lock
+        self._env = directory.environment
+        self._files = directory.files
+        self._file_identity = directory.file_identity
+        self._logger = logger
+        self._cache_bytes = config.entry_cache_bytes
+        self._reserve_bytes = config.storage_reserve_bytes
+        self._write_lock = threading.Lock()
+        # Notified when `_view` is replaced.
+        self._view_changed = threading.Condition()
+        contents = directory.contents
+        self._identity = contents.identity
+        self._store_ids = contents.store_ids
+        self._checksums = contents.checksums
+        # The last block that was read from the disk, and the generation of its view. The core often
+        # asks for the terms of neighbouring entries one by one.
+        self._last_block = (0, contents.last_block)
+        # True if compacted entries may still have to be deleted.
+        self._has_garbage = contents.state.last_index > 0
+        state = contents.state
+        self._view: _View | None = _View(
+            state, EntryCache(state.last_index + 1), 0, contents.txn_id
+        )
+        forbid_after_fork(self, StorageError(f"the log in {self.path} is not open: {FORK_HINT}"))
+
+    @classmethod
+    def _open(
+        cls,
+        open_directory: Callable[[Path, Config], LogDirectory],
+        log_dir: str | Path | None,
+        config: Config | None,
+        logger: logging.Logger | None,
+    ) -> Self:
+        """Implement `create` of the subclasses: check the arguments and open the directory."""
+        config = Config() if config is None else config
+        if not isinstance(config, Config):
+            raise ConfigError(f"config must be a Config, not {type(config).__name__}")
+        if log_dir is not None and not isinstance(log_dir, str | os.PathLike):
+            raise ConfigError(f"log_dir must be a path, not {type(log_dir).__name__}")
+        if log_dir is not None and "\x00" in str(log_dir):
+            raise ConfigError(f"log_dir {log_dir!r:.60} is not a valid path: it has a null byte")
+        if logger is not None and not isinstance(logger, logging.Logger | logging.LoggerAdapter):
+            raise ConfigError(f"logger must be a logging.Logger, not {type(logger).__name__}")
+        logger = line_logger(logger or logging.getLogger("raftify.storage"))
+        path = absolute_path(config.log_dir if log_dir is None else log_dir)
+        storage = cls(open_directory(path, config), config, logger)
+        restrict(path, LOG_NAMES, logger)
+        if config.archive_compacted_logs:
+            restrict(Path(config.compacted_log_dir), ARCHIVE_NAMES, logger)
+        state = storage._state()
+        logger.info(
+            "opened log in %s: first index %d, last index %d, term %d, commit index %d",
+            path,
+            state.compacted_index + 1,
+            state.last_index,
+            state.hard_state.term,
+            state.hard_state.commit,
+        )
+        return storage
+
+    # -- reads ------------------------------------------------------------------------------
+
+    def identity(self) -> StoreIdentity | None:
+        self._current()
+        return self._identity
+
+    def membership(self) -> Membership:
+        return self._state().membership
+
+    def initial_state(self) -> RaftState:
+        return self._state().raft_state()
+
+    def first_index(self) -> int:
+        return (self._view or self._current()).state.compacted_index + 1
+
+    def last_index(self) -> int:
+        return (self._view or self._current()).state.last_index
+
+    def term(self, index: int) -> int:
+        view = self._current()
+        if (
+            view.state.compacted_index < index <= view.state.last_index
+            and index >= view.cache.first
+        ):
+            return view.cache.entry(index).term
+        return self._retry_on_stale_view(lambda view: self._term_in(view, index))
+
+    def entries(self, low: int, high: int, max_size_bytes: int | None = None) -> list[Entry]:
+        view = self._current()
+        view.state.check_range(low, high)
+        if low >= high:
+            return []
+        if low >= view.cache.first:
+            return view.cache.entries(low, high, max_size_bytes)
+        return self._retry_on_stale_view(
+            lambda view: self._entries_in(view, low, high, max_size_bytes)
+        )
+
+    def snapshot(self, request_index: int, to: int) -> Snapshot:
+        return self._state().snapshot_for(request_index, to)
+
+    def latest_snapshot(self) -> Snapshot:
+        return self._state().snapshot
+
+    def open_snapshot(self, snapshot: Snapshot) -> BinaryIO:
+        self._current()
+        return self._files.open_for_reading(decode_descriptor(snapshot))
+
+    def known_store_ids(self) -> dict[int, str]:
+        self._current()
+        return dict(self._store_ids)
+
+    def directory_check(self) -> Callable[[], None] | None:
+        return None if self._file_identity is None else self._file_identity.check
+
+    def space_check(self) -> Callable[[], StorageSpace] | None:
+        return self._env.space if isinstance(self._env, MeasuredEnvironment) else None
+
+    def snapshot_time(self) -> float | None:
+        file_id = decode_descriptor(self.latest_snapshot()).file_id
+        try:
+            return self._files.path_of(file_id).stat().st_mtime if file_id else None
+        except OSError:
+            return None
+
+    def was_copied(self) -> bool:
+        return self._was_copied
+
+    def create_snapshot_sink(self, file_id: str = "") -> SnapshotSink:
+        self._current()
+        return self._files.create_sink(file_id)
+
+    # -- changes ----------------------------------------------------------------------------
+
+    def initialize(self, identity: StoreIdentity, membership: Membership) -> None:
+        with self._write_lock:
+            view = self._current()
+            check_can_initialize(view.state, self._identity, identity)
+            state = bootstrap_state(membership)
+            with self._env.writing() as txn:
+                data = schema.encode_identity(identity)
+                checksums = records.put_record(
+                    self._env, txn, self._checksums, schema.IDENTITY_KEY, data
+                )
+                checksums = records.put_state(self._env, txn, view.state, state, checksums)
+            self._identity, self._checksums = identity, checksums
+            self._publish(state, EntryCache(state.last_index + 1), view.generation + 1)
+
+    def write(self, batch: WriteBatch) -> None:
+        try:
+            self._write(batch)
+        except StorageFull:
+            if not self._may_exceed_limit(batch):
+                raise
+            with self._env.reserved_space():
+                self._write(batch)
+
+    def _may_exceed_limit(self, batch: WriteBatch) -> bool:
+        """Return True if the storage quota allows `batch`, although the database had no space.
+
+        A large entry needs consecutive pages, but the free pages of LMDB can be scattered. Votes
+        and entries of the framework must also be stored if the limit was reduced.
+        """
+        check = self.space_check()
+        if check is None or not self._reserve_bytes:
+            return False
+        space = check()
+        size = sum(len(e.data) for e in batch.entries if e.entry_type is EntryType.NORMAL)
+        limit = space.max_log_bytes - space.reserve(self._reserve_bytes) // 2
+        return space.max_log_bytes < UNLIMITED and (not size or space.log_bytes + size <= limit)
+
+    def _write(self, batch: WriteBatch) -> None:
+        with self._write_lock:
+            view = self._initialized()
+            change = plan_write(view.state, batch, self.term)
+            if change.state.snapshot is not view.state.snapshot:
+                self._files.check(decode_descriptor(change.state.snapshot))
+            has_garbage = (
+                self._has_garbage or change.state.compacted_index > view.state.compacted_index
+            )
+            with self._env.writing() as txn:
+                sizes, checksums = entry_blocks.change_log(self._env, txn, change, self._checksums)
+                if has_garbage:
+                    has_garbage = entry_blocks.delete_compacted(
+                        self._env, txn, change.state, max_blocks=_BLOCKS_PER_WRITE
+                    )
+                checksums = records.put_state(self._env, txn, view.state, change.state, checksums)
+            self._has_garbage, self._checksums = has_garbage, checksums
+            self._publish_change(view, change, sizes)
+            if change.state.snapshot is not view.state.snapshot:
+                self._files.set_latest(decode_descriptor(change.state.snapshot))
+
+    def save_snapshot(self, snapshot: Snapshot) -> None:
+        with self._write_lock:
+            view = self._initialized()
+            state = plan_saved_snapshot(view.state, snapshot, self.term)
+            descriptor = decode_descriptor(snapshot)
+            self._files.check(descriptor)
+            # This must also work in a full store: only a snapshot allows to compact the log.
+            with self._env.reserved_space(), self._env.writing() as txn:
+                checksums = records.put_state(self._env, txn, view.state, state, self._checksums)
+            self._checksums = checksums
+            self._publish(state, view.cache, view.generation)
+            self._files.set_latest(descriptor)
+
+    def compact(self, first_index: int) -> None:
+        with self._write_lock:
+            view = self._initialized()
+            state = plan_compaction(view.state, first_index, self.term)
+            self._env.reader_check()
+            with self._env.reserved_space():
+                self._delete_compacted(view, state)
+                if self._env.is_more_than_half_full():
+                    self._free_pages(state)
+                # Otherwise the next writes delete the remaining blocks.
+
+    def reclaim_space(self) -> None:
+        with self._write_lock, self._env.reserved_space():
+            self._free_pages(self._initialized().state)
+            if isinstance(self._env, MeasuredEnvironment):
+                self._env.reclaim_space()
+
+    def save_peer_store_id(self, node_id: int, store_id: str) -> None:
+        with self._write_lock:
+            view = self._initialized()
+            store_ids = dict(self._store_ids)
+            if store_ids.pop(node_id, "") == store_id:
+                return
+            if store_id:
+                store_ids[node_id] = store_id
+            key, data = schema.store_id_key(node_id), store_id.encode() or None
+            with self._env.writing() as txn:
+                checksums = records.put_record(self._env, txn, self._checksums, key, data)
+                checksums = records.put_state(self._env, txn, view.state, view.state, checksums)
+            self._store_ids, self._checksums = store_ids, checksums
+            self._publish(view.state, view.cache, view.generation)
+
+    def invalidate(self) -> None:
+        with self._write_lock:
+            view = self._initialized()
+            # No file has these values, see `is_copy`.
+            data = schema.encode_origins({"invalid": (0, 0)})
+            with self._env.reserved_space(), self._env.writing() as txn:
+                checksums = records.put_record(
+                    self._env, txn, self._checksums, schema.ORIGIN_KEY, data
+                )
+                checksums = records.put_state(self._env, txn, view.state, view.state, checksums)
+            self._checksums = checksums
+            self._publish(view.state, view.cache, view.generation)
+
+    def recover(self, address: str = "") -> None:
+        """Continue the cluster with this node as its only member, in one transaction.
+
+        For the permanent loss of the majority, or after an attack has raised the term. The log must
+        not be empty. The node keeps its id and its name. All entries are kept and count as
+        committed. The cluster gets a new unique id, so that the old members cannot take part. A
+        copied store gets a new store id.
+
+        Args:
+            address: new `host:port` of the node; by default the address in the membership.
+
+        Raises:
+            StorageError: the membership does not contain this node, and `address` is empty.
+        """
+        with self._write_lock:
+            view, identity = self._initialized(), self._identity
+            assert identity is not None
+            if self._was_copied:
+                identity = replace(identity, store_id=uuid4().hex)
+            own = recovered_peer(view.state.membership, identity, address)
+            last_term, entries = self.term(view.state.last_index), self._entries_with_high_terms()
+            change = plan_recovery(view.state, own, uuid4().hex, last_term, entries)
+            origins = existing_origins(self._origin)
+            with self._env.reserved_space(), self._env.writing() as txn:
+                sizes, checksums = entry_blocks.change_log(self._env, txn, change, self._checksums)
+                for key, data in (
+                    (schema.IDENTITY_KEY, schema.encode_identity(identity)),
+                    (schema.ORIGIN_KEY, schema.encode_origins(origins)),
+                    *((schema.store_id_key(node_id), None) for node_id in self._store_ids),
+                ):
+                    checksums = records.put_record(self._env, txn, checksums, key, data)
+                checksums = records.put_state(self._env, txn, view.state, change.state, checksums)
+            self._identity, self._store_ids, self._checksums = identity, {}, checksums
+            self._was_copied = False
+            self._publish_change(view, change, sizes)
+
+    def _entries_with_high_terms(self) -> list[Entry]:
+        """Return the entries with a term above `MAX_RECOVERED_TERM`. Terms never decrease."""
+        indexes = range(self.first_index(), self.last_index() + 1)
+        low = indexes.start + bisect_right(indexes, MAX_RECOVERED_TERM, key=self.term)
+        return self.entries(low, indexes.stop)
+
+    def close(self) -> None:
+        with self._write_lock:
+            if self._view is None:
+                return
+            with self._view_changed:
+                self._view = None
+                self._view_changed.notify_all()
+            try:
+                self._env.close()
+            finally:
+                self._lock.release()
+
+    # -- helpers for changes ----------------------------------------------------------------
+
+    def _current(self) -> _View:
+        view = self._view
+        if view is None:
+            raise StorageError(f"the log in {self._env.path.parent} is closed")
+        return view
+
+    def _state(self) -> LogState:
+        return self._current().state
+
+    def _initialized(self) -> _View:
+        view = self._current()
+        if self._identity is None or self._identity.node_id == INVALID_ID:
+            raise StorageError(
+                f"the log in {self._env.path.parent} is not initialized for a node: call "
+                "`initialize` first"
+            )
+        return view
+
+    def _publish(self, state: LogState, cache: EntryCache, generation: int) -> None:
+        """Make the last committed transaction visible to readers."""
+        view = _View(state, cache, generation, self._env.last_txn_id())
+        with self._view_changed:
+            self._view = view
+            self._view_changed.notify_all()
+
+    def _publish_change(self, view: _View, change: LogChange, sizes: Sequence[int]) -> None:
+        cache, generation = view.cache, view.generation
+        if change.discard_all:
+            cache = EntryCache(change.state.compacted_index + 1)
+            generation += 1
+        elif change.discard_from is not None:
+            cache = cache.without_from(change.discard_from)
+            generation += 1
+        if change.entries:
+            cache = cache.extended(change.entries, sizes, self._cache_bytes)
+        self._publish(change.state, cache, generation)
+
+    def _delete_compacted(self, view: _View, state: LogState) -> None:
+        """Store `state`, and delete some of the entries that are compacted in it."""
+        with self._env.writing() as txn:
+            has_garbage = entry_blocks.delete_compacted(
+                self._env, txn, state, max_blocks=_BLOCKS_PER_COMPACTION
+            )
+            checksums = records.put_state(self._env, txn, view.state, state, self._checksums)
+        self._has_garbage, self._checksums = has_garbage, checksums
+        self._publish(state, view.cache, view.generation)
+
+    def _free_pages(self, state: LogState) -> None:
+        """Delete all compacted entries, and make their pages available for the next write."""
+        while self._has_garbage:
+            self._delete_compacted(self._current(), state)
+        for _ in range(_TRANSACTIONS_UNTIL_REUSE):
+            self._delete_compacted(self._current(), state)
+
+    # -- helpers for reads ------------------------------------------------------------------
+
+    def _retry_on_stale_view(self, read: Callable[[_View], _T]) -> _T:
+        """Call `read` with the current view, again if a write replaces the view meanwhile."""
+        while True:
+            try:
+                return read(self._current())
+            except _StaleView:
+                continue
+
+    def _term_in(self, view: _View, index: int) -> int:
+        if index == view.state.compacted_index:
+            return view.state.compacted_term
+        view.state.check_range(index, index + 1)
+        if index >= view.cache.first:
+            return view.cache.entry(index).term
+        generation, block = self._last_block
+        if generation != view.generation or not block.first_index <= index < block.end:
+            block = self._read_blocks(view, index, index + 1, 0)[0]
+        return block.entry(index, self._env.path).term
+
+    def _entries_in(
+        self, view: _View, low: int, high: int, max_size_bytes: int | None
+    ) -> list[Entry]:
+        view.state.check_range(low, high)
+        limit = NO_LIMIT if max_size_bytes is None else max_size_bytes
+        taken: list[Entry] = []
+        size = 0
+        while (at := low + len(taken)) < high and (not taken or size < limit):
+            if at >= view.cache.first:
+                parts: Iterable[list[Entry]] = [view.cache.entries(at, high, max_size_bytes)]
+            else:
+                parts = self._entries_on_disk(view, at, high, limit - size)
+            for part in parts:
+                sums = list(accumulate(map(len, encode_entries(part)), initial=size))
+                taken += part[: max(bisect_right(sums, limit) - 1, 0 if taken else 1)]
+                if (size := sums[-1]) > limit:
+                    break
+        return taken
+
+    def _entries_on_disk(
+        self, view: _View, low: int, high: int, max_bytes: int
+    ) -> Iterator[list[Entry]]:
+        """Yield the entries from `low` on, block by block. May end before `high`."""
+        generation, block = self._last_block
+        if generation == view.generation and block.first_index <= low < block.end:
+            blocks = [block]
+        else:
+            blocks = self._read_blocks(view, low, high, min(max_bytes, entry_blocks.READ_BYTES))
+        for block in blocks:
+            # With a small limit, most entries of the block need not be decoded.
+            most = max_bytes // (min(map(len, block.encoded)) or 1) + 1
+            end = min(high, max(low, block.first_index) + most)
+            yield block.entries(low, end, self._env.path)
+
+    def _read_blocks(
+        self, view: _View, low: int, high: int, max_bytes: int
+    ) -> list[schema.EntryBlock]:
+        """Read the blocks that contain `[low, high)`, as `entry_blocks.read_blocks` does.
+
+        Raises:
+            _StaleView: entries of `view` were replaced, or `low` was compacted.
+        """
+        while True:
+            current = self._current()
+            if current.generation != view.generation or low <= current.state.compacted_index:
+                raise _StaleView
+            with self._env.reading() as txn:
+                # A new transaction can see a commit before `_publish` has replaced the view.
+                if txn.id() == current.txn_id:
+                    blocks = entry_blocks.read_blocks(self._env, txn, low, high, max_bytes)
+                    self._last_block = (view.generation, blocks[-1])
+                    return blocks
+            self._wait_for_next_view(current)
+
+    def _wait_for_next_view(self, view: _View) -> None:
+        """Wait until the writer, which has already committed, has replaced `view`."""
+        with self._view_changed:
+            if not self._view_changed.wait_for(lambda: self._view is not view, _PUBLISH_TIMEOUT):
+                raise StorageError(
+                    f"{self._env.path} was modified by another program: stop that program and "
+                    "restart the node"
+                )
+
+
+@dataclass(slots=True)
+class _View:
+    """The committed state that readers see. Each write replaces it as a whole."""
+
+    state: LogState
+    cache: EntryCache
+    #: Increases when entries are replaced. Blocks of different generations must not be combined.
+    generation: int
+    #: Number of the transaction that stored this state.
+    txn_id: int
+
+
+class _StaleView(Exception):
+    """The entries to read are no longer those of the view."""
+
+
+class EntryCache:
+    """The last entries of the log, decoded, in memory. Most reads need only these.
+
+    Readers on other threads can use a cache while the writer changes it. Therefore `extended` may
+    only append to the existing lists, and all other changes create a new cache. Readers must not
+    read after the `last_index` of their view.
+    """
+
+    __slots__ = ("_base", "_entries", "_sums", "first")
+
+    def __init__(self, first: int) -> None:
+        #: Index of the first cached entry, or of the next entry if the cache is empty.
+        self.first = first
+        self._entries: list[Entry] = []
+        # Running total of the encoded sizes. It starts with `_base`, which counts evicted entries.
+        self._sums: list[int] = []
+        self._base = 0
+
+    def __len__(self) -> int:
+        return len(self._entries)
+
+    def entry(self, index: int) -> Entry:
+        """Return the entry at `index`, which must be in the cache."""
+        return self._entries[index - self.first]
+
+    def entries(self, low: int, high: int, max_size_bytes: int | None) -> list[Entry]:
+        """Return the entries `[low, high)` like `StableStorage.entries`. `low` must be cached."""
+        start, end = low - self.first, high - self.first
+        if max_size_bytes is not None:
+            before = self._sums[start - 1] if start else self._base
+            fitting = bisect_right(self._sums, before + max_size_bytes, start, end)
+            end = min(end, max(fitting, start + 1))
+        return self._entries[start:end]
+
+    def extended(
+        self, entries: Sequence[Entry], sizes: Iterable[int], limit_bytes: int
+    ) -> EntryCache:
+        """Append entries with their encoded sizes in bytes. Return the cache to use from now on.
+
+        This is a new one without the oldest entries if the cache exceeds `limit_bytes` of memory.
+        """
+        last = self._sums[-1] if self._sums else self._base
+        sums = accumulate(sizes, initial=last)
+        next(sums)
+        self._entries += entries
+        self._sums += sums
+        if len(self._sums) <= _MAX_CACHED_ENTRIES and self._memory_bytes(0) <= limit_bytes:
+            return self
+        return self._evict(int(limit_bytes * _CACHE_SHARE_KEPT))
+
+    def without_from(self, index: int) -> EntryCache:
+        """Return a new cache without the entries from `index` on."""
+        cache = EntryCache(min(index, self.first))
+        keep = max(index - self.first, 0)
+        cache._entries = self._entries[:keep]
+        cache._sums = self._sums[:keep]
+        cache._base = self._base
+        return cache
+
+    def _memory_bytes(self, position: int) -> int:
+        """Return the estimated memory of the entries from list position `position` on."""
+        before = self._sums[position - 1] if position else self._base
+        return 2 * (self._sums[-1] - before) + _ENTRY_OVERHEAD_BYTES * (len(self._sums) - position)
+
+    def _evict(self, limit_bytes: int) -> EntryCache:
+        """Return a new cache with the last entries that need up to `limit_bytes` of memory."""
+        cut = bisect_left(
+            range(len(self._sums)), -limit_bytes, key=lambda position: -self._memory_bytes(position)
+        )
+        cut = max(cut, len(self._sums) - int(_MAX_CACHED_ENTRIES * _CACHE_SHARE_KEPT))
+        cache = EntryCache(self.first + cut)
+        cache._entries = self._entries[cut:]
+        cache._sums = self._sums[cut:]
+        cache._base = self._sums[cut - 1] if cut else self._base
+        return cache

@@ -1,0 +1,400 @@
+"""`RocksEnvironment`, a RocksDB database with the same interface as an LMDB file.
+
+RocksDB has one key space, so the keys of `log` begin with "l" and those of `meta` with "m". One
+more record has the number of the last transaction and the number of blocks in `log`. LMDB keeps
+both itself, but RocksDB does not.
+
+A transaction reads through a RocksDB iterator, which sees the database as it was when the iterator
+was created. The snapshots of rocksdict cannot be used for this: their iterators see later writes.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import struct
+import threading
+from bisect import bisect_left, insort
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Final, Self
+
+import rocksdict
+
+from raftify.errors import StorageCorrupted, StorageError, StorageFull, StorageLocked
+from raftify.raft.storage.backend import RECOVERY_HINT, StorageSpace, disk_space
+from raftify.raft.storage.records import format as schema
+
+_LOG_PREFIX: Final = b"l"
+_META_PREFIX: Final = b"m"
+#: Record with two numbers: the last transaction, and the blocks in `log`.
+_COUNTS_KEY: Final = b"c"
+_COUNTS: Final = struct.Struct("<QQ")
+#: Limits for RocksDB's diagnostic log. By default it keeps 1,000 files of unlimited size.
+_INFO_LOG_FILES: Final = 2
+_INFO_LOG_BYTES: Final = 1 << 20
+
+
+class RocksEnvironment:
+    """An `Environment` in a RocksDB database.
+
+    A write transaction is one RocksDB write batch, which is synced to its write-ahead log. If that
+    fails, the batch may still be stored (completely). This is known only when the database is
+    opened again, so all further writes fail until then.
+    """
+
+    def __init__(
+        self, path: Path, *, create: bool = False, readonly_at: Path | None = None
+    ) -> None:
+        """Open the database in the directory `path`.
+
+        Args:
+            path: directory of the database.
+            create: create a new database.
+            readonly_at: open the database read-only in this directory, which contains links to the
+                files in `path`.
+        """
+        self.path = path
+        self.log_db = _LOG_PREFIX
+        self.meta_db = _META_PREFIX
+        # `close` must wait for an open read transaction.
+        self._read_lock = threading.Lock()
+        #: While a write is not synced, also after its failure: shows readers the state before it.
+        self._before_write: rocksdict.RdictIter | None = None
+        with self._translate_errors("open"):
+            self._db = rocksdict.Rdict(
+                str(path if readonly_at is None else readonly_at),
+                _options(create=create),
+                access_type=(
+                    rocksdict.AccessType.read_write()
+                    if readonly_at is None
+                    else rocksdict.AccessType.read_only()
+                ),
+            )
+            self._txn_id, self._block_count = self._read_counts()
+
+    def _read_counts(self) -> tuple[int, int]:
+        record = self._db.get(_COUNTS_KEY)
+        return (0, 0) if record is None else _unpack_counts(record, self.path)
+
+    @contextlib.contextmanager
+    def reading(self) -> Iterator[ReadTransaction]:
+        with self._read_lock, self._translate_errors("read"):
+            current = self._db.iter()  # first, because a write can begin at any time
+            transaction = ReadTransaction(self._before_write or current)
+            record = transaction.get_key(_COUNTS_KEY)
+            counts = (0, 0) if record is None else _unpack_counts(record, self.path)
+            transaction.begin(*counts, counted_db=self.log_db)
+            yield transaction
+
+    @contextlib.contextmanager
+    def writing(self) -> Iterator[WriteTransaction]:
+        if self._before_write is not None:
+            raise StorageError(
+                f"an earlier write to {self.path} failed, and it is unknown whether it was stored: "
+                "check the disk and its free space, then restart the node"
+            )
+        with self._translate_errors("read"):
+            transaction = WriteTransaction(self._db.iter())
+            transaction.begin(self._txn_id + 1, self._block_count, counted_db=self.log_db)
+            yield transaction
+        self._commit(transaction)
+
+    def _commit(self, transaction: WriteTransaction) -> None:
+        txn_id, block_count = transaction.id(), transaction.count
+        batch = rocksdict.WriteBatch(raw_mode=True)
+        for prefix in transaction.dropped:
+            batch.delete_range(prefix, _prefix_end(prefix))
+        for key, value in transaction.changes.items():
+            if value is None:
+                batch.delete(key)
+            else:
+                batch.put(key, value)
+        batch.put(_COUNTS_KEY, schema.pack_record(_COUNTS_KEY, _COUNTS.pack(txn_id, block_count)))
+        self._before_write = self._db.iter()
+        with self._translate_errors("write to"):
+            # With the option `sync`, `write` would hold the GIL while it waits for the disk.
+            self._db.write(batch)
+            self._db.flush_wal(sync=True)
+        self._before_write = None
+        self._txn_id, self._block_count = txn_id, block_count
+
+    def last_txn_id(self) -> int:
+        return self._txn_id
+
+    def space(self) -> StorageSpace:
+        # The tables in memory have about the size of the write-ahead log.
+        names = ("rocksdb.total-sst-files-size", "rocksdb.cur-size-all-mem-tables")
+        with self._read_lock, self._translate_errors("read"):
+            log = sum(self._db.property_int_value(name) or 0 for name in names)
+        return StorageSpace(*disk_space(self.path), log)
+
+    def reclaim_space(self) -> None:
+        with self._translate_errors("compact"):
+            self._db.compact_range(None, None)
+
+    def is_more_than_half_full(self) -> bool:
+        """Return False, because RocksDB has no size limit and frees space in the background."""
+        return False
+
+    @contextlib.contextmanager
+    def reserved_space(self) -> Iterator[None]:
+        """Do nothing, because RocksDB has no size limit."""
+        yield
+
+    def reader_check(self) -> None:
+        """Do nothing, because no other process reads the database."""
+
+    def close(self) -> None:
+        """Close the database, after a read transaction on another thread has ended."""
+        with self._read_lock, self._translate_errors("close"):
+            self._before_write = None
+            self._db.close()
+
+    @contextlib.contextmanager
+    def _translate_errors(self, action: str) -> Iterator[None]:
+        try:
+            yield
+        except (rocksdict.DbClosedError, OSError) as error:
+            raise StorageError(f"cannot {action} {self.path}: {error}") from error
+        except Exception as error:
+            # rocksdict raises plain Exceptions with the message of RocksDB.
+            if type(error) is not Exception:
+                raise
+            raise self._translate(str(error), action) from error
+
+    def _translate(self, message: str, action: str) -> StorageError:
+        if "No space left" in message or "quota" in message:
+            return StorageFull(f"cannot {action} {self.path}: {message}. Free some disk space")
+        if "lock hold by" in message or "While lock file" in message:
+            return StorageLocked(f"{self.path} is already open: {message}")
+        if "Corruption" in message or "Invalid argument" in message:
+            return StorageCorrupted(f"cannot {action} {self.path}: {message}. {RECOVERY_HINT}")
+        return StorageError(f"cannot {action} {self.path}: {message}")
+
+
+def _prefix_end(prefix: bytes) -> bytes:
+    """Return the first key after all keys that begin with `prefix`, which is one byte."""
+    return bytes((prefix[0] + 1,))
+
+
+class ReadTransaction:
+    """A read-only `Transaction`."""
+
+    def __init__(self, iterator: rocksdict.RdictIter) -> None:
+        self._iterator = iterator
+        self._id = 0
+        self._counted_db = b""
+        #: Number of records in the database `counted_db`.
+        self.count = 0
+
+    def begin(self, txn_id: int, count: int, *, counted_db: bytes) -> None:
+        """Set the number of this transaction, and the number of records in `counted_db`."""
+        self._id, self.count, self._counted_db = txn_id, count, counted_db
+
+    def id(self) -> int:
+        return self._id
+
+    def get(self, key: bytes, *, db: bytes) -> bytes | None:
+        return self.get_key(db + key)
+
+    def get_key(self, key: bytes) -> bytes | None:
+        """Return the value of a key that includes the prefix of its database."""
+        found = self.at_or_after(key, key + b"\0")
+        return None if found is None else found[1]
+
+    def put(self, key: bytes, value: bytes, *, append: bool = False, db: bytes) -> bool:
+        raise TypeError("this transaction is read-only")
+
+    def delete(self, key: bytes, *, db: bytes) -> bool:
+        raise TypeError("this transaction is read-only")
+
+    def drop(self, db: bytes, delete: bool = True) -> None:  # noqa: FBT001, FBT002 - LMDB's
+        raise TypeError("this transaction is read-only")
+
+    def cursor(self, db: bytes) -> Cursor:
+        return Cursor(self, db)
+
+    def stat(self, db: bytes) -> dict[str, int]:
+        """Return the number of records. Only supported for the counted database, `log`."""
+        if db != self._counted_db:
+            raise ValueError(f"the records of {db!r} are not counted")
+        return {"entries": self.count}
+
+    def at_or_after(self, key: bytes, end: bytes) -> tuple[bytes, bytes] | None:
+        """Return the first record with a key in `[key, end)`."""
+        iterator = self._iterator
+        iterator.seek(key)
+        while iterator.valid():
+            found = iterator.key()
+            if found >= end:
+                return None
+            if not self._is_hidden(found):
+                return found, iterator.value()
+            iterator.next()
+        # The iterator also becomes invalid on a read error, which `status` raises.
+        iterator.status()
+        return None
+
+    def last_before(self, key: bytes, begin: bytes) -> tuple[bytes, bytes] | None:
+        """Return the last record with a key in `[begin, key)`."""
+        iterator = self._iterator
+        iterator.seek_for_prev(key)
+        while iterator.valid():
+            found = iterator.key()
+            if found < begin:
+                return None
+            if found != key and not self._is_hidden(found):
+                return found, iterator.value()
+            iterator.prev()
+        iterator.status()
+        return None
+
+    def _is_hidden(self, key: bytes) -> bool:
+        """Return True if this transaction has changed or deleted the record in the database."""
+        return False
+
+
+class WriteTransaction(ReadTransaction):
+    """A `Transaction` that collects its changes in memory until it is committed."""
+
+    def __init__(self, iterator: rocksdict.RdictIter) -> None:
+        super().__init__(iterator)
+        #: New values by key with prefix. The value of a deleted record is None.
+        self.changes: dict[bytes, bytes | None] = {}
+        self._changed_keys: list[bytes] = []
+        #: Databases in which all records are deleted before `changes` are made.
+        self.dropped: set[bytes] = set()
+
+    def put(self, key: bytes, value: bytes, *, append: bool = False, db: bytes) -> bool:
+        self._change(db, db + key, value)
+        return True
+
+    def delete(self, key: bytes, *, db: bytes) -> bool:
+        return self._change(db, db + key, None)
+
+    def drop(self, db: bytes, delete: bool = True) -> None:  # noqa: FBT001, FBT002 - LMDB's
+        self.dropped.add(db)
+        self.changes = {key: value for key, value in self.changes.items() if key[:1] != db}
+        self._changed_keys = sorted(self.changes)
+        if db == self._counted_db:
+            self.count = 0
+
+    def _change(self, db: bytes, key: bytes, value: bytes | None) -> bool:
+        """Add a change, and return True if the record existed before."""
+        before = self.get_key(key) is not None
+        if db == self._counted_db:
+            self.count += (value is not None) - before
+        if key not in self.changes:
+            insort(self._changed_keys, key)
+        self.changes[key] = value
+        return before
+
+    def _is_hidden(self, key: bytes) -> bool:
+        return key in self.changes or key[:1] in self.dropped
+
+    def at_or_after(self, key: bytes, end: bytes) -> tuple[bytes, bytes] | None:
+        found = super().at_or_after(key, end)
+        keys = self._changed_keys
+        for place in range(bisect_left(keys, key), len(keys)):
+            changed = keys[place]
+            if changed >= end or (found is not None and changed > found[0]):
+                break
+            value = self.changes[changed]
+            if value is not None:
+                return changed, value
+        return found
+
+    def last_before(self, key: bytes, begin: bytes) -> tuple[bytes, bytes] | None:
+        found = super().last_before(key, begin)
+        keys = self._changed_keys
+        for place in range(bisect_left(keys, key) - 1, -1, -1):
+            changed = keys[place]
+            if changed < begin or (found is not None and changed < found[0]):
+                break
+            value = self.changes[changed]
+            if value is not None:
+                return changed, value
+        return found
+
+
+class Cursor:
+    """A cursor over the records of one database, like that of LMDB."""
+
+    def __init__(self, transaction: ReadTransaction, prefix: bytes) -> None:
+        self._transaction = transaction
+        self._prefix = prefix
+        self._end = _prefix_end(prefix)
+        self._item = (b"", b"")
+
+    def first(self) -> bool:
+        return self.set_range(b"")
+
+    def last(self) -> bool:
+        return self._move_to(self._transaction.last_before(self._end, self._prefix))
+
+    def next(self) -> bool:
+        return self.set_range(self._item[0] + b"\0")
+
+    def prev(self) -> bool:
+        return self._move_to(
+            self._transaction.last_before(self._prefix + self._item[0], self._prefix)
+        )
+
+    def set_key(self, key: bytes, /) -> bool:
+        if self.set_range(key) and self._item[0] == key:
+            return True
+        return self._move_to(None)
+
+    def set_range(self, key: bytes, /) -> bool:
+        return self._move_to(self._transaction.at_or_after(self._prefix + key, self._end))
+
+    def key(self) -> bytes:
+        return self._item[0]
+
+    def item(self) -> tuple[bytes, bytes]:
+        return self._item
+
+    def delete(self) -> bool:
+        key = self._item[0]
+        deleted = self._transaction.delete(key, db=self._prefix)
+        self.set_range(key)
+        return deleted
+
+    def _move_to(self, found: tuple[bytes, bytes] | None) -> bool:
+        if found is None:
+            self._item = (b"", b"")
+            return False
+        self._item = (found[0][len(self._prefix) :], found[1])
+        return True
+
+    def __iter__(self) -> Iterator[tuple[bytes, bytes]]:
+        found = self._item[0] != b""
+        while found:
+            yield self._item
+            found = self.next()
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, *args: object) -> None:
+        """Do nothing, because a cursor has no resources to release."""
+
+
+def _unpack_counts(record: bytes, path: Path) -> tuple[int, int]:
+    """Return the number of the last transaction, and the number of blocks in `log`."""
+    txn_id, block_count = _COUNTS.unpack(schema.unpack_record(_COUNTS_KEY, record, path))
+    return txn_id, block_count
+
+
+def _options(*, create: bool) -> rocksdict.Options:
+    """Return options that make RocksDB detect corruption."""
+    options = rocksdict.Options(raw_mode=True)
+    options.create_if_missing(create)
+    options.set_error_if_exists(create)
+    options.set_paranoid_checks(True)
+    # Ignore only an incomplete record at the end of the write-ahead log, which a power failure
+    # leaves. RocksDB's default treats any corrupted record as the end, and ignores the rest.
+    options.set_wal_recovery_mode(rocksdict.DBRecoveryMode.tolerate_corrupted_tail_records())
+    options.set_keep_log_file_num(_INFO_LOG_FILES)
+    options.set_max_log_file_size(_INFO_LOG_BYTES)
+    return options

@@ -1,0 +1,394 @@
+"""The snapshot files in a log directory: writing, checking, reading and deleting them.
+
+A finished file is called `<file id>.snapshot`, an unfinished one `<file id>.<random>.tmp`. Only the
+file of the latest snapshot, which the log names, is needed. All others are deleted when the
+directory is opened.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import io
+import os
+import secrets
+import threading
+import zlib
+from collections.abc import Callable, Iterator
+from pathlib import Path
+from typing import TYPE_CHECKING, BinaryIO, Final, TypeAlias
+
+from raftify.errors import SnapshotOutOfDate, StorageCorrupted, StorageError
+from raftify.raft.storage.backend import Directory, from_os_error
+from raftify.raft.wire.records import SnapshotDescriptor
+
+if TYPE_CHECKING:
+    from _typeshed import WriteableBuffer
+
+FINISHED_SUFFIX: Final = ".snapshot"
+UNFINISHED_SUFFIX: Final = ".tmp"
+
+#: A finished file is deleted if this many other snapshots became the latest one in the meantime. A
+#: received snapshot waits only milliseconds for the core and the storage thread.
+_MAX_NEWER_SNAPSHOTS: Final = 8
+_READ_BYTES: Final = 1 << 20
+#: A snapshot file is synced each time after this number of bytes. Otherwise the next sync of the
+#: log can wait until the kernel has written the whole file.
+_SYNC_BYTES: Final = 8 << 20
+
+_RECOVERY_HINT: Final = (
+    "Restore this file from a backup, or move the directory away and start the node with an empty "
+    "one: with Raft.open, it receives the data from the other nodes"
+)
+#: Returns a random hexadecimal id of the given number of bytes.
+MakeId: TypeAlias = Callable[[int], str]
+
+
+class SnapshotFiles:
+    """The snapshot files in one directory. Sinks can be created and used on any thread."""
+
+    def __init__(self, directory: Directory, make_id: MakeId = secrets.token_hex) -> None:
+        self._directory = directory
+        self._make_id = make_id
+        self._pending = PendingSnapshots()
+        self._latest = SnapshotDescriptor()
+
+    def open(self, latest: SnapshotDescriptor) -> None:
+        """Create the directory if needed, and delete all files except that of `latest`.
+
+        Raises:
+            StorageCorrupted: the file of `latest` is missing or has a wrong size.
+        """
+        self._latest = latest
+        self._directory.make()
+        if latest.file_id:
+            self._check_size(latest)
+        for name in self._directory.names():
+            is_ours = name.endswith((FINISHED_SUFFIX, UNFINISHED_SUFFIX))
+            if is_ours and name != name_of(latest.file_id):
+                self._directory.remove(name)
+
+    def path_of(self, file_id: str) -> Path:
+        """Return the path of the finished file `file_id`."""
+        return self._directory.path / name_of(file_id)
+
+    def create_sink(self, file_id: str) -> FileSink:
+        """Create a file; see `StableStorage.create_snapshot_sink`."""
+        file_id = file_id or self._make_id(16)
+        if not (file_id.isascii() and file_id.isalnum()):
+            raise StorageError(
+                f"invalid snapshot file id {file_id!r}: use ASCII letters and digits"
+            )
+        name = f"{file_id}.{self._make_id(4)}{UNFINISHED_SUFFIX}"
+        return FileSink(self, file_id, self._directory, name)
+
+    def add_finished_file(
+        self, file_id: str, temporary_name: str, size_bytes: int, crc32: int
+    ) -> None:
+        """Give a complete and synced file its final name.
+
+        If `file_id` is that of the latest snapshot, the existing file is kept. Raises StorageError
+        if the new one has other data.
+        """
+        if file_id == self._latest.file_id:
+            latest = self._latest
+            if (size_bytes, crc32) != (latest.size_bytes, latest.crc32):
+                raise StorageError(
+                    f"snapshot file {file_id} is the latest one and cannot be overwritten with "
+                    "other data"
+                )
+            self._directory.remove(temporary_name)
+            return
+
+        def rename() -> None:
+            self._directory.rename(temporary_name, name_of(file_id))
+            self._directory.sync()
+
+        self._pending.add(file_id, size_bytes, crc32, rename)
+
+    def check(self, descriptor: SnapshotDescriptor) -> None:
+        """Check that the file exists and has the size and checksum in `descriptor`.
+
+        The file is read only if it was not written by this process. Raises StorageCorrupted.
+        """
+        if not descriptor.file_id or descriptor == self._latest:
+            return
+        self._check_size(descriptor)
+        known = self._pending.size_and_crc32(descriptor.file_id)
+        if known is None:
+            check_file(self._directory, descriptor)
+        elif known != (descriptor.size_bytes, descriptor.crc32):
+            raise _wrong_contents(self.path_of(descriptor.file_id), descriptor, known)
+
+    def set_latest(self, descriptor: SnapshotDescriptor) -> None:
+        """Record the file of the latest snapshot, and delete the file of the previous one."""
+        before, self._latest = self._latest, descriptor
+        self._pending.mark_latest(descriptor.file_id, self._remove)
+        if before.file_id and before.file_id != descriptor.file_id:
+            self._remove(before.file_id)
+
+    def open_for_reading(self, descriptor: SnapshotDescriptor) -> BinaryIO:
+        """Open a file; see `StableStorage.open_snapshot`. `CheckedFile` verifies its checksum."""
+        if not descriptor.file_id:
+            return io.BytesIO()
+        path = self.path_of(descriptor.file_id)
+        try:
+            return io.BufferedReader(CheckedFile(self._directory, descriptor), _READ_BYTES)
+        except FileNotFoundError as error:
+            if descriptor.file_id == self._latest.file_id:
+                raise StorageCorrupted(f"snapshot file {path} is missing") from error
+            raise SnapshotOutOfDate(
+                f"snapshot file {path.name} was deleted: a newer snapshot replaced it"
+            ) from error
+        except OSError as error:
+            raise from_os_error(error, path, "open") from error
+
+    def _check_size(self, descriptor: SnapshotDescriptor) -> None:
+        path = self.path_of(descriptor.file_id)
+        try:
+            size = self._directory.size(path.name)
+        except OSError as error:
+            raise _read_error(path, error) from error
+        if size != descriptor.size_bytes:
+            raise StorageCorrupted(
+                f"snapshot file {path} has {size} bytes instead of {descriptor.size_bytes}. "
+                f"{_RECOVERY_HINT}"
+            )
+
+    def _remove(self, file_id: str) -> None:
+        # If this fails, the file is deleted when the directory is opened the next time.
+        with contextlib.suppress(OSError):
+            self._directory.remove(name_of(file_id))
+
+
+class PendingSnapshots:
+    """Finished snapshot files that do not belong to the latest snapshot, or not yet.
+
+    It limits their number: the node may reject a received snapshot, and then never uses its file.
+    Can be used from any thread.
+    """
+
+    def __init__(self) -> None:
+        self._lock = threading.Lock()
+        # How often the latest snapshot changed.
+        self._changes = 0
+        # `_changes` when the file was added, size in bytes, crc32.
+        self._finished: dict[str, tuple[int, int, int]] = {}
+
+    def add(self, file_id: str, size_bytes: int, crc32: int, store: Callable[[], None]) -> None:
+        """Call `store` to make a finished file available, and remember the file.
+
+        `mark_latest` waits meanwhile, so that it cannot delete the new file.
+        """
+        with self._lock:
+            store()
+            self._finished[file_id] = (self._changes, size_bytes, crc32)
+
+    def size_and_crc32(self, file_id: str) -> tuple[int, int] | None:
+        """Return size in bytes and crc32 of a file, or None if this process did not write it."""
+        with self._lock:
+            known = self._finished.get(file_id)
+        return known[1:] if known is not None else None
+
+    def mark_latest(self, file_id: str, remove: Callable[[str], None]) -> None:
+        """Record that the latest snapshot changed, and call `remove` for files that became too old.
+
+        `file_id` is the file of the new latest snapshot, or empty if it has none.
+        """
+        with self._lock:
+            self._changes += 1
+            self._finished.pop(file_id, None)
+            outdated = [
+                other
+                for other, (changes, _, _) in self._finished.items()
+                if self._changes - changes > _MAX_NEWER_SNAPSHOTS
+            ]
+            for other in outdated:
+                del self._finished[other]
+                remove(other)
+
+
+class FileSink:
+    """A SnapshotSink that writes a temporary file, and renames it when it is finished."""
+
+    def __init__(self, files: SnapshotFiles, file_id: str, directory: Directory, name: str) -> None:
+        self._files = files
+        self._file_id = file_id
+        self._directory = directory
+        self._name = name
+        self._size_bytes = 0
+        self._unsynced_bytes = 0
+        self._crc32 = 0
+        self._open = True
+        with self._translate_errors("create"):
+            self._file = directory.create(name)
+
+    def write(self, data: bytes, /) -> int:
+        self._check_open()
+        with self._translate_errors("write"):
+            self._file.write(data)
+            self._unsynced_bytes += len(data)
+            if self._unsynced_bytes >= _SYNC_BYTES:
+                self._unsynced_bytes = 0
+                self._file.sync()
+        self._size_bytes += len(data)
+        self._crc32 = zlib.crc32(data, self._crc32)
+        return len(data)
+
+    def finish(self) -> tuple[str, int, int]:
+        self._check_open()
+        with self._translate_errors("write"):
+            self._file.sync()
+            self._file.close()
+            self._files.add_finished_file(self._file_id, self._name, self._size_bytes, self._crc32)
+        self._open = False
+        return self._file_id, self._size_bytes, self._crc32
+
+    def abort(self) -> None:
+        if not self._open:
+            return
+        self._open = False
+        # `close` writes buffered data, which fails again if the disk is full.
+        with contextlib.suppress(OSError):
+            self._file.close()
+        with contextlib.suppress(OSError):
+            self._directory.remove(self._name)
+
+    def _check_open(self) -> None:
+        if not self._open:
+            raise StorageError(f"snapshot file {self._file_id} is already finished or aborted")
+
+    @contextlib.contextmanager
+    def _translate_errors(self, action: str) -> Iterator[None]:
+        """Delete the file if the block fails, and convert an OSError to a StorageError."""
+        try:
+            yield
+        except (OSError, StorageError) as error:
+            if action != "create":
+                self.abort()
+            if isinstance(error, OSError):
+                raise from_os_error(error, self._directory.path / self._name, action) from error
+            raise
+
+
+class CheckedFile(io.RawIOBase):
+    """A snapshot file that raises StorageCorrupted when its data does not match its checksum.
+
+    This prevents that corrupted data becomes the state of this node or of a follower. Sequential
+    reads compute the checksum on the way, and fail at the end of the file. Before the first seek to
+    another position, the whole file is read and checked.
+
+    Errors of the disk are raised as StorageError, so that they are not attributed to the state
+    machine that reads the file.
+    """
+
+    def __init__(self, directory: Directory, descriptor: SnapshotDescriptor) -> None:
+        super().__init__()
+        name = name_of(descriptor.file_id)
+        self._path = directory.path / name
+        self._descriptor = descriptor
+        self._file = directory.open(name)
+        # Checksum of the bytes before `_checked`.
+        self._crc32 = 0
+        # Position up to which the file was read without gaps; None if the whole file is verified.
+        self._checked: int | None = 0
+
+    def readable(self) -> bool:
+        return True
+
+    def seekable(self) -> bool:
+        return True
+
+    def fileno(self) -> int:
+        return self._file.fileno()
+
+    def readinto(self, buffer: WriteableBuffer, /) -> int:
+        try:
+            count = self._file.readinto(buffer) or 0
+        except OSError as error:
+            raise from_os_error(error, self._path, "read") from error
+        self._update_checksum(memoryview(buffer).cast("B")[:count])
+        return count
+
+    def readall(self) -> bytes:
+        try:
+            data = self._file.readall()
+        except OSError as error:
+            raise from_os_error(error, self._path, "read") from error
+        self._update_checksum(memoryview(data))
+        return data
+
+    def seek(self, offset: int, whence: int = os.SEEK_SET, /) -> int:
+        position = self._file.seek(offset, whence)
+        if self._checked in (None, position):
+            return position
+        if position == 0:
+            self._checked, self._crc32 = 0, 0
+        else:
+            self._check_whole_file()
+            self._file.seek(position)
+        return position
+
+    def _check_whole_file(self) -> None:
+        self._file.seek(0)
+        self._checked, self._crc32 = 0, 0
+        buffer = bytearray(_READ_BYTES)
+        while self.readinto(buffer):
+            pass
+        self._checked = None
+
+    def tell(self) -> int:
+        return self._file.tell()
+
+    def close(self) -> None:
+        if not self.closed:
+            self._file.close()
+        super().close()
+
+    def _update_checksum(self, data: memoryview) -> None:
+        """Add `data` to the checksum. At the end of the file, raise an error if it is wrong."""
+        if self._checked is None:
+            return
+        self._crc32 = zlib.crc32(data, self._crc32)
+        self._checked += len(data)
+        size = self._descriptor.size_bytes
+        at_end = not data or self._checked >= size
+        if at_end and (self._checked, self._crc32) != (size, self._descriptor.crc32):
+            raise _wrong_contents(self._path, self._descriptor, (self._checked, self._crc32))
+
+
+def name_of(file_id: str) -> str:
+    """Return the name of the finished file `file_id`."""
+    return file_id + FINISHED_SUFFIX
+
+
+def check_file(directory: Directory, descriptor: SnapshotDescriptor) -> None:
+    """Read the whole file, and check that it matches `descriptor`.
+
+    Raises:
+        StorageCorrupted: it is missing, or has another size or checksum.
+        StorageError: the disk cannot read it.
+    """
+    try:
+        with CheckedFile(directory, descriptor) as file:
+            buffer = bytearray(_READ_BYTES)
+            while file.readinto(buffer):
+                pass
+    except OSError as error:
+        raise _read_error(directory.path / name_of(descriptor.file_id), error) from error
+
+
+def _read_error(path: Path, error: OSError) -> StorageError:
+    """Return StorageCorrupted for a missing file, or StorageError for a disk error."""
+    if isinstance(error, FileNotFoundError):
+        return StorageCorrupted(f"snapshot file {path} is missing. {_RECOVERY_HINT}")
+    return from_os_error(error, path, "read")
+
+
+def _wrong_contents(
+    path: Path, descriptor: SnapshotDescriptor, found: tuple[int, int]
+) -> StorageCorrupted:
+    """Return the error for a file with the size and crc32 in `found`."""
+    return StorageCorrupted(
+        f"snapshot file {path} is corrupted: it has {found[0]} bytes and checksum {found[1]:08x} "
+        f"instead of {descriptor.size_bytes} bytes and {descriptor.crc32:08x}. {_RECOVERY_HINT}"
+    )

@@ -1,0 +1,14 @@
+"""Communication between nodes and with clients. `interface` is the contract, the rest is gRPC."""
+
+from __future__ import annotations
+
+from raftify.raft.config import Config
+from raftify.raft.transport.interface import RemoteNode
+
+
+def connect(address: str, config: Config, *, cluster_id: str = "", to_id: int = 0) -> RemoteNode:
+    """Return a gRPC connection to a node; see `raftify.raft.transport.grpc_transport.connect`."""
+    # Imported here so that the simulation can use the interface without loading gRPC.
+    from raftify.raft.transport import grpc_transport  # noqa: PLC0415 - see above
+
+    return grpc_transport.connect(address, config, cluster_id=cluster_id, to_id=to_id)

@@ -1,0 +1,280 @@
+"""A certificate authority for one cluster, and revocation lists. Needs the extra `tls`.
+
+Import this module only when it is used: without the extra, the import raises ConfigError.
+"""
+
+from __future__ import annotations
+
+import ipaddress
+import os
+import re
+import tempfile
+from collections.abc import Iterable, Sequence
+from datetime import UTC, datetime, timedelta
+from functools import lru_cache
+from pathlib import Path
+from typing import Any, Final, NamedTuple
+
+from raftify.errors import ConfigError
+from raftify.raft.config.tls import DOMAIN, MACHINE_NAME, ROLE_DOMAINS
+
+try:
+    from cryptography import x509
+    from cryptography.hazmat.primitives import hashes, serialization
+    from cryptography.hazmat.primitives.asymmetric import ec
+    from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
+except ImportError as error:
+    raise ConfigError(
+        "creating certificates and reading revocation lists needs the package cryptography: "
+        "install raftify with the extra `tls`, or run `pip install cryptography`"
+    ) from error
+
+_PEM: Final = serialization.Encoding.PEM
+_CRL: Final = re.compile(rb"-----BEGIN X509 CRL-----.*?-----END X509 CRL-----", re.DOTALL)
+#: Each member certificate has a unique name in this domain; see `trust.verify_server`.
+_SERIAL_DOMAIN: Final = f".serial.{DOMAIN}"
+#: Certificates are valid from this time before their creation, because clocks differ.
+_CLOCK_SKEW: Final = timedelta(hours=1)
+_AUTHORITY_LIFETIME: Final = timedelta(days=20 * 365)
+#: The limit of X.509 for a common name.
+_MAX_NAME_LENGTH: Final = 64
+#: The directory of the authority's own files. No certificate can have this name.
+_PRIVATE: Final = "authority"
+
+
+class CertificateId(NamedTuple):
+    """Identifies a certificate in a revocation list."""
+
+    issuer: bytes
+    serial: int
+
+
+@lru_cache(maxsize=1024)
+def read_certificate(pem: bytes) -> tuple[CertificateId, str]:
+    """Return the id of a certificate, and its unique DNS name if it has one."""
+    certificate = x509.load_pem_x509_certificate(pem)
+    unique = f"{certificate.serial_number:x}{_SERIAL_DOMAIN}"
+    identity = CertificateId(certificate.issuer.public_bytes(), certificate.serial_number)
+    return identity, unique if unique in _dns_names(certificate) else ""
+
+
+def read_revocations(crl_pem: bytes, issuers_pem: bytes) -> frozenset[CertificateId]:
+    """Return the revoked certificates of all lists in `crl_pem`.
+
+    Raises:
+        ValueError: there is no list, one is damaged, or none of `issuers_pem` has signed it.
+    """
+    issuers: list[Any] = x509.load_pem_x509_certificates(issuers_pem)
+    lists = [x509.load_pem_x509_crl(pem) for pem in _CRL.findall(crl_pem)]
+    if not lists or len(lists) != crl_pem.count(b"BEGIN X509 CRL"):
+        raise ValueError("it contains no complete revocation list in PEM format")
+    for crl in lists:
+        if not any(
+            i.subject == crl.issuer and crl.is_signature_valid(i.public_key()) for i in issuers
+        ):
+            raise ValueError("it is not signed by an authority in ca_cert")
+    return frozenset(
+        CertificateId(crl.issuer.public_bytes(), entry.serial_number)
+        for crl in lists
+        for entry in crl
+    )
+
+
+class Authority:
+    """The authority in `directory`. Each issued name has a subdirectory for `TlsConfig.directory`.
+
+    Raises:
+        ConfigError: the directory contains no valid authority.
+    """
+
+    def __init__(self, directory: Path) -> None:
+        self._directory = directory
+        self._private = directory / _PRIVATE
+        try:
+            self._certificate = _load(self._private / "ca.pem")
+            key = (self._private / "ca-key.pem").read_bytes()
+            self._key: Any = serialization.load_pem_private_key(key, None)
+        except FileNotFoundError:
+            raise ConfigError(
+                f"{directory} contains no authority: run `raftify-cli certs init`, or use --dir"
+            ) from None
+        except (ValueError, TypeError):
+            raise ConfigError(f"the files in {self._private} are damaged or encrypted") from None
+
+    @classmethod
+    def create(cls, directory: Path) -> Authority:
+        """Create an authority. Raises ConfigError if `directory` has one already."""
+        private = directory / _PRIVATE
+        if private.exists():
+            raise ConfigError(
+                f"{directory} has an authority already. A new one would not accept the existing "
+                "certificates: use `raftify-cli certs issue`, or another directory"
+            )
+        directory.mkdir(mode=0o700, parents=True, exist_ok=True)
+        key = ec.generate_private_key(ec.SECP256R1())
+        # The old and the new authority need different names while one replaces the other.
+        name = _common_name(f"raftify authority {os.urandom(4).hex()}")
+        builder = _builder(name, key, x509.random_serial_number(), _AUTHORITY_LIFETIME, is_ca=True)
+        certificate = builder.issuer_name(name).sign(key, hashes.SHA256())
+        _write(private / "ca-key.pem", _encode_key(key))
+        _write(private / "ca.pem", certificate.public_bytes(_PEM))
+        authority = cls(directory)
+        authority._write_list(())
+        return authority
+
+    def issue(self, name: str, role: str, *, days: int = 365, hosts: Sequence[str] = ()) -> Path:
+        """Create or renew the certificate of `name`; return its directory.
+
+        Args:
+            role: a key of `ROLE_DOMAINS`.
+            hosts: further host names and IP addresses of a member.
+
+        Raises:
+            ConfigError: an argument is invalid, or `name` has a valid certificate of another role.
+        """
+        if not MACHINE_NAME.fullmatch(name) or len(name) > _MAX_NAME_LENGTH or name == _PRIVATE:
+            raise ConfigError(
+                f"invalid name {name!r:.80}: use up to {_MAX_NAME_LENGTH} lower-case letters, "
+                f"digits, '-' and '.', but not {_PRIVATE!r}"
+            )
+        if not 1 <= days <= _AUTHORITY_LIFETIME.days:
+            raise ConfigError(f"days must be from 1 to {_AUTHORITY_LIFETIME.days}, not {days}")
+        if hosts and role != "member":
+            raise ConfigError("only the certificates of members can have host names")
+        dns_name, serial = f"{name}.{ROLE_DOMAINS[role]}", x509.random_serial_number()
+        revoked = {entry.serial_number for entry in self._list()}
+        for earlier in self._issued(name):
+            if earlier.serial_number not in revoked and dns_name not in _dns_names(earlier):
+                raise ConfigError(
+                    f"{name!r} has a certificate with another role: renew it with the same --role, "
+                    "or revoke it first"
+                )
+        names: list[x509.GeneralName] = [x509.DNSName(dns_name)]
+        usages = [ExtendedKeyUsageOID.CLIENT_AUTH]
+        if role == "member":
+            names += map(x509.DNSName, (ROLE_DOMAINS[role], f"{serial:x}{_SERIAL_DOMAIN}"))
+            names += map(_host_name, hosts)
+            usages.append(ExtendedKeyUsageOID.SERVER_AUTH)
+        key = ec.generate_private_key(ec.SECP256R1())
+        issuer_key = x509.AuthorityKeyIdentifier.from_issuer_public_key(self._key.public_key())
+        certificate = (
+            _builder(_common_name(name), key, serial, timedelta(days=days), is_ca=False)
+            .issuer_name(self._certificate.subject)
+            .add_extension(x509.SubjectAlternativeName(names), critical=False)
+            .add_extension(x509.ExtendedKeyUsage(usages), critical=False)
+            .add_extension(issuer_key, critical=False)
+            .sign(self._key, hashes.SHA256())
+            .public_bytes(_PEM)
+        )
+        # First the record, so that each certificate that exists can be revoked.
+        _write(self._private / "issued" / f"{name}@{serial:x}.pem", certificate)
+        target = self._directory / name
+        for file in ("ca.pem", "crl.pem"):
+            _write(target / file, (self._private / file).read_bytes())
+        _write(target / "key.pem", _encode_key(key))
+        _write(target / "cert.pem", certificate)
+        return target
+
+    def revoke(self, name: str) -> Path:
+        """Revoke all certificates that were issued for `name`; return the path of the new list.
+
+        Raises:
+            ConfigError: there are none.
+        """
+        serials = {certificate.serial_number for certificate in self._issued(name)}
+        if not serials:
+            raise ConfigError(f"this authority has issued no certificate for {name!r:.80}")
+        entries = list(self._list())
+        builder = x509.RevokedCertificateBuilder().revocation_date(datetime.now(UTC))
+        new = serials - {entry.serial_number for entry in entries}
+        self._write_list([*entries, *(builder.serial_number(serial).build() for serial in new)])
+        return self._private / "crl.pem"
+
+    def _issued(self, name: str) -> list[x509.Certificate]:
+        files = (self._private / "issued").glob("*.pem")
+        return [_load(file) for file in files if file.name.partition("@")[0] == name]
+
+    def _list(self) -> x509.CertificateRevocationList:
+        return x509.load_pem_x509_crl((self._private / "crl.pem").read_bytes())
+
+    def _write_list(self, entries: Iterable[x509.RevokedCertificate]) -> None:
+        """Write the list, also to the issued directories that are still here."""
+        builder = (
+            x509.CertificateRevocationListBuilder()
+            .issuer_name(self._certificate.subject)
+            .last_update(datetime.now(UTC) - _CLOCK_SKEW)
+            .next_update(self._certificate.not_valid_after_utc)
+        )
+        for entry in entries:
+            builder = builder.add_revoked_certificate(entry)
+        pem = builder.sign(self._key, hashes.SHA256()).public_bytes(_PEM)
+        for file in (self._private / "crl.pem", *self._directory.glob("*/crl.pem")):
+            _write(file, pem)
+
+
+def _builder(
+    subject: x509.Name,
+    key: ec.EllipticCurvePrivateKey,
+    serial: int,
+    lifetime: timedelta,
+    *,
+    is_ca: bool,
+) -> x509.CertificateBuilder:
+    now, public = datetime.now(UTC), key.public_key()
+    usage = x509.KeyUsage(
+        digital_signature=True, key_cert_sign=is_ca, crl_sign=is_ca, content_commitment=False,
+        key_encipherment=False, data_encipherment=False, key_agreement=False, encipher_only=False,
+        decipher_only=False,
+    )  # fmt: skip
+    return (
+        x509.CertificateBuilder()
+        .subject_name(subject)
+        .public_key(public)
+        .serial_number(serial)
+        .not_valid_before(now - _CLOCK_SKEW)
+        .not_valid_after(now + lifetime)
+        .add_extension(x509.BasicConstraints(is_ca, 0 if is_ca else None), critical=True)
+        .add_extension(usage, critical=True)
+        .add_extension(x509.SubjectKeyIdentifier.from_public_key(public), critical=False)
+    )
+
+
+def _common_name(name: str) -> x509.Name:
+    return x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, name)])
+
+
+def _host_name(host: str) -> x509.GeneralName:
+    try:
+        return x509.IPAddress(ipaddress.ip_address(host))
+    except ValueError:
+        name = host.lower()
+    reserved = (*(f".{domain}" for domain in ROLE_DOMAINS.values()), _SERIAL_DOMAIN)
+    if not MACHINE_NAME.fullmatch(name) or name.endswith(reserved):
+        raise ConfigError(f"invalid host {host!r:.80}: use a DNS name or IP address without a port")
+    return x509.DNSName(name)
+
+
+def _dns_names(certificate: x509.Certificate) -> list[str]:
+    try:
+        names = certificate.extensions.get_extension_for_class(x509.SubjectAlternativeName)
+    except x509.ExtensionNotFound:
+        return []
+    return names.value.get_values_for_type(x509.DNSName)
+
+
+def _load(path: Path) -> x509.Certificate:
+    return x509.load_pem_x509_certificate(path.read_bytes())
+
+
+def _encode_key(key: ec.EllipticCurvePrivateKey) -> bytes:
+    return key.private_bytes(_PEM, serialization.PrivateFormat.PKCS8, serialization.NoEncryption())
+
+
+def _write(path: Path, content: bytes) -> None:
+    """Replace a file atomically, because a running node may read it. Its mode is 0600."""
+    path.parent.mkdir(mode=0o700, exist_ok=True)
+    with tempfile.NamedTemporaryFile(dir=path.parent, delete=False) as file:
+        file.write(content)
+        file.flush()
+        os.fsync(file.fileno())
+    Path(file.name).replace(path)

@@ -1,0 +1,379 @@
+"""gRPC channels and their options, the options of the server, and the typed stub."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import sys
+from collections.abc import Sequence
+from typing import Final, Protocol
+from weakref import WeakSet
+
+import grpc
+from grpc.aio import (
+    Channel,
+    Server,
+    StreamStreamMultiCallable,
+    StreamUnaryMultiCallable,
+)
+
+from raftify.concurrency.fork import FORK_HINT
+from raftify.errors import ConfigError, PeerUnreachable, TransportError
+from raftify.raft.config import Config
+from raftify.raft.peers import Address
+from raftify.raft.transport.connection.rpc_errors import classify_connection_error, describe
+from raftify.raft.transport.connection.tls import channel_credentials, files_of, version_of
+from raftify.raft.transport.connection.trust import revocations_of, verify_server
+from raftify.raft.wire import raft_service_pb2 as pb
+from raftify.raft.wire.raft_service_pb2_grpc import (
+    RaftServiceServicer,
+    RaftServiceStub,
+    add_RaftServiceServicer_to_server,
+)
+
+#: A lost connection without FIN or RST is detected after the sum of these two times. TCP alone
+#: takes minutes.
+_KEEPALIVE_TIME_MS: Final = 2_000
+_KEEPALIVE_TIMEOUT_MS: Final = 3_000
+#: gRPC does not accept less than 100 ms.
+_RECONNECT_MIN_MS: Final = 100
+_RECONNECT_MAX_MS: Final = 200
+#: Space for protobuf and gRPC framing in a message.
+MESSAGE_HEADROOM_BYTES: Final = 64 * 1024
+
+#: Time limit for the HTTP/2 handshake, and for a connection without calls. Clients reconnect at the
+#: next call.
+_HANDSHAKE_MS: Final = 10_000
+_IDLE_MS: Final = 120_000
+#: Concurrent calls on one connection. gRPC queues further calls on the client.
+_STREAMS_PER_CONNECTION: Final = 256
+_METADATA_BYTES: Final = 16 * 1024
+#: File descriptors for the log, snapshots, outgoing connections and the port for members.
+_OWN_FILES: Final = 200
+#: A member needs at most five connections.
+PEER_PORT_CONNECTIONS: Final = 100
+_MIN_CONNECTIONS: Final = 64
+_NO_LIMIT: Final = (1 << 31) - 1
+
+_Options = tuple[tuple[str, int | str], ...]
+
+
+def _common(config: Config) -> _Options:
+    return (
+        # For both directions on both ends. The default for receiving is 4 MB.
+        ("grpc.max_send_message_length", config.max_grpc_message_bytes),
+        ("grpc.max_receive_message_length", config.max_grpc_message_bytes),
+        ("grpc.keepalive_time_ms", _KEEPALIVE_TIME_MS),
+        ("grpc.keepalive_timeout_ms", _KEEPALIVE_TIMEOUT_MS),
+        # Another ping in progress delays the keepalive ping. Its default timeout is one minute.
+        ("grpc.http2.ping_timeout_ms", _KEEPALIVE_TIMEOUT_MS),
+        ("grpc.keepalive_permit_without_calls", 1),
+        ("grpc.http2.max_pings_without_data", 0),
+    )
+
+
+def server_options(config: Config) -> _Options:
+    return (
+        *_common(config),
+        # Otherwise a second process can bind the same port, and the kernel distributes the
+        # connections.
+        ("grpc.so_reuseport", 0),
+        # By default, a server closes the connection after two pings that are too frequent.
+        ("grpc.http2.min_recv_ping_interval_without_data_ms", _KEEPALIVE_TIME_MS // 2),
+        ("grpc.http2.max_ping_strikes", 0),
+        ("grpc.max_allowed_incoming_connections", max_connections(config)),
+        ("grpc.server_handshake_timeout_ms", _HANDSHAKE_MS),
+        ("grpc.max_connection_idle_ms", _IDLE_MS),
+        ("grpc.max_concurrent_streams", _STREAMS_PER_CONNECTION),
+        # Above the first limit calls are rejected with a growing probability, above the second
+        # always.
+        ("grpc.max_metadata_size", _METADATA_BYTES // 2),
+        ("grpc.absolute_max_metadata_size", _METADATA_BYTES),
+    )
+
+
+def max_connections(config: Config) -> int:
+    """Return the maximum number of incoming connections; see `Config.max_connections`."""
+    if config.max_connections:
+        return config.max_connections
+    if sys.platform == "win32":
+        return _NO_LIMIT
+    import resource  # noqa: PLC0415 - there is none on Windows
+
+    files, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
+    if files == resource.RLIM_INFINITY:
+        return _NO_LIMIT
+    return min(max(files - _OWN_FILES, _MIN_CONNECTIONS), _NO_LIMIT)
+
+
+def channel_options(config: Config) -> _Options:
+    # Despite its name, the "min" option is the timeout of a connection attempt.
+    attempt_ms = max(_RECONNECT_MAX_MS, int(1000 * min(config.request_timeout, 2.0)))
+    return (
+        *_common(config),
+        ("grpc.initial_reconnect_backoff_ms", _RECONNECT_MIN_MS),
+        ("grpc.max_reconnect_backoff_ms", _RECONNECT_MAX_MS),
+        ("grpc.min_reconnect_backoff_ms", attempt_ms),
+        # By default names are resolved at most every 30 s, too seldom if a node moves.
+        ("grpc.dns_min_time_between_resolutions_ms", 1_000),
+        # Otherwise channels to the same address share a connection, and snapshots delay heartbeats.
+        ("grpc.use_local_subchannel_pool", 1),
+        ("grpc.enable_retries", 0),
+        ("grpc.enable_http_proxy", 0),
+    )
+
+
+#: The channels and servers of this process. While there is one, gRPC has threads.
+_in_use: Final[WeakSet[Channel | Server]] = WeakSet()
+#: Those that existed in the parent process when it forked this one.
+_inherited: Final[list[Channel | Server]] = []
+
+if hasattr(os, "register_at_fork"):
+    os.register_at_fork(after_in_child=lambda: _inherited.extend(_in_use))
+
+
+def check_process() -> None:
+    """Check that gRPC works in this process. Call it before a channel or server is created.
+
+    Raises:
+        ConfigError: the process was forked while gRPC was in use. All calls would hang.
+    """
+    if _inherited:
+        raise ConfigError(f"gRPC is not available: {FORK_HINT}")
+    # By default, gRPC's fork handlers also run before a child process executes another program, and
+    # crash up to a quarter of them (`subprocess.run` with `user` or `preexec_fn`). gRPC reads the
+    # variable when it is used for the first time.
+    os.environ.setdefault("GRPC_ENABLE_FORK_SUPPORT", "0")
+
+
+def open_channel(address: str, config: Config, *, dns_name: str = "") -> grpc.aio.Channel:
+    """Return a new channel to `address`. It connects at the first call.
+
+    With TLS, the certificate of the server must have `dns_name` if that is given.
+
+    Raises:
+        PeerUnreachable: `address` is invalid. It may come from another node.
+    """
+    check_process()
+    try:
+        # With an explicit scheme, gRPC cannot read the host as another one.
+        address = f"dns:///{Address.parse(address)}"
+    except ConfigError as error:
+        raise PeerUnreachable(f"cannot connect: {error}") from error
+    tls, options = config.tls, channel_options(config)
+    if tls is None:
+        channel = grpc.aio.insecure_channel(address, options=options)
+    else:
+        if name := dns_name or tls.server_name_override:
+            options = (*options, ("grpc.ssl_target_name_override", name))
+        channel = grpc.aio.secure_channel(address, channel_credentials(tls), options=options)
+    _in_use.add(channel)
+    return channel
+
+
+def create_server(
+    config: Config, interceptors: Sequence[grpc.aio.ServerInterceptor]
+) -> grpc.aio.Server:
+    """Return a new server without a port."""
+    check_process()
+    server = grpc.aio.server(interceptors=interceptors, options=server_options(config))
+    _in_use.add(server)
+    return server
+
+
+def payload_limit(config: Config) -> int:
+    """Return the maximum payload of a gRPC message in bytes."""
+    return max_payload_bytes(config.max_grpc_message_bytes)
+
+
+def max_reassembled_bytes(config: Config) -> int:
+    """Return the maximum size of a batch that is split into several gRPC messages."""
+    return max(config.max_send_queue_bytes, config.max_grpc_message_bytes)
+
+
+def max_payload_bytes(message_bytes: int) -> int:
+    """Return the maximum payload of a gRPC message with `message_bytes`."""
+    return max(message_bytes - MESSAGE_HEADROOM_BYTES, 1)
+
+
+#: `raftify.raft.wire.framing` encodes the requests of this call, because they have a checksum.
+MESSAGES_METHOD: Final = "/raftify.RaftService/Messages"
+
+
+class RaftStub(Protocol):
+    """The streaming RPCs of the generated stub, with types. `rpcs.RPCS` has the unary ones.
+
+    `Messages` takes batches that were encoded by `framing.pack_batch`.
+    """
+
+    Messages: StreamUnaryMultiCallable[bytes, pb.MessagesClosed | None]
+    InstallSnapshot: StreamUnaryMultiCallable[pb.SnapshotChunk, pb.SnapshotReceipt | None]
+    ProposeStream: StreamStreamMultiCallable[pb.ProposeBatch, pb.ProposeResults | None]
+
+
+def stub_of(channel: Channel) -> RaftStub:
+    """Return the generated stub for `channel`, with types."""
+    stub: RaftStub = RaftServiceStub(channel)  # type: ignore[no-untyped-call]  # generated
+    stub.Messages = channel.stream_unary(
+        MESSAGES_METHOD, response_deserializer=pb.MessagesClosed.FromString
+    )
+    return stub
+
+
+def register(servicer: RaftServiceServicer, server: Server) -> None:
+    """Add `servicer` to `server`."""
+    add_RaftServiceServicer_to_server(servicer, server)  # type: ignore[no-untyped-call]  # generated
+
+
+#: A call that no node implements. If there is no connection, its error has the reason.
+_DIAGNOSIS_METHOD: Final = "/raftify.RaftService/Why"
+_DIAGNOSIS_TIMEOUT: Final = 1.0
+
+_READY = grpc.ChannelConnectivity.READY
+_FAILED = (grpc.ChannelConnectivity.TRANSIENT_FAILURE, grpc.ChannelConnectivity.SHUTDOWN)
+
+
+class Dialer:
+    """Provides a connected stub for one address. Concurrent callers share a connection attempt.
+
+    Start all calls on such a stub: gRPC never frees the metadata of a call that it could not send
+    (grpc/grpc#43360). With a node that is down, this would use more and more memory.
+
+    The channel of a failed attempt is closed, because gRPC would delay the next attempt. If `stub`
+    raises an exception, nothing was sent. With TLS, `name` is the machine that must answer.
+    """
+
+    def __init__(self, address: str, config: Config, *, name: str = "") -> None:
+        self._address = address
+        self._name = name
+        #: The certificates of the connection, if there is a revocation list.
+        self._server_certificate = self._own_certificate = b""
+        self._config = config
+        self._channel: grpc.aio.Channel | None = None
+        self._stub: RaftStub | None = None
+        self._certificates = 0
+        self._attempt: asyncio.Task[RaftStub] | None = None
+        self._closed = False
+
+    async def stub(self, *, timeout: float) -> RaftStub:
+        """Return the stub of a connected channel.
+
+        Raises:
+            PeerUnreachable: no connection within `timeout` seconds.
+            CertificateRejected: TLS failed.
+        """
+        self._check_open()
+        channel, stub = self._channel, self._stub
+        if (
+            channel is not None
+            and stub is not None
+            and _is_ready(channel)
+            and not self.is_revoked()
+        ):
+            return stub
+        if self._attempt is None:
+            self._attempt = asyncio.get_running_loop().create_task(
+                self._connect(), name=f"raftify-connect-{self._address}"
+            )
+            self._attempt.add_done_callback(self._on_attempt_done)
+        attempt = self._attempt
+        done, _ = await asyncio.wait((attempt,), timeout=timeout)
+        self._check_open()
+        if not done:
+            raise PeerUnreachable(
+                f"no connection to {self._address} within {timeout:.3g} s and no error: the "
+                "machine is down, the program is frozen, or a firewall drops the packets"
+            )
+        return attempt.result()
+
+    async def channel(self, *, timeout: float) -> grpc.aio.Channel:
+        """Return the channel of `stub`, for methods of other services."""
+        await self.stub(timeout=timeout)
+        assert self._channel is not None
+        return self._channel
+
+    async def close(self) -> None:
+        self._closed = True
+        if self._attempt is not None:
+            self._attempt.cancel()
+            await asyncio.wait((self._attempt,))
+        await self._close_channel()
+
+    def is_revoked(self) -> bool:
+        """Return True if the connection must be replaced because of a revocation.
+
+        The server's certificate is revoked, or that of this program, which has a new one.
+        """
+        tls, own = self._config.tls, self._own_certificate
+        if tls is None or not self._server_certificate:
+            return False
+        is_listed = revocations_of(tls).contains
+        is_replaced = bool(own) and is_listed(own) and self._certificates != version_of(tls)
+        return is_replaced or is_listed(self._server_certificate)
+
+    def _check_open(self) -> None:
+        if self._closed:
+            raise PeerUnreachable(f"the connection to {self._address} was closed by this program")
+
+    async def renew_certificates(self) -> None:
+        """Close the channel if the certificate files were replaced after it was opened."""
+        is_connecting = self._attempt not in (None, asyncio.current_task())
+        if not is_connecting and self._certificates != version_of(self._config.tls):
+            await self._close_channel()
+
+    async def _connect(self) -> RaftStub:
+        await self.renew_certificates()
+        tls = self._config.tls
+        dns_name = "" if tls is None else tls.dns_name_of(self._name)
+        if tls is not None and tls.crl:
+            await self._close_channel()  # the server may have a new certificate
+            self._server_certificate = await verify_server(self._address, tls, self._name)
+            self._own_certificate = files_of(tls).current().cert or b""
+            dns_name = revocations_of(tls).unique_name(self._server_certificate) or dns_name
+        if self._channel is None or self._stub is None:
+            self._certificates = version_of(tls)
+            self._channel = open_channel(self._address, self._config, dns_name=dns_name)
+            self._stub = stub_of(self._channel)
+        channel, stub = self._channel, self._stub
+        state = channel.get_state(try_to_connect=True)
+        while state is not _READY:
+            if state in _FAILED:
+                failure = await self._diagnose_failure(channel)
+                await self._close_channel()
+                raise failure
+            # gRPC never frees the memory of a cancelled wait. This one ends with the channel.
+            await asyncio.shield(channel.wait_for_state_change(state))
+            state = channel.get_state(try_to_connect=True)
+        return stub
+
+    async def _diagnose_failure(self, channel: grpc.aio.Channel) -> TransportError:
+        """Return the reason why `channel` could not connect."""
+        diagnose: grpc.aio.UnaryUnaryMultiCallable[bytes, bytes] = channel.unary_unary(
+            _DIAGNOSIS_METHOD
+        )
+        try:
+            await diagnose(b"", timeout=_DIAGNOSIS_TIMEOUT)
+        except grpc.aio.AioRpcError as error:
+            if error.code() is grpc.StatusCode.UNAVAILABLE:
+                return classify_connection_error(
+                    error.details() or "", self._address, self._config.tls, name=self._name
+                )
+            reason = describe(error)
+        else:
+            reason = "the connection was too slow"
+        return PeerUnreachable(f"cannot connect to {self._address} ({reason})")
+
+    async def _close_channel(self) -> None:
+        channel, self._channel, self._stub = self._channel, None, None
+        if channel is not None:
+            await channel.close()
+
+    def _on_attempt_done(self, attempt: asyncio.Task[RaftStub]) -> None:
+        self._attempt = None
+        if not attempt.cancelled():
+            # Retrieve the exception, so that asyncio does not log it if all callers were cancelled.
+            attempt.exception()
+
+
+def _is_ready(channel: grpc.aio.Channel) -> bool:
+    return channel.get_state() is _READY

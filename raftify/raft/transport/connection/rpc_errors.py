@@ -1,0 +1,317 @@
+"""Converts errors to gRPC statuses and back, and finds the causes of connection failures.
+
+The typed error is sent in the trailing metadata.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import re
+from typing import Final, Never, Protocol, TypeAlias, TypeVar
+
+import grpc
+
+from raftify import errors
+from raftify.errors import (
+    CallNotImplemented,
+    CertificateRejected,
+    DeadlineExceeded,
+    MalformedMessage,
+    OutcomeUnknown,
+    PeerUnreachable,
+    ProposalTooLarge,
+    RaftifyError,
+    TransportError,
+)
+from raftify.errors.text import short_line
+from raftify.raft.config import TlsConfig
+from raftify.raft.transport.connection.tls import files_of
+from raftify.raft.wire.codec import decode_error, encode_error
+
+ERROR_KEY: Final = "raftify-error-bin"
+_STATUS_TIMEOUT: Final = 2.0
+#: gRPC's text for a message above the limit, and its texts if the message was the request. Older
+#: versions of gRPC do not distinguish between request and response.
+_TOO_LARGE: Final = "message larger than max"
+_REQUEST_TOO_LARGE: Final = ("CLIENT: Sent message larger", "SERVER: Received message larger")
+
+
+class _Message(Protocol):
+    def SerializeToString(self) -> bytes: ...  # noqa: N802 - protobuf's name
+
+
+_M = TypeVar("_M", bound=_Message | bytes)
+_A = TypeVar("_A")
+_Writable: TypeAlias = "grpc.aio.StreamUnaryCall[_M, _A] | grpc.aio.StreamStreamCall[_M, _A]"
+
+_Code = grpc.StatusCode
+#: The context of any call, regardless of its message types.
+RpcContext = grpc.aio.ServicerContext[object, object]
+#: A subclass has the status of its nearest ancestor in this table.
+_CODES: Final[dict[type[BaseException], grpc.StatusCode]] = {
+    errors.ConfigError: _Code.INVALID_ARGUMENT,
+    errors.Rejected: _Code.FAILED_PRECONDITION,
+    errors.NoLeader: _Code.UNAVAILABLE,
+    errors.Overloaded: _Code.RESOURCE_EXHAUSTED,
+    errors.QuotaExceeded: _Code.RESOURCE_EXHAUSTED,
+    errors.LeaderTransferring: _Code.UNAVAILABLE,
+    errors.ProposalTooLarge: _Code.INVALID_ARGUMENT,
+    errors.RejectEntry: _Code.INVALID_ARGUMENT,
+    errors.PendingConfChange: _Code.ABORTED,
+    errors.PermissionDenied: _Code.PERMISSION_DENIED,
+    errors.OutcomeUnknown: _Code.ABORTED,
+    errors.DeadlineExceeded: _Code.DEADLINE_EXCEEDED,
+    errors.StorageFull: _Code.RESOURCE_EXHAUSTED,
+    errors.SnapshotTemporarilyUnavailable: _Code.UNAVAILABLE,
+    errors.PeerRejected: _Code.FAILED_PRECONDITION,
+    errors.PeerUnreachable: _Code.UNAVAILABLE,
+    errors.MalformedMessage: _Code.INVALID_ARGUMENT,
+    errors.NodeStopped: _Code.UNAVAILABLE,
+}
+
+
+def status_of(error: BaseException) -> grpc.StatusCode:
+    for kind in type(error).__mro__:
+        code = _CODES.get(kind)
+        if code is not None:
+            return code
+    return _Code.INTERNAL
+
+
+async def abort(context: RpcContext, error: RaftifyError) -> Never:
+    """End the call with `error`: as a status for any client, and as a typed error for ours."""
+    encoded = encode_error(error)
+    details = decode_error(encoded).args[0]
+    await context.abort(status_of(error), details, ((ERROR_KEY, encoded),))
+
+
+class StreamEnded(Exception):
+    """The other end has ended the call. Its status has the reason."""
+
+
+async def write(call: _Writable[_M, _A], request: _M) -> None:
+    """Write `request` to a stream after its initial metadata has arrived.
+
+    `call.write` is not sufficient: if the other end ends the call during a write, grpc.aio replaces
+    its status by INTERNAL. Of 200 streams that were rejected during a write, 195 lost the reason.
+    There is no public alternative, so this function uses a private attribute of the call. If a
+    future version does not have it, `call.write` is used, and reasons may be lost.
+
+    Args:
+        request: a protobuf message or its encoded bytes.
+
+    Raises:
+        StreamEnded: the call has ended. `final_status` returns the reason.
+    """
+    if call.done():
+        raise StreamEnded
+    inner = getattr(call, "_cython_call", None)
+    try:
+        if inner is None:
+            await call.write(request)
+        else:
+            data = request if isinstance(request, bytes) else request.SerializeToString()
+            await inner.send_serialized_message(data)
+    except (grpc.aio.AioRpcError, grpc.aio.InternalError, asyncio.InvalidStateError):
+        await _await_status(call)
+        raise StreamEnded from None
+
+
+async def _await_status(call: _Writable[_M, _A]) -> None:
+    """Wait for the status of a call that has ended. It arrives shortly after the failed write."""
+    try:
+        async with asyncio.timeout(_STATUS_TIMEOUT):
+            await call.code()
+    except TimeoutError:
+        call.cancel()
+
+
+async def finish_writing(call: _Writable[_M, _A]) -> None:
+    """Close the sending side of the stream. Raises StreamEnded as `write` does."""
+    try:
+        await call.done_writing()
+    except (grpc.aio.AioRpcError, grpc.aio.InternalError, asyncio.InvalidStateError):
+        await _await_status(call)
+        raise StreamEnded from None
+
+
+async def final_status(call: grpc.aio.Call) -> grpc.aio.AioRpcError | None:
+    """Wait for the end of `call`; return its error, or None if it succeeded."""
+    code = await call.code()
+    if code is _Code.OK:
+        return None
+    return grpc.aio.AioRpcError(
+        code, await call.initial_metadata(), await call.trailing_metadata(), await call.details()
+    )
+
+
+def is_being_cancelled() -> bool:
+    """Return True if this task is being cancelled, False if only a gRPC call was cancelled."""
+    task = asyncio.current_task()
+    return task is not None and task.cancelling() > 0
+
+
+def typed_error_in(error: grpc.aio.AioRpcError) -> RaftifyError | None:
+    """Return the typed error of the other end, or None if gRPC created the error."""
+    for key, value in error.trailing_metadata() or ():
+        if key == ERROR_KEY and isinstance(value, bytes):
+            return decode_error(value)
+    return None
+
+
+def describe(error: grpc.aio.AioRpcError) -> str:
+    return f"{error.code().name}: {error.details()}"
+
+
+def error_of_call(error: grpc.aio.AioRpcError, address: str, *, is_mutation: bool) -> RaftifyError:
+    """Return the typed error for a failed call.
+
+    Args:
+        is_mutation: the call has an effect if it arrives. If it may have been sent, the outcome is
+            unknown.
+    """
+    typed = typed_error_in(error)
+    if typed is not None:
+        return typed
+    where = f"node at {address}"
+    match error.code():
+        case _Code.DEADLINE_EXCEEDED:
+            return DeadlineExceeded(f"the {where} did not respond before the deadline")
+        case _Code.UNAVAILABLE | _Code.CANCELLED if is_mutation:
+            return OutcomeUnknown(
+                f"the connection to the {where} failed after the request may have been sent "
+                f"({describe(error)})"
+            )
+        case _Code.UNAVAILABLE | _Code.CANCELLED:
+            return PeerUnreachable(f"the connection to the {where} failed ({describe(error)})")
+        case _Code.UNIMPLEMENTED:
+            return CallNotImplemented(
+                f"the {where} does not implement this call ({describe(error)})"
+            )
+        case _Code.RESOURCE_EXHAUSTED if _TOO_LARGE in (error.details() or ""):
+            return _too_large(error, where, is_mutation=is_mutation)
+        case _Code.INVALID_ARGUMENT:
+            return MalformedMessage(f"the {where} cannot read the request ({describe(error)})")
+        case _ if is_mutation:
+            return OutcomeUnknown(f"the call to the {where} failed ({describe(error)})")
+        case _:
+            return TransportError(f"the call to the {where} failed ({describe(error)})")
+
+
+def _too_large(error: grpc.aio.AioRpcError, where: str, *, is_mutation: bool) -> RaftifyError:
+    limit = f"see Config.max_grpc_message_bytes of both ({error.details()})"
+    if any(words in (error.details() or "") for words in _REQUEST_TOO_LARGE):
+        return ProposalTooLarge(
+            f"the request exceeds the message limit of this program or of the {where}: {limit}"
+        )
+    kind = OutcomeUnknown if is_mutation else TransportError
+    return kind(f"the response of the {where} exceeds a message limit: {limit}")
+
+
+async def settle(*tasks: asyncio.Task[object] | asyncio.Task[None]) -> None:
+    """Cancel `tasks` and wait for their end. Their results and exceptions are ignored."""
+    for task in tasks:
+        task.cancel()
+    await asyncio.gather(*tasks, return_exceptions=True)
+
+
+#: gRPC's texts for TLS errors. It has no codes for them.
+_VERIFY: Final = re.compile(r"CERTIFICATE_VERIFY_FAILED:? ?([^:]*)")
+_NAME: Final = re.compile(
+    r"hostname verification check failed|peer name .* is not in peer cert", re.I
+)
+_NO_TLS: Final = re.compile(r"WRONG_VERSION_NUMBER|HTTP_REQUEST")
+_HANDSHAKE: Final = re.compile(r"(?:ssl|tls) handshake failed.*", re.IGNORECASE)
+_CLOSED: Final = re.compile(r"socket closed|connection reset|broken pipe|EOF", re.IGNORECASE)
+_DURING_HANDSHAKE: Final = "during the TLS handshake"
+#: gRPC's texts for network errors, and their meaning for an operator.
+_CAUSES: Final = (
+    (
+        re.compile(r"connection refused", re.IGNORECASE),
+        "no program listens on that port: the node is not running",
+    ),
+    (
+        re.compile(r"no route to host|(?:network|host) is (?:unreachable|down)", re.IGNORECASE),
+        "the machine or the network is down",
+    ),
+    (
+        re.compile(r"time(?:d )?out|deadline exceeded", re.IGNORECASE),
+        "no response: the machine is down, or a firewall drops the packets",
+    ),
+    (
+        re.compile(r"errors? resolving|lookup failed|name not found|DNS", re.IGNORECASE),
+        "the host name cannot be resolved: check the name and the name server",
+    ),
+    (
+        re.compile(r"HTTP/2|http1"),
+        "another program listens there, which does not use gRPC",
+    ),
+)
+
+
+def classify_connection_error(
+    details: str, where: str, tls: TlsConfig | None, *, name: str = ""
+) -> PeerUnreachable | CertificateRejected:
+    """Return a typed error with the cause of a failed connection.
+
+    A server that rejects a client certificate only closes the connection. A server process that
+    ends during the handshake looks the same.
+
+    Args:
+        details: gRPC's error text.
+        where: the address or name of the other node.
+        name: the machine name that its certificate must have.
+    """
+    if tls is None:
+        if _CLOSED.search(details):
+            hint = (
+                "it closed the connection immediately; if it requires TLS, set Config.tls, or "
+                "--certs on the command line"
+            )
+            return PeerUnreachable(f"cannot connect to {where}: {hint} ({details})")
+        return _unreachable(where, details)
+    if verify := _VERIFY.search(details):
+        # Old versions of gRPC do not give a reason.
+        reason = verify[1].strip() or "it has expired, or another authority signed it"
+        return CertificateRejected(
+            f"the certificate of {where} is not valid for ca_cert {tls.ca_cert}: {reason}"
+        )
+    if _NAME.search(details):
+        dns_name = tls.dns_name_of(name)
+        wanted = f"the DNS name {dns_name!r}" if dns_name else "the host name that was used"
+        return CertificateRejected(f"the certificate of {where} is not issued for {wanted}")
+    if _NO_TLS.search(details):
+        return CertificateRejected(
+            f"{where} does not use TLS: set Config.tls on all nodes or on none"
+        )
+    if handshake := _HANDSHAKE.search(details):
+        return CertificateRejected(f"the TLS handshake with {where} failed: {handshake[0]}")
+    if _CLOSED.search(details):
+        return PeerUnreachable(
+            f"cannot connect to {where}: it closed the connection {_DURING_HANDSHAKE}; "
+            f"{_certificate_hint(tls)} ({details})"
+        )
+    return _unreachable(where, details)
+
+
+def _unreachable(where: str, details: str) -> PeerUnreachable:
+    """Return an error with the meaning of `details`, which are in the notes of the error."""
+    cause = next((words for pattern, words in _CAUSES if pattern.search(details)), details)
+    error = PeerUnreachable(f"cannot connect to {where}: {cause}")
+    error.add_note(f"gRPC reported: {short_line(details)}")
+    return error
+
+
+def is_tls_failure(failure: TransportError) -> bool:
+    """Return True if a server accepted the connection and TLS failed."""
+    return isinstance(failure, CertificateRejected) or _DURING_HANDSHAKE in str(failure)
+
+
+def _certificate_hint(tls: TlsConfig) -> str:
+    """Return the probable reason why a server closed the connection during the TLS handshake."""
+    if not tls.cert:
+        return "the node may require a client certificate, and this program has none"
+    faults = files_of(tls).faults()
+    if faults:
+        return "; ".join(faults)
+    return f"the node may have rejected the certificate {tls.cert}: see its log"

@@ -1,0 +1,333 @@
+"""TLS credentials for gRPC. Certificate files are reloaded after they were replaced."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import ssl
+import threading
+import time
+from collections.abc import Callable, Iterator
+from dataclasses import dataclass, field
+from datetime import UTC, datetime
+from functools import lru_cache
+from pathlib import Path
+from typing import Final
+
+import grpc
+
+from raftify.errors import ConfigError
+from raftify.errors.text import format_days
+from raftify.raft.config import TlsConfig
+
+_BEGIN: Final = "-----BEGIN CERTIFICATE-----"
+_END: Final = "-----END CERTIFICATE-----"
+#: DER tags. The standard library cannot read the expiry date of a certificate in a file, so `_read`
+#: parses the few fields before it (RFC 5280, section 4.1).
+_VERSION: Final = 0xA0
+_UTC_TIME: Final = 0x17
+_GENERALIZED_TIME: Final = 0x18
+#: Maximum size of a DER length field in a certificate.
+_MAX_LENGTH_BYTES: Final = 4
+
+
+@dataclass(frozen=True, slots=True)
+class CertificateValidity:
+    """Issuer and subject of a certificate (encoded), and its expiry in seconds since 1970."""
+
+    issuer: bytes
+    subject: bytes
+    until: float
+
+
+def first_expiry(ca_pem: bytes, cert_pem: bytes) -> float | None:
+    """Return the earliest expiry of the certificates that a node depends on.
+
+    These are the certificates in `cert_pem` and their root in `ca_pem`. Other roots in the file may
+    expire without effect.
+
+    Returns:
+        Seconds since 1970, or None if a certificate cannot be read.
+    """
+    try:
+        chain, authorities = _certificates(cert_pem), _certificates(ca_pem)
+    except (ValueError, IndexError, StopIteration):
+        return None
+    if not chain:
+        return None
+    issuers = [
+        certificate.until for certificate in authorities if certificate.subject == chain[-1].issuer
+    ]
+    return min([certificate.until for certificate in chain] + ([max(issuers)] if issuers else []))
+
+
+def _certificates(pem: bytes) -> list[CertificateValidity]:
+    """Return the certificates in a PEM file.
+
+    Raises:
+        ValueError, IndexError, StopIteration: a certificate cannot be read.
+    """
+    found = []
+    for part in pem.decode("latin-1").split(_BEGIN)[1:]:
+        body, end, _ = part.partition(_END)
+        if not end:
+            raise ValueError("a certificate in the file is incomplete")
+        found.append(_read(ssl.PEM_cert_to_DER_cert(_BEGIN + body + _END)))
+    return found
+
+
+def _read(der: bytes) -> CertificateValidity:
+    certificate = next(_elements(der))[1]
+    fields = _elements(next(_elements(certificate))[1])
+    tag, _ = next(fields)
+    if tag == _VERSION:
+        next(fields)  # serial number
+    next(fields)  # signature algorithm
+    _, issuer = next(fields)
+    _, dates = next(fields)
+    _, subject = next(fields)
+    _, (tag, text) = _elements(dates)
+    return CertificateValidity(issuer, subject, _time(tag, text.decode("ascii")))
+
+
+def _time(tag: int, text: str) -> float:
+    if tag == _UTC_TIME:
+        # Years below 50 are in the 21st century (RFC 5280, section 4.1.2.5.1).
+        text = ("20" if int(text[:2]) < 50 else "19") + text
+    elif tag != _GENERALIZED_TIME:
+        raise ValueError(f"unknown tag of a date: {tag}")
+    return datetime.strptime(text, "%Y%m%d%H%M%SZ").replace(tzinfo=UTC).timestamp()
+
+
+def _elements(data: bytes) -> Iterator[tuple[int, bytes]]:
+    """Yield the tag and the content of each DER element in `data`."""
+    position = 0
+    while position < len(data):
+        tag, length, position = data[position], data[position + 1], position + 2
+        if length & 0x80:
+            count = length & 0x7F
+            if not 1 <= count <= _MAX_LENGTH_BYTES:
+                raise ValueError("invalid length in a certificate")
+            length, position = int.from_bytes(data[position : position + count]), position + count
+        if position + length > len(data):
+            raise ValueError("a certificate is truncated")
+        yield tag, data[position : position + length]
+        position += length
+
+
+_LOGGER: Final = logging.getLogger("raftify.tls")
+
+#: Seconds after which the certificates are checked again, because they can expire.
+_CHECK_INTERVAL: Final = 60.0
+
+_Signature = tuple[tuple[int, int, int], ...]
+
+
+@dataclass(frozen=True, slots=True)
+class Pem:
+    """Contents of the files. `version` increases with each successful reload."""
+
+    # A file of certificates may contain the key, too.
+    ca_cert: bytes = field(repr=False)
+    cert: bytes | None = field(repr=False)
+    key: bytes | None = field(repr=False)
+    version: int
+    #: Earliest expiry in seconds since 1970; None without a certificate, or if it is unreadable.
+    expires_at: float | None
+
+
+class CertificateFiles:
+    """The certificate files of one TlsConfig. Thread-safe, because gRPC calls it from its threads.
+
+    Files are replaced one after the other, so certificate and key may not match for a moment. The
+    previous contents are used until all files are valid again.
+    """
+
+    def __init__(self, tls: TlsConfig) -> None:
+        self._tls = tls
+        self._lock = threading.Lock()
+        self._seen: _Signature = ()
+        self._pem: Pem | None = None
+        #: The files and the time interval to which `_faults` applies.
+        self._checked_state: tuple[_Signature, float] | None = None
+        self._faults: list[str] = []
+
+    def current(self) -> Pem:
+        """Return the contents to use now.
+
+        Raises:
+            ConfigError: the files could not be read yet.
+        """
+        with self._lock:
+            pem = self._pem
+            try:
+                signature = self._signature()
+                if pem is not None and signature == self._seen:
+                    return pem
+                faults = self._tls.problems() if pem is not None else []
+                if not faults:
+                    read = self._read(0 if pem is None else pem.version + 1)
+                    if signature == self._signature():
+                        # Otherwise a file changed during the read, and the next call reloads it.
+                        self._pem, self._seen = read, signature
+                    return self._pem or read
+            except OSError as error:
+                if pem is None:
+                    raise ConfigError(f"tls: cannot read the certificates: {error}") from error
+                faults, signature = [str(error)], ()
+            if signature != self._seen:
+                _LOGGER.warning(
+                    "certificate reload failed, keeping the previous ones: %s", "; ".join(faults)
+                )
+            self._seen = signature
+            assert pem is not None
+            return pem
+
+    @property
+    def expires_at(self) -> float | None:
+        """Expiry of the current certificates in seconds since 1970; None before the first read."""
+        pem = self._pem
+        return None if pem is None else pem.expires_at
+
+    def faults(self) -> list[str]:
+        """Return the problems of the files.
+
+        The files are checked at most once a minute, unless a file was replaced, because each failed
+        connection calls this method.
+        """
+        with self._lock:
+            try:
+                state = (self._signature(), time.monotonic() // _CHECK_INTERVAL)
+            except OSError as error:
+                return [str(error)]
+            if state != self._checked_state:
+                self._checked_state, self._faults = state, self._tls.problems()
+            return self._faults
+
+    def _signature(self) -> _Signature:
+        files = (self._tls.ca_cert, self._tls.cert, self._tls.key)
+        stats = [Path(file).stat() for file in files if file]
+        return tuple((s.st_mtime_ns, s.st_size, s.st_ino) for s in stats)
+
+    def _read(self, version: int) -> Pem:
+        tls = self._tls
+        authority = Path(tls.ca_cert).read_bytes()
+        cert = Path(tls.cert).read_bytes() if tls.cert else None
+        key = Path(tls.key).read_bytes() if tls.key else None
+        expires_at = None if cert is None else first_expiry(authority, cert)
+        return Pem(authority, cert, key, version, expires_at)
+
+
+@lru_cache(maxsize=128)
+def files_of(tls: TlsConfig) -> CertificateFiles:
+    """Return the files of `tls`, shared by all connections with the same settings."""
+    return CertificateFiles(tls)
+
+
+def version_of(tls: TlsConfig | None) -> int:
+    """Return the version of the certificates that a new channel would use."""
+    return 0 if tls is None else files_of(tls).current().version
+
+
+def channel_credentials(tls: TlsConfig) -> grpc.ChannelCredentials:
+    """Return the credentials of a client, or of a node that calls another node."""
+    pem = files_of(tls).current()
+    return grpc.ssl_channel_credentials(pem.ca_cert, pem.key, pem.cert)
+
+
+def server_credentials(tls: TlsConfig) -> grpc.ServerCredentials:
+    """Return the credentials of a server. gRPC uses replaced files from the next handshake on."""
+    files = files_of(tls)
+    first = files.current()
+    last_given = first.version
+
+    def replaced() -> grpc.ServerCertificateConfiguration | None:
+        nonlocal last_given
+        pem = files.current()
+        if pem.version == last_given:
+            return None
+        last_given = pem.version
+        return _server_configuration(pem)
+
+    return grpc.dynamic_ssl_server_credentials(
+        _server_configuration(first),
+        replaced,  # type: ignore[arg-type]  # the stubs do not know that None means "unchanged"
+        tls.require_client_cert,
+    )
+
+
+def server_context(tls: TlsConfig) -> ssl.SSLContext:
+    """Return the equivalent of `server_credentials` for one connection without gRPC.
+
+    Raises:
+        OSError: the files are being replaced.
+    """
+    return _server_context(tls, files_of(tls).current())
+
+
+@lru_cache(maxsize=16)
+def _server_context(tls: TlsConfig, pem: Pem) -> ssl.SSLContext:
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+    context.load_verify_locations(cadata=pem.ca_cert.decode("ascii", "ignore"))
+    context.load_cert_chain(tls.cert or "", tls.key, password="")
+    context.verify_mode = ssl.CERT_REQUIRED if tls.require_client_cert else ssl.CERT_NONE
+    return context
+
+
+def _server_configuration(pem: Pem) -> grpc.ServerCertificateConfiguration:
+    assert pem.key is not None
+    assert pem.cert is not None
+    return grpc.ssl_server_certificate_configuration([(pem.key, pem.cert)], pem.ca_cert)
+
+
+_DAY: Final = 86_400.0
+#: Days before the expiry from which on a node logs a warning.
+WARN_DAYS: Final = 14
+
+
+def days_left(tls: TlsConfig | None, clock: Callable[[], float] = time.time) -> float | None:
+    """Return the number of days until the first certificate expires, without reading files.
+
+    Returns:
+        A negative number if it has expired; None without certificates, or before their first use.
+    """
+    if tls is None or not tls.cert:
+        return None
+    until = files_of(tls).expires_at
+    return None if until is None else (until - clock()) / _DAY
+
+
+class CertificateExpiryMonitor:
+    """Checks the certificates immediately and then once a day."""
+
+    def __init__(
+        self, tls: TlsConfig, logger: logging.Logger, clock: Callable[[], float] = time.time
+    ) -> None:
+        self._tls = tls
+        self._logger = logger
+        self._clock = clock
+        self._next: asyncio.TimerHandle | None = None
+
+    def start(self) -> None:
+        """Check now, and schedule the next check."""
+        self._next = asyncio.get_running_loop().call_later(_DAY, self.start)
+        try:
+            # Reloads replaced files.
+            files_of(self._tls).current()
+        except ConfigError as error:
+            self._logger.warning("tls: %s", error)
+        days = days_left(self._tls, self._clock)
+        if days is None or days > WARN_DAYS:
+            return
+        duration = format_days(abs(days))
+        when = f"expires in {duration}" if days > 0 else f"expired {duration} ago"
+        self._logger.warning(
+            "tls: certificate %s or its issuer %s: replace the file (no restart needed)",
+            self._tls.cert,
+            when,
+        )
+
+    def stop(self) -> None:
+        """Stop the checks. It has no effect before `start`."""
+        if self._next is not None:
+            self._next.cancel()

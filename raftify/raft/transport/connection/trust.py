@@ -1,0 +1,177 @@
+"""What the certificate of the other end allows: its role, and whether it is revoked.
+
+gRPC for Python has no support for revocation lists, so this module checks them after TLS has
+verified the signature.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import ssl
+import time
+from collections.abc import Iterable, Mapping
+from fnmatch import fnmatchcase
+from functools import lru_cache
+from pathlib import Path
+from typing import Final
+
+from raftify.errors import CertificateRejected, ConfigError, PermissionDenied
+from raftify.raft.config import TlsConfig
+from raftify.raft.peers import Address
+from raftify.raft.transport.connection.rpc_errors import classify_connection_error
+from raftify.raft.transport.connection.tls import files_of
+from raftify.raft.transport.roles import Caller, CallerRole
+
+_LOGGER: Final = logging.getLogger("raftify.tls")
+#: Minimum seconds between two reads of a revocation list.
+_RELOAD_INTERVAL: Final = 1.0
+#: Seconds within which a server must show its certificate.
+_CONNECT_TIMEOUT: Final = 2.0
+
+
+def identify(auth: Mapping[str, Iterable[bytes]], tls: TlsConfig) -> Caller:
+    """Return the caller according to its certificate. `auth` is gRPC's `auth_context()`.
+
+    Raises:
+        CertificateRejected: the certificate is revoked.
+        PermissionDenied: its names have no role.
+    """
+    if tls.crl and any(map(revocations_of(tls).contains, auth.get("x509_pem_cert", ()))):
+        raise CertificateRejected("the caller's certificate is revoked")
+    return _caller_with(tuple(auth.get("peer_dns", ())), tls)
+
+
+@lru_cache(maxsize=1024)
+def _caller_with(dns_names: tuple[bytes, ...], tls: TlsConfig) -> Caller:
+    names = [name.decode("ascii", "replace").lower() for name in dns_names if b"*" not in name]
+    machines = tls.machines_in(names)
+    if len(machines) > 1:
+        raise PermissionDenied(f"the caller's certificate names several machines: {machines}")
+    if machines:
+        # The membership decides about further rights, so that a removal ends them.
+        return Caller(CallerRole.NON_MEMBER, machines[0])
+    for role, patterns in (
+        (CallerRole.ADMINISTRATOR, tls.admin_names),
+        (CallerRole.READ_ONLY, tls.read_only_names),
+        (CallerRole.CLIENT, tls.client_names),
+    ):
+        if any(fnmatchcase(name, pattern.lower()) for name in names for pattern in patterns):
+            return Caller(role)
+    if tls.client_names:
+        raise PermissionDenied(
+            f"the DNS names of the caller's certificate have no role in this cluster: {names}"
+        )
+    return Caller(CallerRole.CLIENT if tls.admin_names else CallerRole.ADMINISTRATOR)
+
+
+class Revocations:
+    """The revocation lists in `TlsConfig.crl`. An invalid new file leaves the old lists in use.
+
+    Raises:
+        ConfigError: the file is invalid at the first use, or the extra `tls` is not installed.
+    """
+
+    def __init__(self, tls: TlsConfig) -> None:
+        from raftify.raft.transport.connection import authority  # noqa: PLC0415 - needs the extra `tls`
+
+        self._parser = authority
+        self._tls = tls
+        self._content: bytes | None = None
+        self._problem = ""
+        self._revoked: frozenset[object] = frozenset()
+        self._read_at = time.monotonic()
+        if problem := self._read():
+            raise ConfigError(f"tls: {problem}")
+
+    def contains(self, certificate_pem: bytes) -> bool:
+        """Return True if the certificate is revoked."""
+        if (now := time.monotonic()) - self._read_at >= _RELOAD_INTERVAL:
+            self._read_at, problem = now, self._read()
+            if problem not in ("", self._problem):
+                _LOGGER.warning("%s; keeping the previous revocation list", problem)
+            self._problem = problem
+        return self._parser.read_certificate(certificate_pem)[0] in self._revoked
+
+    def unique_name(self, certificate_pem: bytes) -> str:
+        """Return a DNS name that only this certificate has; empty if there is none."""
+        return self._parser.read_certificate(certificate_pem)[1]
+
+    def _read(self) -> str:
+        """Load the file if it has changed; return the problem, or an empty string."""
+        path = Path(self._tls.crl or "")
+        try:
+            content = path.read_bytes()
+            if content != self._content:
+                pem = files_of(self._tls).current()
+                issuers = b"\n".join((pem.ca_cert, pem.cert or b""))
+                self._revoked = self._parser.read_revocations(content, issuers)
+                if self._content is not None:
+                    _LOGGER.info("reloaded %s: %d revoked certificates", path, len(self._revoked))
+                self._content = content
+        except (OSError, ValueError) as error:
+            return f"cannot use crl {path}: {error}"
+        return ""
+
+
+@lru_cache(maxsize=128)
+def revocations_of(tls: TlsConfig) -> Revocations:
+    """Return the lists of `tls`, shared by all connections with the same settings."""
+    return Revocations(tls)
+
+
+async def verify_server(address: str, tls: TlsConfig, machine_name: str) -> bytes:
+    """Return the certificate of the node at `address` if it is valid and not revoked.
+
+    gRPC does not show the certificate of a server, so this function makes its own connection. The
+    gRPC connection then requires `Revocations.unique_name`, so that it reaches the same server.
+
+    Raises:
+        CertificateRejected, PeerUnreachable: see `classify_connection_error`.
+    """
+    revocations = revocations_of(tls)
+    try:
+        parsed = Address.parse(address)
+        host = parsed.host.strip("[]")
+        async with asyncio.timeout(_CONNECT_TIMEOUT):
+            transport, _ = await asyncio.get_running_loop().create_connection(
+                asyncio.Protocol,
+                host,
+                parsed.port,
+                ssl=_client_context(tls, files_of(tls).current().version),
+                server_hostname=tls.dns_name_of(machine_name) or host,
+            )
+    except (OSError, ValueError) as error:
+        raise classify_connection_error(_describe(error), address, tls, name=machine_name) from None
+    ssl_object = transport.get_extra_info("ssl_object")
+    transport.abort()
+    certificate = ssl.DER_cert_to_PEM_cert(ssl_object.getpeercert(binary_form=True)).encode()
+    if revocations.contains(certificate):
+        raise CertificateRejected(f"the certificate of {address} is revoked")
+    return certificate
+
+
+@lru_cache(maxsize=128)
+def _client_context(tls: TlsConfig, _version: int) -> ssl.SSLContext:
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+    context.load_verify_locations(cadata=files_of(tls).current().ca_cert.decode("ascii", "ignore"))
+    context.set_alpn_protocols(["h2"])
+    if tls.cert:
+        context.load_cert_chain(tls.cert, tls.key, password="")
+    return context
+
+
+def _describe(error: Exception) -> str:
+    """Describe `error` as gRPC would."""
+    if isinstance(error, ssl.SSLCertVerificationError):
+        if "mismatch" in error.verify_message:
+            return "hostname verification check failed"
+        return f"CERTIFICATE_VERIFY_FAILED: {error.verify_message}"
+    for kind, words in (
+        (ConnectionRefusedError, "connection refused"),
+        (ConnectionError, "socket closed"),
+        (TimeoutError, "timed out"),
+    ):
+        if isinstance(error, kind):
+            return words
+    return str(error)

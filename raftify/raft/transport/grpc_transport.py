@@ -1,0 +1,378 @@
+"""`GrpcTransport`: the default transport."""
+
+from __future__ import annotations
+
+import asyncio
+import ctypes
+import errno
+import logging
+import random
+import re
+import socket
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import replace
+from typing import Final
+
+import grpc
+
+from raftify.core.types import INVALID_ID, Message, MessageType
+from raftify.errors import AddressInUse, ConfigError, NodeStopped, PeerUnreachable
+from raftify.errors.text import line_logger
+from raftify.raft.config import Config
+from raftify.raft.peers import Peer
+from raftify.raft.transport.connection.channel import PEER_PORT_CONNECTIONS, create_server, register
+from raftify.raft.transport.connection.rpc_errors import settle
+from raftify.raft.transport.connection.tls import CertificateExpiryMonitor, server_credentials
+from raftify.raft.transport.connection.trust import revocations_of
+from raftify.raft.transport.incoming.admission import DecodeErrorInterceptor
+from raftify.raft.transport.incoming.server import RaftServicer
+from raftify.raft.transport.incoming.services import ServiceRouter
+from raftify.raft.transport.interface import PeerService, RemoteNode, Transport
+from raftify.raft.transport.outgoing.peer_stream import PeerStream
+from raftify.raft.transport.outgoing.remote_node import GrpcRemoteNode
+from raftify.raft.transport.outgoing.snapshot_sender import SnapshotSender
+
+#: Seconds in which the server sends the remaining bytes of finished calls.
+_SERVER_GRACE: Final = 0.5
+_LAST_PORT: Final = 65_535
+#: A host name, as opposed to an IP address.
+_HOST_NAME: Final = re.compile(r"(?!\d+(\.\d+)+\Z)[\w.-]+")
+#: Seconds between two attempts to resolve the listen address, and between two warnings about it.
+_RESOLVE_INTERVAL: Final = 1.0
+_WARNING_INTERVAL: Final = 10.0
+
+
+class GrpcTransport(Transport):
+    """Sends messages on one stream for each peer, and each snapshot on a separate channel.
+
+    It belongs to the event loop in which `start` is called, and creates no gRPC objects before.
+
+    Args:
+        listen_address: `host:port` to listen on. Port 0 selects a free port; see `port`. It can
+            differ from the address to which the other nodes connect.
+        peer_listen_address: `host:port` of a second port, which serves only members.
+        source: random source of the reconnect delays.
+    """
+
+    def __init__(
+        self,
+        listen_address: str,
+        config: Config,
+        logger: logging.Logger,
+        *,
+        peer_listen_address: str = "",
+        source: random.Random | None = None,
+    ) -> None:
+        self._config = config
+        self._logger = line_logger(logger)
+        self._source = source if source is not None else random.Random()
+        self._listeners = [_Listener(listen_address, config, logger)]
+        if peer_listen_address:
+            limited = replace(config, max_connections=PEER_PORT_CONNECTIONS)
+            self._listeners.append(
+                _Listener(peer_listen_address, limited, logger, is_peer_port=True)
+            )
+        self._service: PeerService | None = None
+        self._streams: dict[int, PeerStream] = {}
+        self._snapshots: SnapshotSender | None = None
+        self._remotes: set[GrpcRemoteNode] = set()
+        self._retiring: set[asyncio.Task[None]] = set()
+        self._stopped = False
+        self._expiry = (
+            CertificateExpiryMonitor(config.tls, logger) if config.tls is not None else None
+        )
+
+    @property
+    def port(self) -> int:
+        """The port of `listen_address`; 0 before `start`."""
+        return self._listeners[0].port
+
+    @property
+    def services(self) -> ServiceRouter | None:
+        """The further methods of the client port; None before `start`."""
+        servicer = self._listeners[0].servicer
+        return servicer.services if servicer else None
+
+    async def start(self, service: PeerService) -> None:
+        if self.port or self._stopped:
+            raise NodeStopped("a transport can be started only once: create a new one")
+        _check_certificate(self._config, self._logger)
+        self._service = service
+        for listener in self._listeners:
+            await listener.start(service, self._on_contact)
+        if self._expiry is not None:
+            self._expiry.start()
+        self._snapshots = SnapshotSender(
+            config=self._config,
+            service=service,
+            source=self._source,
+            logger=self._logger,
+        )
+
+    def update_peers(self, peers: Mapping[int, Peer]) -> None:
+        service, snapshots = self._service, self._snapshots
+        if self._stopped or service is None or snapshots is None:
+            return
+        own_id = service.handshake().from_id
+        wanted = {i: p.address for i, p in peers.items() if i != own_id and p.address}
+        for node_id, stream in list(self._streams.items()):
+            if wanted.get(node_id) != stream.address:
+                del self._streams[node_id]
+                self._retire(stream)
+        for node_id, address in wanted.items():
+            if node_id not in self._streams:
+                self._streams[node_id] = PeerStream(
+                    peer_id=node_id,
+                    address=address,
+                    config=self._config,
+                    service=service,
+                    source=self._source,
+                    logger=self._logger,
+                )
+        snapshots.update_addresses(wanted)
+
+    def _on_contact(self, node_id: int) -> None:
+        stream = self._streams.get(node_id)
+        if stream is not None:
+            stream.on_contact()
+
+    def send(self, messages: Sequence[Message]) -> None:
+        streams = self._streams
+        for message in messages:
+            if message.msg_type is MessageType.SNAPSHOT:
+                if self._snapshots is not None and not self._stopped:
+                    self._snapshots.enqueue(message)
+                continue
+            stream = streams.get(message.to)
+            if stream is not None:
+                stream.send(message)
+
+    def connect(self, address: str, *, to_id: int = 0, name: str = "") -> RemoteNode:
+        own = self._service.handshake(to_id) if self._service is not None else None
+        remote = GrpcRemoteNode(
+            address,
+            self._config,
+            cluster_id=own.cluster_id if own is not None else "",
+            to_id=to_id,
+            name=own.to_name if own is not None and to_id else name,
+            cluster_uid=own.cluster_uid if own is not None else "",
+            caller=own if own is not None and own.from_id != INVALID_ID else None,
+            forward=False,
+            on_closed=self._remotes.discard,
+        )
+        self._remotes.add(remote)
+        return remote
+
+    async def resolve(self, address: str) -> Sequence[str]:
+        host, _, port = address.rpartition(":")
+        try:
+            found = await asyncio.get_running_loop().getaddrinfo(
+                host.strip("[]"), int(port), type=socket.SOCK_STREAM
+            )
+        except OSError as error:
+            raise PeerUnreachable(f"cannot resolve {host}: {error.strerror}") from error
+        hosts = {where[0]: family for family, _, _, _, where in found}
+        return [
+            f"[{ip}]:{port}" if family is socket.AF_INET6 else f"{ip}:{port}"
+            for ip, family in hosts.items()
+        ]
+
+    async def stop(self, *, grace: float) -> None:
+        self._stopped = True
+        if self._expiry is not None:
+            self._expiry.stop()
+        loop = asyncio.get_running_loop()
+        deadline = loop.time() + grace
+        streams, self._streams = list(self._streams.values()), {}
+        closing = [stream.close(grace=grace) for stream in streams]
+        if self._snapshots is not None:
+            closing.append(self._snapshots.close())
+        closing += [remote.close() for remote in list(self._remotes)]
+        await asyncio.gather(*closing)
+        if self._retiring:
+            await asyncio.wait(self._retiring, timeout=max(deadline - loop.time(), 0))
+            await settle(*self._retiring)
+        remaining = max(deadline - loop.time(), 0)
+        await asyncio.gather(*(listener.stop(grace=remaining) for listener in self._listeners))
+
+    def _retire(self, stream: PeerStream) -> None:
+        closing = asyncio.get_running_loop().create_task(
+            stream.close(grace=self._config.request_timeout), name="raftify-retire-peer"
+        )
+        self._retiring.add(closing)
+        closing.add_done_callback(self._retiring.discard)
+
+
+class _Listener:
+    """A gRPC server on one port. Each has its own limits for connections and calls."""
+
+    def __init__(
+        self, address: str, config: Config, logger: logging.Logger, *, is_peer_port: bool = False
+    ) -> None:
+        self._listen_address = address
+        self._config = config
+        self._logger = logger
+        self._is_peer_port = is_peer_port
+        self._server: grpc.aio.Server | None = None
+        #: gRPC uses this object at each TLS handshake, but does not keep a reference to it.
+        self._credentials: grpc.ServerCredentials | None = None
+        self._serving: set[asyncio.Task[object]] = set()
+        self.servicer: RaftServicer | None = None
+        self.port = 0
+
+    async def start(self, service: PeerService, on_contact: Callable[[int], None]) -> None:
+        addresses = await self._wait_for_own_address()
+        self.servicer = RaftServicer(
+            service, self._config, self._logger, on_contact, is_peer_port=self._is_peer_port
+        )
+        interceptor = DecodeErrorInterceptor(self.servicer.admission)
+        server = create_server(self._config, [interceptor])
+        register(self.servicer, server)
+        server.add_generic_rpc_handlers([self.servicer.health, self.servicer.services])
+        try:
+            self._bind(server, addresses)
+        except RuntimeError as error:
+            raise _in_use(self._listen_address) from error
+        before = asyncio.all_tasks()
+        # `stop` must also stop a server whose start was cancelled.
+        self._server = server
+        await server.start()
+        # Other code may have started tasks, too. gRPC's tasks have a known coroutine name.
+        self._serving = {t for t in asyncio.all_tasks() - before if _is_server_task(t)}
+
+    async def _wait_for_own_address(self) -> list[str]:
+        """Return the result of `resolve_own_address`. Wait while the host name is unknown."""
+        loop = asyncio.get_running_loop()
+        next_warning = loop.time()
+        while True:
+            try:
+                return await resolve_own_address(self._listen_address)
+            except OSError as error:
+                if loop.time() >= next_warning:
+                    self._logger.warning(
+                        "cannot listen on %s yet, trying again: %s",
+                        self._listen_address, error.strerror,
+                    )  # fmt: skip
+                    next_warning = loop.time() + _WARNING_INTERVAL
+            await asyncio.sleep(_RESOLVE_INTERVAL)
+
+    def _bind(self, server: grpc.aio.Server, addresses: Sequence[str]) -> None:
+        if self._config.tls is not None:
+            self._credentials = server_credentials(self._config.tls)
+        for address in addresses:
+            if self._credentials is None:
+                self.port = server.add_insecure_port(address)
+            else:
+                self.port = server.add_secure_port(address, self._credentials)
+
+    async def stop(self, *, grace: float) -> None:
+        if self.servicer is not None:
+            await self.servicer.close(grace=grace)
+        if self._server is not None:
+            server, self._server = self._server, None
+            if any(task.cancelled() for task in self._serving):
+                _leak_server(server, self._credentials)
+                return
+            # All calls have ended. Without a grace period gRPC would still log an error.
+            await server.stop(_SERVER_GRACE)
+
+
+def connect(address: str, config: Config, *, cluster_id: str = "", to_id: int = 0) -> RemoteNode:
+    """Return a connection to the node at `address`, for clients. Call its `close` at the end.
+
+    It connects at the first call. If `cluster_id` or `to_id` is given and does not match, the node
+    rejects each call with PeerRejected.
+    """
+    return GrpcRemoteNode(address, config, cluster_id=cluster_id, to_id=to_id)
+
+
+def _leak_server(*objects: object) -> None:
+    """Leak a server whose internal tasks were cancelled, until the process ends.
+
+    `asyncio.run` cancels all tasks when the program returns or fails. Stopping such a server
+    crashes CPython 3.11: grpc.aio's tasks are Cython coroutines, and throwing an exception into a
+    finished one reads freed memory. Freeing the server makes gRPC log errors about the closed event
+    loop.
+    """
+    for item in objects:
+        ctypes.pythonapi.Py_IncRef(ctypes.py_object(item))
+
+
+def _is_server_task(task: asyncio.Task[object]) -> bool:
+    """Return True if `task` belongs to a `grpc.aio` server."""
+    name: str = getattr(task.get_coro(), "__qualname__", "")
+    return name == "AioServer._server_main_loop"
+
+
+def _check_certificate(config: Config, logger: logging.Logger) -> None:
+    """Raise ConfigError if the TLS settings are not valid for a node. Warn if they are weak."""
+    if config.tls is None:
+        return
+    # The files may have changed since the Config was created.
+    faults = config.tls.problems() or config.tls.problems_for_node()
+    if faults:
+        raise ConfigError("; ".join(f"tls: {fault}" for fault in faults))
+    if config.tls.crl:
+        revocations_of(config.tls)
+    if warning := config.tls.role_warning():
+        logger.warning("tls: %s", warning)
+
+
+async def resolve_own_address(address: str) -> list[str]:
+    """Return the addresses of this machine to which `address` refers, as `IP:port`.
+
+    The function binds each of them for a moment, because gRPC does not report why binding fails.
+
+    Raises:
+        AddressInUse: another socket uses the port.
+        ConfigError: the address is invalid, or binding it is not permitted.
+        OSError: the host name does not refer to an address of this machine. This can be temporary:
+            the name server may learn the name, or its new address, after the node has started.
+    """
+    host, _, port = address.rpartition(":")
+    if not (port.isascii() and port.isdigit() and len(port) <= 5 and int(port) <= _LAST_PORT):
+        # The resolver accepts larger numbers, and the kernel uses their last 16 bits.
+        raise ConfigError(
+            f"cannot listen on {address}: use host:port with a port from 1 to {_LAST_PORT}, or 0 "
+            "for a free port"
+        )
+    try:
+        found = await asyncio.get_running_loop().getaddrinfo(
+            host.strip("[]"), int(port), type=socket.SOCK_STREAM, flags=socket.AI_PASSIVE
+        )
+    except (OSError, ValueError) as error:
+        if isinstance(error, socket.gaierror) and _HOST_NAME.fullmatch(host):
+            raise
+        raise ConfigError(f"cannot listen on {address}: {error}") from error
+    refused: OSError | None = None
+    usable = []
+    for family, kind, protocol, _, where in found:
+        try:
+            with socket.socket(family, kind, protocol) as probe:
+                probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+                probe.bind(where)
+        except OSError as error:
+            if error.errno == errno.EADDRINUSE:
+                raise _in_use(address) from error
+            refused = error
+        else:
+            usable.append(f"[{where[0]}]" if family == socket.AF_INET6 else str(where[0]))
+    # A host name may have several addresses. One that can be bound is sufficient.
+    if usable or refused is None:
+        return [f"{ip}:{port}" for ip in usable]
+    if refused.errno != errno.EADDRNOTAVAIL:
+        raise ConfigError(f"cannot listen on {address}: {refused}") from refused
+    reason = (
+        f"this machine does not have the address {found[0][4][0]}; if it is reached through NAT or "
+        "a published port, set listen_address"
+    )
+    if _HOST_NAME.fullmatch(host):
+        raise OSError(refused.errno, reason)
+    raise ConfigError(f"cannot listen on {address}: {reason}") from refused
+
+
+def _in_use(address: str) -> AddressInUse:
+    return AddressInUse(
+        f"cannot listen on {address}: another program, or another node in this program, uses the "
+        "port; stop it or choose another port"
+    )

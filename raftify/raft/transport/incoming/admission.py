@@ -1,0 +1,228 @@
+"""Limits for the calls that a node serves: their number, and the size of their requests."""
+
+from __future__ import annotations
+
+import asyncio
+from collections import Counter
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
+from contextlib import AbstractContextManager, contextmanager
+from functools import partial
+from typing import Any, Final, TypeAlias, TypeVar, cast
+
+import grpc
+
+from raftify.errors import MalformedMessage, Overloaded, RaftifyError, TransportError
+from raftify.raft.transport.connection.channel import MESSAGES_METHOD
+from raftify.raft.transport.connection.rpc_errors import RpcContext, abort
+from raftify.raft.transport.protocol.rpcs import RPCS
+from raftify.raft.transport.roles import Caller
+from raftify.raft.wire import codec
+from raftify.raft.wire.framing import check_fields
+
+MESSAGES: Final = "Messages"
+INSTALL_SNAPSHOT: Final = "InstallSnapshot"
+
+#: A member needs one stream of each kind. Streams of broken connections can exist beside it until
+#: gRPC detects that these connections are broken.
+_MAX_STREAMS_PER_MEMBER: Final = {MESSAGES: 4, INSTALL_SNAPSHOT: 1}
+#: Total for all callers outside this node's membership. They are allowed because a node that was
+#: down learns about new members from their calls.
+_MAX_STREAMS_OF_NON_MEMBERS: Final = {MESSAGES: 32, INSTALL_SNAPSHOT: 2}
+_NON_MEMBERS: Final = 0
+
+
+class ConcurrencyLimiter:
+    """Limits the number of running calls. Each role has its own capacity.
+
+    Args:
+        max_client_calls: see `Config.max_client_calls`.
+    """
+
+    def __init__(self, max_client_calls: int) -> None:
+        self._max_client_calls = max_client_calls
+        self._calls: Counter[Caller] = Counter()
+        self._streams: dict[tuple[str, int], list[asyncio.Task[object]]] = {}
+        self._preempted: set[asyncio.Task[object]] = set()
+
+    @contextmanager
+    def call(self, caller: Caller) -> Iterator[None]:
+        """Count a call while it runs.
+
+        Raises:
+            Overloaded: too many calls of such callers are running.
+        """
+        # A member forwards the calls of many clients.
+        if not caller.node_id and self._calls[caller] >= self._max_client_calls:
+            raise Overloaded(
+                f"this node already serves {self._max_client_calls} client calls "
+                "(Config.max_client_calls): retry later, or use fewer concurrent calls"
+            )
+        self._calls[caller] += 1
+        try:
+            yield
+        finally:
+            self._calls[caller] -= 1
+            if not self._calls[caller]:
+                del self._calls[caller]
+
+    @contextmanager
+    def peer_stream(self, kind: str, from_id: int, *, is_member: bool) -> Iterator[None]:
+        """Count a peer's stream while the current task serves it.
+
+        If a member opens too many streams, its oldest one is cancelled: it is probably dead.
+
+        Raises:
+            Overloaded: the peer is not a member and there are too many such streams, or this stream
+                was cancelled in favour of a newer one.
+        """
+        task = asyncio.current_task()
+        assert task is not None
+        key = (kind, from_id if is_member else _NON_MEMBERS)
+        tasks = self._streams.setdefault(key, [])
+        if is_member:
+            staying = [other for other in tasks if other not in self._preempted]
+            for oldest in staying[: max(len(staying) + 1 - _MAX_STREAMS_PER_MEMBER[kind], 0)]:
+                self._preempted.add(oldest)
+                oldest.cancel()
+        elif len(tasks) >= _MAX_STREAMS_OF_NON_MEMBERS[kind]:
+            raise Overloaded(
+                f"this node already has {len(tasks)} {kind} streams of callers that are not "
+                "members: retry later"
+            )
+        tasks.append(task)
+        try:
+            yield
+        except asyncio.CancelledError:
+            if task not in self._preempted:
+                raise
+            task.uncancel()
+            raise Overloaded(f"node {from_id} opened a newer {kind} stream") from None
+        finally:
+            self._preempted.discard(task)
+            tasks.remove(task)
+            if not tasks:
+                self._streams.pop(key, None)
+
+
+_Q = TypeVar("_Q")
+_A = TypeVar("_A")
+
+#: Seconds within which the request of a unary call must arrive.
+_REQUEST_TIMEOUT: Final = 30.0
+#: Size limit of requests without payload (`Rpc.has_payload`).
+_SMALL_BYTES: Final = 256 * 1024
+#: Limits for the number of protobuf fields in a request. For `SendMessage` they include the fields
+#: of the message inside. A batch of proposals has one field for each; our client sends half of the
+#: limit.
+_MAX_FIELDS: Final = 8_192
+_MAX_PROPOSALS: Final = 65_536
+_MESSAGE_FIELD: Final = 1
+
+_Handler: TypeAlias = "grpc.RpcMethodHandler[_Q, _A]"
+#: Checks the caller of the RPC with this name, and counts the call while it runs.
+Admit: TypeAlias = Callable[[str, RpcContext], AbstractContextManager[None]]
+
+
+class DecodeErrorInterceptor(grpc.aio.ServerInterceptor):
+    """Decodes requests with size limits, and ends a call with MalformedMessage if that fails.
+
+    For a unary call, gRPC would read the request before the handler starts, without a time limit
+    and with its own error. Therefore the interceptor turns each unary call into a stream with one
+    request, and `admit` checks it before the request is read.
+    """
+
+    def __init__(self, admit: Admit) -> None:
+        self._admit = admit
+
+    async def intercept_service(
+        self,
+        continuation: Callable[[grpc.HandlerCallDetails], Awaitable[_Handler[_Q, _A] | None]],
+        handler_call_details: grpc.HandlerCallDetails,
+    ) -> _Handler[_Q, _A] | None:
+        handler = await continuation(handler_call_details)
+        if handler is None or handler.request_deserializer is None:
+            return handler
+        method = handler_call_details.method
+        name = method.rpartition("/")[2]
+        # `RaftServicer.Messages` decodes its batches itself.
+        read = (
+            None
+            if method == MESSAGES_METHOD
+            else partial(_read, handler.request_deserializer, name)
+        )
+        if handler.stream_stream is not None:
+            return grpc.stream_stream_rpc_method_handler(
+                drop_references(handler.stream_stream), read, handler.response_serializer
+            )
+        if handler.stream_unary is not None:
+            return grpc.stream_unary_rpc_method_handler(
+                drop_references(handler.stream_unary), read, handler.response_serializer
+            )
+        serve = cast("Callable[[_Q, RpcContext], Awaitable[_A]]", handler.unary_unary)
+        assert read is not None
+        parse = cast("Callable[[bytes], _Q]", read)
+
+        async def read_and_serve(_: AsyncIterator[bytes], context: RpcContext) -> _A:
+            try:
+                with self._admit(name, context):
+                    return await serve(parse(await read_single(context.read)), context)
+            except RaftifyError as error:
+                await abort(context, error)
+
+        unary: object = grpc.stream_unary_rpc_method_handler(
+            drop_references(read_and_serve), response_serializer=handler.response_serializer
+        )
+        return cast("_Handler[_Q, _A]", unary)
+
+
+def drop_references(serve: Any) -> Callable[[Any, Any], Awaitable[Any]]:
+    """Wrap the handler `serve` so that an aborted call does not leak its last request.
+
+    gRPC keeps the exception of an aborted call where the garbage collector cannot reach it. The
+    exception keeps its frames, and they keep the request, which may have
+    Config.max_grpc_message_bytes.
+    """
+
+    async def call(requests: object, context: object) -> object:
+        try:
+            return await serve(requests, context)
+        except grpc.aio.AbortError as aborted:
+            del requests, context
+            aborted.__context__ = None
+            raise aborted.with_traceback(None) from None
+
+    return call
+
+
+def _read(parse: Callable[[bytes], _Q], name: str, data: bytes) -> _Q:
+    """Decode the request of the call `name`.
+
+    Raises:
+        MalformedMessage: it is not valid, or exceeds a limit.
+    """
+    what = f"request of {name}"
+    rpc = RPCS.get(name)
+    if rpc is not None and not rpc.has_payload and len(data) > _SMALL_BYTES:
+        raise MalformedMessage(f"a {what} has {len(data)} bytes; the limit is {_SMALL_BYTES}")
+    within = _MESSAGE_FIELD if name == "SendMessage" else 0
+    max_fields = _MAX_PROPOSALS if name == "ProposeStream" else _MAX_FIELDS
+    check_fields(data, max_fields, f"a {what}", within=within)
+    return codec.decode_with(parse, data, what)
+
+
+async def read_single(read: Callable[[], Awaitable[object]]) -> bytes:
+    """Return the encoded request of a unary call.
+
+    Raises:
+        MalformedMessage: the caller sent no request.
+        TransportError: the request did not arrive in time.
+    """
+    try:
+        async with asyncio.timeout(_REQUEST_TIMEOUT):
+            # The iterator would keep the request in memory until the call is collected.
+            request = await read()
+    except TimeoutError:
+        raise TransportError(f"the request did not arrive within {_REQUEST_TIMEOUT:g} s") from None
+    if not isinstance(request, bytes):
+        raise MalformedMessage("the caller ended the call without sending a request")
+    return request

@@ -1,0 +1,49 @@
+"""The standard gRPC health service, grpc.health.v1.Health."""
+
+from __future__ import annotations
+
+import asyncio
+from functools import partial
+from typing import Final
+
+from raftify.raft.transport.incoming.services import (
+    CallContext,
+    ServiceMethod,
+    StatusCode,
+    StatusError,
+)
+from raftify.raft.transport.interface import Health, PeerService
+from raftify.raft.wire import health as wire
+
+#: Seconds between two checks of a watch.
+_INTERVAL: Final = 0.25
+
+
+def health_methods(node: PeerService) -> dict[str, ServiceMethod]:
+    return {
+        "/grpc.health.v1.Health/Check": ServiceMethod(partial(_check, node)),
+        "/grpc.health.v1.Health/Watch": ServiceMethod(partial(_watch, node), writes_stream=True),
+    }
+
+
+async def _status(node: PeerService, name: str) -> bytes:
+    if name in ("", "alive"):
+        return wire.SERVING
+    if name not in Health._fields:
+        return wire.SERVICE_UNKNOWN
+    return wire.NOT_SERVING if getattr(await node.check_health(), name) else wire.SERVING
+
+
+async def _check(node: PeerService, _context: CallContext, request: bytes) -> bytes:
+    status = await _status(node, wire.service_name(request))
+    if status == wire.SERVICE_UNKNOWN:
+        raise StatusError(StatusCode.NOT_FOUND, f"use a service of: {', '.join(Health._fields)}")
+    return status
+
+
+async def _watch(node: PeerService, context: CallContext, request: bytes) -> None:
+    name, sent = wire.service_name(request), None
+    while True:
+        if (status := await _status(node, name)) != sent:
+            await context.write(sent := status)
+        await asyncio.sleep(_INTERVAL)

@@ -1,0 +1,360 @@
+"""The gRPC servicer: receives all calls, checks the caller, and returns typed errors."""
+
+# ruff: noqa: N802 - the generated base class names the calls
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
+from contextlib import AbstractContextManager, contextmanager
+from dataclasses import replace
+from functools import partial
+from typing import Any, Final
+
+import grpc
+
+from raftify.core.types import Message
+from raftify.errors import NodeStopped, PermissionDenied, RaftifyError
+from raftify.raft.config import Config
+from raftify.raft.transport.connection.channel import max_reassembled_bytes
+from raftify.raft.transport.connection.rpc_errors import RpcContext, abort, settle
+from raftify.raft.transport.connection.trust import identify
+from raftify.raft.transport.incoming.admission import INSTALL_SNAPSHOT, MESSAGES, ConcurrencyLimiter
+from raftify.raft.transport.incoming.health_service import health_methods
+from raftify.raft.transport.incoming.propose_server import ProposeSession
+from raftify.raft.transport.incoming.services import CallContext, ServiceRouter
+from raftify.raft.transport.incoming.snapshot_receiver import SnapshotReceiver
+from raftify.raft.transport.interface import Handshake, LeaderApi, PeerService
+from raftify.raft.transport.protocol.authorization import authorize, check_request
+from raftify.raft.transport.protocol.handshake import (
+    ACCEPTED_KEY,
+    LIMIT_KEY,
+    Metadata,
+    check_messages,
+    negotiated_message_bytes,
+    read_handshake,
+    wants_forwarding,
+)
+from raftify.raft.transport.protocol.rpcs import PROPOSE, QUERY, RPCS, A, Q, Rpc
+from raftify.raft.transport.roles import Caller, CallerRole
+from raftify.raft.wire import raft_service_pb2 as pb
+from raftify.raft.wire.framing import Reassembler, unpack_batch
+from raftify.raft.wire.raft_service_pb2_grpc import RaftServiceServicer
+
+#: Batches larger than this are decoded on a thread, because many small entries would block the
+#: event loop for too long.
+_MAX_INLINE_BYTES: Final = 2 << 20
+#: The same for callers that are not members.
+_MAX_INLINE_BYTES_NON_MEMBER: Final = 64 << 10
+#: Seconds between two checks of the certificate of an open stream.
+_RECHECK_INTERVAL: Final = 1.0
+_INTERNAL_ERROR: Final = "internal error; see the log of this node"
+
+
+class RaftServicer(RaftServiceServicer):
+    """Serves a node's `PeerService`. It must be used with `DecodeErrorInterceptor`.
+
+    `on_contact(node_id)` is called when a peer has connected to this node.
+    With `is_peer_port`, it serves no clients.
+    """
+
+    def __init__(
+        self,
+        service: PeerService,
+        config: Config,
+        logger: logging.Logger,
+        on_contact: Callable[[int], None],
+        *,
+        is_peer_port: bool = False,
+    ) -> None:
+        self._is_peer_port = is_peer_port
+        self._service = service
+        self._config = config
+        self._logger = logger
+        self._on_contact = on_contact
+        for rpc in RPCS.values():
+            setattr(self, rpc.name, partial(self._serve_unary, rpc))
+        self._snapshots = SnapshotReceiver(service, config, logger)
+        self._limiter = ConcurrencyLimiter(config.max_client_calls)
+        # A peer with the same settings sends at most a third of this number.
+        self._max_entries = max(1 << 16, config.raft_config.max_size_per_msg // 2)
+        # Only one thread decodes the batches of non-members, because threads compete with the event
+        # loop for the interpreter.
+        self._non_member_lock = asyncio.Lock()
+        self._sessions: set[ProposeSession] = set()
+        self._peer_calls: set[asyncio.Task[object]] = set()
+        self._other_calls: set[asyncio.Task[object]] = set()
+        self._closing = False
+        self.services = ServiceRouter(
+            self, partial(self._admit_reader, self._limiter), config, logger
+        )
+        # Health checks have their own limit: a probe must not fail because the node is busy.
+        admit_probe = partial(self._admit_reader, ConcurrencyLimiter(config.max_client_calls))
+        self.health = ServiceRouter(self, admit_probe, config, logger, health_methods(service))
+
+    def admission(self, name: str, context: RpcContext) -> AbstractContextManager[None]:
+        """Check the caller of the RPC `name`, and count the call while it runs.
+
+        Raises:
+            Overloaded: too many calls are running.
+            PeerRejected, PermissionDenied: see `authorize`.
+        """
+        return self._limiter.call(self._authorize(RPCS[name], context))
+
+    @contextmanager
+    def _admit_reader(self, limiter: ConcurrencyLimiter, context: CallContext) -> Iterator[None]:
+        """Check and count a call of `services`. End it when its caller may no longer read."""
+        caller = self._authorize(QUERY, context)
+        with limiter.call(caller), self._until_revoked(context, QUERY):
+            yield
+
+    def check_writer(self, context: CallContext) -> None:
+        """Raise PermissionDenied unless the caller may propose."""
+        self._authorize(PROPOSE, context)
+
+    async def close(self, *, grace: float) -> None:
+        """End the calls of peers immediately, and other calls after at most `grace` seconds."""
+        self._closing = True
+        loop = asyncio.get_running_loop()
+        deadline = loop.time() + grace
+        for task in self._peer_calls:
+            task.cancel()
+        for session in self._sessions:
+            session.finish()
+        await self.services.close()
+        await self.health.close()
+        calls = self._peer_calls | self._other_calls
+        if calls:
+            await asyncio.wait(calls, timeout=grace)
+        await settle(*self._peer_calls, *self._other_calls)
+        await self._snapshots.close(grace=max(deadline - loop.time(), 0))
+
+    def _own_id(self) -> int:
+        return self._service.handshake().from_id
+
+    async def send_accepted(self, context: RpcContext) -> None:
+        metadata: Metadata = (
+            (ACCEPTED_KEY, str(self._own_id())),
+            (LIMIT_KEY, str(self._config.max_grpc_message_bytes)),
+        )
+        sending = asyncio.ensure_future(context.send_initial_metadata(metadata))
+        try:
+            await asyncio.shield(sending)
+        except asyncio.CancelledError:
+            # After an interrupted send, `abort` never returns and the stream stays open.
+            await asyncio.gather(sending, return_exceptions=True)
+            raise
+
+    # -- callers ----------------------------------------------------------------------------
+
+    def _certified(self, context: CallContext) -> Caller:
+        tls = self._config.tls
+        return Caller() if tls is None else identify(context.auth_context(), tls)
+
+    def _authorize(self, rpc: Rpc[Any, Any], context: CallContext) -> Caller:
+        metadata = context.invocation_metadata()
+        caller = authorize(self._service, rpc, metadata, self._certified(context))
+        if self._is_peer_port and caller.role is not CallerRole.MEMBER and not rpc.any_cluster:
+            raise PermissionDenied(
+                "this port is the node's peer_address, which serves only members: use its `address`"
+            )
+        return caller
+
+    @contextmanager
+    def _until_revoked(
+        self, context: CallContext, rpc: Rpc[Any, Any] | None = None
+    ) -> Iterator[None]:
+        """End the current stream when its certificate is revoked or blocked, even if it is idle."""
+        if self._config.tls is None:
+            yield
+            return
+        loop, task = asyncio.get_running_loop(), asyncio.current_task()
+        assert task is not None
+        errors: list[RaftifyError] = []
+        timer: asyncio.TimerHandle
+
+        def check() -> None:
+            nonlocal timer
+            try:
+                self._service.identify(self._certified(context), None)
+                if rpc is not None:
+                    self._authorize(rpc, context)
+            except RaftifyError as error:
+                errors.append(error)
+                task.cancel()
+            else:
+                timer = loop.call_later(_RECHECK_INTERVAL, check)
+
+        timer = loop.call_later(_RECHECK_INTERVAL, check)
+        try:
+            yield
+        except asyncio.CancelledError:
+            if not errors or task.uncancel():
+                raise
+            raise errors.pop() from None
+        finally:
+            timer.cancel()
+
+    def _leader_for(self, caller: Caller, context: RpcContext) -> LeaderApi | None:
+        """Return the object that forwards the call to the leader; None if it is not forwarded.
+
+        The leader accepts all calls of this member. It must check a machine itself, because this
+        member may not know yet that the machine was removed.
+        """
+        forward = not caller.machine_name and wants_forwarding(context.invocation_metadata())
+        return self._service.leader if forward else None
+
+    # -- peers ------------------------------------------------------------------------------
+
+    async def Messages(
+        self, requests: AsyncIterator[bytes], context: RpcContext
+    ) -> pb.MessagesClosed:
+        async def receive() -> pb.MessagesClosed:
+            with self._accept_peer(context, MESSAGES) as handshake:
+                self._on_contact(handshake.from_id)
+                await self.send_accepted(context)
+                pieces = Reassembler(max_reassembled_bytes(self._config))
+                # The iterator would keep the last request in memory until the call is collected.
+                while isinstance(packed := await context.read(), bytes):
+                    batch = pieces.add(packed, allowed=self._is_member(handshake))
+                    if batch is None:
+                        continue
+                    if len(batch) <= _MAX_INLINE_BYTES_NON_MEMBER:
+                        messages = unpack_batch(batch, max_entries=self._max_entries)
+                    else:
+                        messages = await self._unpack_large(batch, handshake)
+                    check_messages(messages, handshake, to_id=self._own_id())
+                    # The peer may have been removed since the last batch.
+                    self._service.check_handshake(handshake)
+                    await self._service.receive(messages)
+            return pb.MessagesClosed()
+
+        return await self._run_call("Messages", context, self._peer_calls, receive)
+
+    async def InstallSnapshot(
+        self, requests: AsyncIterator[pb.SnapshotChunk], context: RpcContext
+    ) -> pb.SnapshotReceipt:
+        async def receive() -> pb.SnapshotReceipt:
+            with self._accept_peer(context, INSTALL_SNAPSHOT) as handshake:
+                await self.send_accepted(context)
+                return await self._snapshots.receive(requests, handshake, to_id=self._own_id())
+
+        return await self._run_call("InstallSnapshot", context, self._peer_calls, receive)
+
+    async def _unpack_large(self, packed: bytes, handshake: Handshake) -> list[Message]:
+        unpack = partial(unpack_batch, packed, max_entries=self._max_entries)
+        if not self._is_member(handshake):
+            async with self._non_member_lock:
+                return await asyncio.to_thread(unpack)
+        if len(packed) <= _MAX_INLINE_BYTES:
+            return unpack()
+        return await asyncio.to_thread(unpack)
+
+    def _is_member(self, handshake: Handshake) -> bool:
+        return self._service.is_member(handshake.from_id)
+
+    @contextmanager
+    def _accept_peer(self, context: RpcContext, kind: str) -> Iterator[Handshake]:
+        """Check the handshake of a peer, and count its stream while it runs."""
+        name = self._certified(context).machine_name
+        handshake = replace(read_handshake(context.invocation_metadata()), from_name=name)
+        self._service.check_handshake(handshake)
+        is_member = self._is_member(handshake)
+        with (
+            self._limiter.peer_stream(kind, handshake.from_id, is_member=is_member),
+            self._until_revoked(context),
+        ):
+            yield handshake
+
+    # -- clients ----------------------------------------------------------------------------
+
+    async def ProposeStream(
+        self, requests: AsyncIterator[pb.ProposeBatch], context: RpcContext
+    ) -> None:
+        async def write_to_node(results: pb.ProposeResults) -> None:
+            # The caller waits until it has applied the entries, too.
+            self._service.broadcast_commit()
+            await context.write(results)
+
+        async def from_machine() -> AsyncIterator[pb.ProposeBatch]:
+            async for batch in requests:
+                # The machine may have been removed since the last batch.
+                self._authorize(PROPOSE, context)
+                yield batch
+
+        async def serve() -> None:
+            caller = self._authorize(PROPOSE, context)
+            with self._limiter.call(caller), self._until_revoked(context):
+                await self.send_accepted(context)
+                limit = negotiated_message_bytes(
+                    context.invocation_metadata(), self._config.max_grpc_message_bytes
+                )
+                session = ProposeSession(
+                    self._service.api,
+                    self._config,
+                    write_to_node if caller.node_id else context.write,
+                    limit,
+                    leader=self._leader_for(caller, context),
+                )
+                self._sessions.add(session)
+                try:
+                    is_machine = caller.node_id or caller.machine_name
+                    await session.serve(from_machine() if is_machine else requests)
+                finally:
+                    self._sessions.discard(session)
+
+        await self._run_call("ProposeStream", context, self._other_calls, serve)
+
+    async def _serve_unary(self, rpc: Rpc[Q, A], request: Q, context: RpcContext) -> A:
+        async def serve() -> A:
+            # The caller may have lost its rights since `admission`, while the request was read.
+            caller = self._authorize(rpc, context)
+            check_request(self._service, rpc, request, caller)
+            return await rpc.serve(
+                self._service.api,
+                request,
+                self._config,
+                context.time_remaining(),
+                self._leader_for(caller, context),
+            )
+
+        return await self._run_call(rpc.name, context, self._other_calls, serve)
+
+    # -- all calls --------------------------------------------------------------------------
+
+    async def _run_call(
+        self,
+        name: str,
+        context: RpcContext,
+        calls: set[asyncio.Task[object]],
+        work: Callable[[], Awaitable[A]],
+    ) -> A:
+        task = asyncio.current_task()
+        assert task is not None
+        calls.add(task)
+        try:
+            self._check_open()
+            return await work()
+        except RaftifyError as error:
+            await abort(context, error)
+        except asyncio.CancelledError:
+            if not self._closing or context.cancelled():
+                raise
+            task.uncancel()
+            await abort(context, NodeStopped("this node is stopping"))
+        except grpc.aio.AbortError:
+            raise
+        except grpc.aio.InternalError as error:
+            # A write failed because the caller disconnected; this task is about to be cancelled.
+            raise asyncio.CancelledError from error
+        except Exception as error:
+            self._logger.exception("answering %s failed", name)
+            await context.abort(grpc.StatusCode.INTERNAL, _INTERNAL_ERROR)
+            raise AssertionError("abort returned") from error
+        finally:
+            calls.discard(task)
+
+    def _check_open(self) -> None:
+        if self._closing:
+            raise NodeStopped("this node is stopping")

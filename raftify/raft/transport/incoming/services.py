@@ -1,0 +1,180 @@
+"""ServiceRouter: further gRPC methods on a node's client port, with the checks of its own calls."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Iterator, Mapping
+from contextlib import AbstractContextManager, asynccontextmanager, contextmanager, suppress
+from functools import partial
+from typing import Any, Final, NamedTuple, Protocol
+
+import grpc
+
+from raftify.errors import ConfigError, NodeStopped, RaftifyError
+from raftify.raft.config import Config
+from raftify.raft.transport.connection.rpc_errors import RpcContext, abort
+from raftify.raft.transport.incoming.admission import drop_references, read_single
+
+#: Seconds in which a cancelled call can clean up, before it is cancelled again.
+_CLEANUP_TIME: Final = 1.0
+StatusCode = grpc.StatusCode
+
+
+class StatusError(Exception):
+    """Ends a call with this status and message."""
+
+    def __init__(self, code: StatusCode, message: str) -> None:
+        super().__init__(message)
+        self.code = code
+
+
+class CallContext(Protocol):
+    """The part of gRPC's context that another protocol implements to make the same calls."""
+
+    def auth_context(self) -> Mapping[str, Iterable[bytes]]: ...
+    def invocation_metadata(self) -> Any: ...
+    async def read(self) -> object:
+        """Return the next request. At the end, return a value that is not bytes."""
+
+    async def write(self, message: bytes, /) -> None:
+        """Send a response of a stream. Wait while the caller does not read."""
+
+
+class ServiceMethod(NamedTuple):
+    """`serve` takes the context and the request, which is empty if it reads a stream itself."""
+
+    serve: Callable[[CallContext, bytes], Awaitable[bytes | None]]
+    reads_stream: bool = False
+    writes_stream: bool = False
+
+
+class _Servicer(Protocol):
+    def check_writer(self, context: CallContext) -> None: ...
+    async def send_accepted(self, context: RpcContext) -> None: ...
+
+
+class ServiceRouter(grpc.GenericRpcHandler):
+    """Runs methods by their path. A caller needs the roles of Query.
+
+    A method must limit the requests that it decodes, and call `check_writer` before each write.
+    Without methods the status is UNAVAILABLE, so that clients retry while a node starts or stops.
+    A router that is created with `methods` leaves all other paths to the next router.
+    """
+
+    def __init__(
+        self,
+        servicer: _Servicer,
+        admit: Callable[[CallContext], AbstractContextManager[None]],
+        config: Config,
+        logger: logging.Logger,
+        methods: Mapping[str, ServiceMethod] | None = None,
+    ) -> None:
+        self.config = config
+        self.check_writer = servicer.check_writer
+        self._servicer = servicer
+        self._admit = admit
+        self._logger = logger
+        self._methods: Mapping[str, ServiceMethod] = methods or {}
+        self._fixed_paths = frozenset(self._methods)
+        self._calls: set[asyncio.Task[object]] = set()
+        self._idle = asyncio.Event()
+
+    @asynccontextmanager
+    async def serve(self, methods: Mapping[str, ServiceMethod]) -> AsyncIterator[None]:
+        """Serve `methods` inside the block. Its end cancels their calls.
+
+        Args:
+            methods: by "/package.Service/Method", or by "/package.Service" for its other methods.
+
+        Raises:
+            ConfigError: another such block is running.
+        """
+        if self._methods:
+            raise ConfigError("this node has further services already: add them only once")
+        self._methods = methods
+        try:
+            yield
+        finally:
+            await self.close()
+
+    async def close(self) -> None:
+        """End all calls with UNAVAILABLE."""
+        self._methods = {}
+        while self._calls:
+            self._idle.clear()
+            for task in self._calls:
+                task.cancel()
+            with suppress(TimeoutError):
+                await asyncio.wait_for(self._idle.wait(), _CLEANUP_TIME)
+
+    @contextmanager
+    def admit(self, context: CallContext) -> Iterator[None]:
+        """Check and count a call of the current task. Raises RaftifyError or StatusError."""
+        task = asyncio.current_task()
+        assert task is not None
+        self._calls.add(task)
+        try:
+            with self._admit(context):
+                if not self._methods:
+                    raise NodeStopped(  # noqa: TRY301
+                        "this node is starting or stopping, or its program lacks this service"
+                    )
+                yield
+        except asyncio.CancelledError:
+            if self._methods:
+                raise
+            task.uncancel()
+            raise NodeStopped("this node is stopping") from None
+        except (RaftifyError, StatusError):
+            raise
+        except (grpc.aio.InternalError, ConnectionError) as error:
+            raise asyncio.CancelledError from error  # the caller has disconnected
+        except Exception:
+            self._logger.exception("answering a call failed")
+            message = "internal error; see the log of this node"
+            raise StatusError(StatusCode.INTERNAL, message) from None
+        finally:
+            self._calls.discard(task)
+            if not self._calls:
+                self._idle.set()
+
+    async def call(self, path: str, context: CallContext) -> bytes | None:
+        """Run a method inside `admit`. Return its response, or None after a stream."""
+        method = self._find(path)
+        if method is None:
+            raise StatusError(StatusCode.UNIMPLEMENTED, f"raftify does not support {path!r:.200}")
+        request = b"" if method.reads_stream else await read_single(context.read)
+        return await method.serve(context, request)
+
+    def _find(self, path: str) -> ServiceMethod | None:
+        return self._methods.get(path) or self._methods.get(path.rpartition("/")[0])
+
+    def service(self, details: grpc.HandlerCallDetails) -> grpc.RpcMethodHandler[Any, Any] | None:
+        method = self._find(details.method)
+        if self._fixed_paths:
+            if details.method not in self._fixed_paths:
+                return None
+        elif method is None and details.method.startswith(("/raftify.", "/grpc.")):
+            return None  # these callers use UNIMPLEMENTED to detect features
+        is_stream = method is None or method.writes_stream
+        serve = drop_references(partial(self._serve_grpc, details.method, is_stream=is_stream))
+        if is_stream:
+            return grpc.stream_stream_rpc_method_handler(serve)
+        return grpc.stream_unary_rpc_method_handler(serve)
+
+    async def _serve_grpc(
+        self, path: str, _requests: object, context: RpcContext, *, is_stream: bool
+    ) -> bytes | None:
+        try:
+            with self.admit(context):
+                if is_stream:
+                    await self._servicer.send_accepted(context)
+                response = await self.call(path, context)
+                if is_stream and response is not None:  # the method was added during the call
+                    await context.write(response)
+                return response
+        except RaftifyError as error:
+            await abort(context, error)
+        except StatusError as error:
+            await context.abort(error.code, str(error))

@@ -1,0 +1,176 @@
+"""Receives snapshots: writes checked chunks to a file, then passes the message to the node."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import zlib
+from collections.abc import AsyncIterator
+from concurrent.futures import ThreadPoolExecutor
+from typing import Final
+
+from raftify.core.types import Message, Snapshot
+from raftify.errors import MalformedMessage, TransportError
+from raftify.raft.config import Config
+from raftify.raft.transport.interface import Handshake, PeerService
+from raftify.raft.transport.protocol.handshake import check_snapshot
+from raftify.raft.wire import raft_service_pb2 as pb
+from raftify.raft.wire.framing import check_chunk, snapshot_message
+from raftify.raft.wire.records import SnapshotDescriptor, SnapshotSink
+
+#: Seconds without a chunk after which the transfer is aborted.
+_CHUNK_TIMEOUT: Final = 15.0
+#: Minimum seconds for the thread to delete unfinished files at shutdown.
+_THREAD_GRACE: Final = 0.5
+
+
+class SnapshotReceiver:
+    """Receives snapshots for `service`. The file of a failed transfer is deleted.
+
+    One thread writes all files, so an `abort` cannot overtake a `write`.
+    """
+
+    def __init__(self, service: PeerService, config: Config, logger: logging.Logger) -> None:
+        self._service = service
+        self._config = config
+        self._logger = logger
+        self._closed = False
+        self._thread = ThreadPoolExecutor(1, thread_name_prefix="raftify-snapshot-in")
+
+    async def receive(
+        self, requests: AsyncIterator[pb.SnapshotChunk], handshake: Handshake, *, to_id: int
+    ) -> pb.SnapshotReceipt:
+        """Receive one snapshot; return the receipt.
+
+        Raises:
+            MalformedMessage: the data does not match the header.
+            TransportError: the transfer stalled or took too long.
+            StorageError: the file cannot be written.
+        """
+        allowed = self._config.snapshot_timeout
+        try:
+            async with asyncio.timeout(allowed):
+                return await self._receive(requests, handshake, to_id)
+        except TimeoutError:
+            raise TransportError(
+                f"the snapshot did not arrive within Config.snapshot_timeout ({allowed:g} s): "
+                "increase this setting on all nodes, or check the network"
+            ) from None
+
+    async def _receive(
+        self, requests: AsyncIterator[pb.SnapshotChunk], handshake: Handshake, to_id: int
+    ) -> pb.SnapshotReceipt:
+        message, first = await _read_header(requests, handshake, to_id)
+        assert message.snapshot is not None
+        descriptor = SnapshotDescriptor.decode(message.snapshot.data)
+        if descriptor.size_bytes > self._config.max_snapshot_bytes:
+            raise MalformedMessage(
+                f"the snapshot has {descriptor.size_bytes} bytes, but Config.max_snapshot_bytes is "
+                f"{self._config.max_snapshot_bytes}: increase it on all nodes"
+            )
+        run, thread = asyncio.get_running_loop().run_in_executor, self._thread
+        arrival = IncomingSnapshot(descriptor)
+        try:
+            await run(thread, arrival.open, self._service, message.snapshot)
+            if first.data:
+                await run(thread, arrival.write, first)
+            while (chunk := await _next(requests)) is not None:
+                await run(thread, arrival.write, chunk)
+            # The sender may have been removed during the transfer.
+            self._service.check_handshake(handshake)
+            await run(thread, arrival.finish)
+        except BaseException:
+            # Runs after the writes that the thread still has to finish.
+            thread.submit(arrival.abort)
+            raise
+        await self._service.receive([message])
+        return pb.SnapshotReceipt(size_bytes=descriptor.size_bytes)
+
+    async def close(self, *, grace: float) -> None:
+        """Wait for the thread for at most `grace` seconds. All transfers must have ended.
+
+        If the disk hangs, the unfinished file remains. The thread deletes it when the disk
+        responds, or the next start does. A second call has no effect.
+        """
+        if self._closed:
+            return
+        self._closed = True
+        try:
+            idle = asyncio.wrap_future(self._thread.submit(lambda: None))
+        except RuntimeError:
+            return  # the interpreter is exiting, and has already joined the thread
+        self._thread.shutdown(wait=False)
+        grace = max(grace, _THREAD_GRACE)
+        done, _ = await asyncio.wait((idle,), timeout=grace)
+        if not done:
+            idle.cancel()
+            self._logger.warning(
+                "the disk did not finish writing a received snapshot within %.3g s; stopping "
+                "without waiting for it",
+                grace,
+            )
+
+
+class IncomingSnapshot:
+    """A snapshot that is being received. All methods run on the receiver's thread."""
+
+    def __init__(self, descriptor: SnapshotDescriptor) -> None:
+        self._descriptor = descriptor
+        self._sink: SnapshotSink | None = None
+        self._size = 0
+        self._crc32 = 0
+
+    def open(self, service: PeerService, snapshot: Snapshot) -> None:
+        self._sink = service.create_snapshot_sink(snapshot)
+
+    def write(self, chunk: pb.SnapshotChunk) -> None:
+        data = chunk.data
+        if chunk.offset != self._size:
+            raise MalformedMessage(
+                f"received a snapshot chunk for offset {chunk.offset}, expected {self._size}"
+            )
+        if self._size + len(data) > self._descriptor.size_bytes:
+            raise MalformedMessage(
+                f"the snapshot is larger than the {self._descriptor.size_bytes} bytes in its header"
+            )
+        check_chunk(chunk)
+        if self._sink is None:
+            raise MalformedMessage("received data for a snapshot without a file")
+        self._sink.write(data)
+        self._size += len(data)
+        self._crc32 = zlib.crc32(data, self._crc32)
+
+    def finish(self) -> None:
+        expected, received = self._descriptor, (self._size, self._crc32)
+        if received != (expected.size_bytes, expected.crc32):
+            raise MalformedMessage(
+                f"the snapshot has {received[0]} bytes with checksum {received[1]:08x}, but its "
+                f"header says {expected.size_bytes} bytes with checksum {expected.crc32:08x}"
+            )
+        if self._sink is not None:
+            self._sink.finish()
+
+    def abort(self) -> None:
+        if self._sink is not None:
+            self._sink.abort()
+
+
+async def _read_header(
+    requests: AsyncIterator[pb.SnapshotChunk], handshake: Handshake, to_id: int
+) -> tuple[Message, pb.SnapshotChunk]:
+    first = await _next(requests)
+    if first is None:
+        raise MalformedMessage("received a snapshot without a header")
+    message = snapshot_message(first)
+    check_snapshot(message, handshake, to_id=to_id)
+    return message, first
+
+
+async def _next(requests: AsyncIterator[pb.SnapshotChunk]) -> pb.SnapshotChunk | None:
+    try:
+        async with asyncio.timeout(_CHUNK_TIMEOUT):
+            return await anext(requests, None)
+    except TimeoutError:
+        raise TransportError(
+            f"the sender of a snapshot sent nothing for {_CHUNK_TIMEOUT:g} s"
+        ) from None

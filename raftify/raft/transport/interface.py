@@ -1,0 +1,420 @@
+"""The interfaces between a node and its transport.
+
+`Transport` is implemented by gRPC, by the in-process network for tests, and by the simulation. A
+transport delivers messages and snapshots and has no other knowledge of Raft.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from abc import ABC, abstractmethod
+from collections.abc import Awaitable, Callable, Mapping, Sequence
+from dataclasses import dataclass, field
+from typing import BinaryIO, NamedTuple, Protocol, TypeVar
+
+from raftify.core.types import ConfChangeV2, Message, Snapshot
+from raftify.errors import PeerRejected, RaftifyError
+from raftify.raft.latency import Latencies
+from raftify.raft.peers import (
+    MAX_FEATURE_LEVEL,
+    MIN_FEATURE_LEVEL,
+    ClusterJoinTicket,
+    ClusterView,
+    DiscoveryAnswer,
+    Membership,
+    Peer,
+    Peers,
+)
+from raftify.raft.transport.roles import Caller
+from raftify.raft.wire.records import BackupChunk, EntryStatus, SnapshotSink
+
+T = TypeVar("T")
+
+
+@dataclass(frozen=True, slots=True)
+class Handshake:
+    """Sent at the start of each call between nodes. The receiver rejects a mismatch (PeerRejected).
+
+    Attributes:
+        from_store_id: only at feature level 0, for release 0.1.0; otherwise empty.
+        from_address: the caller's address. A node without a membership sends its responses there.
+        cluster_uid: see `Membership.cluster_uid`; empty until known.
+        feature_level: `Membership.feature_level` of the caller. The receiver must support it.
+        max_feature_level: the highest level that the caller's release supports.
+        sender_proof: shows that the caller has its own store id.
+        receiver_proof: shows that the caller knows the receiver's store id.
+        from_name: the machine name in the caller's certificate. It is not sent: the transport of
+            the receiver sets it.
+        to_name: the machine name that the receiver's certificate must have. It is not sent.
+    """
+
+    cluster_id: str
+    from_id: int
+    from_store_id: str = field(repr=False)
+    to_id: int
+    from_address: str = ""
+    cluster_uid: str = ""
+    feature_level: int = MIN_FEATURE_LEVEL
+    max_feature_level: int = MAX_FEATURE_LEVEL
+    sender_proof: str = field(default="", repr=False)
+    receiver_proof: str = field(default="", repr=False)
+    from_name: str = ""
+    to_name: str = ""
+
+
+def check_cluster_uid(theirs: str, ours: str, cluster_id: str) -> None:
+    """Raise PeerRejected if both ids are known and differ: two clusters have the same name."""
+    if theirs and ours and theirs != ours:
+        raise PeerRejected(
+            f"the caller belongs to another cluster with the same name {cluster_id!r} (unique id "
+            f"{theirs}, this cluster has {ours}): check the addresses, and give each cluster its "
+            "own Config.cluster_id; all nodes of a static cluster need the same initial_peers"
+        )
+
+
+class NodeApi(Protocol):
+    """The requests that a node serves. `NodeService` implements it locally, `RpcClient` remotely.
+
+    `timeout` is in seconds and covers the whole call. Each call may raise NotLeader, NoLeader,
+    DeadlineExceeded, NodeStopped and, for a remote node, PeerUnreachable. After PeerUnreachable the
+    request had no effect. Cancelling a call ends the waiting, not the request.
+    """
+
+    @property
+    def applied_index(self) -> int:
+        """The last entry that the node's state machine has applied.
+
+        For a remote node, the value in its last response to a proposal, which is at least the index
+        of that entry. 0 if the node runs a version that does not send it.
+        """
+        ...
+
+    def propose(self, data: bytes, *, timeout: float) -> asyncio.Future[bytes]:
+        """Replicate `data`. The future has the result of the leader's state machine.
+
+        If the node does not lead, the future fails with NotLeader immediately. This is not a
+        coroutine, so that a proposal does not need a task.
+        """
+        ...
+
+    async def change_config(
+        self, change: ConfChangeV2, *, timeout: float, force: bool = False
+    ) -> Membership:
+        """Change the membership; return the new one. For `force` see `Raft.change_config`."""
+        ...
+
+    async def wait_until_caught_up(self, node_id: int, *, timeout: float) -> int:
+        """Wait until member `node_id` has all entries that were committed at the start of the call.
+
+        Returns the index up to which the member's log matches.
+        """
+        ...
+
+    async def leave_joint(self, *, timeout: float) -> Membership: ...
+
+    async def raise_feature_level(self, *, timeout: float) -> Membership:
+        """See `MembershipChanges.raise_feature_level`."""
+        ...
+
+    async def block_machines(
+        self, names: Sequence[str], *, timeout: float, unblock: bool = False
+    ) -> Membership:
+        """See `MembershipChanges.block_machines`."""
+        ...
+
+    async def initialize(self, peers: Peers, *, timeout: float) -> Membership:
+        """Create a cluster of `peers`, starting at this node; return the membership.
+
+        Raises:
+            ConfigError: `peers` does not have this node as a voter at its address.
+            ConfChangeRejected: the node already has a cluster or a log.
+            JoinRejected: the node has requested to join another cluster.
+        """
+        ...
+
+    async def read_index(self, *, timeout: float) -> int:
+        """Return the commit index after a quorum has confirmed the leader (thesis section 6.4)."""
+        ...
+
+    async def query(self, data: bytes, *, timeout: float, stale: bool = False) -> bytes:
+        """Return the response of the state machine's `query`.
+
+        Only the leader responds, after a quorum has confirmed it. With `stale`, any node responds
+        from its local state.
+
+        Raises:
+            QueryFailed: the state machine has no `query`, or `query` raised an exception.
+        """
+        ...
+
+    async def request_id(
+        self, raft_addr: str, identity: str, *, timeout: float
+    ) -> ClusterJoinTicket: ...
+
+    async def get_peers(self, *, timeout: float) -> ClusterView: ...
+
+    async def discover(
+        self, caller_address: str, cluster_uid: str, *, timeout: float, store_id: str = ""
+    ) -> DiscoveryAnswer:
+        """Return what this node knows about its cluster, for a node without a leader.
+
+        Args:
+            caller_address: address of the calling node. This node may ask it in return.
+            cluster_uid: of the caller's cluster; empty if it has none.
+            store_id: of the caller if it is new. It then receives the store ids of a first
+                membership that contains this one.
+        """
+        ...
+
+    async def set_peers(self, peers: Sequence[Peer], *, timeout: float) -> None: ...
+
+    async def transfer_leader(self, to: int, *, timeout: float) -> int:
+        """Transfer leadership to the voter `to`; return the id of the new leader.
+
+        If `to` is 0, the leader selects the voter with the most up-to-date log.
+        """
+        ...
+
+    async def create_snapshot(self, *, timeout: float) -> int: ...
+
+    async def snapshot_turn(
+        self, node_id: int, *, timeout: float, pause: float | None = None
+    ) -> bool:
+        """Ask the leader for a turn to take a snapshot; return True if member `node_id` has it.
+
+        Args:
+            pause: None to ask, or to ask for more time. At the end, the seconds for which the
+                snapshot stopped `apply`.
+        """
+        ...
+
+    async def backup(self, backup_id: str, *, timeout: float, stale: bool = False) -> BackupChunk:
+        """Return the next part of a backup file of this node. After an error, begin a new backup.
+
+        Args:
+            backup_id: that of the previous part; empty to begin a backup.
+            stale: send this node's whole log, and do not ask the leader for later writes.
+
+        Raises:
+            Rejected: the node may lack writes, sends too many backups, or does not know the id.
+            StorageError: the data is corrupted, or was replaced during the backup.
+        """
+        ...
+
+    async def entry_status(self, index: int, *, timeout: float) -> EntryStatus:
+        """Wait until this node has applied entry `index` or is blocked; return its status."""
+        ...
+
+    async def state_digest(self, index: int, *, timeout: float) -> bytes:
+        """Return the digest of this node's state after the `CompareStates` entry at `index`.
+
+        Returns b"" if the node did not compute it, for example because it received a snapshot.
+        """
+        ...
+
+    async def debug_node(self, *, timeout: float) -> str:
+        """Return the node's internal state as JSON."""
+        ...
+
+    async def read_state(self, *, timeout: float) -> bytes:
+        """Return the result of the state machine's `encode` on this node.
+
+        Raises:
+            QueryFailed: `encode` raised an exception, or the result is too large for a message.
+        """
+        ...
+
+    async def send_message(self, message: Message, *, timeout: float) -> None:
+        """Deliver one Raft message of the calling member. For tools and tests.
+
+        Raises:
+            PeerRejected: the sender is not a member, or the message is for another node or cluster.
+            StepLocalMessage: nodes do not send this message type.
+        """
+        ...
+
+
+class RemoteNode(NodeApi, Protocol):
+    """A connection to a remote node."""
+
+    def bind(
+        self, cluster_id: str, cluster_uid: str, *, forward: bool, caller: Handshake | None = None
+    ) -> None:
+        """Set for which cluster the further calls are. Nodes of other clusters reject them.
+
+        Args:
+            forward: a member that does not lead forwards the calls of a client to the leader.
+                Otherwise it rejects them with NotLeader, which names the leader.
+            caller: make the calls as this member.
+        """
+        ...
+
+    async def close(self) -> None: ...
+
+
+class LeaderApi(Protocol):
+    """Processes the calls of clients that need the leader, on every member."""
+
+    async def forward(
+        self,
+        send: Callable[[NodeApi, float], Awaitable[T]],
+        *,
+        timeout: float,
+        what: str,
+        repeatable: bool,
+    ) -> T:
+        """Return the result of `send(leader, seconds_left)`. The leader may be this node.
+
+        The request is sent again only if it had no effect, or if it is `repeatable`.
+
+        Raises:
+            NoLeader: this member found no leader within two elections. Another one may have one.
+            OutcomeUnknown: the leader was lost before it responded.
+        """
+        ...
+
+    def propose(self, data: bytes, *, timeout: float) -> asyncio.Future[bytes]:
+        """Do the same for a proposal.
+
+        If this node has just lost leadership, the future may fail with NotLeader.
+        """
+        ...
+
+
+class Health(NamedTuple):
+    """For each health check, why it fails, or "". Each check includes the earlier ones."""
+
+    alive: str
+    leader: str
+    caught_up: str
+
+
+class PeerService(Protocol):
+    """The methods of a node that its transport calls.
+
+    `api` and `leader` are for calls. The other methods are for the messages of peers.
+    """
+
+    @property
+    def api(self) -> NodeApi: ...
+
+    @property
+    def leader(self) -> LeaderApi: ...
+
+    @property
+    def latencies(self) -> Latencies: ...
+
+    async def check_health(self) -> Health: ...
+
+    def handshake(self, to_id: int = 0) -> Handshake:
+        """Return this node's current handshake for node `to_id`; without proofs if that is 0.
+
+        A new node has the id 0 until it receives one, and a joining node has no `cluster_uid` until
+        it knows its cluster.
+        """
+        ...
+
+    def is_member(self, node_id: int) -> bool:
+        """Return True if this node's membership contains `node_id`."""
+        ...
+
+    def check_handshake(self, handshake: Handshake) -> None:
+        """Raise PeerRejected or PermissionDenied if the caller may not send Raft messages.
+
+        PermissionDenied is normal for a moment while a node joins. The caller tries again soon.
+        """
+        ...
+
+    def identify(self, certified: Caller, handshake: Handshake | None) -> Caller:
+        """Return a caller with its current role in the cluster.
+
+        Args:
+            certified: the caller according to its certificate alone.
+            handshake: None unless the caller claims to be a member.
+
+        Raises:
+            PeerRejected, PermissionDenied: the claim is false, or the machine is blocked.
+        """
+        ...
+
+    def check_join(self, machine_name: str, change: ConfChangeV2) -> None:
+        """Raise PermissionDenied unless `change` only adds one node of this machine."""
+        ...
+
+    def broadcast_commit(self) -> None:
+        """Send the commit index to the followers now, because one of them waits for it."""
+        ...
+
+    async def receive(self, messages: Sequence[Message]) -> None:
+        """Process messages from a peer.
+
+        The call waits while the node's queue is full, which slows the sender down.
+        """
+        ...
+
+    def report_unreachable(self, node_id: int) -> None: ...
+
+    def report_rejected(self, node_id: int, error: RaftifyError) -> None:
+        """A peer rejected this node's handshake with `error`, a PeerRejected."""
+        ...
+
+    def report_snapshot(self, node_id: int, *, success: bool) -> None: ...
+
+    def report_damaged_snapshot(self, snapshot: Snapshot, error: Exception) -> None:
+        """This node's file of `snapshot` is damaged, so it needs a new snapshot."""
+        ...
+
+    def open_snapshot(self, snapshot: Snapshot) -> BinaryIO | None:
+        """Open the file of a snapshot; return None if the snapshot has no file.
+
+        This method, and `read` and `close` of the file, are called on a thread.
+        """
+        ...
+
+    def create_snapshot_sink(self, snapshot: Snapshot) -> SnapshotSink | None:
+        """Return the destination for a received snapshot; None if the snapshot has no file."""
+        ...
+
+
+class Transport(ABC):
+    """Delivers messages between nodes. All methods are called on the event loop's thread."""
+
+    @abstractmethod
+    async def start(self, service: PeerService) -> None:
+        """Listen for calls and pass them to `service`. The node cancels the call when it stops.
+
+        Raises:
+            AddressInUse: another program uses the port.
+        """
+
+    @abstractmethod
+    def update_peers(self, peers: Mapping[int, Peer]) -> None:
+        """Set the peers. Removed peers are disconnected after their queued messages were sent."""
+
+    @abstractmethod
+    def send(self, messages: Sequence[Message]) -> None:
+        """Queue messages for sending, without waiting.
+
+        Messages to unknown peers are dropped. If a peer's queue is full, the message is dropped and
+        `report_unreachable` is called; Raft sends it again. The result of a MsgSnapshot is reported
+        with `report_snapshot`.
+        """
+
+    @abstractmethod
+    def connect(self, address: str, *, to_id: int = 0, name: str = "") -> RemoteNode:
+        """Return a connection to `address`, which is opened at the first call.
+
+        If `to_id` is given, this node calls as a member, and a node with another id rejects the
+        calls. Otherwise `name` can be the machine name that the node's certificate must have.
+        """
+
+    async def resolve(self, address: str) -> Sequence[str]:
+        """Return the addresses that the host name in `address` has at the moment.
+
+        Returns `address` if the transport does not resolve names.
+        """
+        return (address,)
+
+    @abstractmethod
+    async def stop(self, *, grace: float) -> None:
+        """Send the queued messages for at most `grace` seconds, then close all connections."""

@@ -1,0 +1,418 @@
+"""Sends messages to one peer: a bounded queue, and a task that keeps one stream open."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import random
+from collections import deque
+from contextlib import suppress
+from typing import Final
+
+import grpc
+
+from raftify.core.types import Message
+from raftify.errors import PeerRejected, PermissionDenied, RaftifyError, TransportError
+from raftify.raft.config import Config
+from raftify.raft.transport.connection.channel import (
+    Dialer,
+    max_payload_bytes,
+    max_reassembled_bytes,
+)
+from raftify.raft.transport.connection.rpc_errors import (
+    StreamEnded,
+    describe,
+    final_status,
+    finish_writing,
+    is_tls_failure,
+    settle,
+    typed_error_in,
+    write,
+)
+from raftify.raft.transport.interface import PeerService
+from raftify.raft.transport.protocol.handshake import (
+    is_accepted,
+    negotiated_message_bytes,
+    peer_metadata,
+)
+from raftify.raft.wire import raft_service_pb2 as pb
+from raftify.raft.wire.framing import message_size, pack_batch, split
+
+
+class SendQueue:
+    """Messages that wait for one peer. `put` never waits. The sender waits for the event `filled`.
+
+    Args:
+        max_bytes: limit for the total size. A single message is accepted regardless of its size.
+        max_messages: limit for the number of messages.
+    """
+
+    def __init__(self, *, max_bytes: int, max_messages: int) -> None:
+        self.filled = asyncio.Event()
+        self._max_bytes = max_bytes
+        self._max_messages = max_messages
+        self._waiting: deque[tuple[Message, int]] = deque()
+        self._bytes = 0
+
+    def __len__(self) -> int:
+        return len(self._waiting)
+
+    def put(self, message: Message, size: int) -> bool:
+        """Add `message`, which has `size` bytes; return False if the queue is full."""
+        if self._waiting and (
+            len(self._waiting) >= self._max_messages or self._bytes + size > self._max_bytes
+        ):
+            return False
+        self._waiting.append((message, size))
+        self._bytes += size
+        self.filled.set()
+        return True
+
+    def take(self, max_bytes: int) -> list[Message]:
+        """Remove and return the next messages, up to `max_bytes` in total.
+
+        A single message is returned regardless of its size.
+        """
+        taken: list[Message] = []
+        waiting, room = self._waiting, max_bytes
+        while waiting:
+            message, size = waiting[0]
+            if taken and size > room:
+                break
+            waiting.popleft()
+            room -= size
+            self._bytes -= size
+            taken.append(message)
+        if not waiting:
+            self.filled.clear()
+        return taken
+
+    def clear(self) -> None:
+        self._waiting.clear()
+        self._bytes = 0
+        self.filled.clear()
+
+
+#: Larger batches cost more per entry, because memory of that size is requested from the kernel each
+#: time. Measured with entries of 100 bytes: 1.3 us at 256 KiB, 1.6 us at 512 KiB, 2.0 us at 1 MiB.
+_BATCH_BYTES: Final = 1 << 18
+_NO_DELAY: Final = (0.0, 0.0)
+#: Range of the random delay before the next connection attempt, in seconds.
+_RETRY: Final = (0.05, 0.2)
+#: The same after a rejection, which usually needs an operator.
+_RETRY_REJECTED: Final = (0.8, 1.2)
+#: Maximum delay while the peer is down. It is half of the default election timeout: after a network
+#: failure, a follower must receive a message before it campaigns.
+_MAX_RETRY: Final = 0.5
+#: If the last stream error is older than this, the cause may be a single damaged batch. The stream
+#: is then reopened with the short delay: a follower without messages for one second starts an
+#: election.
+_ERROR_INTERVAL: Final = 5.0
+#: Seconds for which the queue is kept after the connection was lost: the peer may be restarting.
+_KEEP_QUEUE_SECONDS: Final = 1.0
+#: Minimum seconds between two `report_unreachable` calls. Raft needs only the first.
+_REPORT_INTERVAL: Final = 0.25
+#: Seconds after which an unchanged error is logged or reported again.
+_REPEAT_INTERVAL: Final = 60.0
+
+#: Status codes that mean that the peer or the network is down. Others are responses of the peer.
+_UNREACHABLE_CODES: Final = (grpc.StatusCode.UNAVAILABLE, grpc.StatusCode.CANCELLED)
+
+_Call = grpc.aio.StreamUnaryCall[bytes, pb.MessagesClosed | None]
+
+
+class PeerStream:
+    """Sends messages to one peer in order, and drops them while the peer is unreachable.
+
+    Create it in the running event loop. `close` stops it.
+    """
+
+    def __init__(
+        self,
+        *,
+        peer_id: int,
+        address: str,
+        config: Config,
+        service: PeerService,
+        source: random.Random,
+        logger: logging.Logger,
+    ) -> None:
+        self.address = address
+        self._peer_id = peer_id
+        self._name = f"node {peer_id} at {address}"
+        self._handshake = service.handshake(peer_id)
+        self._config = config
+        self._dialer = Dialer(address, config, name=self._handshake.to_name)
+        self._service = service
+        self._latencies = service.latencies
+        #: A queued message whose latency is measured, and when it was queued.
+        self._timed: tuple[Message, float] | None = None
+        self._source = source
+        self._logger = logger
+        self._loop = asyncio.get_running_loop()
+        self._queue = SendQueue(
+            max_bytes=config.max_send_queue_bytes, max_messages=config.max_send_queue_messages
+        )
+        self._max_bytes = config.max_grpc_message_bytes
+        self._closing = False
+        self._was_connected = False
+        self._lost_since: float | None = None
+        self._reported_at = -_REPORT_INTERVAL
+        #: The last reported rejection or TLS failure, and the time after which an equal one is
+        #: reported again.
+        self._reported_error: tuple[str, float] | None = None
+        #: The same for errors that ended an accepted stream.
+        self._stream_error: tuple[str, float] | None = None
+        self._last_error_at = -_ERROR_INTERVAL
+        self._retry = _RETRY
+        #: Set when the peer has connected to this node.
+        self._contacted = asyncio.Event()
+        self._too_large_logged_at: float | None = None
+        self._task = self._loop.create_task(self._run(), name=f"raftify-peer-{peer_id}")
+
+    # -- called by the transport ------------------------------------------------------------
+
+    def send(self, message: Message) -> None:
+        """Queue `message`. If the queue is full, drop it and report the peer as unreachable."""
+        size = message_size(message)
+        if size > max_reassembled_bytes(self._config):
+            self._on_too_large(message, size)
+            self._report_unreachable()
+        elif self._closing or not self._queue.put(message, size):
+            self._report_unreachable()
+        elif self._latencies.is_on and self._timed is None:
+            self._timed = (message, self._loop.time())
+
+    def on_contact(self) -> None:
+        """Try to connect now instead of later: the peer has just connected to this node."""
+        self._contacted.set()
+
+    async def close(self, *, grace: float) -> None:
+        """Send the queued messages for at most `grace` seconds, then stop."""
+        self._closing = True
+        self._queue.filled.set()
+        if self._lost_since is None and grace > 0:
+            await asyncio.wait([self._task], timeout=grace)
+        await settle(self._task)
+
+    # -- the task ---------------------------------------------------------------------------
+
+    async def _run(self) -> None:
+        name = self._handshake.to_name
+        try:
+            while not self._closing:
+                self._contacted.clear()
+                if name != (known := self._service.handshake(self._peer_id).to_name):
+                    await self._dialer.close()
+                    name, self._dialer = known, Dialer(self.address, self._config, name=known)
+                try:
+                    pause = await self._connect_and_send()
+                except Exception:
+                    # A bug in one stream must not stop the node's communication with this peer.
+                    self._logger.exception("sending to %s failed, reconnecting", self._name)
+                    pause = self._on_connection_lost("internal error")
+                if not self._closing:
+                    await self._pause(*pause)
+        finally:
+            await self._dialer.close()
+
+    async def _pause(self, shortest: float, longest: float) -> None:
+        """Wait for a random time. It is `shortest` if the peer connects to this node."""
+        delay = self._source.uniform(shortest, longest)
+        await asyncio.sleep(shortest)
+        with suppress(TimeoutError):
+            async with asyncio.timeout(delay - shortest):
+                await self._contacted.wait()
+
+    async def _connect_and_send(self) -> tuple[float, float]:
+        """Connect, and run one stream; return the range of the delay before the next one."""
+        try:
+            await self._dialer.renew_certificates()
+            stub = await self._dialer.stub(timeout=self._config.request_timeout)
+        except TransportError as error:
+            if self._config.tls is not None and is_tls_failure(error):
+                self._on_untrusted(error)
+                return _RETRY_REJECTED
+            return self._on_connection_lost(str(error))
+        self._handshake = self._service.handshake(self._peer_id)
+        return await self._run_stream(stub.Messages(metadata=peer_metadata(self._handshake)))
+
+    async def _run_stream(self, call: _Call) -> tuple[float, float]:
+        """Run one stream until it ends; return the range of the delay before the next one."""
+        # A callback on the call itself would be a reference cycle that keeps the connection open.
+        ending = self._loop.create_task(final_status(call), name=f"raftify-end-{self._peer_id}")
+        ending.add_done_callback(lambda _: self._queue.filled.set())
+        try:
+            if await self._accepted(call):
+                self._on_connected()
+                await self._send_batches(call)
+                if (self._closing or self._needs_new_handshake()) and not call.done():
+                    await finish_writing(call)
+                    async with asyncio.timeout(self._config.request_timeout):
+                        await asyncio.shield(ending)
+            error = await ending
+        except StreamEnded:
+            # The batch is lost. Raft sends it again.
+            error = await ending
+        except TimeoutError:
+            call.cancel()
+            error = await ending
+        finally:
+            call.cancel()
+            await settle(ending)
+        return self._on_end(error)
+
+    async def _accepted(self, call: _Call) -> bool:
+        async with asyncio.timeout(self._config.request_timeout):
+            answer = await call.initial_metadata()
+        if not is_accepted(answer):
+            return False
+        self._max_bytes = negotiated_message_bytes(answer, self._config.max_grpc_message_bytes)
+        return True
+
+    async def _send_batches(self, call: _Call) -> None:
+        queue = self._queue
+        message_bytes = max_payload_bytes(self._max_bytes)
+        batch_bytes = min(_BATCH_BYTES, message_bytes)
+        while True:
+            if not queue and not self._closing and not call.done():
+                # The end of the call and `close` also set the event.
+                queue.filled.clear()
+                await queue.filled.wait()
+            if call.done() or self._needs_new_handshake() or (self._closing and not queue):
+                return
+            if batch := queue.take(batch_bytes):
+                start = None
+                if (timed := self._timed) and (not queue or id(timed[0]) in map(id, batch)):
+                    start, self._timed = timed[1], None
+                for part in split(pack_batch(batch), message_bytes):
+                    await write(call, part)
+                if start is not None:
+                    self._latencies.send.observe_since(start)
+
+    def _needs_new_handshake(self) -> bool:
+        # A joining node learns the cluster uid and the store ids during the stream.
+        # After the feature level was raised, a peer of an older release must reject this node.
+        current = self._service.handshake(self._peer_id)
+        if current is not self._handshake and current != self._handshake:
+            return True
+        self._handshake = current  # the next comparison of the objects is faster
+        return self._dialer.is_revoked()
+
+    # -- events -----------------------------------------------------------------------------
+
+    def _on_too_large(self, message: Message, size: int) -> None:
+        # Raft retries the message forever.
+        now = self._loop.time()
+        if self._too_large_logged_at is None or now > self._too_large_logged_at + _REPEAT_INTERVAL:
+            self._too_large_logged_at = now
+            self._logger.error(
+                "dropped a %s message of %d bytes for %s: it exceeds Config.max_send_queue_bytes "
+                "(%d) and Config.max_grpc_message_bytes (%d); increase one of them on all nodes",
+                message.msg_type.name,
+                size,
+                self._name,
+                self._config.max_send_queue_bytes,
+                self._config.max_grpc_message_bytes,
+            )
+
+    def _on_connected(self) -> None:
+        # After a stream error, each attempt connects and soon fails again.
+        is_renewed = self._was_connected and self._lost_since is None
+        level = logging.INFO if self._stream_error is None and not is_renewed else logging.DEBUG
+        self._logger.log(level, "connected to %s", self._name)
+        self._was_connected = True
+        self._timed = None
+        self._lost_since = None
+        self._reported_error = None
+        self._retry = _RETRY
+
+    def _on_end(self, error: grpc.aio.AioRpcError | None) -> tuple[float, float]:
+        if self._closing:
+            return _RETRY
+        if error is None and self._needs_new_handshake():
+            return _NO_DELAY
+        typed = typed_error_in(error) if error is not None else None
+        if isinstance(typed, PeerRejected):
+            self._on_rejected(typed)
+            return _RETRY_REJECTED
+        if isinstance(typed, PermissionDenied):
+            # The peer accepts a joining node as soon as it has the new membership.
+            since = self._lost_since
+            if since is not None and self._loop.time() - since > _KEEP_QUEUE_SECONDS:
+                self._on_rejected(typed)
+            return self._on_connection_lost(str(typed), logging.DEBUG)
+        if error is None or error.code() in _UNREACHABLE_CODES:
+            return self._on_connection_lost(
+                describe(error) if error is not None else "it closed the stream"
+            )
+        return self._on_stream_error(describe(error))
+
+    def _on_untrusted(self, error: TransportError) -> None:
+        """Log a TLS failure as a warning: it needs an operator."""
+        now, text = self._loop.time(), str(error)
+        if (
+            self._reported_error is None
+            or text != self._reported_error[0]
+            or now > self._reported_error[1]
+        ):
+            self._reported_error = (text, now + _REPEAT_INTERVAL)
+            self._logger.warning("TLS connection to %s failed: %s", self._name, text)
+        self._lost_since = now if self._lost_since is None else self._lost_since
+        self._queue.clear()
+        self._report_unreachable()
+
+    def _on_connection_lost(self, reason: str, level: int = logging.INFO) -> tuple[float, float]:
+        """Return the range of the delay before the next attempt. It grows with each failure."""
+        now = self._loop.time()
+        if self._lost_since is None:
+            self._lost_since = now
+            self._stream_error = None
+            event = "lost connection to" if self._was_connected else "cannot connect yet to"
+            self._logger.log(level, "%s %s: %s", event, self._name, reason)
+        elif now - self._lost_since > _KEEP_QUEUE_SECONDS:
+            self._queue.clear()
+        self._report_unreachable()
+        shortest, longest = pause = self._retry
+        self._retry = (shortest, min(2 * longest, _MAX_RETRY))
+        return pause
+
+    def _on_stream_error(self, reason: str) -> tuple[float, float]:
+        """Handle an error response of the peer: damaged data, different settings, or a bug.
+
+        Return the range of the delay before the next attempt.
+        """
+        now, before = self._loop.time(), self._last_error_at
+        self._last_error_at = now
+        if self._lost_since is None:
+            self._lost_since = now
+        if (
+            self._stream_error is None
+            or reason != self._stream_error[0]
+            or now > self._stream_error[1]
+        ):
+            self._stream_error = (reason, now + _REPEAT_INTERVAL)
+            self._logger.warning("%s closed the message stream: %s", self._name, reason)
+        self._queue.clear()
+        self._report_unreachable()
+        return _RETRY if now - before >= _ERROR_INTERVAL else _RETRY_REJECTED
+
+    def _on_rejected(self, error: RaftifyError) -> None:
+        self._lost_since = self._loop.time() if self._lost_since is None else self._lost_since
+        self._queue.clear()
+        # The attributes count, too: the node reacts when NodeRemoved.acked_by_quorum becomes True.
+        now, text = self._loop.time(), f"{type(error).__name__} {vars(error)}: {error}"
+        if (
+            self._reported_error is None
+            or text != self._reported_error[0]
+            or now > self._reported_error[1]
+        ):
+            self._reported_error = (text, now + _REPEAT_INTERVAL)
+            self._service.report_rejected(self._peer_id, error)
+        self._report_unreachable()
+
+    def _report_unreachable(self) -> None:
+        now = self._loop.time()
+        if now - self._reported_at >= _REPORT_INTERVAL:
+            self._reported_at = now
+            self._service.report_unreachable(self._peer_id)

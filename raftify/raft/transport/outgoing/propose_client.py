@@ -1,0 +1,336 @@
+"""The client side of the proposal stream: many proposals share one stream to a node.
+
+An entry costs far less on a stream than as a unary call. Results arrive in any order.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import copy
+import math
+from collections import deque
+from collections.abc import Iterable
+from contextlib import suppress
+from typing import Final
+
+import grpc
+
+from raftify.errors import (
+    DeadlineExceeded,
+    NodeStopped,
+    OutcomeUnknown,
+    Overloaded,
+    PeerUnreachable,
+    ProposalTooLarge,
+    RaftifyError,
+)
+from raftify.raft.config import Config
+from raftify.raft.transport.connection.channel import Dialer, max_payload_bytes
+from raftify.raft.transport.connection.rpc_errors import (
+    StreamEnded,
+    describe,
+    final_status,
+    is_being_cancelled,
+    settle,
+    typed_error_in,
+    write,
+)
+from raftify.raft.transport.protocol.handshake import (
+    LIMIT_KEY,
+    Metadata,
+    is_accepted,
+    negotiated_message_bytes,
+)
+from raftify.raft.wire import raft_service_pb2 as pb
+from raftify.raft.wire.codec import error_from_wire
+
+#: Size of the proposals in one message, unless a single one is larger.
+_BATCH_BYTES: Final = 1 << 20
+_PER_ITEM_BYTES: Final = 32
+#: Memory of a waiting proposal in addition to its data: the proposal object and its future.
+_PER_WAITING_BYTES: Final = 512
+#: Minimum seconds between two checks for expired proposals.
+_SWEEP_INTERVAL: Final = 0.02
+#: Seconds to wait for results that were in transit when the stream ended.
+_DRAIN_SECONDS: Final = 1.0
+#: Seconds to wait after a cancellation until gRPC has ended the call. It needs less than 1 ms.
+CANCEL_SECONDS: Final = 0.005
+
+_Call = grpc.aio.StreamStreamCall[pb.ProposeBatch, pb.ProposeResults | None]
+#: The data of a proposal, its deadline as a time of the event loop, and the future of its result.
+_Proposal = tuple[bytes, float, asyncio.Future[bytes]]
+
+
+class ProposalStream:
+    """Sends proposals to the node at `address` and resolves their futures.
+
+    The stream is opened for the first proposal, and reopened for the first one after a failure.
+    """
+
+    def __init__(self, address: str, config: Config, dialer: Dialer, metadata: Metadata) -> None:
+        self._loop = asyncio.get_running_loop()
+        self._address = address
+        self._config = config
+        self._dialer = dialer
+        #: Of the next stream.
+        self.metadata = metadata
+        #: See `NodeApi.applied_index`.
+        self.applied_index = 0
+        #: The size of the largest message that both ends accept. The node sends its limit.
+        self._max_bytes = config.max_grpc_message_bytes
+        self._own_limit = max_payload_bytes(self._max_bytes)
+        self._last_id = 0
+        self._unsent: deque[_Proposal] = deque()
+        self._unsent_bytes = 0
+        self._sent: dict[int, _Proposal] = {}
+        self._wake = asyncio.Event()
+        self._task: asyncio.Task[None] | None = None
+        self._sweep: asyncio.TimerHandle | None = None
+        self._sweep_time = math.inf
+        self._closed = False
+
+    def propose(self, data: bytes, *, timeout: float) -> asyncio.Future[bytes]:
+        """Return the future result of proposing `data`; see `NodeApi.propose`."""
+        loop, size = self._loop, len(data)
+        future: asyncio.Future[bytes] = loop.create_future()
+        is_full = self._unsent_bytes > self._config.max_send_queue_bytes
+        if self._closed or size > self._own_limit or is_full:
+            future.set_exception(self._rejection(data))
+            return future
+        if not self._unsent:
+            self._wake.set()
+        if self._task is None or self._task.done():
+            self._wake.set()
+            self._task = loop.create_task(self._run(), name=f"raftify-propose-{self._address}")
+        deadline = loop.time() + timeout
+        self._unsent.append((data, deadline, future))
+        self._unsent_bytes += size + _PER_WAITING_BYTES
+        if deadline < self._sweep_time:
+            self._schedule_sweep(deadline)
+        return future
+
+    def _rejection(self, data: bytes) -> RaftifyError:
+        if self._closed:
+            return PeerUnreachable(f"the connection to {self._address} was closed by this client")
+        if len(data) > self._own_limit:
+            return self._too_large(data)
+        return Overloaded(
+            f"{self._unsent_bytes} bytes of proposals wait for the node at {self._address}. "
+            "Send fewer proposals at the same time, or increase Config.max_send_queue_bytes "
+            f"({self._config.max_send_queue_bytes})"
+        )
+
+    def _too_large(self, data: bytes) -> ProposalTooLarge:
+        return ProposalTooLarge(
+            f"the proposal has {len(data)} bytes and exceeds Config.max_grpc_message_bytes, which "
+            f"is {self._config.max_grpc_message_bytes} here and {self._max_bytes} for the node at "
+            f"{self._address}"
+        )
+
+    async def close(self) -> None:
+        """Close the stream. All pending proposals fail."""
+        self._closed = True
+        # A finished task keeps its frames, and they would keep the connection open.
+        task, self._task = self._task, None
+        if task is not None:
+            await settle(task)
+        why = "was closed by this program"
+        self._fail_sent(
+            OutcomeUnknown(
+                f"the connection to {self._address} {why} before the response, for example because "
+                "the node was silent and another one leads now"
+            )
+        )
+        self._fail_unsent(PeerUnreachable(f"the connection to {self._address} {why}"))
+        if self._sweep is not None:
+            self._sweep.cancel()
+            self._sweep = None
+
+    # -- the task ---------------------------------------------------------------------------
+
+    async def _run(self) -> None:
+        while True:
+            await self._wake.wait()
+            if not self._unsent:
+                self._wake.clear()
+                continue
+            try:
+                await self._run_stream()
+            except RaftifyError as error:
+                self._fail_unsent(error)
+            except Exception as error:
+                # No proposal may wait for a task that has failed.
+                self._fail_sent(OutcomeUnknown(f"sending proposals failed: {error!r}"))
+                self._fail_unsent(PeerUnreachable(f"sending proposals failed: {error!r}"))
+                raise
+
+    async def _run_stream(self) -> None:
+        """Run one stream until it ends.
+
+        Raises:
+            RaftifyError: the error for the proposals that were not sent.
+        """
+        stub = await self._dialer.stub(timeout=self._config.request_timeout)
+        limit = (LIMIT_KEY, str(self._config.max_grpc_message_bytes))
+        call = stub.ProposeStream(metadata=(*self.metadata, limit))
+        reading: asyncio.Task[None] | None = None
+        try:
+            async with asyncio.timeout(self._config.request_timeout):
+                answer = await call.initial_metadata()
+            if is_accepted(answer):
+                self._max_bytes = negotiated_message_bytes(
+                    answer, self._config.max_grpc_message_bytes
+                )
+                reading = asyncio.get_running_loop().create_task(
+                    self._read(call), name=f"raftify-results-{self._address}"
+                )
+                # A callback on the call itself would be a reference cycle that keeps it open.
+                reading.add_done_callback(lambda _: self._wake.set())
+                with suppress(StreamEnded):
+                    await self._write(call, reading)
+                # Read the results that have arrived before failing the other proposals.
+                await asyncio.wait((reading,), timeout=_DRAIN_SECONDS)
+                if reading.done():
+                    # Raises only unexpected exceptions.
+                    reading.result()
+            error = await final_status(call)
+        except TimeoutError:
+            raise PeerUnreachable(f"{self._address} did not accept the stream in time") from None
+        finally:
+            call.cancel()
+            if reading is not None:
+                await settle(reading)
+            if is_being_cancelled():
+                # `asyncio.run` closes its event loop after this task. gRPC would then report the
+                # end of the call to the next loop, which logs an exception.
+                await asyncio.sleep(CANCEL_SECONDS)
+            # The node may return with other settings.
+            self._max_bytes = self._config.max_grpc_message_bytes
+        self._on_broken(error)
+
+    async def _write(self, call: _Call, reading: asyncio.Task[None]) -> None:
+        while not (call.done() or reading.done()):
+            if self._dialer.is_revoked():
+                reason = f"a certificate of the connection to {self._address} was revoked"
+                self._fail_sent(OutcomeUnknown(f"{reason} before the response arrived"))
+                raise PeerUnreachable(reason)
+            if self._unsent:
+                batch = self._take_batch()
+                if batch.items:
+                    await write(call, batch)
+            else:
+                self._wake.clear()
+                await self._wake.wait()
+
+    def _take_batch(self) -> pb.ProposeBatch:
+        """Remove the next proposals from the queue and return them as one message."""
+        unsent, batch, limit = self._unsent, pb.ProposeBatch(), max_payload_bytes(self._max_bytes)
+        room = min(_BATCH_BYTES, limit)
+        add, now, id_before = batch.items.add, self._loop.time(), self._last_id
+        while unsent:
+            data, deadline, future = proposal = unsent[0]
+            size = len(data)
+            if size > room and self._last_id > id_before:
+                break
+            unsent.popleft()
+            self._unsent_bytes -= size + _PER_WAITING_BYTES
+            if future.done():
+                continue  # it was cancelled, or has expired
+            if deadline <= now:
+                future.set_exception(self._not_sent_in_time())
+            elif size > limit:
+                future.set_exception(self._too_large(data))
+            else:
+                room -= size + _PER_ITEM_BYTES
+                self._last_id = request_id = self._last_id + 1
+                self._sent[request_id] = proposal
+                timeout_ms = min(int((deadline - now) * 1000) + 1, 0xFFFFFFFF)
+                add(request_id=request_id, data=data, timeout_ms=timeout_ms)
+        return batch
+
+    async def _read(self, call: _Call) -> None:
+        """Resolve futures until the stream ends."""
+        # `call.read` would drop received results as soon as a write has failed.
+        with suppress(grpc.aio.AioRpcError):
+            async for results in call:
+                if results is None:
+                    self._fail_sent(
+                        OutcomeUnknown(f"the response of {self._address} cannot be read")
+                    )
+                    call.cancel()
+                    return
+                self.applied_index = results.applied_index
+                for result in results.results:
+                    proposal = self._sent.pop(result.request_id, None)
+                    if proposal is None:
+                        continue
+                    _, _, future = proposal
+                    if future.done():
+                        continue
+                    if result.HasField("error"):
+                        future.set_exception(error_from_wire(result.error))
+                    else:
+                        future.set_result(result.result)
+
+    # -- failures ---------------------------------------------------------------------------
+
+    def _on_broken(self, error: grpc.aio.AioRpcError | None) -> None:
+        """Fail the proposals that were sent; raise the error for those that were not."""
+        how = describe(error) if error is not None else "the node closed it"
+        self._fail_sent(
+            OutcomeUnknown(
+                f"the proposal stream to {self._address} failed before the response arrived ({how})"
+            )
+        )
+        typed = typed_error_in(error) if error is not None else None
+        if typed is None or isinstance(typed, NodeStopped):
+            # These proposals were not sent, so their outcome is known.
+            raise PeerUnreachable(
+                f"the proposal stream to {self._address} failed before this proposal ({how})"
+            )
+        raise typed
+
+    def _fail_sent(self, error: RaftifyError) -> None:
+        sent, self._sent = self._sent, {}
+        _fail(sent.values(), error)
+
+    def _fail_unsent(self, error: RaftifyError) -> None:
+        unsent, self._unsent = self._unsent, deque()
+        self._unsent_bytes = 0
+        _fail(unsent, error)
+
+    # -- deadlines --------------------------------------------------------------------------
+
+    def _schedule_sweep(self, deadline: float) -> None:
+        if self._sweep is not None:
+            self._sweep.cancel()
+        self._sweep_time = deadline
+        earliest = self._loop.time() + _SWEEP_INTERVAL
+        self._sweep = self._loop.call_at(max(deadline, earliest), self._expire)
+
+    def _expire(self) -> None:
+        self._sweep, self._sweep_time, now = None, math.inf, self._loop.time()
+        late = [i for i, (_, deadline, _) in self._sent.items() if deadline <= now]
+        _fail(
+            map(self._sent.pop, late),
+            DeadlineExceeded(f"{self._address} did not respond to a proposal before its deadline"),
+        )
+        deadlines = [deadline for _, deadline, _ in self._sent.values()]
+        # Expired proposals stay in the queue. `_take_batch` skips them.
+        for _, deadline, future in self._unsent:
+            if deadline > now:
+                deadlines.append(deadline)
+            elif not future.done():
+                future.set_exception(self._not_sent_in_time())
+        if deadlines:
+            self._schedule_sweep(min(deadlines))
+
+    def _not_sent_in_time(self) -> PeerUnreachable:
+        return PeerUnreachable(f"a proposal to {self._address} was not sent before its deadline")
+
+
+def _fail(proposals: Iterable[_Proposal], error: RaftifyError) -> None:
+    # A shared exception would collect the tracebacks of all futures.
+    for _, _, future in proposals:
+        if not future.done():
+            future.set_exception(copy.copy(error))

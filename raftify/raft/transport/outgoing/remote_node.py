@@ -1,0 +1,336 @@
+"""The caller's side of the RPCs: a remote node as a `NodeApi`, over gRPC or another connection."""
+
+from __future__ import annotations
+
+import asyncio
+from abc import ABC, abstractmethod
+from collections.abc import Callable, Sequence
+from typing import Final
+
+import grpc
+
+from raftify.core.types import ConfChangeV2, Message
+from raftify.errors import (
+    CallNotImplemented,
+    ConfigError,
+    MalformedMessage,
+    OutcomeUnknown,
+    PeerUnreachable,
+    RaftifyError,
+    UnsupportedFeatureLevel,
+)
+from raftify.raft.config import Config
+from raftify.raft.peers import (
+    FEATURE_LEVEL_RELEASES,
+    ClusterJoinTicket,
+    ClusterView,
+    DiscoveryAnswer,
+    Membership,
+    Peer,
+    Peers,
+    ReservedId,
+)
+from raftify.raft.transport.connection.channel import Dialer, check_process
+from raftify.raft.transport.connection.rpc_errors import error_of_call, is_being_cancelled
+from raftify.raft.transport.interface import Handshake
+from raftify.raft.transport.outgoing.propose_client import CANCEL_SECONDS, ProposalStream
+from raftify.raft.transport.protocol import rpcs
+from raftify.raft.transport.protocol.handshake import caller_metadata
+from raftify.raft.transport.protocol.rpcs import A, Q, Rpc
+from raftify.raft.wire import codec
+from raftify.raft.wire import eraftpb_pb2 as epb
+from raftify.raft.wire import raft_service_pb2 as pb
+from raftify.raft.wire.records import (
+    BackupChunk,
+    EntryStatus,
+    initial_peers_to_wire,
+    membership_from_wire,
+    peer_from_wire,
+    peer_to_wire,
+)
+
+#: Limits for the response to Discover, because any caller can make a node ask its address.
+_MAX_ANSWER_BYTES: Final = 2 << 20
+_MAX_ANSWER_NODES: Final = 2048
+
+
+class RpcClient(ABC):
+    """Implements `NodeApi` for a remote node. Subclasses provide the connection and `propose`."""
+
+    @property
+    @abstractmethod
+    def applied_index(self) -> int:
+        """See `NodeApi.applied_index`."""
+
+    @abstractmethod
+    def bind(
+        self, cluster_id: str, cluster_uid: str, *, forward: bool, caller: Handshake | None = None
+    ) -> None:
+        """See `RemoteNode.bind`."""
+
+    @abstractmethod
+    async def _send(self, rpc: Rpc[Q, A], request: Q, timeout: float) -> A:
+        """Send one request; return the response.
+
+        Raises:
+            PeerUnreachable: the request was not sent, or it was sent and changes nothing.
+            OutcomeUnknown: the request may have been sent, and no readable response arrived.
+            MalformedMessage: the response cannot be read, and the call changes nothing.
+            RaftifyError: the error that the node returned.
+        """
+
+    async def _call(self, rpc: Rpc[Q, A], request: Q, *, timeout: float) -> A:
+        if hasattr(request, "timeout_ms"):
+            # 0 would select the node's default.
+            request.timeout_ms = max(1, min(int(timeout * 1000), 0xFFFFFFFF))
+        return await self._send(rpc, request, timeout)
+
+    async def query(self, data: bytes, *, timeout: float, stale: bool = False) -> bytes:
+        request = pb.QueryRequest(data=data, stale=stale)
+        return (await self._call(rpcs.QUERY, request, timeout=timeout)).result
+
+    async def read_index(self, *, timeout: float) -> int:
+        return (await self._call(rpcs.READ_INDEX, pb.ReadIndexRequest(), timeout=timeout)).index
+
+    async def change_config(
+        self, change: ConfChangeV2, *, timeout: float, force: bool = False
+    ) -> Membership:
+        request = pb.ChangeConfigRequest(change=codec.conf_change_to_wire(change), force=force)
+        response = await self._call(rpcs.CHANGE_CONFIG, request, timeout=timeout)
+        return membership_from_wire(response.membership)
+
+    async def leave_joint(self, *, timeout: float) -> Membership:
+        response = await self._call(rpcs.LEAVE_JOINT, pb.Empty(), timeout=timeout)
+        return membership_from_wire(response.membership)
+
+    async def raise_feature_level(self, *, timeout: float) -> Membership:
+        try:
+            response = await self._call(rpcs.RAISE_FEATURE_LEVEL, pb.Empty(), timeout=timeout)
+        except CallNotImplemented as error:
+            raise UnsupportedFeatureLevel(
+                f"the leader runs raftify {FEATURE_LEVEL_RELEASES[0]}: install the newest release "
+                f"on all members first ({error})"
+            ) from error
+        return membership_from_wire(response.membership)
+
+    async def block_machines(
+        self, names: Sequence[str], *, timeout: float, unblock: bool = False
+    ) -> Membership:
+        request = pb.BlockMachinesRequest(machines=pb.MachineNames(names=names, unblock=unblock))
+        response = await self._call(rpcs.BLOCK_MACHINES, request, timeout=timeout)
+        return membership_from_wire(response.membership)
+
+    async def wait_until_caught_up(self, node_id: int, *, timeout: float) -> int:
+        request = pb.WaitUntilCaughtUpRequest(node_id=node_id)
+        return (await self._call(rpcs.WAIT_UNTIL_CAUGHT_UP, request, timeout=timeout)).matched
+
+    async def initialize(self, peers: Peers, *, timeout: float) -> Membership:
+        request = pb.InitializeRequest(members=initial_peers_to_wire(peers))
+        response = await self._call(rpcs.INITIALIZE, request, timeout=timeout)
+        return membership_from_wire(response.membership)
+
+    async def request_id(
+        self, raft_addr: str, identity: str, *, timeout: float
+    ) -> ClusterJoinTicket:
+        request = pb.RequestIdRequest(raft_addr=raft_addr, identity=identity)
+        response = await self._call(rpcs.REQUEST_ID, request, timeout=timeout)
+        return ClusterJoinTicket(
+            reserved_id=ReservedId(response.reserved_id),
+            raft_addr=raft_addr,
+            cluster_id=response.cluster_id,
+            leader_id=response.leader_id,
+            leader_addr=response.leader_address,
+            peers={p.node_id: peer_from_wire(p) for p in response.membership.peers},
+            cluster_uid=response.membership.cluster_uid,
+        )
+
+    async def get_peers(self, *, timeout: float) -> ClusterView:
+        response = await self._call(rpcs.GET_PEERS, pb.Empty(), timeout=timeout)
+        return ClusterView(
+            node_id=response.node_id,
+            cluster_id=response.cluster_id,
+            leader_id=response.leader_id,
+            leader_address=response.leader_address,
+            membership=membership_from_wire(response.membership),
+            problems=tuple(response.problems),
+        )
+
+    async def discover(
+        self, caller_address: str, cluster_uid: str, *, timeout: float, store_id: str = ""
+    ) -> DiscoveryAnswer:
+        request = pb.DiscoverRequest(
+            address=caller_address, cluster_uid=cluster_uid, store_id=store_id
+        )
+        response = await self._call(rpcs.DISCOVER, request, timeout=timeout)
+        nodes = len(response.membership.peers) + len(response.membership.reservations)
+        if nodes > _MAX_ANSWER_NODES or response.ByteSize() > _MAX_ANSWER_BYTES:
+            raise MalformedMessage("the response to Discover is too large")
+        return DiscoveryAnswer(
+            process_id=response.process_id,
+            node=peer_from_wire(response.node),
+            is_new=response.is_new,
+            planned_uid=response.planned_uid,
+            leader_id=response.leader_id,
+            leader_address=response.leader_address,
+            membership=membership_from_wire(response.membership),
+        )
+
+    async def set_peers(self, peers: Sequence[Peer], *, timeout: float) -> None:
+        request = pb.SetPeersRequest(peers=[peer_to_wire(peer) for peer in peers])
+        await self._call(rpcs.SET_PEERS, request, timeout=timeout)
+
+    async def transfer_leader(self, to: int, *, timeout: float) -> int:
+        request = pb.TransferLeaderRequest(to=to)
+        response = await self._call(rpcs.TRANSFER_LEADER, request, timeout=timeout)
+        return response.leader_id or to
+
+    async def create_snapshot(self, *, timeout: float) -> int:
+        return (await self._call(rpcs.CREATE_SNAPSHOT, pb.Empty(), timeout=timeout)).index
+
+    async def snapshot_turn(
+        self, node_id: int, *, timeout: float, pause: float | None = None
+    ) -> bool:
+        request = pb.SnapshotTurnRequest(
+            node_id=node_id, is_finished=pause is not None, pause_ms=int((pause or 0) * 1000)
+        )
+        return (await self._call(rpcs.SNAPSHOT_TURN, request, timeout=timeout)).is_granted
+
+    async def backup(self, backup_id: str, *, timeout: float, stale: bool = False) -> BackupChunk:
+        request = pb.BackupRequest(backup_id=backup_id, stale=stale)
+        response = await self._call(rpcs.BACKUP, request, timeout=timeout)
+        return BackupChunk(response.backup_id, response.data, response.total_bytes)
+
+    async def entry_status(self, index: int, *, timeout: float) -> EntryStatus:
+        wire = await self._call(
+            rpcs.ENTRY_STATUS, pb.EntryStatusRequest(index=index), timeout=timeout
+        )
+        return EntryStatus(
+            wire.is_applied, wire.is_blocked, wire.is_replay, wire.is_final, wire.last_skip
+        )
+
+    async def state_digest(self, index: int, *, timeout: float) -> bytes:
+        request = pb.StateDigestRequest(index=index)
+        return (await self._call(rpcs.STATE_DIGEST, request, timeout=timeout)).digest
+
+    async def debug_node(self, *, timeout: float) -> str:
+        return (await self._call(rpcs.DEBUG_NODE, pb.Empty(), timeout=timeout)).json
+
+    async def read_state(self, *, timeout: float) -> bytes:
+        return (await self._call(rpcs.READ_STATE, pb.Empty(), timeout=timeout)).state
+
+    async def send_message(self, message: Message, *, timeout: float) -> None:
+        # RawMessage and eraftpb.Message have the same encoding.
+        raw = codec.message_to_wire(message).SerializeToString()
+        request = pb.SendMessageRequest(message=codec.parse(epb.Message, raw))
+        await self._call(rpcs.SEND_MESSAGE, request, timeout=timeout)
+
+
+class GrpcRemoteNode(RpcClient):
+    """A connection to a node over gRPC. All calls share one channel and one proposal stream.
+
+    It can be used in one event loop after the other, for example in several calls of `asyncio.run`,
+    and connects again in each.
+    """
+
+    def __init__(
+        self,
+        address: str,
+        config: Config,
+        *,
+        cluster_id: str = "",
+        to_id: int = 0,
+        name: str = "",
+        cluster_uid: str = "",
+        caller: Handshake | None = None,
+        forward: bool = True,
+        on_closed: Callable[[GrpcRemoteNode], None] | None = None,
+    ) -> None:
+        self.address = address
+        self._config = config
+        self._name = name
+        self._to_id = to_id
+        self._caller = caller
+        self._metadata = caller_metadata(cluster_id, to_id, cluster_uid, caller, forward=forward)
+        self._on_closed = on_closed
+        #: The event loop of `_dialer` and `_proposals`; None before the first call.
+        self._loop: asyncio.AbstractEventLoop | None = None
+
+    @property
+    def applied_index(self) -> int:
+        return self._proposals.applied_index
+
+    def bind(
+        self, cluster_id: str, cluster_uid: str, *, forward: bool, caller: Handshake | None = None
+    ) -> None:
+        """See `RemoteNode.bind`. A proposal stream that is already open is not affected."""
+        if caller is not None:
+            self._caller, self._to_id = caller, caller.to_id
+        self._metadata = caller_metadata(
+            cluster_id, self._to_id, cluster_uid, self._caller, forward=forward
+        )
+        if self._loop is not None:
+            self._proposals.metadata = self._metadata
+
+    async def close(self) -> None:
+        """Close the connection. Pending calls fail. A second call has no effect."""
+        self._enter_loop()
+        await self._proposals.close()
+        await self._dialer.close()
+        if self._on_closed is not None:
+            self._on_closed(self)
+        else:
+            # The event loop of a client often ends now. gRPC would report late completions to the
+            # next loop, which logs an exception. It offers no event to wait for.
+            await asyncio.sleep(CANCEL_SECONDS)
+
+    def _enter_loop(self) -> None:
+        """Connect again if the event loop has changed.
+
+        Raises:
+            ConfigError: the other event loop still runs, or this process was forked.
+        """
+        loop = asyncio.get_running_loop()
+        if loop is self._loop:
+            return
+        check_process()
+        if self._loop is not None and self._loop.is_running():
+            raise ConfigError(
+                f"the connection to {self.address} belongs to an event loop of another thread: "
+                "create a client for each thread, or use asyncio.run_coroutine_threadsafe"
+            )
+        self._loop = loop
+        self._dialer = Dialer(self.address, self._config, name=self._name)
+        self._proposals = ProposalStream(self.address, self._config, self._dialer, self._metadata)
+
+    def propose(self, data: bytes, *, timeout: float) -> asyncio.Future[bytes]:
+        self._enter_loop()
+        return self._proposals.propose(data, timeout=timeout)
+
+    async def _send(self, rpc: Rpc[Q, A], request: Q, timeout: float) -> A:
+        self._enter_loop()
+        loop = asyncio.get_running_loop()
+        deadline = loop.time() + timeout
+        stub = await self._dialer.stub(timeout=timeout)
+        remaining = max(deadline - loop.time(), 0)
+        failure: RaftifyError
+        # The exception must not refer to the call, which would keep the connection open.
+        try:
+            answer: A | None = await getattr(stub, rpc.name)(
+                request, timeout=remaining, metadata=self._metadata
+            )
+        except grpc.aio.AioRpcError as error:
+            failure = error_of_call(error, self.address, is_mutation=rpc.is_mutation)
+        except asyncio.CancelledError as error:
+            if is_being_cancelled():
+                raise error.with_traceback(None) from None
+            failure = self._closed_error(rpc.is_mutation)
+        else:
+            if answer is not None:
+                return answer
+            kind = OutcomeUnknown if rpc.is_mutation else MalformedMessage
+            failure = kind(f"the response of {self.address} cannot be read")
+        raise failure
+
+    def _closed_error(self, is_mutation: bool) -> RaftifyError:  # noqa: FBT001 - private
+        kind = OutcomeUnknown if is_mutation else PeerUnreachable
+        return kind(f"the connection to {self.address} was closed by this program")

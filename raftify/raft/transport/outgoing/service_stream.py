@@ -1,0 +1,64 @@
+"""The client side of a bidirectional stream to one of a node's further services."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+from contextlib import suppress
+from typing import NoReturn
+
+import grpc
+
+from raftify.errors import CallNotImplemented, PeerUnreachable, PermissionDenied
+from raftify.raft.config import Config
+from raftify.raft.transport.connection.channel import Dialer
+from raftify.raft.transport.connection.rpc_errors import StreamEnded, describe, settle, write
+from raftify.raft.transport.protocol.handshake import Metadata
+
+_ERRORS = {
+    grpc.StatusCode.UNIMPLEMENTED: CallNotImplemented,
+    grpc.StatusCode.PERMISSION_DENIED: PermissionDenied,
+}
+
+
+async def run_stream(
+    address: str,
+    config: Config,
+    method: str,
+    metadata: Metadata,
+    requests: asyncio.Queue[bytes],
+    on_response: Callable[[bytes], None],
+) -> NoReturn:
+    """Send `requests` on a new connection, and pass on the responses, until the stream fails.
+
+    Raises:
+        CallNotImplemented, PermissionDenied: the node does not serve `method` to this caller.
+        TransportError: the connection or the stream has ended.
+    """
+
+    async def send() -> None:
+        await call.initial_metadata()
+        with suppress(StreamEnded):
+            while True:
+                await write(call, await requests.get())
+
+    dialer, kind, reason = Dialer(address, config), None, "it was closed"
+    try:
+        channel = await dialer.channel(timeout=config.request_timeout)
+        call: grpc.aio.StreamStreamCall[bytes, bytes] = channel.stream_stream(method)(
+            metadata=metadata
+        )
+        sending = asyncio.create_task(send())
+        try:
+            async for response in call:
+                if dialer.is_revoked():
+                    break
+                on_response(response)
+        except grpc.aio.AioRpcError as error:
+            kind, reason = _ERRORS.get(error.code()), describe(error)
+        finally:
+            call.cancel()
+            await settle(sending)
+    finally:
+        await dialer.close()
+    raise (kind or PeerUnreachable)(f"the stream {method} to {address} failed: {reason}")

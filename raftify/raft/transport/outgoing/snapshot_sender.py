@@ -1,0 +1,317 @@
+"""Sends snapshots. Each snapshot uses its own channel, so that it does not delay heartbeats."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import random
+import threading
+import zlib
+from abc import ABC, abstractmethod
+from collections.abc import AsyncIterator, Mapping
+from contextlib import AsyncExitStack, asynccontextmanager, suppress
+from random import Random
+from typing import BinaryIO, Final
+
+import grpc
+
+from raftify.core.types import Message, Snapshot
+from raftify.errors import (
+    MalformedMessage,
+    PeerUnreachable,
+    RaftifyError,
+    StorageCorrupted,
+    TransportError,
+)
+from raftify.raft.config import Config
+from raftify.raft.transport.connection.channel import Dialer, max_payload_bytes
+from raftify.raft.transport.connection.rpc_errors import (
+    StreamEnded,
+    describe,
+    final_status,
+    finish_writing,
+    settle,
+    typed_error_in,
+    write,
+)
+from raftify.raft.transport.interface import PeerService
+from raftify.raft.transport.protocol.handshake import (
+    is_accepted,
+    negotiated_message_bytes,
+    peer_metadata,
+)
+from raftify.raft.wire import raft_service_pb2 as pb
+from raftify.raft.wire.framing import first_chunk
+
+#: Range of the random delay after a failed transfer to a peer, in seconds.
+_PAUSE_AFTER_FAILURE: Final = (0.3, 0.6)
+
+
+class SnapshotQueue(ABC):
+    """Sends one snapshot at a time to each peer, and to several peers concurrently.
+
+    The subclass transfers the data. The result of each snapshot is reported until `close` is
+    called.
+    """
+
+    def __init__(self, source: Random) -> None:
+        self._source = source
+        self.addresses: Mapping[int, str] = {}
+        self._queued: dict[int, Message] = {}
+        self._sending: dict[int, Message] = {}
+        self._tasks: dict[int, asyncio.Task[None]] = {}
+        self._closed = False
+
+    @abstractmethod
+    async def _send(self, peer_id: int, message: Message) -> bool:
+        """Send one snapshot; return True if the peer received it."""
+
+    @abstractmethod
+    def _report(self, peer_id: int, *, success: bool) -> None:
+        """Report the result to the node."""
+
+    def update_addresses(self, addresses: Mapping[int, str]) -> None:
+        """Set the addresses of the peers. Transfers to removed or moved peers are cancelled."""
+        for node_id, address in self.addresses.items():
+            if addresses.get(node_id) != address and node_id in self._tasks:
+                self._tasks[node_id].cancel()
+        self.addresses = dict(addresses)
+
+    def enqueue(self, message: Message) -> None:
+        """Send a MsgSnapshot. It replaces a waiting snapshot for the same peer.
+
+        If the same snapshot is already being sent, the call has no effect.
+        """
+        peer_id = message.to
+        if peer_id not in self.addresses:
+            self._report(peer_id, success=False)
+            return
+        if _same(self._sending.get(peer_id), message):
+            return
+        self._queued[peer_id] = message
+        if peer_id not in self._tasks:
+            task = asyncio.get_running_loop().create_task(
+                self._send_queued(peer_id), name=f"raftify-snapshot-to-{peer_id}"
+            )
+            self._tasks[peer_id] = task
+            task.add_done_callback(lambda _: self._on_done(peer_id))
+
+    async def close(self) -> None:
+        """Cancel all transfers without reporting them."""
+        self._closed = True
+        self._queued.clear()
+        await settle(*self._tasks.values())
+
+    async def _send_queued(self, peer_id: int) -> None:
+        while (message := self._queued.pop(peer_id, None)) is not None:
+            self._sending[peer_id] = message
+            success = await self._send(peer_id, message)
+            del self._sending[peer_id]
+            self._report(peer_id, success=success)
+            if not success:
+                await asyncio.sleep(self._source.uniform(*_PAUSE_AFTER_FAILURE))
+
+    def _on_done(self, peer_id: int) -> None:
+        self._tasks.pop(peer_id, None)
+        waiting = self._queued.pop(peer_id, None)
+        interrupted = self._sending.pop(peer_id, None)
+        if self._closed:
+            return
+        if waiting is not None and peer_id in self.addresses:
+            self.enqueue(waiting)
+        elif interrupted is not None or waiting is not None:
+            self._report(peer_id, success=False)
+
+
+def _same(known: Message | None, message: Message) -> bool:
+    return known is not None and (known.term, known.snapshot) == (message.term, message.snapshot)
+
+
+#: Seconds without progress after which a transfer is aborted.
+_PROGRESS_TIMEOUT: Final = 15.0
+#: Minimum seconds between two warnings about one peer.
+_WARNING_INTERVAL: Final = 30.0
+
+_Call = grpc.aio.StreamUnaryCall[pb.SnapshotChunk, pb.SnapshotReceipt | None]
+
+
+class SnapshotSender(SnapshotQueue):
+    """Sends snapshots over gRPC."""
+
+    def __init__(
+        self,
+        *,
+        config: Config,
+        service: PeerService,
+        source: random.Random,
+        logger: logging.Logger,
+    ) -> None:
+        super().__init__(source)
+        self._config = config
+        self._service = service
+        self._logger = logger
+        self._next_warning: dict[int, float] = {}
+
+    def _report(self, peer_id: int, *, success: bool) -> None:
+        self._service.report_snapshot(peer_id, success=success)
+
+    async def _send(self, peer_id: int, message: Message) -> bool:
+        """Send one snapshot; return True if the peer received it."""
+        assert message.snapshot is not None
+        index = message.snapshot.metadata.index
+        try:
+            async with asyncio.timeout(self._config.snapshot_timeout):
+                size = await self._transfer(peer_id, message, message.snapshot)
+        except RaftifyError as error:
+            reason = f"{type(error).__name__}: {error}"
+        except TimeoutError:
+            reason = "it took longer than Config.snapshot_timeout"
+        except Exception:
+            # The node must receive a report in any case, or it never sends another snapshot.
+            self._logger.exception("sending a snapshot to node %d failed", peer_id)
+            return False
+        else:
+            self._next_warning.pop(peer_id, None)
+            self._logger.info("sent snapshot %d to node %d (%d bytes)", index, peer_id, size)
+            return True
+        # Raft repeats the transfer twice a second, for example while the receiver's disk is full.
+        now, level = asyncio.get_running_loop().time(), logging.DEBUG
+        if now >= self._next_warning.get(peer_id, now):
+            self._next_warning[peer_id], level = now + _WARNING_INTERVAL, logging.WARNING
+        self._logger.log(level, "sending snapshot %d to node %d failed: %s", index, peer_id, reason)
+        return False
+
+    async def _transfer(self, peer_id: int, message: Message, snapshot: Snapshot) -> int:
+        async with AsyncExitStack() as stack:
+            file = await self._open(snapshot)
+            if file is not None:
+                stack.callback(file.close_soon)
+            handshake = self._service.handshake(peer_id)
+            dialer = Dialer(self.addresses[peer_id], self._config, name=handshake.to_name)
+            stack.push_async_callback(dialer.close)
+            stub = await dialer.stub(timeout=_PROGRESS_TIMEOUT)
+            call: _Call = stub.InstallSnapshot(
+                metadata=peer_metadata(handshake),
+                timeout=self._config.snapshot_timeout,
+            )
+            stack.callback(call.cancel)
+            try:
+                return await self._stream(call, message, file)
+            except _Unreadable as error:
+                raise self._damaged(snapshot, error.reason) from error
+            except (grpc.aio.AioRpcError, StreamEnded):
+                status = await final_status(call)
+                if status is None:
+                    raise TransportError("the receiver ended the transfer early") from None
+                raise typed_error_in(status) or PeerUnreachable(describe(status)) from None
+
+    async def _open(self, snapshot: Snapshot) -> _SharedFile | None:
+        opening = asyncio.ensure_future(asyncio.to_thread(self._service.open_snapshot, snapshot))
+        try:
+            file = await asyncio.shield(opening)
+        except asyncio.CancelledError:
+            # The thread may still open the file, which then has to be closed.
+            opening.add_done_callback(_close_opened)
+            raise
+        except StorageCorrupted as error:
+            raise self._damaged(snapshot, error) from error
+        return None if file is None else _SharedFile(file)
+
+    def _damaged(self, snapshot: Snapshot, reason: Exception) -> StorageCorrupted:
+        """Report that this node's snapshot file is unreadable; return the exception to raise."""
+        self._service.report_damaged_snapshot(snapshot, reason)
+        if isinstance(reason, StorageCorrupted):
+            return reason
+        return StorageCorrupted(f"the snapshot's file cannot be read: {reason}")
+
+    async def _stream(self, call: _Call, message: Message, file: _SharedFile | None) -> int:
+        """Send the header and the chunks; return the number of bytes that the receiver has.
+
+        Two chunks are in memory at a time: the current one, and gRPC's copy of it.
+        """
+        async with _progress_timeout("accept the snapshot"):
+            answer = await call.initial_metadata()
+        if not is_accepted(answer):
+            raise StreamEnded
+        await _write(call, first_chunk(message))
+        max_chunk_bytes = max_payload_bytes(
+            negotiated_message_bytes(answer, self._config.max_grpc_message_bytes)
+        )
+        chunk_bytes = min(self._config.snapshot_chunk_bytes, max_chunk_bytes)
+        offset = 0
+        while file is not None:
+            data, crc32 = await asyncio.to_thread(file.read, chunk_bytes)
+            if not data:
+                break
+            await _write(call, pb.SnapshotChunk(offset=offset, data=data, crc32=crc32))
+            offset += len(data)
+        await finish_writing(call)
+        receipt = await call
+        if receipt is None:
+            raise MalformedMessage("the receiver sent an invalid receipt")
+        return receipt.size_bytes
+
+
+async def _write(call: _Call, chunk: pb.SnapshotChunk) -> None:
+    async with _progress_timeout("accept a chunk"):
+        await write(call, chunk)
+
+
+@asynccontextmanager
+async def _progress_timeout(what: str) -> AsyncIterator[None]:
+    """Raise TransportError if the block takes too long."""
+    try:
+        async with asyncio.timeout(_PROGRESS_TIMEOUT):
+            yield
+    except TimeoutError:
+        raise TransportError(
+            f"the receiver did not {what} within {_PROGRESS_TIMEOUT:g} s"
+        ) from None
+
+
+def _close_opened(opening: asyncio.Future[BinaryIO | None]) -> None:
+    if not opening.cancelled() and opening.exception() is None:
+        file = opening.result()
+        if file is not None:
+            _SharedFile(file).close_soon()
+
+
+class _Unreadable(Exception):
+    """This node's snapshot file is damaged.
+
+    StorageCorrupted cannot be used for this: the receiver returns it if its own disk is damaged.
+    """
+
+    def __init__(self, reason: Exception) -> None:
+        super().__init__(str(reason))
+        self.reason = reason
+
+
+class _SharedFile:
+    """A file that a thread reads. It can be closed without waiting for a read in progress."""
+
+    def __init__(self, file: BinaryIO) -> None:
+        self._file = file
+        self._lock = threading.Lock()
+
+    def read(self, size: int) -> tuple[bytes, int]:
+        """Return the next bytes and their CRC-32. Called on a thread.
+
+        Raises:
+            _Unreadable: the read failed, or the data is damaged.
+        """
+        with self._lock:
+            try:
+                data = self._file.read(size)
+            except (StorageCorrupted, OSError) as error:
+                raise _Unreadable(error) from error
+        return data, zlib.crc32(data)
+
+    def close_soon(self) -> None:
+        """Close the file after a read in progress, without waiting for it."""
+        # asyncio's thread pool may be full, or shut down together with the loop.
+        threading.Thread(target=self._close, name="raftify-snapshot-close", daemon=True).start()
+
+    def _close(self) -> None:
+        with self._lock, suppress(OSError):
+            self._file.close()

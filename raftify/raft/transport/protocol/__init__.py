@@ -1,0 +1,1 @@
+"""The rules of calls, shared with the simulation."""

@@ -1,0 +1,69 @@
+"""Decides whether a caller may make a call. The gRPC server and the simulation both use it."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from typing import Any
+
+from raftify.errors import PermissionDenied
+from raftify.raft.transport.interface import PeerService
+from raftify.raft.transport.protocol.handshake import (
+    ReceivedMetadata,
+    check_caller,
+    handshake_of_call,
+)
+from raftify.raft.transport.protocol.rpcs import (
+    CHANGE_CONFIG,
+    REQUEST_ID,
+    SEND_MESSAGE,
+    SNAPSHOT_TURN,
+    Rpc,
+)
+from raftify.raft.transport.roles import Caller, CallerRole
+from raftify.raft.wire import codec
+
+
+def authorize(
+    service: PeerService, rpc: Rpc[Any, Any], metadata: ReceivedMetadata, certified: Caller
+) -> Caller:
+    """Return the caller if its role allows `rpc`. The request need not be read yet.
+
+    Args:
+        certified: the caller according to its certificate alone.
+
+    Raises:
+        PeerRejected: the call is for another cluster or node, or the caller claims to be a member
+            without proof.
+        PermissionDenied: the caller has another role, or its machine is blocked.
+    """
+    own = service.handshake()
+    if rpc.any_cluster:
+        check_caller(metadata, replace(own, cluster_uid=""))
+        handshake = None
+    else:
+        check_caller(metadata, own, joins=rpc is REQUEST_ID)
+        handshake = handshake_of_call(metadata)
+    if handshake is not None:
+        handshake = replace(handshake, from_name=certified.machine_name)
+    caller = service.identify(certified, handshake)
+    if caller.role not in rpc.roles:
+        roles = [role for role in rpc.roles if role is not CallerRole.NON_MEMBER]
+        raise PermissionDenied(
+            f"the caller has the role {caller.role}, but {rpc.name} needs one of these roles: "
+            f"{', '.join(roles)}. See docs/guide/security.md"
+        )
+    return caller
+
+
+def check_request(service: PeerService, rpc: Rpc[Any, Any], request: Any, caller: Caller) -> None:
+    """Raise PermissionDenied if the caller makes a request in the name of another node."""
+    if rpc is CHANGE_CONFIG and caller.role is CallerRole.NON_MEMBER:
+        if request.force:
+            raise PermissionDenied("a machine that is not a member cannot use force=True")
+        service.check_join(caller.machine_name, codec.conf_change_from_wire(request.change))
+    elif rpc is SEND_MESSAGE or rpc is SNAPSHOT_TURN:
+        named = getattr(request.message, "from") if rpc is SEND_MESSAGE else request.node_id
+        if named != caller.node_id:
+            raise PermissionDenied(
+                f"node {caller.node_id} called {rpc.name} in the name of node {named}"
+            )

@@ -1,0 +1,514 @@
+"""The table of unary RPCs: name, messages, handler, default timeout and allowed roles of each.
+
+`RaftServicer` serves the table, and `RpcClient` (remote_node.py) calls it. To add an RPC:
+
+1. Define it in protos/raft_service.proto and run `make protos`.
+2. Add a method to `NodeApi` (interface.py) and implement it in `NodeService` (node/api.py).
+3. Add a handler and an `Rpc` to this module.
+4. Add the caller's side to `RpcClient`.
+5. Add a public method to `RaftServiceClient` or `Raft`, or a command to raftify-cli, if users need
+   it.
+6. Add an example call to tests/transport/test_bad_requests.py and tests/transport/test_calls.py.
+   Add its roles to the table in docs/guide/security.md.
+
+The streaming RPCs (Messages, InstallSnapshot, ProposeStream) are in separate modules. The first two
+are for nodes of the cluster. ProposeStream has the roles of Propose.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Awaitable, Callable, Mapping
+from dataclasses import asdict, dataclass
+from types import MappingProxyType
+from typing import Any, Final, Generic, TypeVar
+
+from raftify.errors import OutcomeUnknown, QueryFailed
+from raftify.raft.config import Config
+from raftify.raft.peers import ClusterJoinTicket, ClusterView, Membership
+from raftify.raft.transport.connection.channel import payload_limit
+from raftify.raft.transport.interface import LeaderApi, NodeApi
+from raftify.raft.transport.protocol.handshake import validate_unary_message
+from raftify.raft.transport.roles import CallerRole
+from raftify.raft.wire import codec
+from raftify.raft.wire import raft_service_pb2 as pb
+from raftify.raft.wire.records import (
+    initial_peers_from_wire,
+    membership_to_wire,
+    peer_from_wire,
+    peer_to_wire,
+)
+
+Q = TypeVar("Q")
+A = TypeVar("A")
+
+#: Seconds by which the node's timeout is shorter than the caller's deadline, so that the caller
+#: receives the node's error instead of gRPC's DEADLINE_EXCEEDED.
+_DEADLINE_MARGIN: Final = 0.1
+
+
+@dataclass(frozen=True, slots=True)
+class Rpc(Generic[Q, A]):
+    """One unary RPC.
+
+    Attributes:
+        name: as in protos/raft_service.proto.
+        handler: takes the node, the request and the timeout in seconds.
+        default_timeout: the `Config` setting that applies if the caller sets no time limit.
+        roles: the callers that may make the call; see `authorization.authorize`.
+        is_mutation: the call may have taken effect if its response is lost.
+        has_payload: the request carries an entry, a query or a message, so it may be as large as
+            `Config.max_grpc_message_bytes`. Other requests are limited to 256 KiB.
+        any_cluster: serve callers of another cluster with the same name, too.
+        for_leader: only the leader can process the request. Other members forward it if a client
+            sent it.
+    """
+
+    name: str
+    request: type[Q]
+    response: type[A]
+    handler: Callable[[NodeApi, Q, float], Awaitable[A]]
+    default_timeout: str
+    roles: tuple[CallerRole, ...]
+    is_mutation: bool = True
+    has_payload: bool = False
+    any_cluster: bool = False
+    for_leader: bool = False
+
+    async def serve(
+        self,
+        node: NodeApi,
+        request: Q,
+        config: Config,
+        remaining: float | None,
+        leader: LeaderApi | None = None,
+    ) -> A:
+        """Return the node's response to `request`.
+
+        Args:
+            remaining: seconds until the caller's deadline; None if it has none.
+            leader: forwards the request if the leader must process it. None: do not forward it.
+
+        Raises:
+            QueryFailed: the result is larger than a gRPC message may be. For a mutation, which took
+                effect, this is OutcomeUnknown.
+            RaftifyError: the node's error.
+        """
+        timeout_ms = getattr(request, "timeout_ms", 0)
+        timeout = timeout_ms / 1000 if timeout_ms else math.inf
+        if remaining is not None:
+            timeout = max(min(timeout, remaining - min(_DEADLINE_MARGIN, remaining / 10)), 0.0)
+        elif not timeout_ms:
+            timeout = getattr(config, self.default_timeout)
+        if leader is not None and self.for_leader and not getattr(request, "stale", False):
+            response = await leader.forward(
+                lambda node, remaining: self.handler(node, request, remaining),
+                timeout=timeout,
+                what=f"the call {self.name}",
+                repeatable=not self.is_mutation,
+            )
+        else:
+            response = await self.handler(node, request, timeout)
+        size = response.ByteSize()  # type: ignore[attr-defined]  # protobuf
+        if size > payload_limit(config):
+            kind = OutcomeUnknown if self.is_mutation else QueryFailed
+            raise kind(
+                f"the response to {self.name} has {size} bytes and does not fit into "
+                f"Config.max_grpc_message_bytes ({config.max_grpc_message_bytes})"
+            )
+        return response
+
+
+async def _propose(node: NodeApi, request: pb.ProposeRequest, timeout: float) -> pb.ProposeResponse:
+    result = await node.propose(request.data, timeout=timeout)
+    return pb.ProposeResponse(result=result, applied_index=node.applied_index)
+
+
+async def _read_index(
+    node: NodeApi, _request: pb.ReadIndexRequest, timeout: float
+) -> pb.ReadIndexResponse:
+    return pb.ReadIndexResponse(index=await node.read_index(timeout=timeout))
+
+
+async def _query(node: NodeApi, request: pb.QueryRequest, timeout: float) -> pb.QueryResponse:
+    result = await node.query(request.data, timeout=timeout, stale=request.stale)
+    return pb.QueryResponse(result=result)
+
+
+async def _initialize(
+    node: NodeApi, request: pb.InitializeRequest, timeout: float
+) -> pb.ChangeConfigResponse:
+    peers = initial_peers_from_wire(request.members)
+    membership = await node.initialize(peers, timeout=timeout)
+    return _changed(membership)
+
+
+async def _request_id(
+    node: NodeApi, request: pb.RequestIdRequest, timeout: float
+) -> pb.RequestIdResponse:
+    ticket = await node.request_id(request.raft_addr, request.identity, timeout=timeout)
+    return _ticket_to_wire(ticket)
+
+
+async def _change_config(
+    node: NodeApi, request: pb.ChangeConfigRequest, timeout: float
+) -> pb.ChangeConfigResponse:
+    change = codec.conf_change_from_wire(request.change)
+    membership = await node.change_config(change, timeout=timeout, force=request.force)
+    return _changed(membership)
+
+
+async def _leave_joint(
+    node: NodeApi, _request: pb.Empty, timeout: float
+) -> pb.ChangeConfigResponse:
+    membership = await node.leave_joint(timeout=timeout)
+    return _changed(membership)
+
+
+async def _raise_feature_level(
+    node: NodeApi, _request: pb.Empty, timeout: float
+) -> pb.ChangeConfigResponse:
+    membership = await node.raise_feature_level(timeout=timeout)
+    return _changed(membership)
+
+
+async def _block_machines(
+    node: NodeApi, request: pb.BlockMachinesRequest, timeout: float
+) -> pb.ChangeConfigResponse:
+    names, unblock = tuple(request.machines.names), request.machines.unblock
+    return _changed(await node.block_machines(names, unblock=unblock, timeout=timeout))
+
+
+async def _wait_until_caught_up(
+    node: NodeApi, request: pb.WaitUntilCaughtUpRequest, timeout: float
+) -> pb.WaitUntilCaughtUpResponse:
+    matched = await node.wait_until_caught_up(request.node_id, timeout=timeout)
+    return pb.WaitUntilCaughtUpResponse(matched=matched)
+
+
+async def _get_peers(node: NodeApi, _request: pb.Empty, timeout: float) -> pb.GetPeersResponse:
+    return _view_to_wire(await node.get_peers(timeout=timeout))
+
+
+async def _discover(
+    node: NodeApi, request: pb.DiscoverRequest, timeout: float
+) -> pb.DiscoverResponse:
+    answer = await node.discover(
+        request.address, request.cluster_uid, timeout=timeout, store_id=request.store_id
+    )
+    return pb.DiscoverResponse(
+        process_id=answer.process_id,
+        node=peer_to_wire(answer.node),
+        is_new=answer.is_new,
+        planned_uid=answer.planned_uid,
+        leader_id=answer.leader_id,
+        leader_address=answer.leader_address,
+        membership=membership_to_wire(answer.membership),
+    )
+
+
+async def _set_peers(node: NodeApi, request: pb.SetPeersRequest, timeout: float) -> pb.Empty:
+    await node.set_peers([peer_from_wire(p) for p in request.peers], timeout=timeout)
+    return pb.Empty()
+
+
+async def _transfer_leader(
+    node: NodeApi, request: pb.TransferLeaderRequest, timeout: float
+) -> pb.TransferLeaderResponse:
+    leader_id = await node.transfer_leader(request.to, timeout=timeout)
+    return pb.TransferLeaderResponse(leader_id=leader_id)
+
+
+async def _create_snapshot(
+    node: NodeApi, _request: pb.Empty, timeout: float
+) -> pb.CreateSnapshotResponse:
+    return pb.CreateSnapshotResponse(index=await node.create_snapshot(timeout=timeout))
+
+
+async def _backup(node: NodeApi, request: pb.BackupRequest, timeout: float) -> pb.BackupResponse:
+    chunk = await node.backup(request.backup_id, timeout=timeout, stale=request.stale)
+    return pb.BackupResponse(**asdict(chunk))
+
+
+async def _snapshot_turn(
+    node: NodeApi, request: pb.SnapshotTurnRequest, timeout: float
+) -> pb.SnapshotTurnResponse:
+    pause = request.pause_ms / 1000 if request.is_finished else None
+    is_granted = await node.snapshot_turn(request.node_id, pause=pause, timeout=timeout)
+    return pb.SnapshotTurnResponse(is_granted=is_granted)
+
+
+async def _state_digest(
+    node: NodeApi, request: pb.StateDigestRequest, timeout: float
+) -> pb.StateDigestResponse:
+    return pb.StateDigestResponse(digest=await node.state_digest(request.index, timeout=timeout))
+
+
+async def _entry_status(
+    node: NodeApi, request: pb.EntryStatusRequest, timeout: float
+) -> pb.EntryStatusResponse:
+    return pb.EntryStatusResponse(**asdict(await node.entry_status(request.index, timeout=timeout)))
+
+
+async def _debug_node(node: NodeApi, _request: pb.Empty, timeout: float) -> pb.DebugNodeResponse:
+    return pb.DebugNodeResponse(json=await node.debug_node(timeout=timeout))
+
+
+async def _read_state(node: NodeApi, _request: pb.Empty, timeout: float) -> pb.ReadStateResponse:
+    return pb.ReadStateResponse(state=await node.read_state(timeout=timeout))
+
+
+async def _send_message(node: NodeApi, request: pb.SendMessageRequest, timeout: float) -> pb.Empty:
+    # eraftpb.Message and RawMessage have the same encoding, and the codec reads RawMessage only.
+    raw = codec.parse(pb.RawMessage, request.message.SerializeToString())
+    message = codec.message_from_wire(raw)
+    validate_unary_message(message, to_id=message.to)
+    await node.send_message(message, timeout=timeout)
+    return pb.Empty()
+
+
+_MEMBER: Final = (CallerRole.MEMBER,)
+_ADMIN: Final = (*_MEMBER, CallerRole.ADMINISTRATOR)
+#: A non-member can only add itself; see `authorization.check_request`.
+_JOIN: Final = (*_ADMIN, CallerRole.NON_MEMBER)
+_WRITE: Final = (*_ADMIN, CallerRole.CLIENT)
+_READ: Final = (*_WRITE, CallerRole.READ_ONLY)
+_ALL: Final = tuple(CallerRole)
+
+PROPOSE = Rpc(
+    "Propose",
+    pb.ProposeRequest,
+    pb.ProposeResponse,
+    _propose,
+    "proposal_timeout",
+    _WRITE,
+    has_payload=True,
+    for_leader=True,
+)
+READ_INDEX = Rpc(
+    "ReadIndex",
+    pb.ReadIndexRequest,
+    pb.ReadIndexResponse,
+    _read_index,
+    "proposal_timeout",
+    _READ,
+    is_mutation=False,
+    for_leader=True,
+)
+QUERY = Rpc(
+    "Query",
+    pb.QueryRequest,
+    pb.QueryResponse,
+    _query,
+    "proposal_timeout",
+    _READ,
+    is_mutation=False,
+    has_payload=True,
+    for_leader=True,
+)
+INITIALIZE = Rpc(
+    "Initialize",
+    pb.InitializeRequest,
+    pb.ChangeConfigResponse,
+    _initialize,
+    "conf_change_request_timeout",
+    _ADMIN,
+)
+REQUEST_ID = Rpc(
+    "RequestId",
+    pb.RequestIdRequest,
+    pb.RequestIdResponse,
+    _request_id,
+    "proposal_timeout",
+    _JOIN,
+    for_leader=True,
+)
+CHANGE_CONFIG = Rpc(
+    "ChangeConfig",
+    pb.ChangeConfigRequest,
+    pb.ChangeConfigResponse,
+    _change_config,
+    "conf_change_request_timeout",
+    _JOIN,
+    for_leader=True,
+)
+LEAVE_JOINT = Rpc(
+    "LeaveJoint",
+    pb.Empty,
+    pb.ChangeConfigResponse,
+    _leave_joint,
+    "conf_change_request_timeout",
+    _ADMIN,
+    for_leader=True,
+)
+RAISE_FEATURE_LEVEL = Rpc(
+    "RaiseFeatureLevel",
+    pb.Empty,
+    pb.ChangeConfigResponse,
+    _raise_feature_level,
+    "conf_change_request_timeout",
+    _ADMIN,
+    for_leader=True,
+)
+BLOCK_MACHINES = Rpc(
+    "BlockMachines",
+    pb.BlockMachinesRequest,
+    pb.ChangeConfigResponse,
+    _block_machines,
+    "conf_change_request_timeout",
+    _ADMIN,
+    for_leader=True,
+)
+WAIT_UNTIL_CAUGHT_UP = Rpc(
+    "WaitUntilCaughtUp",
+    pb.WaitUntilCaughtUpRequest,
+    pb.WaitUntilCaughtUpResponse,
+    _wait_until_caught_up,
+    "conf_change_request_timeout",
+    _READ,
+    is_mutation=False,
+    for_leader=True,
+)
+GET_PEERS = Rpc(
+    "GetPeers",
+    pb.Empty,
+    pb.GetPeersResponse,
+    _get_peers,
+    "request_timeout",
+    _ALL,
+    is_mutation=False,
+    # A client compares the cluster itself, because a recovered cluster has another unique id.
+    any_cluster=True,
+)
+DISCOVER = Rpc(
+    "Discover",
+    pb.DiscoverRequest,
+    pb.DiscoverResponse,
+    _discover,
+    "request_timeout",
+    _JOIN,
+    is_mutation=False,
+    any_cluster=True,
+)
+SET_PEERS = Rpc(
+    "SetPeers",
+    pb.SetPeersRequest,
+    pb.Empty,
+    _set_peers,
+    "conf_change_request_timeout",
+    _ADMIN,
+    for_leader=True,
+)
+TRANSFER_LEADER = Rpc(
+    "TransferLeader",
+    pb.TransferLeaderRequest,
+    pb.TransferLeaderResponse,
+    _transfer_leader,
+    "conf_change_request_timeout",
+    _ADMIN,
+    for_leader=True,
+)
+CREATE_SNAPSHOT = Rpc(
+    "CreateSnapshot",
+    pb.Empty,
+    pb.CreateSnapshotResponse,
+    _create_snapshot,
+    "snapshot_timeout",
+    _ADMIN,
+)
+BACKUP = Rpc(
+    "Backup",
+    pb.BackupRequest,
+    pb.BackupResponse,
+    _backup,
+    "proposal_timeout",
+    _ADMIN,
+    is_mutation=False,
+)
+SNAPSHOT_TURN = Rpc(
+    "SnapshotTurn",
+    pb.SnapshotTurnRequest,
+    pb.SnapshotTurnResponse,
+    _snapshot_turn,
+    "request_timeout",
+    _MEMBER,
+    is_mutation=False,
+)
+STATE_DIGEST = Rpc(
+    "StateDigest",
+    pb.StateDigestRequest,
+    pb.StateDigestResponse,
+    _state_digest,
+    "proposal_timeout",
+    _MEMBER,
+    is_mutation=False,
+)
+ENTRY_STATUS = Rpc(
+    "EntryStatus",
+    pb.EntryStatusRequest,
+    pb.EntryStatusResponse,
+    _entry_status,
+    "proposal_timeout",
+    _MEMBER,
+    is_mutation=False,
+)
+DEBUG_NODE = Rpc(
+    "DebugNode",
+    pb.Empty,
+    pb.DebugNodeResponse,
+    _debug_node,
+    "request_timeout",
+    _READ,
+    is_mutation=False,
+)
+READ_STATE = Rpc(
+    "ReadState",
+    pb.Empty,
+    pb.ReadStateResponse,
+    _read_state,
+    "request_timeout",
+    _ADMIN,
+    is_mutation=False,
+)
+SEND_MESSAGE = Rpc(
+    "SendMessage",
+    pb.SendMessageRequest,
+    pb.Empty,
+    _send_message,
+    "request_timeout",
+    _MEMBER,
+    has_payload=True,
+)
+
+#: Every unary RPC that is defined above, by its name.
+RPCS: Final[Mapping[str, Rpc[Any, Any]]] = MappingProxyType(
+    {value.name: value for value in list(globals().values()) if isinstance(value, Rpc)}
+)
+
+
+def _changed(membership: Membership) -> pb.ChangeConfigResponse:
+    return pb.ChangeConfigResponse(membership=membership_to_wire(membership.redacted()))
+
+
+def _ticket_to_wire(ticket: ClusterJoinTicket) -> pb.RequestIdResponse:
+    return pb.RequestIdResponse(
+        reserved_id=ticket.reserved_id,
+        cluster_id=ticket.cluster_id,
+        leader_id=ticket.leader_id,
+        leader_address=ticket.leader_addr,
+        membership=pb.Membership(
+            peers=[peer_to_wire(peer) for peer in ticket.peers.values()],
+            cluster_uid=ticket.cluster_uid,
+        ),
+    )
+
+
+def _view_to_wire(view: ClusterView) -> pb.GetPeersResponse:
+    return pb.GetPeersResponse(
+        node_id=view.node_id,
+        cluster_id=view.cluster_id,
+        leader_id=view.leader_id,
+        leader_address=view.leader_address,
+        membership=membership_to_wire(view.membership.redacted()),
+        problems=view.problems,
+    )

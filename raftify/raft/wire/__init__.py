@@ -1,0 +1,1 @@
+"""Bytes between nodes and in the log."""

@@ -1,0 +1,1 @@
+"""Conformance tests for a user's own parts."""

@@ -1,0 +1,267 @@
+"""Conformance tests for state machines, as a base class for pytest classes."""
+
+from __future__ import annotations
+
+import asyncio
+import inspect
+import json
+import subprocess
+import sys
+from base64 import b64decode, b64encode
+from collections.abc import Awaitable, Sequence
+from io import BytesIO
+from typing import cast
+
+from raftify.concurrency.subprocesses import class_reference, subprocess_environment
+from raftify.errors import RejectEntry
+from raftify.raft.sessions import Rejection
+from raftify.raft.state_machine import AbstractStateMachine, StreamingStateMachine
+
+try:
+    import pytest
+except ImportError as error:
+    raise ImportError(
+        "raftify.testing.suites.state_machine needs pytest, which raftify itself does not: "
+        "pip install pytest"
+    ) from error
+
+__all__ = ["StateMachineSuite"]
+
+#: Values of PYTHONHASHSEED for the other processes. Each gives sets of strings another order.
+_HASH_SEEDS = ("1", "2")
+_REPLAY_TIMEOUT = 60.0
+
+
+class StateMachineSuite:
+    """Base class of the conformance tests for an `AbstractStateMachine`.
+
+    Derive a test class at the top level of its module, and implement `make` and `entries`:
+
+        class TestCounter(StateMachineSuite):
+            def make(self) -> Counter:
+                return Counter()
+
+            def entries(self) -> Sequence[bytes]:
+                return [b"add 1", b"add 2", b"not a command"]
+
+    The tests check that `apply` is deterministic, also in another process, and that snapshots
+    contain the complete state.
+    """
+
+    def make(self) -> AbstractStateMachine:
+        """Return a new, empty state machine."""
+        raise NotImplementedError(
+            f"implement {type(self).__name__}.make: it returns a new, empty state machine"
+        )
+
+    def entries(self) -> Sequence[bytes]:
+        """Return entries that cause every kind of state change and every kind of result.
+
+        Include entries that `apply` rejects. The tests take a snapshot after each entry, so a
+        longer list covers more states.
+        """
+        raise NotImplementedError(
+            f"implement {type(self).__name__}.entries: it returns the entries to apply"
+        )
+
+    def queries(self) -> Sequence[bytes]:
+        """Return arguments for `query`, if the state machine implements it."""
+        return ()
+
+    def state_of(self, machine: AbstractStateMachine) -> bytes:
+        """Return the state in a form that can be compared, by default `machine.encode()`.
+
+        Override this if `encode` can return different bytes for equal states.
+        """
+        return machine.encode()
+
+    def test_apply_is_deterministic(self) -> None:
+        first, second = self.make(), self.make()
+        assert apply_all(first, self.entries()) == apply_all(second, self.entries())
+        assert self.state_of(first) == self.state_of(second)
+
+    @pytest.mark.parametrize("hash_seed", _HASH_SEEDS)
+    def test_apply_is_deterministic_in_another_process(self, hash_seed: str) -> None:
+        """The replicas run in different processes. They share only the log."""
+        machine = self.make()
+        expected = [*apply_all(machine, self.entries()), self.state_of(machine), digest_of(machine)]
+        assert self._replay(hash_seed) == expected, (
+            "the same entries gave other results or another state in another process. Possible "
+            "causes: the order of a set, clocks, random numbers, `id()`, or local settings"
+        )
+
+    def test_apply_returns_bytes(self) -> None:
+        results: list[object] = [*apply_all(self.make(), self.entries())]
+        assert [result for result in results if not isinstance(result, bytes)] == []
+
+    def test_a_rejected_entry_does_not_change_the_state(self) -> None:
+        machine = self.make()
+        for entry in self.entries():
+            before = self.state_of(machine)
+            if isinstance(apply_all(machine, [entry])[0], Rejection):
+                assert self.state_of(machine) == before, entry
+
+    def test_entries_change_the_state(self) -> None:
+        """Checks `entries`: if they do not change the state, the other tests cannot fail."""
+        machine = self.make()
+        before = self.state_of(machine)
+        assert len(self.entries()) >= 2
+        apply_all(machine, self.entries())
+        assert self.state_of(machine) != before
+
+    def test_restore_reproduces_the_state(self) -> None:
+        machine = self.make()
+        for entry in (None, *self.entries()):
+            if entry is not None:
+                apply_all(machine, [entry])
+            copy = self.make()
+            _restore(copy, _snapshot(machine), machine.entry_index)
+            assert self.state_of(copy) == self.state_of(machine)
+
+    def test_later_entries_have_the_same_effect_after_restore(self) -> None:
+        """The snapshot must also contain state that `encode` and earlier results do not show."""
+        entries = self.entries()
+        expected = self.make()
+        results = apply_all(expected, entries)
+        machine = self.make()
+        for done in range(len(entries) + 1):
+            copy = self.make()
+            _restore(copy, _snapshot(machine), machine.entry_index)
+            assert apply_all(copy, entries[done:]) == results[done:]
+            assert self.state_of(copy) == self.state_of(expected)
+            apply_all(machine, entries[done : done + 1])
+
+    def test_snapshot_does_not_change_the_state(self) -> None:
+        machine, other = self.make(), self.make()
+        for entry in self.entries():
+            assert apply_all(machine, [entry]) == apply_all(other, [entry])
+            _snapshot(machine)
+            assert self.state_of(machine) == self.state_of(other)
+
+    def test_later_entries_do_not_change_a_snapshot(self) -> None:
+        machine = self.make()
+        entries = self.entries()
+        apply_all(machine, entries[:1])
+        before, snapshot, index = self.state_of(machine), _snapshot(machine), machine.entry_index
+        apply_all(machine, entries[1:])
+        copy = self.make()
+        _restore(copy, snapshot, index)
+        assert self.state_of(copy) == before
+
+    def test_restore_replaces_the_whole_state(self) -> None:
+        """A follower can receive a snapshot when it already has a state."""
+        entries = self.entries()
+        early, late = self.make(), self.make()
+        apply_all(early, entries[:1])
+        apply_all(late, entries)
+        _restore(late, _snapshot(early), late.entry_index)
+        assert self.state_of(late) == self.state_of(early)
+        _restore(late, _snapshot(self.make()), late.entry_index)
+        assert self.state_of(late) == self.state_of(self.make())
+
+    def test_decode_is_the_inverse_of_encode(self) -> None:
+        machine = self.make()
+        for entry in (None, *self.entries()):
+            if entry is not None:
+                apply_all(machine, [entry])
+            copy = type(machine).decode(machine.encode())
+            assert type(copy) is type(machine)
+            assert self.state_of(copy) == self.state_of(machine)
+
+    def test_query_does_not_change_the_state(self) -> None:
+        machine, other = self.make(), self.make()
+        for entry in self.entries():
+            for query in self.queries():
+                first = _run(machine.query(query))
+                assert isinstance(first, bytes)
+                assert _run(machine.query(query)) == first
+            assert apply_all(machine, [entry]) == apply_all(other, [entry])
+            assert self.state_of(machine) == self.state_of(other)
+
+    def test_read_snapshot_handles_short_reads(self) -> None:
+        """`file.read(n)` can return fewer than `n` bytes before the end of the file."""
+        machine, copy = self.make(), self.make()
+        if not isinstance(machine, StreamingStateMachine):
+            return
+        assert isinstance(copy, StreamingStateMachine)
+        apply_all(machine, self.entries())
+        copy.read_snapshot(_ShortReads(machine.snapshot()))
+        assert self.state_of(copy) == self.state_of(machine)
+
+    def test_a_digest_identifies_the_state(self) -> None:
+        """The members compare their digests, so equal states must have equal ones."""
+        machine, other = self.make(), self.make()
+        if not digest_of(machine):
+            return
+        digests = {self.state_of(machine): digest_of(machine)}
+        for entry in self.entries():
+            apply_all(machine, [entry])
+            digest = digest_of(machine)
+            assert digests.setdefault(self.state_of(machine), digest) == digest
+        assert len(set(digests.values())) == len(digests)
+        _restore(other, _snapshot(machine), machine.entry_index)
+        assert digest_of(other) == digest_of(machine)
+
+    def _replay(self, hash_seed: str) -> list[bytes]:
+        """Apply the entries in a process with `hash_seed`. Return results, state and digest."""
+        task = {
+            "suite": class_reference(type(self)),
+            "entries": [b64encode(entry).decode() for entry in self.entries()],
+        }
+        done = subprocess.run(  # noqa: S603 - runs this package
+            [sys.executable, "-m", "raftify.testing.suites.state_machine_replay", json.dumps(task)],
+            env=subprocess_environment(PYTHONHASHSEED=hash_seed),
+            capture_output=True,
+            text=True,
+            timeout=_REPLAY_TIMEOUT,
+            check=False,
+        )
+        assert done.returncode == 0, done.stderr
+        return [b64decode(data) for data in json.loads(done.stdout.splitlines()[-1])]
+
+
+def apply_all(machine: AbstractStateMachine, entries: Sequence[bytes]) -> list[bytes]:
+    """Apply `entries` in order. Return the results."""
+    results = []
+    for entry in entries:
+        machine.entry_index += 1
+        try:
+            results.append(cast("bytes", _run(machine.apply(entry))))
+        except RejectEntry as error:
+            results.append(Rejection.of(error))
+    return results
+
+
+def digest_of(machine: AbstractStateMachine) -> bytes:
+    """Return the digest of the state, or b"" if the state machine has none."""
+    if type(machine).digest is AbstractStateMachine.digest:
+        return b""
+    return cast("bytes", _run(machine.digest()))
+
+
+def _snapshot(machine: AbstractStateMachine) -> bytes:
+    return cast("bytes", _run(machine.snapshot()))
+
+
+def _restore(machine: AbstractStateMachine, snapshot: bytes, index: int) -> None:
+    """Restore a snapshot that was taken after the entry at `index`."""
+    machine.entry_index = index
+    _run(machine.restore(snapshot))
+
+
+def _run(result: object) -> object:
+    """Return the result of a method that may be a coroutine function."""
+    if not inspect.isawaitable(result):
+        return result
+    return asyncio.run(_await(result))
+
+
+async def _await(result: Awaitable[object]) -> object:
+    return await result
+
+
+class _ShortReads(BytesIO):
+    """A file whose `read(n)` returns at most three bytes."""
+
+    def read(self, size: int | None = -1, /) -> bytes:
+        return super().read(size if size is None or size < 0 else min(size, 3))
