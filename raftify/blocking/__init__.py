@@ -20,7 +20,7 @@ from typing import NoReturn
 from raftify.blocking import primitives
 from raftify.blocking.loop_thread import in_thread
 from raftify.blocking.wrappers import blocking_class, blocking_function, blocking_method
-from raftify.concurrency.tasks import ThreadWorker
+from raftify.concurrency.threads import ThreadWorker
 from raftify.coordination import start as service
 from raftify.coordination.primitives import cluster, leases, locks, maps, queues
 from raftify.coordination.primitives.maps import Event, Item

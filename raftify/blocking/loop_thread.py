@@ -15,7 +15,7 @@ from queue import Empty, SimpleQueue
 from typing import Any, Final
 
 from raftify.concurrency.event_loop import new_event_loop
-from raftify.concurrency.tasks import MACHINE_THREAD, ThreadWorker
+from raftify.concurrency.threads import MACHINE_THREAD, ThreadWorker
 from raftify.errors import ConfigError, NodeStopped
 from raftify.errors.arguments import check_plain_function
 from raftify.raft.client import RaftServiceClient

@@ -1,12 +1,15 @@
-"""Output of `raftify-cli`: tables for people, JSON lines for scripts."""
+"""Output of `raftify-cli`: tables for people, JSON lines for scripts, and progress reports."""
 
 from __future__ import annotations
 
 import json
 import os
 import sys
-from collections.abc import Iterable, Mapping, Sequence
-from typing import Any, cast
+import threading
+import time
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from contextlib import suppress
+from typing import Any, Final, Self, cast
 
 from rich import box
 from rich.console import Console
@@ -17,6 +20,11 @@ from raftify.errors.text import printable
 
 #: A description of a node, log or membership. A node of another version may leave keys out.
 Json = Mapping[str, object]
+#: Seconds until the first report; between two reports on a terminal; between two lines in a file.
+_DELAY: Final = 1.0
+_TERMINAL_INTERVAL: Final = 0.2
+_LINE_INTERVAL: Final = 5.0
+_ERASE_LINE: Final = "\r\x1b[K"
 
 
 class PipedConsole(Console):
@@ -187,3 +195,42 @@ def by_id(value: object) -> list[tuple[int, Json]]:
     """Return the items of a nested object, sorted by node id. In JSON, its keys are strings."""
     items = [(int(key), as_dict(item)) for key, item in as_dict(value).items() if key.isdecimal()]
     return sorted(items, key=lambda item: item[0])
+
+
+class ProgressReport:
+    """A context manager. It uses a thread, so it also reports while the command is blocked."""
+
+    def __init__(self) -> None:
+        self._text = "starting"
+        self._finished = threading.Event()
+        self._thread = threading.Thread(target=self._run, daemon=True)
+
+    def __enter__(self) -> Self:
+        self._thread.start()
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self._finished.set()
+        self._thread.join()
+
+    def step(self, name: str) -> Callable[[int, int], None]:
+        """Begin a step. The result takes its finished bytes, and its total bytes or 0."""
+
+        def update(done: int, total: int) -> None:
+            share = f" of {format_bytes(total)}, {100 * done // total} %" if total else ""
+            self._text = f"{name}: {format_bytes(done)}{share}"
+
+        self._text = name
+        return update
+
+    def _run(self) -> None:
+        start, is_terminal = time.monotonic(), sys.stderr.isatty()
+        erase, end = (_ERASE_LINE, "") if is_terminal else ("", "\n")
+        if self._finished.wait(_DELAY):
+            return
+        with suppress(OSError):
+            while not self._finished.is_set():
+                line = f"{erase}{printable(self._text)} ({time.monotonic() - start:.0f} s){end}"
+                print(line, end="", file=sys.stderr, flush=True)
+                self._finished.wait(_TERMINAL_INTERVAL if is_terminal else _LINE_INTERVAL)
+            print(erase, end="", file=sys.stderr, flush=True)

@@ -1,8 +1,8 @@
 """Types of the core: entries, messages, configurations and snapshots.
 
 They are slotted dataclasses that must be treated as immutable, because several components share
-them. They are not protobuf objects, whose fields take five times as long to read; `raftify.raft.wire`
-converts between the two. Enum values are those of raft-rs's eraftpb.
+them. They are not protobuf objects, whose fields take five times as long to read.
+`raftify.raft.wire` converts between the two. Enum values are those of raft-rs's eraftpb.
 """
 
 from __future__ import annotations
@@ -145,7 +145,7 @@ class ConfChangeV2:
 class Entry:
     """One log entry. `data` is the proposal, or an encoded ConfChange or ConfChangeV2.
 
-    `context` is opaque to the core. `encoded` caches the protobuf encoding, which `raftify.raft.wire`
+    `context` is opaque to the core. `encoded` caches the protobuf encoding, which the codec
     creates. After it is set, the other fields must not change.
     """
 

@@ -1,15 +1,13 @@
-"""Checks for arguments of public calls. They raise ConfigError before anything is sent."""
+"""Checks of arguments and of optional extras. All of them raise ConfigError."""
 
 from __future__ import annotations
 
 from collections.abc import Iterable
+from importlib.util import find_spec
 from inspect import iscoroutinefunction
 from typing import Final
 
-from raftify.core.types import Message, MessageType
 from raftify.errors import ConfigError
-from raftify.raft.state_machine import AbstractLogEntry
-from raftify.raft.wire import codec
 
 #: The longest valid timeout in seconds, about 30 years.
 MAX_SECONDS: Final = 1e9
@@ -61,45 +59,6 @@ def check_plain_function(function: object) -> None:
         raise ConfigError(f"expected a function without `async`, not {function!r:.60}")
 
 
-def payload(data: object, what: str = "a proposal") -> bytes:
-    """Return the bytes of a proposal or query. Exceptions of an entry's `encode` are not caught.
-
-    Raises:
-        ConfigError: `data` is neither bytes nor an `AbstractLogEntry`.
-    """
-    if type(data) is bytes:
-        return data
-    encoded: object = data.encode() if isinstance(data, AbstractLogEntry) else data
-    if isinstance(encoded, bytes | bytearray | memoryview):
-        return bytes(encoded)
-    if encoded is not data:
-        raise ConfigError(
-            f"{type(data).__name__}.encode must return bytes, not {type(encoded).__name__}"
-        )
-    raise ConfigError(
-        f"{what} must be bytes or an AbstractLogEntry, not {type(data).__name__}: encode it first"
-    )
-
-
-def message(value: object) -> Message:
-    """Return `value`; raise ConfigError if it is not a valid `Message`."""
-    if not isinstance(value, Message):
-        raise ConfigError(f"expected a Message, not {type(value).__name__}")
-    msg_type: object = value.msg_type
-    if not isinstance(msg_type, MessageType):
-        raise ConfigError(f"msg_type must be a MessageType, not {short_repr(msg_type)}")
-    try:
-        codec.message_to_wire(value).SerializeToString()
-    except (TypeError, ValueError, AttributeError) as error:
-        raise ConfigError(f"the Message has a field of an invalid type or size: {error}") from error
-    return value
-
-
-def payloads(data: object) -> list[bytes]:
-    """Return the bytes of several proposals; see `payload`."""
-    return [item if type(item) is bytes else payload(item) for item in as_list("data", data)]
-
-
 def as_list(name: str, values: object) -> list[object]:
     """Return `values` as a list; raise ConfigError if it is a string or not iterable."""
     if isinstance(values, str | bytes | bytearray | memoryview) or not isinstance(values, Iterable):
@@ -112,3 +71,9 @@ def short_repr(value: object) -> str:
     if isinstance(value, int) and value.bit_length() > 128:
         return f"a number of {value.bit_length()} bits"
     return f"{value!r:.60}"
+
+
+def require_extra(extra: str, package: str, user: str) -> None:
+    """Raise ConfigError with the install command if `package`, which `user` needs, is missing."""
+    if find_spec(package) is None:
+        raise ConfigError(f"{user} needs {package}: pip install 'raftify-py[{extra}]'")

@@ -5,7 +5,7 @@ from __future__ import annotations
 from contextlib import AbstractContextManager
 from typing import TYPE_CHECKING
 
-from raftify.errors.extras import require_extra
+from raftify.errors.arguments import require_extra
 from raftify.monitoring.source import MonitoredNode
 
 if TYPE_CHECKING:

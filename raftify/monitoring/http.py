@@ -7,8 +7,7 @@ from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager, suppress
 from importlib import import_module
 
-from raftify.errors.arguments import check_bool
-from raftify.errors.extras import require_extra
+from raftify.errors.arguments import check_bool, require_extra
 from raftify.monitoring.source import MonitoredNode
 from raftify.raft.peers import Address
 

@@ -12,7 +12,7 @@ from aiohttp import web
 from aiohttp.typedefs import Handler
 
 from raftify.errors import ConfigError
-from raftify.errors.extras import require_extra
+from raftify.errors.arguments import require_extra
 from raftify.monitoring.console import add_console
 from raftify.monitoring.source import MonitoredNode
 from raftify.raft.peers import Address

@@ -19,7 +19,7 @@ import pytest
 
 from raftify.cli.commands.backup import _delete_old
 from raftify.cli.main import main
-from raftify.cli.progress import ProgressReport
+from raftify.cli.output import ProgressReport
 from raftify.core.types import Entry
 from raftify.errors import (
     CallNotImplemented,
@@ -307,7 +307,7 @@ def test_progress_of_a_blocked_command(is_terminal: bool) -> None:
 
     progress = ProgressReport()
     progress.step("receiving")(1024, 4096)
-    with patch("sys.stderr", Output()) as output, patch("raftify.cli.progress._DELAY", 0), progress:
+    with patch("sys.stderr", Output()) as output, patch("raftify.cli.output._DELAY", 0), progress:
         assert written.wait(30)
     assert "receiving: 1.0 KiB of 4.0 KiB, 25 %" in output.getvalue()
     assert ("\r" in output.getvalue()) == is_terminal

@@ -23,8 +23,7 @@ from raftify.raft.peers import (
     ReservedId,
 )
 from raftify.raft.transport.grpc_transport import GrpcTransport
-from raftify.raft.transport.interface import Handshake, Health, NodeApi
-from raftify.raft.transport.roles import Caller, CallerRole
+from raftify.raft.transport.interface import Caller, CallerRole, Handshake, Health, NodeApi
 from raftify.raft.wire.records import BackupChunk, EntryStatus, SnapshotSink
 
 T = TypeVar("T")

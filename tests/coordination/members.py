@@ -13,7 +13,7 @@ from raftify import Config, Node
 from raftify.coordination.member import run_member
 from raftify.coordination.store.state import Coordination
 from raftify.coordination.store.watches import WatchHub
-from raftify.testing.simulation.callers import SimulatedCaller
+from raftify.testing.simulation.cluster import SimulatedCaller
 from tests.ports import free_address
 
 #: The guides whose snippets use a variable `cluster`.

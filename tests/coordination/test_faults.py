@@ -20,7 +20,7 @@ from raftify.coordination.store.operations import Compare, Put, Txn, TxnOp
 from raftify.coordination.store.state import Coordination
 from raftify.coordination.store.watches import WatchHub
 from raftify.raft.storage.records.store import RecordStorage
-from raftify.testing.simulation.callers import SimulatedCaller
+from raftify.testing.simulation.cluster import SimulatedCaller
 from raftify.testing.simulation.node import SimulatedNode
 from tests.coordination.members import start_service
 from tests.model.states import Members, replicated

@@ -32,7 +32,7 @@ from raftify.coordination.store.operations import ALL, DeleteRange, Put, Txn, Tx
 from raftify.coordination.store.state import Coordination
 from raftify.coordination.store.watches import LocalWatch
 from raftify.errors import ConfigError, NodeStopped, Overloaded
-from raftify.testing.simulation.callers import SimulatedClient
+from raftify.testing.simulation.cluster import SimulatedClient
 from tests.coordination.members import start_service
 from tests.integration.test_guides import DOCS, snippets
 from tests.model.states import Members, replicated

@@ -9,7 +9,7 @@ import pytest
 
 from raftify import InitialRole, Peer, Peers, Raft, ReservedId
 from raftify.errors import ConfChangeRejected, ConfigError, JoinRejected, NoLeader
-from raftify.raft.node.start.open_store import static_cluster_uid
+from raftify.raft.node.start.first_membership import static_cluster_uid
 from tests.integration.local_cluster import LocalCluster, LocalNode, without_store_ids
 from tests.ports import free_address
 

@@ -13,7 +13,7 @@ from raftify import Config, State, command, context, query
 from raftify.model.replica.replica import Replica
 from raftify.testing.invariants import AllInvariants
 from raftify.testing.simulation import SimulatedCluster, SimulatedNode, simulate
-from raftify.testing.simulation.callers import SimulatedCaller
+from raftify.testing.simulation.cluster import SimulatedCaller
 from tests.regressions.simulation import stop_all
 
 

@@ -13,7 +13,7 @@ from raftify.errors import ChangesLost, ConfigError, RejectEntry, StateDiverged
 from raftify.model.replica import changes
 from raftify.model.schema.results import NOT_ENABLED
 from raftify.testing.simulation import SimulatedNode
-from raftify.testing.simulation.callers import SimulatedClient
+from raftify.testing.simulation.cluster import SimulatedClient
 from tests.model.states import Bank, Members, NoSuchAccount, NotEnoughMoney, replicated
 
 

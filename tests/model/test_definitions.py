@@ -212,7 +212,8 @@ def test_an_instance_is_an_ordinary_object() -> None:
 def test_the_codec_is_loaded_on_use_and_checksums_ignore_the_hash_seed() -> None:
     program = (
         "import sys, raftify; assert 'msgspec' not in sys.modules\n"
-        "from raftify.model.replica.digest import digest_of; print(digest_of([set('abcdefgh')]).hex())"
+        "from raftify.model.replica.digest import digest_of\n"
+        "print(digest_of([set('abcdefgh')]).hex())"
     )
     environment = {**os.environ, "PYTHONHASHSEED": "12345"}
     output = subprocess.check_output([sys.executable, "-c", program], cwd=TOP, env=environment)

@@ -14,7 +14,7 @@ import pytest
 from raftify import CommandFailed, State, command
 from raftify.errors import DeadlineExceeded, SnapshotTemporarilyUnavailable, StateMachineError
 from raftify.testing.simulation import SimulatedNode
-from raftify.testing.simulation.callers import SimulatedClient
+from raftify.testing.simulation.cluster import SimulatedClient
 from tests.model.states import Members, replicated
 
 #: The machines on which `risky` fails.

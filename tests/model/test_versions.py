@@ -22,7 +22,7 @@ from raftify.errors import (
 )
 from raftify.model.replica.replica import Replica
 from raftify.raft.sessions import LEADER_HEADER
-from raftify.testing.simulation.callers import SimulatedClient
+from raftify.testing.simulation.cluster import SimulatedClient
 from tests.model.states import Bank, Members, replicated, started
 
 

@@ -14,7 +14,7 @@ from unittest.mock import patch
 
 import pytest
 
-from raftify.concurrency.tasks import Executors, ThreadWorker
+from raftify.concurrency.threads import Executors, ThreadWorker
 from raftify.core.types import Entry, EntryType, Snapshot, SnapshotMetadata
 from raftify.errors import (
     Compacted,

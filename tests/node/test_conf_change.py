@@ -6,7 +6,8 @@ import pytest
 
 from raftify.core.types import ConfChangeSingle, ConfChangeType, ConfChangeV2, ConfState
 from raftify.errors import ConfChangeRejected, ConfigError, JoinRejected
-from raftify.raft.node.membership.checks import added_peers, normalize_conf_change
+from raftify.raft.node.loop.conf_applier import added_peers
+from raftify.raft.node.membership.checks import normalize_conf_change
 from raftify.raft.peers import Membership, Peer, Peers
 from raftify.raft.wire.records import decode_membership, encode_membership, encode_peers
 

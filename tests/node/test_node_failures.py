@@ -18,7 +18,7 @@ from raftify.errors import (
     StorageCorrupted,
 )
 from raftify.raft.api.raft import Raft
-from raftify.raft.node.membership.checks import ConfChangeApplier
+from raftify.raft.node.loop.conf_applier import ConfChangeApplier
 from raftify.raft.peers import Membership, Peers
 from tests.integration.local_cluster import LocalCluster, LocalNode, make_config
 from tests.integration.machines import Tally

@@ -10,7 +10,7 @@ from typing import Any
 
 import pytest
 
-from raftify.concurrency.tasks import Executors, ThreadWorker
+from raftify.concurrency.threads import Executors, ThreadWorker
 from raftify.errors import (
     DeadlineExceeded,
     NoLeader,

@@ -10,7 +10,7 @@ from typing import BinaryIO
 
 import pytest
 
-from raftify.concurrency.tasks import Executors, ThreadWorker
+from raftify.concurrency.threads import Executors, ThreadWorker
 from raftify.core.types import ConfState, SnapshotMetadata
 from raftify.errors import NodeStopped, StateMachineError
 from raftify.raft.node.apply.runner import StateMachineRunner

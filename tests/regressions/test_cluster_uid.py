@@ -19,7 +19,7 @@ from raftify.errors import (
     StoreIdMismatch,
 )
 from raftify.raft.node.service.peer_service import PeerServiceImpl
-from raftify.raft.node.start.open_store import static_cluster_uid
+from raftify.raft.node.start.first_membership import static_cluster_uid
 from raftify.raft.peers import InitialRole, Membership, Peer, Peers
 from raftify.raft.transport.interface import Handshake
 from raftify.raft.transport.protocol.handshake import (

@@ -33,7 +33,7 @@ from raftify.core.types import (
     SnapshotMetadata,
 )
 from raftify.errors import ConfChangeRejected, MalformedMessage, Rejected
-from raftify.raft.node.membership.checks import decode_change
+from raftify.raft.node.loop.conf_applier import decode_change
 from raftify.testing.fault_injection.__main__ import main
 from raftify.testing.fault_injection.context import (
     SimulationFailed,

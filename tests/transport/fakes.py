@@ -32,8 +32,14 @@ from raftify.raft.peers import (
     ReservedId,
 )
 from raftify.raft.transport.grpc_transport import GrpcTransport
-from raftify.raft.transport.interface import Handshake, Health, LeaderApi, NodeApi
-from raftify.raft.transport.roles import Caller, CallerRole
+from raftify.raft.transport.interface import (
+    Caller,
+    CallerRole,
+    Handshake,
+    Health,
+    LeaderApi,
+    NodeApi,
+)
 from raftify.raft.wire.records import BackupChunk, EntryStatus, SnapshotDescriptor, SnapshotSink
 from tests.ports import free_port
 

@@ -13,7 +13,7 @@ from raftify.raft.transport.connection.rpc_errors import (
     is_tls_failure,
 )
 from raftify.raft.transport.connection.trust import identify
-from raftify.raft.transport.roles import Caller, CallerRole
+from raftify.raft.transport.interface import Caller, CallerRole
 from tests.transport.certificates import DAY, Authority
 
 _FAILED = "failed to connect to all addresses; last error: "

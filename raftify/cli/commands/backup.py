@@ -25,8 +25,13 @@ from raftify.cli.options import (
     log_index,
     positive_seconds,
 )
-from raftify.cli.output import discard_output, format_bytes, print_result, print_warning
-from raftify.cli.progress import ProgressReport
+from raftify.cli.output import (
+    ProgressReport,
+    discard_output,
+    format_bytes,
+    print_result,
+    print_warning,
+)
 from raftify.errors import (
     CallNotImplemented,
     Compacted,

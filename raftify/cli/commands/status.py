@@ -29,7 +29,7 @@ from raftify.cli.options import (
     positive_seconds,
 )
 from raftify.cli.output import format_bytes, make_console, print_json, print_result
-from raftify.errors.extras import require_extra
+from raftify.errors.arguments import require_extra
 from raftify.monitoring import ANSWER_TIMEOUT
 from raftify.raft.peers import Address
 

@@ -9,15 +9,15 @@ from functools import partial
 from importlib import import_module
 from typing import Any, Final
 
+from raftify.concurrency.tasks import settle
 from raftify.coordination.etcd.call import EtcdCall, EtcdMember, etcd_error
 from raftify.coordination.etcd.methods import METHODS, UNSUPPORTED, EtcdMethod
 from raftify.coordination.store.key_values import KeyValueStore
 from raftify.coordination.store.watches import WatchHub
 from raftify.errors import DeadlineExceeded, NoLeader, RaftifyError
-from raftify.errors.extras import require_extra
+from raftify.errors.arguments import require_extra
 from raftify.model.local import LocalCaller
 from raftify.raft.peers import Address
-from raftify.raft.transport.connection.rpc_errors import settle
 from raftify.raft.transport.incoming.services import (
     CallContext,
     ServiceMethod,

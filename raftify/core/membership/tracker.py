@@ -1,7 +1,6 @@
 """ProgressTracker, which has the current membership, the progress of all members and the votes.
 
-`raftify.core.membership.confchange` computes new configurations, and `ProgressTracker.apply_conf` applies
-them.
+`confchange.py` computes new configurations, and `ProgressTracker.apply_conf` applies them.
 """
 
 from __future__ import annotations

@@ -12,7 +12,7 @@ from typing import Any, Final
 
 from msgspec import DecodeError, msgpack, to_builtins
 
-from raftify.concurrency.tasks import Executors
+from raftify.concurrency.threads import Executors
 from raftify.errors import ConfigError, ReplicaFailure, StateMachineError
 from raftify.errors.text import short_line
 from raftify.model.debugging.second_process import (

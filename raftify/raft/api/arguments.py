@@ -3,11 +3,16 @@
 from __future__ import annotations
 
 import logging
+from collections.abc import Iterable
 from random import Random
 
-from raftify.errors import ConfigError
+from raftify.errors import (
+    ConfigError,
+)
+from raftify.errors.arguments import check_bool, check_int
 from raftify.raft.config import Config
-from raftify.raft.peers import Address
+from raftify.raft.node.start.discovery import ClusterSettings
+from raftify.raft.peers import Address, check_machine_name
 from raftify.raft.state_machine import AbstractStateMachine
 from raftify.raft.storage.interface import StableStorage
 from raftify.raft.transport.grpc_transport import GrpcTransport
@@ -79,3 +84,52 @@ def create_transport(
     if peer == address or for_peers == listen:
         raise ConfigError(f"peer_address {peer} is the port for clients: choose another port")
     return GrpcTransport(listen, config, logger, peer_listen_address=for_peers)
+
+
+def cluster_settings(
+    address: str,
+    cluster: str | Iterable[str],
+    initial_size: int | None,
+    name: str | None,
+    *,
+    create: bool,
+) -> ClusterSettings:
+    """Check these arguments of `Raft.open`, and return them.
+
+    Raises:
+        ConfigError: an argument is invalid.
+    """
+    check_bool("create", create)
+    if name is not None:
+        check_machine_name(name)
+    if initial_size is not None:
+        check_int("initial_size", initial_size, minimum=1)
+    try:
+        wanted = [cluster] if isinstance(cluster, str) else list(cluster)
+    except TypeError:
+        raise ConfigError(f"cluster must be a list of 'host:port', not {cluster!r:.60}") from None
+    if not wanted:
+        raise ConfigError("cluster is empty: list the addresses of the nodes, also of this one")
+    addresses = tuple(dict.fromkeys(map(Address.parse, wanted)))
+    is_dns_name = isinstance(cluster, str) and cluster != address
+    return ClusterSettings(
+        addresses=addresses,
+        initial_size=initial_size,
+        name=name or "",
+        can_create=create and not (is_dns_name and initial_size is None),
+    )
+
+
+def machine_name(name: str, config: Config) -> str:
+    """Return the name of this machine: the one in its certificate, or else `name`.
+
+    Raises:
+        ConfigError: the two names differ.
+    """
+    certified = config.tls.machine_name() if config.tls is not None else ""
+    if name and certified and name != certified:
+        raise ConfigError(
+            f"name is {name!r}, but the certificate belongs to the machine {certified!r}: use the "
+            "certificate of this machine, or omit `name`"
+        )
+    return certified or name

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Iterable, Sequence
+from collections.abc import Sequence
 
 from raftify.core.types import ConfChangeSingle, ConfChangeType, ConfChangeV2
 from raftify.errors import (
@@ -15,63 +15,13 @@ from raftify.errors import (
     OutcomeUnknown,
     PendingConfChange,
 )
-from raftify.errors.arguments import check_bool, check_int, seconds
+from raftify.errors.arguments import check_bool, seconds
 from raftify.raft.client import create_client
 from raftify.raft.config import Config
 from raftify.raft.node.node import RaftNode
 from raftify.raft.node.shared.state import NodeState, RunningState
-from raftify.raft.node.start.discovery import ClusterSettings
-from raftify.raft.peers import Address, ClusterJoinTicket, Peer, check_machine_name
+from raftify.raft.peers import Address, ClusterJoinTicket, Peer
 from raftify.raft.wire.records import encode_peers
-
-
-def cluster_settings(
-    address: str,
-    cluster: str | Iterable[str],
-    initial_size: int | None,
-    name: str | None,
-    *,
-    create: bool,
-) -> ClusterSettings:
-    """Check these arguments of `Raft.open`, and return them.
-
-    Raises:
-        ConfigError: an argument is invalid.
-    """
-    check_bool("create", create)
-    if name is not None:
-        check_machine_name(name)
-    if initial_size is not None:
-        check_int("initial_size", initial_size, minimum=1)
-    try:
-        wanted = [cluster] if isinstance(cluster, str) else list(cluster)
-    except TypeError:
-        raise ConfigError(f"cluster must be a list of 'host:port', not {cluster!r:.60}") from None
-    if not wanted:
-        raise ConfigError("cluster is empty: list the addresses of the nodes, also of this one")
-    addresses = tuple(dict.fromkeys(map(Address.parse, wanted)))
-    is_dns_name = isinstance(cluster, str) and cluster != address
-    return ClusterSettings(
-        addresses=addresses,
-        initial_size=initial_size,
-        name=name or "",
-        can_create=create and not (is_dns_name and initial_size is None),
-    )
-
-
-def machine_name(name: str, config: Config) -> str:
-    """Return the name of this machine: the one in its certificate, or else `name`.
-
-    Raises:
-        ConfigError: the two names differ.
-    """
-    certified = config.tls.machine_name() if config.tls is not None else ""
-    if name and certified and name != certified:
-        raise ConfigError(
-            f"name is {name!r}, but the certificate belongs to the machine {certified!r}: use the "
-            "certificate of this machine, or omit `name`"
-        )
-    return certified or name
 
 
 async def request_id(

@@ -32,14 +32,21 @@ from raftify.errors import (
     RaftifyError,
     is_retryable,
 )
-from raftify.errors.arguments import check_bool, check_int, payload, payloads, seconds, short_repr
-from raftify.errors.arguments import message as checked_message
+from raftify.errors.arguments import check_bool, check_int, seconds, short_repr
 from raftify.errors.text import line_logger
 from raftify.raft.api import join_leave
-from raftify.raft.api.arguments import check_bootstrap, check_machine, create_transport
+from raftify.raft.api.arguments import (
+    check_bootstrap,
+    check_machine,
+    cluster_settings,
+    create_transport,
+    machine_name,
+)
 from raftify.raft.api.leader_tasks import LeaderCallback, LeaderTask
 from raftify.raft.api.wait import Wait, Watch
 from raftify.raft.client.membership import MembershipChanges, first_members
+from raftify.raft.client.payloads import message as checked_message
+from raftify.raft.client.payloads import payload, payloads
 from raftify.raft.client.session import Session
 from raftify.raft.config import Config
 from raftify.raft.node.node import RaftNode
@@ -138,7 +145,7 @@ class Raft(MembershipChanges, Generic[Machine_co]):
             raise ConfigError(
                 "peer_address or listen_address has no effect with transport: give only one"
             )
-        name = join_leave.machine_name("", config)
+        name = machine_name("", config)
         with _owned(log_storage):
             settings = open_or_initialize_storage(
                 log_storage, node_id=node_id, address=address, config=config, logger=logger
@@ -220,8 +227,8 @@ class Raft(MembershipChanges, Generic[Machine_co]):
         logger = line_logger(logging.getLogger("raftify"))
         own = check_machine("address", address, "state_machine", state_machine, config)
         transport = create_transport(own, listen_address, peer_address, config, logger)
-        settings = join_leave.cluster_settings(address, cluster, initial_size, name, create=create)
-        name = join_leave.machine_name(settings.name, config)
+        settings = cluster_settings(address, cluster, initial_size, name, create=create)
+        name = machine_name(settings.name, config)
         settings = replace(settings, name=name, peer_address=peer_address or "")
         check_bool("rejoin", rejoin)
         if not isinstance(data_dir, str | os.PathLike) or not os.fspath(data_dir):

@@ -18,12 +18,13 @@ from raftify.errors import (
     PeerUnreachable,
     RaftifyError,
 )
-from raftify.errors.arguments import as_list, check_bool, payload, payloads, text
-from raftify.errors.arguments import message as checked_message
+from raftify.errors.arguments import as_list, check_bool, text
 from raftify.errors.arguments import seconds as checked_seconds
 from raftify.raft.client.endpoints import PROBE_TIMEOUT, Connect, EndpointTracker
 from raftify.raft.client.leader_call import Backoff, LeaderCall, NodeRequest
 from raftify.raft.client.membership import MembershipChanges, first_members
+from raftify.raft.client.payloads import message as checked_message
+from raftify.raft.client.payloads import payload, payloads
 from raftify.raft.client.session import Session
 from raftify.raft.config import Config
 from raftify.raft.peers import (

@@ -16,7 +16,8 @@ from raftify.errors import (
     SessionExpired,
     TransportError,
 )
-from raftify.errors.arguments import payload, seconds
+from raftify.errors.arguments import seconds
+from raftify.raft.client.payloads import payload
 from raftify.raft.peers import ClusterView
 from raftify.raft.sessions import OPEN_ENTRY, REQUEST, SESSION_PREFIX, check_sessions_supported
 from raftify.raft.state_machine import AbstractLogEntry

@@ -13,13 +13,8 @@ from random import Random
 from typing import Any, Final, Generic
 
 from raftify.concurrency.fork import FORK_HINT, forbid_after_fork
-from raftify.concurrency.tasks import (
-    BackgroundTasks,
-    Executors,
-    SerialExecutor,
-    cancel_and_wait,
-    run_shielded,
-)
+from raftify.concurrency.tasks import BackgroundTasks, cancel_and_wait, run_shielded
+from raftify.concurrency.threads import Executors, SerialExecutor
 from raftify.core.config import RaftConfig
 from raftify.core.raw_node import RawNode
 from raftify.core.types import INVALID_ID, Entry, Role, Snapshot
@@ -52,8 +47,7 @@ from raftify.raft.node.start.open_store import can_campaign_at_start, release_st
 from raftify.raft.node.status.metrics import MetricsCollector
 from raftify.raft.node.status.problems import HealthMonitor
 from raftify.raft.node.status.readiness import Readiness
-from raftify.raft.node.status.report import describe_node, last_entries
-from raftify.raft.node.status.timeline import NodeTimeline
+from raftify.raft.node.status.report import NodeTimeline, describe_node, last_entries
 from raftify.raft.peers import DiscoveryAnswer
 from raftify.raft.state_machine import Machine_co
 from raftify.raft.storage.interface import StableStorage, WriteBatch

@@ -9,8 +9,11 @@ from __future__ import annotations
 
 import contextlib
 import errno
+import logging
 import os
+import re
 import shutil
+import stat
 import sys
 import threading
 from collections.abc import Iterator
@@ -20,10 +23,6 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final, Protocol, Self, TypeAlias, runtime_checkable
 
 from raftify.errors import StorageError, StorageFull
-from raftify.raft.storage.permissions import (
-    DIRECTORY_MODE,
-    private_opener,
-)
 
 if TYPE_CHECKING:
     from _typeshed import WriteableBuffer
@@ -47,6 +46,14 @@ _WRITE_BUFFER_BYTES: Final = 1 << 20
 
 #: A number of bytes that is never reached.
 UNLIMITED: Final = 1 << 62
+FILE_MODE: Final = 0o600
+DIRECTORY_MODE: Final = 0o700
+_GROUP_AND_OTHERS: Final = 0o077
+#: The names that raftify creates in a log directory, and in an archive (with store ids).
+LOG_NAMES: Final = re.compile(
+    r"(LOCK|ORIGIN|log\.mdb|log\.rocksdb)(\.new)?(-lock)?|snapshots|old-\d+"
+)
+ARCHIVE_NAMES: Final = re.compile(r"\d{20}-\d{20}\.entries(\.tmp)?|[0-9a-f]{32}")
 
 
 @dataclass(frozen=True, slots=True)
@@ -326,3 +333,59 @@ def from_os_error(error: OSError, path: Path, action: str) -> StorageError:
             f"cannot {action} {path}: {error.strerror}. Free some disk space. No data was lost"
         )
     return StorageError(f"cannot {action} {path}: {error.strerror or error}")
+
+
+def private_opener(path: str, flags: int) -> int:
+    """Create a file with FILE_MODE. This is an `opener` for `open`."""
+    return os.open(path, flags, FILE_MODE)
+
+
+def restrict(directory: Path, names: re.Pattern[str], logger: logging.Logger) -> None:
+    """Remove the permissions of other users from the `names` in `directory`, or log a warning.
+
+    Earlier releases and RocksDB create files with such permissions. The directory itself keeps its
+    mode if it may have another purpose.
+    """
+    if os.name != "posix":
+        return
+    try:
+        directory = directory.resolve()
+        found = list(directory.iterdir())
+        own = [path for path in found if names.fullmatch(path.name)]
+        is_shared = (
+            own != found
+            or directory.is_mount()
+            or directory.samefile(".")
+            or directory.stat().st_mode & stat.S_ISVTX
+        )
+        errors = [
+            error for path in (own if is_shared else [directory]) for error in _restrict(path)
+        ]
+    except FileNotFoundError:
+        return
+    except OSError as error:
+        errors = [error]
+    if errors:
+        logger.warning(
+            "other users may be able to read the data in %s: %s. Make the user of this node its "
+            "owner", directory, errors[0],
+        )  # fmt: skip
+
+
+def _restrict(path: Path) -> Iterator[OSError]:
+    """Restrict `path` and its contents, except symbolic links. Yield the errors."""
+    try:
+        status = path.lstat()
+        if stat.S_ISDIR(status.st_mode):
+            for child in path.iterdir():
+                yield from _restrict(child)
+        # If root runs `raftify-cli recover`, the user of the node must be able to read the files
+        # that RocksDB creates meanwhile.
+        elif status.st_uid == 0 != path.parent.stat().st_uid and path.parent.suffix == ".rocksdb":
+            return
+        if status.st_mode & _GROUP_AND_OTHERS and not stat.S_ISLNK(status.st_mode):
+            path.chmod(stat.S_IMODE(status.st_mode) & ~_GROUP_AND_OTHERS)
+    except FileNotFoundError:
+        pass  # RocksDB deletes files in the background
+    except OSError as error:
+        yield error

@@ -3,7 +3,7 @@
 `StableStorage` keeps the log, the hard state (term, vote, commit index), the membership and the
 latest snapshot of one node. To write a backend, implement it and run the conformance suite
 `raftify.testing.CrashSafeStorageSuite`. For an ordered key-value store with atomic, synced
-transactions it is less work to implement `raftify.raft.storage.backend.Environment` and to derive from
+transactions it is less work to implement `Environment` (backend.py) and to derive from
 `RecordStorage`.
 """
 
@@ -63,7 +63,7 @@ class StableStorage(ABC):
 
     It is also the `Storage` that the Raft core reads from. A new store is empty and rejects
     changes until `initialize` was called. The data of the state machine in a snapshot can be large,
-    so it is in a file. `Snapshot.data` is an encoded `raftify.raft.wire.records.SnapshotDescriptor`, which
+    so it is in a file. `Snapshot.data` is an encoded `SnapshotDescriptor`, which
     contains the id, size and checksum of this file, and the membership.
 
     Atomicity and durability:

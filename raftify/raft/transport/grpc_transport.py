@@ -15,13 +15,13 @@ from typing import Final
 
 import grpc
 
+from raftify.concurrency.tasks import settle
 from raftify.core.types import INVALID_ID, Message, MessageType
 from raftify.errors import AddressInUse, ConfigError, NodeStopped, PeerUnreachable
 from raftify.errors.text import line_logger
 from raftify.raft.config import Config
 from raftify.raft.peers import Peer
 from raftify.raft.transport.connection.channel import PEER_PORT_CONNECTIONS, create_server, register
-from raftify.raft.transport.connection.rpc_errors import settle
 from raftify.raft.transport.connection.tls import CertificateExpiryMonitor, server_credentials
 from raftify.raft.transport.connection.trust import revocations_of
 from raftify.raft.transport.incoming.admission import DecodeErrorInterceptor

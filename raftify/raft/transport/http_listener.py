@@ -11,10 +11,10 @@ from typing import Any, Final
 
 from aiohttp import web
 
+from raftify.concurrency.tasks import settle
 from raftify.errors import ConfigError
 from raftify.raft.config import TlsConfig
 from raftify.raft.peers import Address
-from raftify.raft.transport.connection.rpc_errors import settle
 from raftify.raft.transport.connection.tls import server_context
 from raftify.raft.transport.grpc_transport import resolve_own_address
 

@@ -1,4 +1,4 @@
-"""The interfaces between a node and its transport.
+"""The interfaces between a node and its transport, and the roles of callers.
 
 `Transport` is implemented by gRPC, by the in-process network for tests, and by the simulation. A
 transport delivers messages and snapshots and has no other knowledge of Raft.
@@ -10,6 +10,7 @@ import asyncio
 from abc import ABC, abstractmethod
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from dataclasses import dataclass, field
+from enum import StrEnum
 from typing import BinaryIO, NamedTuple, Protocol, TypeVar
 
 from raftify.core.types import ConfChangeV2, Message, Snapshot
@@ -25,7 +26,6 @@ from raftify.raft.peers import (
     Peer,
     Peers,
 )
-from raftify.raft.transport.roles import Caller
 from raftify.raft.wire.records import BackupChunk, EntryStatus, SnapshotSink
 
 T = TypeVar("T")
@@ -418,3 +418,29 @@ class Transport(ABC):
     @abstractmethod
     async def stop(self, *, grace: float) -> None:
         """Send the queued messages for at most `grace` seconds, then close all connections."""
+
+
+class CallerRole(StrEnum):
+    """Decides which calls a caller may make."""
+
+    #: A node in the membership that has proved its store id.
+    MEMBER = "member"
+    #: A node that is not in the membership. It can ask for the leader and ask to join.
+    NON_MEMBER = "non-member"
+    ADMINISTRATOR = "administrator"
+    CLIENT = "client"
+    READ_ONLY = "read-only client"
+
+
+@dataclass(frozen=True, slots=True)
+class Caller:
+    """The verified facts about a caller. Without TLS, each caller is an administrator.
+
+    Attributes:
+        machine_name: the name in a member certificate; empty for other callers.
+        node_id: the id of a member; 0 for other callers.
+    """
+
+    role: CallerRole = CallerRole.ADMINISTRATOR
+    machine_name: str = ""
+    node_id: int = 0

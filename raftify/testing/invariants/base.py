@@ -28,7 +28,7 @@ from raftify.core.types import (
     Role,
 )
 from raftify.errors import Compacted, MalformedMessage, RaftifyError, Unavailable
-from raftify.raft.node.membership.checks import added_peers, decode_change
+from raftify.raft.node.loop.conf_applier import added_peers, decode_change
 from raftify.testing.simulation.observer import InvariantFailure, NodeView, Observer
 
 #: The voters of the incoming and of the outgoing configuration. The latter is empty unless joint.

@@ -10,7 +10,7 @@ from raftify.core.membership.tracker import Configuration
 from raftify.core.status import describe_configuration
 from raftify.core.types import Entry, Message, MessageType, Role
 from raftify.errors import MalformedMessage
-from raftify.raft.node.membership.checks import decode_change
+from raftify.raft.node.loop.conf_applier import decode_change
 from raftify.testing.invariants.base import (
     Invariant,
     LogInvariant,

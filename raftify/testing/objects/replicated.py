@@ -32,7 +32,7 @@ from raftify.testing.objects.sequential import (
     TimedCall,
     show,
 )
-from raftify.testing.simulation.callers import SimulatedCaller, SimulatedClient
+from raftify.testing.simulation.cluster import SimulatedCaller, SimulatedClient
 from raftify.testing.simulation.node import SimulatedNode
 from raftify.testing.simulation.observer import NodeView, Observer
 

@@ -12,7 +12,7 @@ from functools import partial
 from random import Random
 from typing import Any, Final, Generic, TypeVar, cast
 
-from raftify.concurrency.tasks import Executors
+from raftify.concurrency.threads import Executors
 from raftify.core.raft_core import RaftCore
 from raftify.core.types import INVALID_ID, Entry, Message, Snapshot
 from raftify.errors import NodeStopped, OutcomeUnknown, RaftifyError
@@ -47,7 +47,7 @@ T = TypeVar("T")
 
 #: Values of `SimulatedNode.last_end` and of `how` in `Observer.on_end`.
 CRASH, STOP = "crash", "stop"
-#: Positions in `SimulatedNode._workers`, in the order of `raftify.concurrency.tasks.Executors`.
+#: Positions in `SimulatedNode._workers`, in the order of `raftify.concurrency.threads.Executors`.
 _STORAGE: Final = 0
 _STATE_MACHINE: Final = 1
 _SNAPSHOT_WRITER: Final = 2

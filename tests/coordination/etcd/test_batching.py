@@ -3,7 +3,7 @@
 import asyncio
 from unittest.mock import patch
 
-from raftify.coordination.etcd.batching import WriteBatcher
+from raftify.coordination.etcd.call import WriteBatcher
 
 
 async def test_only_concurrent_writes_wait_and_not_forever() -> None:

@@ -12,7 +12,7 @@ from hashlib import blake2b
 from pathlib import Path
 from typing import BinaryIO, Final, ParamSpec, TypeVar
 
-from raftify.concurrency.tasks import Executors
+from raftify.concurrency.threads import Executors
 from raftify.core.types import SnapshotMetadata
 from raftify.errors import (
     ConfigError,

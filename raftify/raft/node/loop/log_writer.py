@@ -7,7 +7,7 @@ from collections import deque
 from collections.abc import Callable, Sequence
 from typing import NamedTuple
 
-from raftify.concurrency.tasks import SerialExecutor
+from raftify.concurrency.threads import SerialExecutor
 from raftify.core.log.entry_size import limit_size
 from raftify.core.types import Entry, HardState, RaftState, Snapshot
 from raftify.errors import SnapshotTemporarilyUnavailable

@@ -22,10 +22,10 @@ from raftify.raft.node.apply.applier import Applier
 from raftify.raft.node.apply.runner import StateMachineRunner
 from raftify.raft.node.loop.catch_up import CatchUpPacer
 from raftify.raft.node.loop.clock import LeaderClock
+from raftify.raft.node.loop.conf_applier import ConfChangeApplier
 from raftify.raft.node.loop.log_writer import LogWriter, WriteBehindLog
 from raftify.raft.node.loop.proposals import RequestQueue
 from raftify.raft.node.loop.quota import REPORTS, StorageQuota
-from raftify.raft.node.membership.checks import ConfChangeApplier
 from raftify.raft.node.shared.context import NodeContext
 from raftify.raft.node.shared.state import RuntimeConfig
 from raftify.raft.peers import Membership

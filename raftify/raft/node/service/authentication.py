@@ -9,14 +9,13 @@ from raftify.core.types import INVALID_ID
 from raftify.errors import NodeRemoved, PeerRejected, PermissionDenied, StoreIdMismatch
 from raftify.raft.node.shared.context import NodeContext
 from raftify.raft.peers import MIN_FEATURE_LEVEL, Peer
-from raftify.raft.transport.interface import Handshake
+from raftify.raft.transport.interface import Caller, CallerRole, Handshake
 from raftify.raft.transport.protocol.handshake import (
     is_same_secret,
     receiver_proof,
     rejection_proof,
     sender_proof,
 )
-from raftify.raft.transport.roles import Caller, CallerRole
 
 
 class Authenticator:

@@ -42,7 +42,7 @@ from raftify.raft.node.shared.loop_queue import RaftLoopExecutor
 from raftify.raft.node.snapshots.backups import BackupSource
 from raftify.raft.node.snapshots.manager import SnapshotManager
 from raftify.raft.node.snapshots.turns import SnapshotTurns
-from raftify.raft.node.start.open_store import initialize
+from raftify.raft.node.start.first_membership import initialize
 from raftify.raft.peers import (
     MAX_BLOCKED_NAMES,
     Address,

@@ -26,9 +26,8 @@ from raftify.raft.node.shared.context import NodeContext
 from raftify.raft.node.snapshots.manager import SnapshotManager
 from raftify.raft.node.start.discovery import Discovery
 from raftify.raft.node.status.readiness import Readiness
-from raftify.raft.transport.interface import Handshake, check_cluster_uid
+from raftify.raft.transport.interface import Caller, Handshake, check_cluster_uid
 from raftify.raft.transport.protocol.handshake import check_feature_levels
-from raftify.raft.transport.roles import Caller
 from raftify.raft.wire.records import SnapshotDescriptor, SnapshotSink
 
 #: Seconds after which an unchanged rejection is logged again, as a warning.

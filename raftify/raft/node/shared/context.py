@@ -8,7 +8,8 @@ from collections.abc import Callable, Mapping
 from dataclasses import dataclass, replace
 from typing import Final
 
-from raftify.concurrency.tasks import BackgroundTasks, Executors
+from raftify.concurrency.tasks import BackgroundTasks
+from raftify.concurrency.threads import Executors
 from raftify.core.raw_node import RawNode
 from raftify.raft.config import Config
 from raftify.raft.latency import Latencies

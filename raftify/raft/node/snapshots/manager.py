@@ -11,7 +11,7 @@ from contextlib import AbstractAsyncContextManager
 from pathlib import Path
 from typing import Final
 
-from raftify.concurrency.tasks import SerialExecutor
+from raftify.concurrency.threads import SerialExecutor
 from raftify.core.membership.progress import ProgressState
 from raftify.core.types import Entry, Snapshot, SnapshotMetadata
 from raftify.errors import (

@@ -30,7 +30,7 @@ from raftify.raft.node.shared.context import NodeContext
 from raftify.raft.node.shared.loop_queue import RaftLoopExecutor
 from raftify.raft.node.shared.state import RunningState
 from raftify.raft.node.start.discovery import ClusterSettings, Discovery
-from raftify.raft.node.start.open_store import first_membership
+from raftify.raft.node.start.first_membership import first_membership
 from raftify.raft.peers import (
     DiscoveryAnswer,
     InitialRole,

@@ -21,11 +21,12 @@ from raftify.raft.config.load import absolute_path
 from raftify.raft.peers import Membership
 from raftify.raft.storage.backend import Environment, LocalDirectory, Transaction
 from raftify.raft.storage.interface import StoreIdentity
+from raftify.raft.storage.lmdb.storage import LmdbView
 from raftify.raft.storage.log_state import LogState, decode_descriptor
 from raftify.raft.storage.records import entry_blocks
 from raftify.raft.storage.records import metadata as records
 from raftify.raft.storage.records.directory import DATA_FILE, ROCKSDB_NAME, SNAPSHOT_DIRECTORY
-from raftify.raft.storage.records.view import LmdbView, LogView
+from raftify.raft.storage.records.view import LogView
 from raftify.raft.storage.snapshot_files import SnapshotFiles, check_file
 
 

@@ -20,15 +20,13 @@ from raftify.errors import (
     StorageLocked,
 )
 from raftify.raft.storage.backend import (
+    FILE_MODE,
     FULL_ERRORS,
     RECOVERY_HINT,
     StorageSpace,
     Transaction,
     disk_space,
     from_os_error,
-)
-from raftify.raft.storage.permissions import (
-    FILE_MODE,
 )
 from raftify.raft.storage.records.format import LOG_DB, META_DB
 

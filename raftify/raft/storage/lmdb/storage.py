@@ -1,15 +1,22 @@
-"""`LmdbStorage`, the default storage backend."""
+"""`LmdbStorage`, the default storage backend, and `LmdbView`, which reads its log."""
 
 from __future__ import annotations
 
 import logging
+import os
 from pathlib import Path
 from typing import Self
 
+from raftify.errors import StorageError
 from raftify.raft.config import Config
-from raftify.raft.storage.backend import LocalDirectory, Lock, sync_directory
+from raftify.raft.storage.backend import (
+    Environment,
+    LocalDirectory,
+    Lock,
+    sync_directory,
+)
 from raftify.raft.storage.lmdb.environment import LmdbEnvironment
-from raftify.raft.storage.lmdb.pages import check_pages
+from raftify.raft.storage.lmdb.pages import TransactionOverwritten, check_meta_pages, check_pages
 from raftify.raft.storage.records import metadata as records
 from raftify.raft.storage.records.directory import (
     DATA_FILE,
@@ -19,9 +26,11 @@ from raftify.raft.storage.records.directory import (
     FileIdentity,
     LogDirectory,
     check_empty,
+    is_possibly_locked,
 )
 from raftify.raft.storage.records.origin import OriginFile
 from raftify.raft.storage.records.store import RecordStorage
+from raftify.raft.storage.records.view import ConcurrentWrite, LogView, retry_on_concurrent_write
 from raftify.raft.storage.snapshot_files import SnapshotFiles
 
 
@@ -104,3 +113,71 @@ def _create_database(path: Path, map_size: int) -> None:
     temporary.replace(path / DATA_FILE)
     lock_file.unlink(missing_ok=True)
     sync_directory(path)
+
+
+class LmdbView(LogView):
+    """An LMDB log that is open for reading. Each transaction sees the latest writes."""
+
+    def __init__(self, data_file: Path) -> None:
+        """Open `data_file`. Raises the same exceptions as `LogReader.open`."""
+        retry_on_concurrent_write(lambda: check_meta_pages(data_file))
+        can_register = _can_register_reader(data_file)
+        self._environment = LmdbEnvironment(data_file, readonly=True, lock=can_register)
+        self.is_registered_reader = can_register or not _reader_table(data_file).exists()
+        try:
+            self._check_pages(full=False)
+            self._environment.open_databases(create=False)
+        except BaseException:
+            self._environment.close()
+            raise
+
+    @property
+    def environment(self) -> Environment:
+        return self._environment
+
+    def refresh(self) -> None:
+        """Do nothing, because each transaction sees the latest writes."""
+
+    def check_pages(self) -> None:
+        self._check_pages(full=True)
+
+    def _check_pages(self, *, full: bool) -> None:
+        def check() -> None:
+            # The open transaction prevents that the node reuses the pages that it can see.
+            with self._environment.reading() as txn:
+                try:
+                    check_pages(self._environment.path, txn_id=txn.id(), full=full)
+                except TransactionOverwritten as error:
+                    raise ConcurrentWrite from error
+
+        retry_on_concurrent_write(check)
+
+    def close(self) -> None:
+        self._environment.close()
+
+
+def _reader_table(data_file: Path) -> Path:
+    """Return the path of LMDB's reader table, in which each reading process must be registered."""
+    return data_file.with_name(data_file.name + "-lock")
+
+
+def _can_register_reader(data_file: Path) -> bool:
+    """Return True if this process can write LMDB's reader table.
+
+    Raises:
+        StorageError: it cannot, and a node may be writing to the log.
+    """
+    table = _reader_table(data_file)
+    try:
+        os.close(os.open(table, os.O_RDWR))
+    except FileNotFoundError:
+        return False  # no node has the log open, and a reader does not create the table
+    except OSError as error:
+        if is_possibly_locked(data_file.parent / LOCK_FILE):
+            raise StorageError(
+                f"{data_file.parent} is in use by a node. To read it now, this program needs write "
+                f"permission for {table.name} there ({error.strerror}): run it as the node's user, "
+                "or stop the node"
+            ) from error
+        return False
+    return True

@@ -32,6 +32,8 @@ from raftify.errors import (
     StorageLocked,
 )
 from raftify.raft.storage.backend import (
+    DIRECTORY_MODE,
+    FILE_MODE,
     RECOVERY_HINT,
     Environment,
     Lock,
@@ -40,10 +42,6 @@ from raftify.raft.storage.backend import (
     sync_directory,
 )
 from raftify.raft.storage.log_state import decode_descriptor
-from raftify.raft.storage.permissions import (
-    DIRECTORY_MODE,
-    FILE_MODE,
-)
 from raftify.raft.storage.records import metadata as records
 from raftify.raft.storage.records.origin import ORIGIN_FILE, Origin, is_copy, replace_origin
 from raftify.raft.storage.snapshot_files import FINISHED_SUFFIX, SnapshotFiles

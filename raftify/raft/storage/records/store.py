@@ -24,7 +24,14 @@ from raftify.errors.text import line_logger
 from raftify.raft.config import Config
 from raftify.raft.config.load import absolute_path
 from raftify.raft.peers import Membership
-from raftify.raft.storage.backend import UNLIMITED, MeasuredEnvironment, StorageSpace
+from raftify.raft.storage.backend import (
+    ARCHIVE_NAMES,
+    LOG_NAMES,
+    UNLIMITED,
+    MeasuredEnvironment,
+    StorageSpace,
+    restrict,
+)
 from raftify.raft.storage.interface import StableStorage, StoreIdentity, WriteBatch
 from raftify.raft.storage.log_state import (
     MAX_RECOVERED_TERM,
@@ -38,11 +45,6 @@ from raftify.raft.storage.log_state import (
     plan_saved_snapshot,
     plan_write,
     recovered_peer,
-)
-from raftify.raft.storage.permissions import (
-    ARCHIVE_NAMES,
-    LOG_NAMES,
-    restrict,
 )
 from raftify.raft.storage.records import entry_blocks
 from raftify.raft.storage.records import format as schema

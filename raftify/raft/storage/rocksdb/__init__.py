@@ -7,7 +7,7 @@ try:
     import rocksdict  # noqa: F401 - fails early, with a message that names the extra
 except ImportError as error:
     raise ImportError(
-        "raftify.raft.storage.rocksdb needs the package rocksdict: pip install 'raftify-py[rocksdb]'"
+        "the RocksDB storage needs the package rocksdict: pip install 'raftify-py[rocksdb]'"
     ) from error
 
 from raftify.raft.storage.rocksdb.storage import RocksDbStorage

@@ -11,14 +11,12 @@ from typing import Final, Self
 from raftify.errors import StorageCorrupted, StorageError
 from raftify.raft.config import Config
 from raftify.raft.storage.backend import (
+    DIRECTORY_MODE,
     RECOVERY_HINT,
     Environment,
     LocalDirectory,
     Lock,
     sync_directory,
-)
-from raftify.raft.storage.permissions import (
-    DIRECTORY_MODE,
 )
 from raftify.raft.storage.records import metadata as records
 from raftify.raft.storage.records.directory import (

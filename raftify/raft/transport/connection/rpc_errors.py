@@ -208,13 +208,6 @@ def _too_large(error: grpc.aio.AioRpcError, where: str, *, is_mutation: bool) ->
     return kind(f"the response of the {where} exceeds a message limit: {limit}")
 
 
-async def settle(*tasks: asyncio.Task[object] | asyncio.Task[None]) -> None:
-    """Cancel `tasks` and wait for their end. Their results and exceptions are ignored."""
-    for task in tasks:
-        task.cancel()
-    await asyncio.gather(*tasks, return_exceptions=True)
-
-
 #: gRPC's texts for TLS errors. It has no codes for them.
 _VERIFY: Final = re.compile(r"CERTIFICATE_VERIFY_FAILED:? ?([^:]*)")
 _NAME: Final = re.compile(

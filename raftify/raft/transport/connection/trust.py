@@ -21,7 +21,7 @@ from raftify.raft.config import TlsConfig
 from raftify.raft.peers import Address
 from raftify.raft.transport.connection.rpc_errors import classify_connection_error
 from raftify.raft.transport.connection.tls import files_of
-from raftify.raft.transport.roles import Caller, CallerRole
+from raftify.raft.transport.interface import Caller, CallerRole
 
 _LOGGER: Final = logging.getLogger("raftify.tls")
 #: Minimum seconds between two reads of a revocation list.

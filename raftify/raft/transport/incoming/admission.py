@@ -14,8 +14,8 @@ import grpc
 from raftify.errors import MalformedMessage, Overloaded, RaftifyError, TransportError
 from raftify.raft.transport.connection.channel import MESSAGES_METHOD
 from raftify.raft.transport.connection.rpc_errors import RpcContext, abort
+from raftify.raft.transport.interface import Caller
 from raftify.raft.transport.protocol.rpcs import RPCS
-from raftify.raft.transport.roles import Caller
 from raftify.raft.wire import codec
 from raftify.raft.wire.framing import check_fields
 

@@ -7,10 +7,10 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from functools import partial
 from typing import Final
 
+from raftify.concurrency.tasks import settle
 from raftify.errors import NodeStopped, OutcomeUnknown, RaftifyError
 from raftify.raft.config import Config
 from raftify.raft.transport.connection.channel import max_payload_bytes
-from raftify.raft.transport.connection.rpc_errors import settle
 from raftify.raft.transport.interface import LeaderApi, NodeApi
 from raftify.raft.wire import raft_service_pb2 as pb
 from raftify.raft.wire.codec import error_to_wire

@@ -14,18 +14,19 @@ from typing import Any, Final
 
 import grpc
 
+from raftify.concurrency.tasks import settle
 from raftify.core.types import Message
 from raftify.errors import NodeStopped, PermissionDenied, RaftifyError
 from raftify.raft.config import Config
 from raftify.raft.transport.connection.channel import max_reassembled_bytes
-from raftify.raft.transport.connection.rpc_errors import RpcContext, abort, settle
+from raftify.raft.transport.connection.rpc_errors import RpcContext, abort
 from raftify.raft.transport.connection.trust import identify
 from raftify.raft.transport.incoming.admission import INSTALL_SNAPSHOT, MESSAGES, ConcurrencyLimiter
 from raftify.raft.transport.incoming.health_service import health_methods
 from raftify.raft.transport.incoming.propose_server import ProposeSession
 from raftify.raft.transport.incoming.services import CallContext, ServiceRouter
 from raftify.raft.transport.incoming.snapshot_receiver import SnapshotReceiver
-from raftify.raft.transport.interface import Handshake, LeaderApi, PeerService
+from raftify.raft.transport.interface import Caller, CallerRole, Handshake, LeaderApi, PeerService
 from raftify.raft.transport.protocol.authorization import authorize, check_request
 from raftify.raft.transport.protocol.handshake import (
     ACCEPTED_KEY,
@@ -37,7 +38,6 @@ from raftify.raft.transport.protocol.handshake import (
     wants_forwarding,
 )
 from raftify.raft.transport.protocol.rpcs import PROPOSE, QUERY, RPCS, A, Q, Rpc
-from raftify.raft.transport.roles import Caller, CallerRole
 from raftify.raft.wire import raft_service_pb2 as pb
 from raftify.raft.wire.framing import Reassembler, unpack_batch
 from raftify.raft.wire.raft_service_pb2_grpc import RaftServiceServicer

@@ -11,6 +11,7 @@ from typing import Final
 
 import grpc
 
+from raftify.concurrency.tasks import settle
 from raftify.core.types import Message
 from raftify.errors import PeerRejected, PermissionDenied, RaftifyError, TransportError
 from raftify.raft.config import Config
@@ -25,7 +26,6 @@ from raftify.raft.transport.connection.rpc_errors import (
     final_status,
     finish_writing,
     is_tls_failure,
-    settle,
     typed_error_in,
     write,
 )

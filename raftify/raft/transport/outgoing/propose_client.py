@@ -15,6 +15,7 @@ from typing import Final
 
 import grpc
 
+from raftify.concurrency.tasks import settle
 from raftify.errors import (
     DeadlineExceeded,
     NodeStopped,
@@ -31,7 +32,6 @@ from raftify.raft.transport.connection.rpc_errors import (
     describe,
     final_status,
     is_being_cancelled,
-    settle,
     typed_error_in,
     write,
 )

@@ -9,10 +9,11 @@ from typing import NoReturn
 
 import grpc
 
+from raftify.concurrency.tasks import settle
 from raftify.errors import CallNotImplemented, PeerUnreachable, PermissionDenied
 from raftify.raft.config import Config
 from raftify.raft.transport.connection.channel import Dialer
-from raftify.raft.transport.connection.rpc_errors import StreamEnded, describe, settle, write
+from raftify.raft.transport.connection.rpc_errors import StreamEnded, describe, write
 from raftify.raft.transport.protocol.handshake import Metadata
 
 _ERRORS = {

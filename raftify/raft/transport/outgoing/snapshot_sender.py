@@ -15,6 +15,7 @@ from typing import BinaryIO, Final
 
 import grpc
 
+from raftify.concurrency.tasks import settle
 from raftify.core.types import Message, Snapshot
 from raftify.errors import (
     MalformedMessage,
@@ -30,7 +31,6 @@ from raftify.raft.transport.connection.rpc_errors import (
     describe,
     final_status,
     finish_writing,
-    settle,
     typed_error_in,
     write,
 )

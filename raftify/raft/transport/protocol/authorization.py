@@ -6,7 +6,7 @@ from dataclasses import replace
 from typing import Any
 
 from raftify.errors import PermissionDenied
-from raftify.raft.transport.interface import PeerService
+from raftify.raft.transport.interface import Caller, CallerRole, PeerService
 from raftify.raft.transport.protocol.handshake import (
     ReceivedMetadata,
     check_caller,
@@ -19,7 +19,6 @@ from raftify.raft.transport.protocol.rpcs import (
     SNAPSHOT_TURN,
     Rpc,
 )
-from raftify.raft.transport.roles import Caller, CallerRole
 from raftify.raft.wire import codec
 
 

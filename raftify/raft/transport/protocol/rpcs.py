@@ -27,9 +27,8 @@ from raftify.errors import OutcomeUnknown, QueryFailed
 from raftify.raft.config import Config
 from raftify.raft.peers import ClusterJoinTicket, ClusterView, Membership
 from raftify.raft.transport.connection.channel import payload_limit
-from raftify.raft.transport.interface import LeaderApi, NodeApi
+from raftify.raft.transport.interface import CallerRole, LeaderApi, NodeApi
 from raftify.raft.transport.protocol.handshake import validate_unary_message
-from raftify.raft.transport.roles import CallerRole
 from raftify.raft.wire import codec
 from raftify.raft.wire import raft_service_pb2 as pb
 from raftify.raft.wire.records import (

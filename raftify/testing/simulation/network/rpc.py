@@ -17,12 +17,11 @@ from raftify.errors import (
     RaftifyError,
 )
 from raftify.raft.config import Config
-from raftify.raft.transport.interface import Handshake, LeaderApi, NodeApi, PeerService
+from raftify.raft.transport.interface import Caller, Handshake, LeaderApi, NodeApi, PeerService
 from raftify.raft.transport.outgoing.remote_node import GrpcRemoteNode
 from raftify.raft.transport.protocol.authorization import authorize, check_request
 from raftify.raft.transport.protocol.handshake import caller_metadata, wants_forwarding
 from raftify.raft.transport.protocol.rpcs import RPCS, A, Q, Rpc
-from raftify.raft.transport.roles import Caller
 from raftify.raft.wire import codec
 from raftify.raft.wire import raft_service_pb2 as pb
 from raftify.raft.wire.codec import decode_error, encode_error

@@ -15,6 +15,7 @@ from contextlib import suppress
 from random import Random
 from typing import Any, BinaryIO, Final
 
+from raftify.concurrency.tasks import settle
 from raftify.core.types import INVALID_ID, Message, MessageType
 from raftify.errors import (
     NodeStopped,
@@ -26,7 +27,6 @@ from raftify.errors import (
 )
 from raftify.raft.config import Config
 from raftify.raft.peers import Peer
-from raftify.raft.transport.connection.rpc_errors import settle
 from raftify.raft.transport.incoming.snapshot_receiver import IncomingSnapshot
 from raftify.raft.transport.interface import Handshake, PeerService, RemoteNode, Transport
 from raftify.raft.transport.outgoing.peer_stream import SendQueue
@@ -63,7 +63,7 @@ _CHUNK_BYTES: Final = 1 << 16
 #: The response to an accepted connection or snapshot chunk. All other responses are encoded errors.
 _OK: Final = b""
 
-# The following values are those of `raftify.raft.transport.outgoing.peer_stream`, in seconds.
+# The following values are those of `PeerStream`, in seconds.
 #: Minimum and maximum pause before a new connection attempt, normally and after a rejection.
 _RETRY: Final = (0.05, 0.2)
 _RETRY_REJECTED: Final = (0.8, 1.2)

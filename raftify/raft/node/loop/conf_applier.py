@@ -1,0 +1,166 @@
+"""ConfChangeApplier: applies committed configuration changes to the membership."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Callable, Sequence
+from dataclasses import replace
+
+from raftify.core.membership.confchange_codec import (
+    decode_conf_change,
+    decode_conf_change_v2,
+    into_v2,
+)
+from raftify.core.raw_node import RawNode
+from raftify.core.status import describe_conf_state
+from raftify.core.types import (
+    ConfChangeV2,
+    Entry,
+    EntryType,
+)
+from raftify.errors import (
+    ConfChangeRejected,
+    MalformedMessage,
+    RaftifyError,
+    UnsupportedStorageVersion,
+)
+from raftify.raft.node.apply.applier import EMPTY_PROPOSAL
+from raftify.raft.node.loop.proposals import EntryWaiters
+from raftify.raft.peers import (
+    Membership,
+    Peer,
+)
+from raftify.raft.wire.records import (
+    BlockMachines,
+    CompareStates,
+    ReserveId,
+    SetAddresses,
+    SetFeatureLevel,
+    SkipEntry,
+    StateCommand,
+    StateDifference,
+    decode_command,
+    decode_peers,
+)
+
+
+class ConfChangeApplier:
+    """Applies committed entries to the membership: configuration changes and internal commands.
+
+    RaftLoop calls it in log order, before the state machine receives the entries. So a slow state
+    machine does not delay a configuration change (decision 2).
+
+    `waiters` receive the membership after their entry. If the entry enters a joint configuration
+    that the leader leaves automatically, they receive the membership after that.
+
+    `on_state_command` receives the commands that concern the state machine.
+    """
+
+    def __init__(
+        self,
+        raw: RawNode,
+        membership: Membership,
+        logger: logging.Logger,
+        on_state_command: Callable[[int, StateCommand], None],
+    ) -> None:
+        self._raw = raw
+        self._on_state_command = on_state_command
+        self._logger = logger
+        self.membership = membership
+        self.waiters: EntryWaiters[Membership] = EntryWaiters("configuration change")
+        self._awaiting_joint_exit: list[asyncio.Future[Membership]] = []
+
+    def apply(self, entries: Sequence[Entry]) -> Membership | None:
+        """Apply `entries`; return the membership if it changed."""
+        before = self.membership
+        for entry in entries:
+            # This condition skips proposals of users, which are nearly all entries.
+            if (entry.entry_type or entry.context) and entry.context != EMPTY_PROPOSAL:
+                self._apply_entry(entry)
+        return self.membership if self.membership is not before else None
+
+    def fail_waiters(self, make_error: Callable[[], RaftifyError]) -> None:
+        self.waiters.fail_all(make_error)
+        waiters, self._awaiting_joint_exit = self._awaiting_joint_exit, []
+        for future in waiters:
+            if not future.done():
+                future.set_exception(make_error())
+
+    def _apply_entry(self, entry: Entry) -> None:
+        waiter = self.waiters.pop(term=entry.term, index=entry.index)
+        try:
+            if entry.index <= self.membership.index and (
+                entry.entry_type or not isinstance(decode_command(entry.context), SkipEntry)
+            ):
+                return  # after a restart: the membership on disk contains this entry already
+            if entry.entry_type is EntryType.NORMAL:
+                self._apply_command(entry)
+                resolved = [waiter]
+            else:
+                resolved = self._apply_conf_change(entry, waiter)
+        except (ConfChangeRejected, MalformedMessage) as error:
+            # The entry is committed, and every node ignores it for the same reason.
+            self._logger.warning("ignored invalid entry %d: %s", entry.index, error)
+            if waiter is not None:
+                waiter.set_exception(error)
+            return
+        for future in resolved:
+            if future is not None and not future.done():
+                future.set_result(self.membership)
+
+    def _apply_command(self, entry: Entry) -> None:
+        match decode_command(entry.context):
+            case ReserveId(identity):
+                self.membership = self.membership.reserve(identity, index=entry.index)
+            case SetAddresses(peers):
+                self.membership = self.membership.with_addresses(peers, index=entry.index)
+            case BlockMachines(names, unblock):
+                self.membership = self.membership.with_blocked(
+                    names, unblock=unblock, index=entry.index
+                )
+                self._logger.info(
+                    "%s the machines %s", "unblocked" if unblock else "blocked", list(names)
+                )
+            case CompareStates() | StateDifference() | SkipEntry() as command:
+                self._on_state_command(entry.index, command)
+            case SetFeatureLevel(level):
+                level = max(level, self.membership.feature_level)
+                self.membership = replace(self.membership, index=entry.index, feature_level=level)
+                self._logger.info("the feature level is %d since index %d", level, entry.index)
+            case None:
+                # If this node ignored the entry, its state could differ from that of newer nodes.
+                raise UnsupportedStorageVersion(
+                    f"entry {entry.index} was written by a newer release of raftify, because the "
+                    "feature level of the cluster was raised: install that release on this node"
+                )
+
+    def _apply_conf_change(
+        self, entry: Entry, waiter: asyncio.Future[Membership] | None
+    ) -> list[asyncio.Future[Membership] | None]:
+        """Apply a configuration change; return the futures that it resolves."""
+        change = decode_change(entry)
+        peers = added_peers(change)
+        conf_state = self._raw.apply_conf_change(change)
+        self.membership = self.membership.with_configuration(conf_state, peers, index=entry.index)
+        self._logger.info(
+            "membership changed at index %d: %s", entry.index, describe_conf_state(conf_state)
+        )
+        waiters = [*self._awaiting_joint_exit, waiter]
+        if conf_state.voters_outgoing and conf_state.auto_leave:
+            self._awaiting_joint_exit = [future for future in waiters if future is not None]
+            return []
+        self._awaiting_joint_exit = []
+        return waiters
+
+
+def decode_change(entry: Entry) -> ConfChangeV2:
+    """Return the configuration change in `entry`, also if it has the older format."""
+    if entry.entry_type is EntryType.CONF_CHANGE:
+        return into_v2(decode_conf_change(entry.data))
+    return decode_conf_change_v2(entry.data)
+
+
+def added_peers(change: ConfChangeV2) -> tuple[Peer, ...]:
+    """Return the peers that `change` adds or updates."""
+    return decode_peers(change.context)
