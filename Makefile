@@ -40,20 +40,20 @@ test-long: $(DEV) ## run the tests that `make test` omits
 	$(CACHED) $(BIN)/python -m pytest -n 2 --dist loadfile -m long $(ARGS)
 
 test-unit: lint ## lint, and the tests of the core, wire format, storage and configuration, in less than a minute
-	$(CACHED) $(BIN)/python -m pytest -n 2 --dist loadfile -m "not slow" tests/lint tests/core tests/wire tests/storage tests/config $(ARGS)
+	$(CACHED) $(BIN)/python -m pytest -n 2 --dist loadfile -m "not slow" tests/lint tests/core tests/raft/wire tests/raft/storage tests/raft/config $(ARGS)
 
 test-etcd-clients: $(DEV) build/patroni/bin/patroni ## run etcdctl, etcd's Go client and Patroni with faults; ARGS="--with-etcd" compares with etcd
-	$(CACHED) $(BIN)/python -m pytest tests/etcd_clients --timeout 600 $(ARGS)
+	$(CACHED) $(BIN)/python -m pytest tests/external/etcd_clients --timeout 600 $(ARGS)
 
 test-operations: $(DEV) ## check the console and the files in deploy/ with external programs, such as Chromium and Prometheus
-	$(CACHED) $(BIN)/python -m pytest tests/operations_tools --timeout 300 $(ARGS)
+	$(CACHED) $(BIN)/python -m pytest tests/external/operations --timeout 300 $(ARGS)
 
 build/patroni/bin/patroni:
 	$(PYTHON) -m venv build/patroni
 	build/patroni/bin/pip install --quiet --disable-pip-version-check "patroni[etcd3,psycopg2-binary]==4.1.5"
 
 golden: $(DEV) ## update the expected output in tests/core/golden; review the difference
-	$(BIN)/python -m pytest tests/core/test_golden.py --rewrite-golden $(ARGS)
+	$(BIN)/python -m pytest tests/core/golden/test_golden.py --rewrite-golden $(ARGS)
 
 lint: $(DEV) ## check format, style and types; changes no file
 	$(BIN)/ruff format --check .
@@ -68,14 +68,14 @@ fix: $(DEV) ## format the code, and fix linter errors where possible
 
 sim: $(RUN) ## randomized fault runs on simulated clusters; SEEDS=100 runs many, SEED=7 runs one and writes its trace to sim-results
 	@mkdir -p sim-results
-	@$(BIN)/python -m tests.simulation $(ARGS) \
+	@$(BIN)/python -m tests.robustness.simulation $(ARGS) \
 	  $(if $(SEED),--seed $(SEED) --trace sim-results/$(SEED).txt --drawing sim-results/$(SEED).html,--seeds $(SEEDS))
 
 sim-core: $(RUN) ## randomized runs of the core alone, with all methods and options of RawNode; SEEDS=1000 runs many
-	@$(BIN)/python -m tests.simulation.core_run --seeds $(SEEDS) $(ARGS)
+	@$(BIN)/python -m tests.robustness.simulation.core_run --seeds $(SEEDS) $(ARGS)
 
 sim-start: $(RUN) ## randomized runs of first starts, restarts and lost disks on simulated clusters; SEEDS=100 runs many
-	@$(BIN)/python -m tests.simulation.lifecycle_run --seeds $(SEEDS) $(ARGS)
+	@$(BIN)/python -m tests.robustness.simulation.lifecycle_run --seeds $(SEEDS) $(ARGS)
 
 sim-mutants: $(DEV) ## mutation test: fault runs must find each fault; ARGS="snapshot" selects some
 	@$(BIN)/python -m scripts.simmutants --markdown docs/testing/mutation-results.md $(ARGS)
@@ -116,20 +116,20 @@ bench-engine: $(RUN) ## measure the matching engine: commands per second, alone 
 	@$(BIN)/python -m examples.matchengine.bench $(ARGS)
 
 soak: $(DEV) $(BENCH) ## all long tests, four hours: fault runs, simulator speed, corrupted storage, attacks on the port, absent members, chaos, an hour of constant load; ARGS="--minutes 3" shortens the load
-	@$(BIN)/python -m tests.simulation --seeds 1000 --first 1000 --quiet
-	@$(BIN)/python -m tests.simulation.lifecycle_run --seeds 1000 --first 1000 --quiet
-	@$(BIN)/python -m tests.simulation.core_run --seeds 10000 --first 1000 --quiet
+	@$(BIN)/python -m tests.robustness.simulation --seeds 1000 --first 1000 --quiet
+	@$(BIN)/python -m tests.robustness.simulation.lifecycle_run --seeds 1000 --first 1000 --quiet
+	@$(BIN)/python -m tests.robustness.simulation.core_run --seeds 10000 --first 1000 --quiet
 	@$(BIN)/python -m benchmarks.simulation
-	@$(BIN)/python -m tests.soak.storage 20
-	@$(BIN)/python -m tests.testkit.crash_sweep --seeds 30
-	@$(BIN)/python -m tests.soak.port --minutes 10
-	@ATTACK_ROUNDS=200 $(BIN)/python -m pytest -q -rP --show-capture=stdout tests/soak/test_authorization.py -k constant_memory
-	@$(BIN)/python -m tests.soak.absent_members
-	@$(BIN)/python -m tests.chaos
-	@$(BIN)/python -m tests.soak.load $(ARGS)
+	@$(BIN)/python -m tests.robustness.load.storage 20
+	@$(BIN)/python -m tests.testing.simulation.crash_sweep --seeds 30
+	@$(BIN)/python -m tests.robustness.attacks.port --minutes 10
+	@ATTACK_ROUNDS=200 $(BIN)/python -m pytest -q -rP --show-capture=stdout tests/robustness/attacks/test_authorization.py -k constant_memory
+	@$(BIN)/python -m tests.robustness.load.absent_members
+	@$(BIN)/python -m tests.robustness.chaos
+	@$(BIN)/python -m tests.robustness.load.__main__ $(ARGS)
 
 chaos: $(DEV) ## inject faults into real processes, 500 kills in an hour; ARGS="--cycles 10" takes five minutes
-	@$(BIN)/python -m tests.chaos $(ARGS)
+	@$(BIN)/python -m tests.robustness.chaos $(ARGS)
 
 cli: $(RUN) ## run the command line tool; ARGS="describe node 127.0.0.1:7171"
 	@$(BIN)/raftify-cli $(or $(ARGS),--help)

@@ -23,9 +23,9 @@ from rich.text import Text
 from examples.bank.v1 import Bank
 from raftify import Client, Config, TlsConfig, create_client
 from raftify.raft.transport.connection.authority import Authority
-from tests.console.processes import Servers
-from tests.integration.example_processes import read_until
-from tests.operations_tools.browser import open_page
+from tests.external.operations.browser import open_page
+from tests.support.example_processes import read_until
+from tests.support.served_cluster import Servers
 
 IMAGES = Path(__file__).resolve().parents[1] / "docs/images"
 TERMINAL = """<pre style="display: inline-block; padding: 20px 24px; border-radius: 10px;

@@ -18,8 +18,8 @@ from types import FrameType
 
 from raftify.errors import RaftifyError
 from raftify.testing.history import Inconclusive
-from tests.simulation import core_run
-from tests.simulation.full_run import run_seed
+from tests.robustness.simulation import core_run
+from tests.robustness.simulation.full_run import run_seed
 
 #: Number of runs of the core for each seed. Together, they take a part of the time of a full run.
 _CORE_RUNS = 10

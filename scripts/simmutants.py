@@ -32,7 +32,7 @@ from scripts import fault_table
 from scripts.fault_table import ROOT, Fault, InvalidFault
 
 FAULTS = ROOT / "scripts" / "sim_faults"
-COPIED = ("raftify", "scripts", "tests/simulation")
+COPIED = ("raftify", "scripts", "tests/robustness/simulation")
 HEAD = """\
 # Mutation test results
 

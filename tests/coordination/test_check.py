@@ -14,7 +14,7 @@ from raftify import Node, command, context
 from raftify.coordination.store.operations import StoredKey
 from raftify.coordination.store.state import Coordination, Delivery, lock_key
 from raftify.testing import check
-from tests.ports import free_address
+from tests.support.ports import free_address
 
 pytestmark = pytest.mark.long
 

@@ -22,8 +22,8 @@ from raftify.coordination.store.watches import WatchHub
 from raftify.raft.storage.records.store import RecordStorage
 from raftify.testing.simulation.cluster import SimulatedCaller
 from raftify.testing.simulation.node import SimulatedNode
-from tests.coordination.members import start_service
-from tests.model.states import Members, replicated
+from tests.support.coordination import start_service
+from tests.support.states import Members, replicated
 
 TTL = 2.0
 RECOVERY_RULE = "higher tokens after a recovery"

@@ -9,7 +9,7 @@ from itertools import pairwise
 import pytest
 
 from examples.children import TOP
-from tests import ports
+from tests.support import ports
 
 
 def test_each_worker_has_its_own_range_below_the_ephemeral_ports() -> None:

@@ -12,8 +12,8 @@ import raftify
 from examples.children import TOP
 from raftify import errors
 from raftify.errors import ConfigError
-from tests.model.states import Bank
-from tests.ports import free_address
+from tests.support.ports import free_address
+from tests.support.states import Bank
 
 CALLS = [
     "Node(bad, **place)",

@@ -34,7 +34,7 @@ from raftify.raft.sessions import SessionTable
 from raftify.testing import check
 from raftify.testing.history.session_checks import CheckFailed
 from raftify.testing.objects import runner
-from tests.ports import free_ports
+from tests.support.ports import free_ports
 
 pytestmark = pytest.mark.slow
 

@@ -14,7 +14,7 @@ from raftify.model.replica import changes
 from raftify.model.schema.results import NOT_ENABLED
 from raftify.testing.simulation import SimulatedNode
 from raftify.testing.simulation.cluster import SimulatedClient
-from tests.model.states import Bank, Members, NoSuchAccount, NotEnoughMoney, replicated
+from tests.support.states import Bank, Members, NoSuchAccount, NotEnoughMoney, replicated
 
 
 @replicated(Bank)

@@ -22,8 +22,8 @@ from raftify import Node, State, command, context, migration, query
 from raftify.concurrency.subprocesses import subprocess_environment
 from raftify.errors import CommandFailed, ConfigError, QueryFailed, StateMachineError
 from raftify.model.debugging import second_process as debug
-from tests.model.states import started
-from tests.ports import free_ports
+from tests.support.ports import free_ports
+from tests.support.states import started
 
 pytestmark = pytest.mark.slow
 LETTERS = set("abcdefghijklmnop")

@@ -26,7 +26,7 @@ from raftify.model.replica.digest import digest_of, sample_digest
 from raftify.model.replica.replica import Replica
 from raftify.model.schema import pickling
 from raftify.model.schema.results import decode_result
-from tests.model.states import Bank, started
+from tests.support.states import Bank, started
 
 Colour = Enum("Colour", ["RED", "GREEN"])
 Access = Flag("Access", ["READ", "WRITE"])

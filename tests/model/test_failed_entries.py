@@ -15,7 +15,7 @@ from raftify import CommandFailed, State, command
 from raftify.errors import DeadlineExceeded, SnapshotTemporarilyUnavailable, StateMachineError
 from raftify.testing.simulation import SimulatedNode
 from raftify.testing.simulation.cluster import SimulatedClient
-from tests.model.states import Members, replicated
+from tests.support.states import Members, replicated
 
 #: The machines on which `risky` fails.
 WEAK: list[SimulatedNode[Any]] = []

@@ -1,4 +1,4 @@
-"""`Node.lifespan`. tests/integration/test_job_queue.py stops uvicorn with open streams."""
+"""`Node.lifespan`. tests/examples/test_job_queue.py stops uvicorn with open streams."""
 
 from __future__ import annotations
 
@@ -13,10 +13,10 @@ import pytest
 from raftify import Config, Node
 from raftify.errors import NodeStopped, RaftifyError, StorageLocked
 from raftify.model.replica.replica import Replica
-from tests.integration.example_processes import program
-from tests.model.quick_start import quick_start  # noqa: F401 - a fixture
-from tests.model.states import Bank
-from tests.ports import free_address
+from tests.support.example_processes import program
+from tests.support.ports import free_address
+from tests.support.quick_start import quick_start  # noqa: F401 - a fixture
+from tests.support.states import Bank
 
 
 def single(path: Path, **options: Any) -> Node[Bank]:

@@ -23,7 +23,7 @@ from raftify.errors import (
 from raftify.model.replica.replica import Replica
 from raftify.raft.sessions import LEADER_HEADER
 from raftify.testing.simulation.cluster import SimulatedClient
-from tests.model.states import Bank, Members, replicated, started
+from tests.support.states import Bank, Members, replicated, started
 
 
 class Old:

@@ -29,7 +29,7 @@ from tests.coordination.etcd.blocking_client import (
     op_put,
     stub,
 )
-from tests.ports import free_address
+from tests.support.ports import free_address
 
 pytestmark = [pytest.mark.long, pytest.mark.slow]
 

@@ -31,9 +31,9 @@ from raftify.errors import AddressInUse
 from raftify.raft.transport.connection.authority import Authority
 from raftify.raft.transport.connection.tls import channel_credentials
 from tests.coordination.etcd.blocking_client import fails, op_get, op_put, stub
-from tests.integration.test_monitoring import CHUNKED, read_until_closed
-from tests.model.quick_start import quick_start  # noqa: F401 - a fixture
-from tests.ports import free_address
+from tests.support.ports import free_address
+from tests.support.quick_start import quick_start  # noqa: F401 - a fixture
+from tests.tools.monitoring.test_monitoring import CHUNKED, read_until_closed
 
 MIB = 1 << 20
 PROGRESS = pb.WatchRequest(progress_request={})

@@ -8,7 +8,7 @@
 4. Add the caller's side to `RpcClient`.
 5. Add a public method to `RaftServiceClient` or `Raft`, or a command to raftify-cli, if users need
    it.
-6. Add an example call to tests/transport/test_bad_requests.py and tests/transport/test_calls.py.
+6. Add an example call to tests/raft/transport/test_bad_requests.py and tests/raft/transport/test_calls.py.
    Add its roles to the table in docs/guide/security.md.
 
 The streaming RPCs (Messages, InstallSnapshot, ProposeStream) are in separate modules. The first two

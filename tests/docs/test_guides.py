@@ -1,0 +1,112 @@
+"""All Python snippets in docs/ can be executed, page by page and in order.
+
+The first and the last snippet of docs/getting-started.md are executed before each page. They define
+a state machine, and `start`, which starts a node on an in-memory network. Snippets after a line
+`<!-- shape -->` are not executed, but must be valid Python.
+"""
+
+from __future__ import annotations
+
+import ast
+import asyncio
+import inspect
+import re
+from contextlib import AsyncExitStack
+from pathlib import Path
+from types import CodeType
+from typing import Any
+
+import pytest
+
+from examples.children import TOP
+from raftify import Cluster, Raft
+from raftify.errors import RaftifyError
+from tests.support.coordination import COORDINATION_PAGES, single_node
+from tests.support.ports import free_ports
+
+DOCS = TOP / "docs"
+#: Pages with their own tests.
+TESTED_ELSEWHERE = {
+    "simulation.md",
+    "security.md",
+    "linearizability.md",
+    "chaos.md",
+    "blocking.md",
+    "pysyncobj.md",
+    "recipes.md",
+    "storage.md",
+    "testing-objects.md",
+}
+SNIPPET = re.compile(r"^(<!-- shape -->\n)?```python\n(.*?)^```$", re.MULTILINE | re.DOTALL)
+MAX_SHAPES = 2
+
+
+def snippets(page: Path) -> list[tuple[bool, CodeType]]:
+    """Return (is shape, code) for each snippet. Tracebacks contain the line numbers of the page."""
+    text = page.read_text(encoding="utf-8")
+    for port, free in zip(("7171", "7172", "7173"), free_ports(3), strict=True):
+        text = text.replace(f"127.0.0.1:{port}", f"127.0.0.1:{free}")
+    found = []
+    for match in SNIPPET.finditer(text):
+        padding = "\n" * text[: match.start(2)].count("\n")
+        flags = ast.PyCF_ALLOW_TOP_LEVEL_AWAIT
+        code: CodeType = compile(
+            padding + match[2], page.name, "exec", flags=flags, dont_inherit=True
+        )
+        found.append((bool(match[1]), code))
+    return found
+
+
+GUIDES = [p for p in sorted(DOCS.rglob("*.md")) if p.name not in TESTED_ELSEWHERE and snippets(p)]
+
+
+async def run(code: CodeType, namespace: dict[str, Any]) -> None:
+    running = eval(code, namespace)
+    if inspect.isawaitable(running):
+        await running
+
+
+@pytest.mark.slow
+@pytest.mark.timeout(180)
+@pytest.mark.parametrize("page", GUIDES, ids=lambda page: page.stem)
+async def test_the_snippets_run_in_order(
+    page: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.chdir(tmp_path)
+    first = snippets(DOCS / "getting-started.md")[::2]
+    own = snippets(page)
+    namespace: dict[str, Any] = {"__name__": "guide"}
+    async with AsyncExitStack() as stack:
+        stack.push_async_callback(stop_nodes, namespace)
+        if page.name in COORDINATION_PAGES:
+            cluster = Cluster(lambda: single_node(tmp_path / "service"))
+            namespace["cluster"], first = await stack.enter_async_context(cluster), []
+        for is_shape, code in own if page.name == "getting-started.md" else [*first, *own]:
+            if not is_shape:
+                await run(code, namespace)
+    assert sum(is_shape for is_shape, _ in own) <= MAX_SHAPES
+
+
+async def stop_nodes(namespace: dict[str, Any]) -> None:
+    """Stop all nodes that are still running."""
+    nodes = [value for value in namespace.values() if isinstance(value, Raft)]
+    nodes += namespace.get("running", [])
+    await asyncio.gather(*(node.quit() for node in nodes))
+    tasks = namespace.get("tasks", [])
+    for outcome in await asyncio.gather(*tasks, return_exceptions=True):
+        assert outcome is None or isinstance(outcome, RaftifyError), outcome
+
+
+@pytest.mark.parametrize("page", sorted(DOCS.rglob("*.md")), ids=lambda page: page.stem)
+def test_links_are_valid(page: Path) -> None:
+    text = page.read_text(encoding="utf-8")
+    for target in re.findall(r"\]\(((?!https?:)[^)#]+)(?:#[^)]*)?\)", text):
+        assert (page.parent / target).exists(), target
+
+
+def test_the_index_contains_all_pages() -> None:
+    """The decision records have their own index."""
+    index = (DOCS / "README.md").read_text(encoding="utf-8")
+    linked = {DOCS / target for target in re.findall(r"\]\(([a-z/-]+\.md)\)", index)}
+    pages = {page for page in DOCS.rglob("*.md") if page.parent.name != "decisions"}
+    assert pages - {DOCS / "README.md"} <= linked

@@ -1,0 +1,90 @@
+"""Runs the code examples in storage.md, conformance-suites.md and recovery.md."""
+
+from __future__ import annotations
+
+import ast
+import re
+from pathlib import Path
+
+import pytest
+
+from raftify import Config, Entry, LmdbStorage, Raft
+from raftify.errors import ConfigError
+from tests.support.machines import Tally
+from tests.support.ports import free_address
+from tests.testing.broken import lives, machines, suites
+from tests.testing.broken.correct import ReopenableStorage
+from tests.testing.nested import run_suites
+
+DOCS = Path(__file__).resolve().parents[2] / "docs" / "guide"
+
+pytestmark = pytest.mark.timeout(200)
+
+
+def snippets(page: str) -> list[tuple[str, str]]:
+    """Return the title, which may be empty, and the code of each example."""
+    text = (DOCS / page).read_text(encoding="utf-8")
+    found = re.findall(r"^```python(?: title=(\S+))?\n(.*?)^```$", text, re.MULTILINE | re.DOTALL)
+    assert found
+    return found
+
+
+def test_examples_of_the_storage_guide(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    pytest.importorskip("rocksdict")
+    monkeypatch.chdir(tmp_path)
+    namespace: dict[str, object] = {"Path": Path, "Entry": Entry}
+    plain = [code for title, code in snippets("storage.md") if not title]
+    assert len(plain) == 3
+    for code in plain:
+        exec(compile(code, "storage.md", "exec", dont_inherit=True), namespace)
+
+
+@pytest.mark.long
+def test_examples_of_conformance_suites_pass(tmp_path: Path) -> None:
+    titled = {title: code for title, code in snippets("conformance-suites.md") if title}
+    assert len(titled) == 2
+    for title, code in titled.items():
+        (tmp_path / title).write_text(code)
+        results = run_suites(tmp_path, tmp_path / title)
+        assert results.failed == {}
+        assert sum(results.passed.values()) > 10
+
+
+async def test_recovery_example_in_the_recovery_guide(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.chdir(tmp_path)
+    machine = Tally()
+    (tmp_path / "rescued.snapshot").write_bytes(b'[["old"], {"old": 1}]')
+    [code] = [code for _, code in snippets("recovery.md") if "bootstrap_from_snapshot" in code]
+    namespace: dict[str, object] = {
+        "Config": Config, "Raft": Raft, "LmdbStorage": LmdbStorage, "machine": machine,
+    }  # fmt: skip
+    code = code.replace("127.0.0.1:7171", free_address())
+    exec(compile(code, "recovery.md", "exec", dont_inherit=True), namespace)
+    raft = namespace["raft"]
+    assert isinstance(raft, Raft)
+    async with raft:
+        await raft.wait_for_leader()
+        assert await raft.propose(b"old") == b"old:2"
+    with pytest.raises(ConfigError, match="remove the setting"):
+        exec(compile(code, "recovery.md", "exec", dont_inherit=True), namespace)
+
+
+def test_tables_list_all_broken_implementations() -> None:
+    text = (DOCS / "conformance-suites.md").read_text(encoding="utf-8")
+    found = re.findall(r"^\| `(\w+)` \| (.+) \| `(\w+)` \|$", text, re.MULTILINE)
+    stores = [*suites.BROKEN, lives.WritesOnlyOnClose, lives.WritesABatchInTwoSteps]
+    assert len(stores) >= 25
+    broken: list[type[ReopenableStorage | machines.Words]] = [*stores, *machines.BROKEN]
+    expected = [
+        (one.__name__, " ".join((one.__doc__ or "").split()), one.caught_by) for one in broken
+    ]
+    assert found == expected
+    assert f"{len(stores)} broken storage backends" in text
+    assert f"{len(machines.BROKEN)} broken state machines" in text
+
+
+def test_examples_are_valid_python() -> None:
+    for _, code in snippets("storage.md") + snippets("conformance-suites.md"):
+        ast.parse(code)

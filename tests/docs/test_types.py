@@ -1,0 +1,67 @@
+"""Check a user's program, and the code in the README and in docs/, with `mypy --strict`."""
+
+from __future__ import annotations
+
+import asyncio
+import re
+import sys
+from pathlib import Path
+from textwrap import indent
+
+import pytest
+
+from examples.children import TOP
+from tests.support.coordination import COORDINATION_PAGES
+
+SNIPPET = re.compile(r"^(<!-- shape -->\n)?```python\n(.*?)^```$", re.MULTILINE | re.DOTALL)
+#: Pages whose code does not continue the first and the last snippet of getting-started.md.
+INDEPENDENT = {
+    "README.md",
+    "getting-started.md",
+    "linearizability.md",
+    "simulation.md",
+}
+#: Names that a page uses without a definition.
+DEFINITIONS = {
+    "security.md": "Store, ME, CLUSTER = HashStore, 'a:1', ['a:1']\n",
+} | dict.fromkeys(COORDINATION_PAGES, "import raftify\ncluster: raftify.Cluster\n")
+#: Pages with incomplete code, for developers of raftify.
+NOT_CHECKED = {"storage.md"}
+
+
+def snippets(page: Path) -> list[str]:
+    """Return the page's Python snippets, except those that only show the structure of a class."""
+    found = SNIPPET.findall(page.read_text(encoding="utf-8"))
+    return [code for is_shape, code in found if not is_shape]
+
+
+def program(page: Path) -> str:
+    """Return a module whose main function contains the page's code."""
+    first = [] if page.name in INDEPENDENT else snippets(TOP / "docs" / "getting-started.md")[::2]
+    body = "\n".join([*first, DEFINITIONS.get(page.name, ""), *snippets(page)])
+    return "async def main() -> None:\n" + indent(body, "    ")
+
+
+@pytest.mark.slow
+@pytest.mark.timeout(300)
+async def test_programs_and_documented_code_have_correct_types(tmp_path: Path) -> None:
+    """One run of mypy checks all files, because most of its time is spent on raftify itself."""
+    pages = [TOP / "README.md", *sorted((TOP / "docs").rglob("*.md"))]
+    files = [TOP / "tests" / "node" / "user_program.py"]
+    for page in pages:
+        if snippets(page) and page.name not in NOT_CHECKED:
+            stem = page.parent.name + "_" + page.stem.replace("-", "_")
+            files.append(tmp_path / f"{stem}.py")
+            files[-1].write_text(program(page), encoding="utf-8")
+    assert len(files) > 10
+    process = await asyncio.create_subprocess_exec(
+        # Without the checkout's settings, because users do not have them.
+        *(sys.executable, "-m", "mypy", "--strict", "--config-file", ""),
+        *("--cache-dir", str(TOP / ".mypy_cache" / "users")),
+        *map(str, files),
+        cwd=TOP,
+        stdout=asyncio.subprocess.PIPE,
+        stderr=asyncio.subprocess.STDOUT,
+    )
+    found, _ = await process.communicate()
+    assert process.returncode == 0, found.decode()

@@ -1,0 +1,181 @@
+"""The calculations of the benchmark, and a short run."""
+
+from __future__ import annotations
+
+import asyncio
+import importlib.util
+import itertools
+import json
+import subprocess
+import sys
+from collections.abc import Callable
+from pathlib import Path
+
+import pytest
+
+from benchmarks import peers
+from benchmarks.driver import RATE, Cluster, InvalidRun, Program
+from benchmarks.load import percentile, run_round
+from benchmarks.results import Results, Table
+from benchmarks.systems.catalog import SYSTEMS, Unavailable, from_checkout, prepare
+from examples.children import TOP
+from tests.support.example_processes import names_in, needs_proc, processes_of, program
+
+
+def test_percentile() -> None:
+    ordered = [float(n) for n in range(1, 101)]
+    assert percentile(ordered, 0.50) == 50
+    assert percentile(ordered, 0.99) == 99
+    assert percentile(ordered, 1.0) == 100
+    assert percentile([7.0], 0.01) == 7
+    assert percentile([1.0, 2.0], 0.50) == 1
+    assert percentile([1.0, 2.0], 0.51) == 2
+
+
+def test_a_table_shows_the_median_of_each_cell() -> None:
+    table = Table()
+    for rate, latency in ((1000, 2), (9000, 1), (2000, 7)):
+        table.add("a", {"rate": rate, "ms": latency})
+    table.add("b", {"ms": 12.34})
+    assert table.as_markdown().splitlines()[2:] == ["| a | 2,000 | 2.00 |", "| b |  | 12.3 |"]
+
+
+def test_targets_are_ratios_of_the_measured_medians() -> None:
+    results = Results()
+    for name, rates in (("raftify", (10, 65, 90)), ("dragonboat", (100,)), ("bare", (100,))):
+        row, column = peers.cell(SYSTEMS[name], "local", 1024)
+        for rate in rates:
+            results.table(peers.TITLES[RATE]).add(row, {column: rate})
+    peers.add_ratios(results, list(SYSTEMS.values()))
+    results.add_target("seconds", 3, 2, at_most=True)
+    assert results.tables["Targets"].as_markdown().splitlines()[2:] == [
+        "| local, 1,024 in flight, relative to dragonboat | 0.65 | 0.70 | missed |",
+        "| local, 1,024 in flight, relative to bare pipeline, no Raft | 0.65 | 0.60 | reached |",
+        "| seconds | 3.00 | 2.00 | missed |",
+    ]
+
+
+@pytest.mark.parametrize(("name", "compiler"), [("etcd", "go"), ("raftify-rs", "cargo")])
+def test_only_a_missing_program_needs_a_compiler(
+    name: str, compiler: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("PATH", str(tmp_path))
+    with pytest.raises(Unavailable, match=f"needs the program {compiler},"):
+        prepare(SYSTEMS[name], tmp_path)
+    (tmp_path / name).touch()
+    assert prepare(SYSTEMS[name], tmp_path).program.command == [str(tmp_path / name)]
+
+
+def test_raftify_is_imported_from_the_other_checkout(tmp_path: Path) -> None:
+    (tmp_path / "raftify").mkdir()
+    (tmp_path / "raftify" / "__init__.py").write_text("raise SystemExit(42)")
+    command = from_checkout(tmp_path).program.command
+    assert subprocess.run(command, cwd=TOP, check=False).returncode == 42
+
+
+@pytest.mark.parametrize(
+    ("field", "message"), [("term", "was replaced"), ("writes", "only 0 writes were acknowledged")]
+)
+async def test_an_invalid_run_is_detected(field: str, message: str, tmp_path: Path) -> None:
+    node = f"""
+import json, sys
+for number, _ in enumerate(sys.stdin):
+    state = dict(leader=True, term=0, writes=0) | dict({field}=number)
+    print(json.dumps([number, state, None]), flush=True)
+"""
+    with pytest.raises(InvalidRun, match=message):
+        async with Cluster.open(Program([sys.executable, "-c", node]), tmp_path, size=1):
+            pass
+
+
+def clock_of(milliseconds: int) -> Callable[[], float]:
+    """Return a clock that advances by `milliseconds` with each call."""
+    ticks = itertools.count(0, milliseconds)
+    return lambda: next(ticks) / 1000
+
+
+async def test_the_number_of_concurrent_proposals() -> None:
+    in_flight, maximum = 0, 0
+
+    async def propose(_data: bytes) -> bytes:
+        nonlocal in_flight, maximum
+        in_flight += 1
+        maximum = max(maximum, in_flight)
+        await asyncio.sleep(0)
+        in_flight -= 1
+        return b""
+
+    result = await run_round(propose, b"", in_flight=7, seconds=0.1, clock=clock_of(1))
+    assert maximum == 7
+    assert 0 < result["p50_ms"] <= result["p99_ms"]
+
+
+async def test_late_writes_are_not_counted() -> None:
+    async def propose(_data: bytes) -> bytes:
+        return b""
+
+    # The clock is read at 0 and 30 ms, and after each write. The writes at 60 and 90 ms count.
+    result = await run_round(propose, b"", in_flight=1, seconds=0.1, clock=clock_of(30))
+    assert result["per_second"] == 20
+    assert result["p50_ms"] == pytest.approx(30)
+    assert result["acknowledged"] == 3
+    assert (await run_round(propose, b"", in_flight=4, seconds=0))["acknowledged"] == 4
+
+
+async def test_a_failed_write_ends_the_round() -> None:
+    async def propose(_data: bytes) -> bytes:
+        raise ConnectionError("lost")
+
+    with pytest.RaisesGroup(ConnectionError, ConnectionError):
+        await run_round(propose, b"", in_flight=2, seconds=0.02)
+
+
+@pytest.mark.slow
+@pytest.mark.timeout(120)
+@needs_proc
+@pytest.mark.long
+async def test_a_quick_run_writes_the_results(tmp_path: Path) -> None:
+    async with program("-m", "benchmarks.cluster", "--quick", "--results", str(tmp_path)) as bench:
+        output, _ = await bench.communicate()
+    assert bench.returncode == 0, output.decode()
+    results = json.loads((tmp_path / "cluster.json").read_text())
+    assert [len(table["rows"]) for table in results["tables"].values()] == [8, 3, 4, 3, 3, 4]
+    assert all(row[RATE][0] > 0 for row in results["tables"]["Writes"]["rows"].values())
+    assert results["settings"]["raftify-py"] != "not installed"
+    assert "| local, 1,024 in flight |" in (tmp_path / "cluster.md").read_text()
+    has_matplotlib = importlib.util.find_spec("matplotlib") is not None
+    plot = ["cluster.png"] if has_matplotlib else []
+    assert names_in(tmp_path) == ["cluster.json", "cluster.md", *plot]
+    assert processes_of(tmp_path) == []
+
+
+@pytest.mark.slow
+@pytest.mark.timeout(120)
+async def test_profiling_the_leader(tmp_path: Path) -> None:
+    async with program(
+        "-m", "benchmarks.cluster", "--quick", "--profile", "64", "--results", str(tmp_path)
+    ) as bench:
+        output, _ = await bench.communicate()
+    assert bench.returncode == 0, output.decode()
+    assert b"tottime" in output
+    assert (tmp_path / "leader.prof").stat().st_size > 0
+
+
+@pytest.mark.slow
+@pytest.mark.timeout(120)
+@pytest.mark.long
+async def test_measuring_a_restart(tmp_path: Path) -> None:
+    options = ("--quick", "--only", "restart", "--results", str(tmp_path))
+    async with program("-m", "benchmarks.scale", *options) as bench:
+        output, _ = await bench.communicate()
+    assert bench.returncode == 0, output.decode()
+    assert "| 1,000 entries after the snapshot |" in (tmp_path / "scale.md").read_text()
+
+
+@pytest.mark.long
+@pytest.mark.timeout(180)
+async def test_measuring_a_state_class(tmp_path: Path) -> None:
+    async with program("-m", "benchmarks.model", "--quick", "--results", str(tmp_path)) as bench:
+        output, _ = await bench.communicate()
+    assert bench.returncode == 0, output.decode()
+    assert "time of State / JSON, 1,024 in flight" in (tmp_path / "model.md").read_text()

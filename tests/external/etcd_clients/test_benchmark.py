@@ -1,0 +1,15 @@
+"""`make bench-coordination` runs. It needs Go, like the other tests in this directory."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+from tests.support.example_processes import program
+
+
+async def test_the_comparison_with_etcd_runs(tmp_path: Path) -> None:
+    arguments = ("-m", "benchmarks.coordination", "--quick", "--results", str(tmp_path))
+    async with program(*arguments) as bench:
+        output, _ = await bench.communicate()
+    assert bench.returncode == 0, output.decode()
+    assert "| raftify, Python client |" in (tmp_path / "coordination.md").read_text()

@@ -1,0 +1,95 @@
+"""The console in Chromium."""
+
+from __future__ import annotations
+
+import re
+import signal
+import time
+from pathlib import Path
+from statistics import median
+
+from axe_playwright_python.async_playwright import Axe
+from playwright.async_api import Page, expect
+
+from examples.bank.v1 import Bank
+from raftify import Client
+from tests.external.operations.browser import open_page
+from tests.support.ports import free_address
+from tests.support.served_cluster import Servers
+
+OBSERVE = """text => { window.shown = new Promise(resolve => new MutationObserver(() => {
+    if (summary.textContent.includes(text)) resolve(Date.now() / 1000)
+}).observe(summary, {subtree: true, childList: true})) }"""
+
+
+async def check_layouts(page: Page) -> None:
+    for width, is_dark in ((1280, False), (800, True), (320, True)):
+        await page.set_viewport_size({"width": width, "height": 700})
+        await page.emulate_media(color_scheme="dark" if is_dark else "light")
+        assert await page.evaluate("document.documentElement.scrollWidth") <= width
+        result = await Axe().run(page, options={"preload": False})
+        assert not result.violations_count, result.generate_report()
+
+
+async def test_the_page_shows_failures(tmp_path: Path) -> None:
+    async with Servers(tmp_path) as servers, open_page() as page:
+        await servers.start()
+        console, url = await servers.console()
+        await page.goto(url)
+        headline = page.locator("#headline")
+        delays: dict[signal.Signals, list[float]] = {signal.SIGSTOP: [], signal.SIGKILL: []}
+        for fault in [*delays] * 3:
+            await expect(headline).to_have_text("Healthy")
+            leader = await page.locator("[data-kind=leader] .identity p").inner_text()
+            await page.evaluate(OBSERVE, f"{leader} does not answer")
+            start = time.time()
+            servers.nodes[leader].send_signal(fault)
+            delays[fault].append(await page.evaluate("shown") - start)
+            await expect(headline).to_have_text("1 problem")
+            if fault is signal.SIGSTOP:
+                servers.nodes[leader].send_signal(signal.SIGCONT)
+            else:
+                await servers.spawn(leader)
+        assert max(map(median, delays.values())) < 1, delays
+        await expect(page.locator("#events li").nth(6)).to_contain_text("leads in term")
+        console.send_signal(signal.SIGSTOP)
+        await expect(headline).to_have_text("No connection")
+        console.send_signal(signal.SIGCONT)
+        await expect(headline).to_have_text("Healthy")
+        console.terminate()
+        assert ((await console.communicate())[0], console.returncode) == (b"/\n", 0)
+        await expect(headline).to_have_text("No connection")
+
+
+async def test_content_keyboard_and_accessibility(tmp_path: Path) -> None:
+    async with Servers(tmp_path) as servers, open_page() as page:
+        await servers.start()
+        _, url = await servers.console()
+        errors, requests = list[object](), list[str]()
+        page.on("pageerror", lambda error: errors.append(error))  # noqa: PLW0108 - no builtin
+        page.on("console", lambda message: errors.append(message.text))
+        page.on("request", lambda request: requests.append(request.url))
+        await page.goto(url)
+        async with Client(Bank, cluster=servers.addresses) as client:
+            for plot in ("#throughput", "#latency"):
+                while not re.search("[1-9]", await page.inner_text(f"{plot} strong")):
+                    await client.call(Bank.deposit, "ann", 1)
+        await check_layouts(page)
+
+        address, markup = free_address(), "<img/src=x/onerror=alert(1)>"
+        await servers.spawn(address, f"--name={markup}")
+        await expect(page.locator("#events")).to_contain_text("Node 4 became a voter")
+        await expect(page.locator("#members")).to_contain_text(markup)
+        servers.nodes[address].kill()
+        await expect(page.locator("#problems")).to_contain_text("does not answer since")
+        await check_layouts(page)
+
+        for key in ("Tab", "Enter", "Tab", "Space", "Tab"):
+            await page.keyboard.press(key)
+        await expect(page.locator("#headline")).to_have_text("Paused")
+        await expect(page.locator("#timeline")).to_have_css(
+            "background-color", "rgb(255, 255, 255)"
+        )
+        await expect(page.locator("#events")).to_be_focused()
+        assert errors == []
+        assert set(requests) == {url, f"{url}console.css", f"{url}console.js"}

@@ -1,0 +1,310 @@
+"""Installs five machines with TLS as the guide says, causes faults, and executes the runbooks.
+
+Only ssh and systemctl are replaced. The tests share the cluster, and each leaves it healthy.
+"""
+
+from __future__ import annotations
+
+import json
+import re
+import shutil
+import subprocess
+import sys
+import sysconfig
+import time
+from collections.abc import Iterator
+from contextlib import AbstractContextManager, closing
+from datetime import timedelta
+from pathlib import Path
+
+import pytest
+
+import raftify
+from raftify.raft.transport.connection import authority
+from tests.external.operations.machines import DEPLOY, ROOT, Site, wait_until
+
+pytestmark = pytest.mark.timeout(400)
+
+_SSH = """
+cd "$MACHINE/../$1" || exit 255
+shift
+exec env -i PATH="$PATH" MACHINE="$PWD" PIP_NO_INDEX=1 PIP_COMPILE=0 \\
+  nsenter -t "$(cat pid)" -m -p sh -c "$*"
+"""
+_NEW_DISK = "mount -t tmpfs -o size=200m disk /var/lib/raftify"
+_STATE = "ls -i /var/lib/raftify; cat /etc/raftify/*.env; ls -L /proc/$(cat /etc/*.pid)/exe"
+_STOPPED = "STOPPED: the runbook is not complete\n"
+
+
+def sections(page: str) -> dict[str, str]:
+    parts = re.split(r"^##+ ", (ROOT / "docs/guide" / page).read_text(), flags=re.MULTILINE)
+    return {part.splitlines()[0]: part.strip() for part in parts[1:]}
+
+
+SECTIONS = sections("runbooks.md") | sections("recipes.md")
+
+
+def script(title: str, block: int = 0, **variables: str) -> str:
+    """Return the assignments in the text of a section, then `variables`, then a block."""
+    lines = re.findall(r"`([A-Z]+=[^`]+)`", SECTIONS[title])
+    lines += [f"{name}='{value}'" for name, value in variables.items()]
+    return "\n".join([*lines, re.findall(r"```sh\n(.*?)```", SECTIONS[title], re.DOTALL)[block]])
+
+
+class Cluster:
+    def __init__(self, site: Site) -> None:
+        self.site, self.home = site, site.operator.root
+        self.nodes = [f"node{i}" for i in range(1, 6)]
+        programs, libraries = site.root / "bin", site.root / "libraries"
+        programs.mkdir()
+        systemctl = f'exec "{sys.executable}" -IS "{Path(__file__).parent}/systemctl.py" "$@"'
+        for name, text in {"ssh": _SSH, "systemctl": systemctl}.items():
+            (programs / name).write_text(f"#!/bin/sh\n{text}")
+            (programs / name).chmod(0o755)
+        # The machines have the dependencies already, so pip needs no network.
+        libraries.mkdir()
+        for path in Path(sysconfig.get_path("purelib")).iterdir():
+            if "raftify" not in path.name:
+                (libraries / path.name).symlink_to(path)
+        for i in range(1, 11):
+            machine = site.add(f"node{i}")
+            base = {"base": str(machine.root / "opt/raftify")}
+            packages = Path(sysconfig.get_path("purelib", "venv", base))
+            packages.mkdir(parents=True)
+            (packages / "libraries.pth").write_text(str(libraries))
+            machine.start()
+            machine.run(_NEW_DISK)
+        site.publish({machine.ip: [name] for name, machine in site.machines.items()})
+
+    def shell(self, commands: str, code: int = 0) -> str:
+        before = script("Before each runbook", NODES=" ".join(self.nodes))
+        return self.site.operator.run(before + commands, code=code)
+
+    def confirmed(self, title: str, **variables: str) -> str:
+        return self.shell("exec <<< yes\n" + script(title, 0, **variables))
+
+    def refuses(self, title: str, reason: str, before: str = "", **variables: str) -> None:
+        """Check that a runbook stops, and changes no process, directory or setting."""
+        state = f"for h in {' '.join(self.site.machines)}; do ssh $h '{_STATE}'; done; true"
+        expected = self.shell(state)
+        output = self.shell(f"{before}\n{script(title, 0, **variables)}", code=1)
+        assert reason in output
+        assert output.splitlines()[-1].startswith(_STOPPED.strip())
+        assert self.shell(state) == expected
+
+    def writing(self, *others: str) -> AbstractContextManager[None]:
+        return self.site.writing([f"{n}:7171" for n in (*self.nodes, *others)], "certs/shop")
+
+    def voters(self) -> dict[str, int]:
+        status = json.loads(self.shell("raftify-cli status --voters 5 --timeout 10 --json"))
+        return {member["name"]: member["node_id"] for member in status["members"]}
+
+    def recoveries(self) -> int:
+        """Return the number of restores and recoveries that the term shows."""
+        status = json.loads(self.shell("raftify-cli status --timeout 10 --json"))
+        return int(status["members"][0]["term"]) // 10**9
+
+    def lose_disks(self, *nodes: str) -> None:
+        for node in nodes:
+            self.site.machines[node].run(f"systemctl kill -s KILL raftify && {_NEW_DISK}")
+
+    def build_wheel(self, title: str) -> str:
+        """Build the checkout as the release that a section names. Returns its version."""
+        (version,) = re.findall(r"WHEEL=raftify_py-([\d.]+)", SECTIONS[title])
+        source = self.site.root / version
+        shutil.copytree(ROOT / "raftify", source / "raftify")
+        for name in ("pyproject.toml", "README.md", "raftify/version.py"):
+            text = (ROOT / name).read_text()
+            (source / name).write_text(text.replace(f'"{raftify.__version__}"', f'"{version}"'))
+        build = [sys.executable, "-m", "hatchling", "build", "-t", "wheel", "-d", str(self.home)]
+        subprocess.run(build, cwd=source, check=True)
+        return str(version)
+
+
+@pytest.fixture(scope="module")
+def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
+    with closing(Site(tmp_path_factory.mktemp("site"))) as site:
+        cluster = Cluster(site)
+        cluster.build_wheel("Install the machines")
+        shutil.copy(DEPLOY / "systemd/raftify.service", cluster.home)
+        cluster.shell(re.findall(r"raftify-cli certs init.*", SECTIONS["systemd"])[0])
+        cluster.shell("raftify-cli certs issue shop --role client")
+        cluster.shell(script("Install the machines"))
+        cluster.shell(script("Create the cluster"))
+        yield cluster
+
+
+def test_each_runbook_is_short_and_has_a_test() -> None:
+    _, *runbooks = sections("runbooks.md").items()
+    assert len(runbooks) == 7
+    for title, text in runbooks:
+        assert len(text.splitlines()) <= 15, title
+        assert f"test_{title.lower().replace(' ', '_')}" in globals()
+
+
+@pytest.mark.parametrize("name", ["INT", "HUP", "TERM"])
+def test_a_signal_is_not_reported_as_done(name: str) -> None:
+    block = f"(set -eu; begin; {{ kill -{name} $BASHPID; true; }} > /dev/null)"
+    command = ["env", "--default-signal", "bash", "-c", script("Before each runbook") + block]
+    result = subprocess.run(command, capture_output=True, text=True, check=False)
+    assert (result.returncode, result.stdout, result.stderr) == (1, "", _STOPPED)
+
+
+def test_stopped_shows_the_failed_command_in_an_interactive_shell() -> None:
+    block = "check() { test $1 = a; }\n(set -eu; begin; for h in a b c; do check $h; done)\n"
+    result = subprocess.run(
+        ["env", "PS1=", "PS2=", "HISTFILE=", "bash", "--norc", "--noediting", "-i"],
+        input=f"exec 2>&1\n{script('Before each runbook')}{block}",
+        capture_output=True,
+        text=True,
+        check=False,
+        start_new_session=True,
+    )
+    assert result.stdout == f"{_STOPPED.strip()}. Failed: test $1 = a (h=b)\nexit\n"
+
+
+def test_connect_a_program(cluster: Cluster) -> None:
+    (program,) = re.findall(r"```python\n(.*?)```", SECTIONS["Connect a program"], re.DOTALL)
+    cluster.shell(f"{script('Connect a program')}python << 'END'\n{program}END")
+
+
+def test_change_settings(cluster: Cluster) -> None:
+    cluster.shell("echo HTTP=0.0.0.0:7181 | ssh node1 'cat > /etc/raftify/settings.env'")
+    with cluster.writing():
+        cluster.shell(script("Change settings"))
+    cluster.shell("exec 3< /dev/tcp/node1/7181")
+
+
+def test_dead_disk(cluster: Cluster) -> None:
+    before = cluster.voters()
+    with cluster.writing():
+        cluster.lose_disks("node1")
+        cluster.shell("ssh node3 systemctl kill -s KILL raftify; ssh node3 shred $DATA/log.mdb")
+        cluster.refuses("Dead disk", "node2 is running. Is it", NODE="node1 node2")
+        cluster.refuses("Dead disk", "offline is unreachable", NODE="node1 offline")
+        assert "run: set_aside node3" in cluster.shell("last_entry node3", code=1)
+        cluster.refuses("Dead disk", "node3 can have the only", "ssh node3 touch $DATA/CONFLICT")
+        cluster.shell("ssh node3 rm $DATA/CONFLICT")
+        cluster.refuses("Lost majority", "There is a leader", RAFTIFY_ADDRESS="node9:7171")
+        output = cluster.shell(script("Dead disk", NODE="node1 node3"))
+        assert re.search(r"node3: .*/data\.old-\d{8}T\d{6}Z", output)
+    assert {n for n, i in cluster.voters().items() if i != before[n]} == {"node1", "node3"}
+
+
+def test_full_disk(cluster: Cluster) -> None:
+    before, full = cluster.voters(), "for h in node1 node2 node3; do ssh $h '{}'; done"
+    with cluster.writing():
+        cluster.shell(full.format("cat /dev/zero > /var/lib/raftify/dump"), code=1)
+        wait_until(lambda: cluster.shell("raftify-cli status >/dev/null || echo 1"), "a problem")
+        cluster.shell("ssh node3 systemctl stop raftify")
+        assert cluster.shell(script("Full disk")).count("/var/lib/raftify/dump") == 3
+        cluster.shell(full.format("rm /var/lib/raftify/dump"))
+        cluster.shell(script("Full disk", 1))
+    assert cluster.voters() == before
+
+
+def test_expired_certificate(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
+    with cluster.writing():
+        monkeypatch.setattr(authority, "timedelta", lambda days: timedelta(seconds=5))
+        for name in (*cluster.nodes, "admin"):
+            role = "admin" if name == "admin" else "member"
+            authority.Authority(cluster.home / "certs").issue(name, role)
+        expiry = time.time() + 6
+        # The connections of `status` make the nodes load the files.
+        cluster.shell("for h in $NODES; do send_certs $h; done; raftify-cli status || true")
+        wait_until(lambda: time.time() > expiry, "the certificates expire")
+        cluster.shell("for h in node1 node2 node3; do ssh $h systemctl restart raftify; done")
+        output = cluster.shell("! raftify-cli status --certs certs/shop")
+        assert re.search("is not valid for ca_cert .*: certificate has expired", output)
+        output = cluster.shell("! raftify-cli status")
+        assert re.search("tls: the verification of cert .* failed: certificate has expired", output)
+        cluster.refuses("Lost majority", "A majority has its data", "exec <<< yes")
+        nodes = " ".join(["offline", *cluster.nodes])
+        assert "Skipped: offline." in cluster.shell(script("Expired certificate", NODES=nodes), 1)
+        cluster.shell("healthy")
+        cluster.shell(script("Expired certificate"))
+
+
+def test_lost_majority(cluster: Cluster) -> None:
+    before = cluster.voters()
+    with cluster.writing():
+        # With only three nodes, each acknowledged write is on node1. The log of node2 is older.
+        cluster.shell("for h in node2 node3; do ssh $h systemctl stop raftify; done")
+        cluster.site.wait_for_writes()
+        cluster.lose_disks("node3", "node4", "node5")
+        cluster.shell("ssh node5 systemctl start raftify")
+        wait_until(lambda: "a new node" in cluster.shell("! raftify-cli status"), "node5 runs")
+        cluster.refuses("Dead disk", "No leader.", NODE="node2")
+        cluster.refuses("Lost majority", "the log of offline", NODES="offline node2")
+        cluster.refuses("Lost majority", "data of node1 node3 node4 node5 perm", NODES="node2")
+        cluster.confirmed("Lost majority", NODES="node1 node2 node3 node5")
+        assert "node4" not in cluster.shell("ssh node1 cat /etc/raftify/cluster.env")
+        cluster.shell(script("Dead disk", NODE="node4"))
+    assert cluster.voters()["node1"] == before["node1"]
+    assert int(cluster.shell("tail -1 restores.txt")) // 10**9 == cluster.recoveries() > 0
+
+
+def test_upgrade(cluster: Cluster) -> None:
+    before, version = cluster.voters(), cluster.build_wheel("Upgrade")
+    with cluster.writing():
+        cluster.refuses("Upgrade", "already run", WHEEL="raftify_py-0.2.0-py3-none-any.whl")
+        cluster.refuses("Upgrade", "Go back", WHEEL="raftify_py-0.1.0-py3-none-any.whl")
+        broken = "raftify_py-9.0-py3-none-any.whl"
+        cluster.refuses("Upgrade", "is invalid", f"touch {broken}", WHEEL=broken)
+        cluster.shell(script("Upgrade"))
+        cluster.shell(re.findall(r"run `(raftify-cli .*?)`", SECTIONS["Upgrade"])[0])
+    assert cluster.shell("raftify-cli status --timeout 10 --json").count(f'"{version}"') == 5
+    assert cluster.voters() == before
+
+
+def test_restore_a_backup(cluster: Cluster) -> None:
+    with cluster.writing():
+        saved = cluster.site.acknowledged.read_text()
+        cluster.shell("raftify-cli backup monday.backup; head -c -1 monday.backup > cut.backup")
+        cut = script("Restore a backup", BACKUP="cut.backup")
+        cluster.shell(f"exec <<< yes\n{cut}[ $? != 0 ] && healthy")
+        cluster.refuses("Restore a backup", "the cluster has a leader")
+        cluster.refuses("Restore a backup", "must be a number", "exec <<< yes", EARLIER="one")
+    cluster.site.acknowledged.write_text(saved)
+    cluster.lose_disks(*cluster.nodes[:4])
+    cluster.shell("ssh node1 'cat /dev/zero > /var/lib/raftify/dump'", code=1)
+    cluster.refuses("Restore a backup", "Cannot restore on node1", "exec <<< yes")
+    cluster.lose_disks("node1")
+    cluster.confirmed("Restore a backup")
+    with cluster.writing():
+        assert sorted(cluster.voters()) == cluster.nodes
+
+
+def test_a_second_restore_repeats_no_term(cluster: Cluster) -> None:
+    before = cluster.recoveries()
+    cluster.shell("raftify-cli backup monday.backup")
+    for count in (1, 2):
+        cluster.shell("rm -f restores.txt")  # only the machines have the term
+        cluster.confirmed("Restore a backup")
+        assert cluster.recoveries() == before + count
+    only_the_file = "NODES= BACKUP=monday.backup EARLIER={}; raise_earlier; echo $EARLIER"
+    assert [cluster.shell(only_the_file.format(n)) for n in (0, 5)] == ["2\n", "5\n"]
+
+
+def test_move_to_new_machines(cluster: Cluster) -> None:
+    new = [f"node{i}" for i in range(6, 11)]
+    cluster.shell(script("Install the machines", NEW=" ".join(new)))
+    with cluster.writing(*new):
+        move = "Move to new machines"
+        cluster.refuses(move, "from 5 to 1 members", TARGET="node6")
+        cluster.shell("ssh node2 systemctl kill -s KILL raftify")
+        cluster.refuses(move, "Start the node on node2. If the machine is dead")
+        cluster.shell(re.findall("run: (.*)", cluster.shell(script(move), code=1))[0])
+        cluster.nodes.remove("node2")
+        fault = 'raftify-cli() { [[ $* != *remove*node3 ]] && command raftify-cli "$@"; }\n'
+        cluster.shell(fault + script(move), code=1)
+        assert "Remove: node3 node4 node5\n" in cluster.confirmed(move)
+        for node in cluster.nodes:
+            cluster.site.machines[node].run("systemctl is-active raftify", code=3)
+        cluster.nodes = new
+        cluster.lose_disks("node6")  # it needs the new addresses to join again
+        cluster.shell(script("Dead disk", NODE="node6"))
+        assert set(cluster.voters()) == set(new)
+        target = " ".join([*new, "node1"])
+        cluster.refuses(move, "run: set_aside node1", TARGET=target)
+        cluster.shell("set_aside node1\n" + script(move, TARGET=target))

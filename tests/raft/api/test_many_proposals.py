@@ -1,0 +1,79 @@
+"""Raft.propose_many and Raft.propose_nowait."""
+
+from __future__ import annotations
+
+import asyncio
+from pathlib import Path
+
+import pytest
+
+from raftify.errors import ConfigError, NodeStopped, NoLeader, ProposalTooLarge
+from tests.support.local_cluster import LocalCluster, LocalNode
+
+
+async def leader_and_follower(cluster: LocalCluster) -> tuple[LocalNode, LocalNode]:
+    await cluster.static(3)
+    leader = await cluster.leader()
+    return leader, next(n for n in cluster.nodes.values() if n is not leader)
+
+
+@pytest.mark.parametrize("on_leader", [True, False])
+async def test_each_proposal_has_its_own_result(tmp_path: Path, on_leader: bool) -> None:
+    async with LocalCluster(tmp_path, max_proposal_bytes=1000) as cluster:
+        leader, follower = await leader_and_follower(cluster)
+        node = leader if on_leader else follower
+        data = [f"e{n}".encode() for n in range(200)]
+        data[100] = b"x" * 1001
+        results = await node.raft.propose_many(data)
+        error = results[100]
+        assert isinstance(error, ProposalTooLarge)
+        expected = [f"e{n}:1".encode() for n in range(200)]
+        assert [*results[:100], *results[101:]] == [*expected[:100], *expected[101:]]
+        assert leader.machine.order[-199:] == [r.decode()[:-2] for r in expected if r != b"e100:1"]
+
+
+async def test_nothing_is_proposed_if_one_argument_is_invalid(tmp_path: Path) -> None:
+    async with LocalCluster(tmp_path) as cluster:
+        node = await cluster.bootstrap()
+        with pytest.raises(ConfigError, match="not str"):
+            await node.raft.propose_many([b"e1", "e2"])  # type: ignore[list-item]
+        assert await node.raft.propose_many([]) == []
+        assert await node.raft.propose(b"e1") == b"e1:1"
+
+
+async def test_without_a_leader_each_result_is_no_leader(tmp_path: Path) -> None:
+    async with LocalCluster(tmp_path) as cluster:
+        _, follower = await leader_and_follower(cluster)
+        for node in list(cluster.nodes.values()):
+            if node is not follower:
+                await node.stop()
+                cluster.nodes.pop(node.id)
+        await follower.raft.wait(20).until(lambda m: not m.leader_id, "the loss of the leader")
+        results = await follower.raft.propose_many([b"e1", b"e2"], timeout=0.2)
+        assert [type(result) for result in results] == [NoLeader, NoLeader]
+
+
+async def test_propose_nowait(tmp_path: Path) -> None:
+    async with LocalCluster(tmp_path) as cluster:
+        node = await cluster.bootstrap()
+        proposal = node.raft.propose_nowait(b"e1")
+        index = (await node.raft.wait(10).until(lambda _: node.machine.counts["e1"] == 1)).applied
+        assert index > 0
+        assert await proposal == b"e1:1"
+        with pytest.raises(ConfigError):
+            node.raft.propose_nowait(7)  # type: ignore[arg-type]
+
+
+async def test_a_proposal_fails_when_the_node_stops(tmp_path: Path) -> None:
+    async with LocalCluster(tmp_path) as cluster:
+        leader, follower = await leader_and_follower(cluster)
+        # Without a leader transfer, there is no leader for the proposal.
+        await leader.raft.quit(handover=False)
+        await leader.task
+        proposal = follower.raft.propose_nowait(b"e1")
+        await asyncio.sleep(0)
+        for node in cluster.nodes.values():
+            if node is not leader:
+                await node.stop()
+        with pytest.raises((NodeStopped, asyncio.CancelledError)):
+            await proposal

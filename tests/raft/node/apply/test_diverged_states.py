@@ -1,0 +1,133 @@
+"""Members whose state machines have diverged are detected. Runs in virtual time."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+
+import pytest
+
+from raftify.errors import StateDiverged, StorageCopied
+from raftify.testing.simulation import SimulatedCluster, SimulatedNode
+from tests.support.machines import Tally
+from tests.support.simulation import simulated, tally
+
+LOG = logging.getLogger("tests.diverged")
+
+
+class Digested(Tally):
+    """`apply` adds `mark` to the state, which the tests set to another value on some nodes."""
+
+    mark = ""
+
+    async def apply(self, data: bytes) -> bytes:
+        return await super().apply(data + self.mark.encode())
+
+    def digest(self) -> bytes:
+        return self.encode()
+
+
+def machine_of(node: SimulatedNode) -> Digested:
+    assert isinstance(node.machine, Digested)
+    return node.machine
+
+
+async def write(cluster: SimulatedCluster, count: int = 3) -> None:
+    async with cluster.client() as client:
+        for i in range(count):
+            await client.propose(f"{i}".encode())
+
+
+async def diverge(cluster: SimulatedCluster, *marks: str) -> list[SimulatedNode]:
+    """Write with other marks on the followers, then without; return leader and followers."""
+    leader = await cluster.leader()
+    nodes = [leader, *(node for node in cluster.running() if node is not leader)]
+    for node, mark in zip(nodes, marks, strict=True):
+        machine_of(node).mark = mark
+    await write(cluster)
+    await cluster.converge()
+    for node in nodes:
+        machine_of(node).mark = ""
+    return nodes
+
+
+async def stopped(node: SimulatedNode) -> None:
+    async with asyncio.timeout(70):
+        await node.ended()
+
+
+@simulated(machine=Digested, invariants=False, logger=LOG)
+async def test_a_member_that_differs_from_the_majority_stops(
+    cluster: SimulatedCluster, caplog: pytest.LogCaptureFixture
+) -> None:
+    leader, good, bad = await diverge(cluster, "", "", "!")
+    await stopped(bad)
+    assert isinstance(bad.failure, StateDiverged)
+    assert "differed from those of the majority" in str(bad.failure)
+    assert leader.leads
+    assert good.running
+    (record,) = [r for r in caplog.records if r.levelno == logging.ERROR and r.name == LOG.name][:1]
+    assert f"The nodes [{bad.id}] differ from the majority and stop" in record.getMessage()
+    await write(cluster)
+
+
+@simulated(machine=Digested, invariants=False)
+async def test_a_member_does_not_start_again_with_a_wrong_state(cluster: SimulatedCluster) -> None:
+    """It could become leader and return wrong values until the next comparison."""
+    _, _, bad = await diverge(cluster, "", "", "!")
+    await stopped(bad)
+    with pytest.raises(StorageCopied, match="differed from that of the majority"):
+        bad.start()
+
+
+@simulated(machine=Digested, invariants=False)
+async def test_a_wrong_leader_waits_for_the_answer_of_an_absent_voter(
+    cluster: SimulatedCluster,
+) -> None:
+    """With one of three voters down, its state does not replace the other one, which is correct."""
+    leader, good, absent = await diverge(cluster, "!", "", "")
+    absent.crash()
+    await asyncio.sleep(130)  # two comparisons
+    assert tally(good).order == ["0", "1", "2"]
+    absent.start()
+    await stopped(leader)
+    assert isinstance(leader.failure, StateDiverged)
+    assert good.running
+    assert absent.running
+
+
+@simulated(machine=Digested, invariants=False)
+async def test_a_leader_that_differs_from_the_majority_stops(cluster: SimulatedCluster) -> None:
+    leader, *others = await diverge(cluster, "!", "", "")
+    await stopped(leader)
+    assert isinstance(leader.failure, StateDiverged)
+    await write(cluster)
+    assert all(node.running for node in others)
+
+
+@simulated(machine=Digested, invariants=False)
+async def test_without_a_majority_the_leaders_state_is_installed(cluster: SimulatedCluster) -> None:
+    leader, *others = await diverge(cluster, "", "!", "?")
+    expected = tally(leader).order
+    assert all(tally(node).order != expected for node in others)
+    await cluster.until(lambda: all(tally(n).order == expected for n in others), timeout=90)
+    assert all(node.running for node in (leader, *others))
+    await write(cluster)
+    await cluster.converge()
+    assert all(tally(node).counts == tally(leader).counts for node in others)
+
+
+@simulated(machine=Digested, logger=LOG)
+async def test_equal_states_cause_no_report(
+    cluster: SimulatedCluster, caplog: pytest.LogCaptureFixture
+) -> None:
+    """Also not if a member was restarted, or receives a snapshot."""
+    for _ in range(5):
+        await write(cluster)
+        node = next(node for node in cluster.running() if not node.leads)
+        node.crash()
+        await asyncio.sleep(70)
+        node.start()
+        await cluster.converge()
+    assert not [r for r in caplog.records if r.levelno >= logging.ERROR and r.name == LOG.name]
+    assert (await cluster.leader()).runtime.api.state_comparison._digests

@@ -1,0 +1,115 @@
+"""ReadBatcher: concurrent reads share their work, but not their results or deadlines."""
+
+from __future__ import annotations
+
+import asyncio
+import threading
+from unittest.mock import patch
+
+import pytest
+
+from raftify import MemStorage, Raft
+from raftify.errors import DeadlineExceeded, NodeStopped, Overloaded, QueryFailed
+from raftify.testing.simulation import SimulatedCluster
+from tests.support.local_cluster import make_config
+from tests.support.machines import PlainTally, Tally
+from tests.support.ports import free_address
+from tests.support.simulation import follower, simulated
+
+
+class Inverse(PlainTally):
+    def query(self, data: bytes) -> bytes:
+        return b"%d" % (1_000_000 // int(data))
+
+
+class Sleeper(Tally):
+    async def query(self, data: bytes) -> bytes:
+        await asyncio.sleep(int(data))
+        return data
+
+
+@simulated(machine=Inverse)
+async def test_concurrent_reads_share_one_request(cluster: SimulatedCluster) -> None:
+    api, raft = (await cluster.leader()).runtime.api, (await follower(cluster)).raft
+    await raft.read_index()
+    with patch.object(api, "read_index", wraps=api.read_index) as request:
+        failed, *results = await asyncio.gather(
+            *(raft.query(b"%d" % n) for n in range(1500)), return_exceptions=True
+        )
+    assert request.call_count == 1
+    assert results == [b"%d" % (1_000_000 // n) for n in range(1, 1500)]
+    assert isinstance(failed, QueryFailed)
+    assert isinstance(failed.__cause__, ZeroDivisionError)
+
+
+@simulated(machine=PlainTally)
+async def test_a_read_does_not_use_an_earlier_request(cluster: SimulatedCluster) -> None:
+    leader, slow = await cluster.leader(), await follower(cluster)
+    slow.apply_latency = 2.0
+    await leader.raft.propose(b"a")
+    first = asyncio.create_task(slow.raft.read_index())
+    await asyncio.sleep(0.5)
+    await leader.raft.propose(b"b")
+    assert not first.done()
+    assert await slow.raft.read_index() > await first
+
+
+@simulated(machine=Sleeper)
+async def test_callers_are_independent(cluster: SimulatedCluster) -> None:
+    raft = (await cluster.leader()).raft
+    cancelled, patient, impatient = (
+        asyncio.create_task(raft.query(b"2", timeout=timeout)) for timeout in (9, 9, 1)
+    )
+    with pytest.raises(DeadlineExceeded):
+        await impatient
+    cancelled.cancel()
+    assert await patient == b"2"
+
+
+@simulated(machine=Sleeper, max_pending_requests=4)
+async def test_pending_reads_are_limited_and_end_with_the_node(cluster: SimulatedCluster) -> None:
+    node = await follower(cluster)
+    raft = node.raft
+
+    async def read_repeatedly() -> None:
+        for _ in range(3):
+            await raft.query(b"1")
+
+    await asyncio.gather(*(read_repeatedly() for _ in range(4)))
+    cluster.network.isolate(node.name)
+    for _ in range(9):
+        with pytest.raises(TimeoutError):
+            await asyncio.wait_for(raft.read_index(timeout=900), 0.1)
+    reads = [asyncio.create_task(raft.query(b"1", timeout=900)) for _ in range(5)]
+    with pytest.raises(Overloaded):
+        await reads.pop()
+    await asyncio.sleep(1)
+    await node.stop()
+    for read in reads:
+        with pytest.raises(NodeStopped):
+            await read
+
+
+@simulated(machine=Sleeper)
+async def test_a_cancelled_query_does_not_block_writes(cluster: SimulatedCluster) -> None:
+    raft = (await cluster.leader()).raft
+    with pytest.raises(TimeoutError):
+        await asyncio.wait_for(raft.query(b"50", timeout=60), 0.5)
+    assert await raft.propose(b"a", timeout=1) == b"a:1"
+
+
+async def test_a_blocked_query_does_not_discard_earlier_results() -> None:
+    gate = threading.Event()
+
+    class Blocking(PlainTally):
+        def query(self, data: bytes) -> bytes:
+            return data if data or gate.wait() else b""
+
+    async with Raft.bootstrap(1, free_address(), MemStorage(), Blocking(), make_config()) as raft:
+        await raft.read_index()
+        fast, blocked = await asyncio.gather(
+            raft.query(b"fast", timeout=2), raft.query(b"", timeout=2), return_exceptions=True
+        )
+        gate.set()
+    assert fast == b"fast"
+    assert isinstance(blocked, DeadlineExceeded)

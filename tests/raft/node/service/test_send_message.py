@@ -1,0 +1,92 @@
+"""The `send_message` RPC: only messages from members are accepted."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import AsyncIterator
+
+import pytest
+
+from raftify.core.types import Message, MessageType
+from raftify.errors import PeerRejected, PermissionDenied, StoreIdMismatch
+from raftify.raft.api.raft import Raft
+from raftify.raft.client import create_client
+from raftify.raft.config import Config
+from raftify.raft.peers import Peer
+from raftify.raft.state_machine import AbstractStateMachine
+from raftify.raft.storage import MemStorage
+from raftify.raft.transport import connect
+from raftify.raft.transport.interface import RemoteNode
+from tests.support.ports import free_address, free_port
+
+PATIENCE = 20.0
+
+
+class Nothing(AbstractStateMachine):
+    def apply(self, data: bytes) -> bytes:
+        return data
+
+    def snapshot(self) -> bytes:
+        return b""
+
+    def restore(self, data: bytes) -> None:
+        """There is nothing to restore."""
+
+    def encode(self) -> bytes:
+        return b""
+
+    @classmethod
+    def decode(cls, data: bytes) -> Nothing:
+        return cls()
+
+
+@pytest.fixture
+async def leader() -> AsyncIterator[tuple[Raft, RemoteNode]]:
+    """Run a cluster with one node; return it and a client of its RPCs."""
+    address = f"127.0.0.1:{free_port()}"
+    config = Config(cluster_id="mine")
+    raft = Raft.bootstrap(
+        1, address, MemStorage.create(), Nothing(), config, logging.getLogger("tests.node")
+    )
+    running = asyncio.create_task(raft.run())
+    await raft.propose(b"x", timeout=PATIENCE)
+    remote = connect(address, Config())
+    yield raft, remote
+    await remote.close()
+    await raft.quit()
+    await running
+
+
+def heartbeat(*, from_: int, to: int = 1) -> Message:
+    return Message(MessageType.HEARTBEAT, to=to, from_=from_, term=1000)
+
+
+@pytest.mark.parametrize(("from_", "to"), [(77, 42), (77, 1), (1, 42)])
+async def test_a_non_member_cannot_depose_a_leader(
+    leader: tuple[Raft, RemoteNode], from_: int, to: int
+) -> None:
+    """Only members of the configuration take part in elections (paper section 6)."""
+    raft, remote = leader
+    with pytest.raises(PermissionDenied):
+        await remote.send_message(heartbeat(from_=from_, to=to), timeout=PATIENCE)
+    # The node processes this proposal after any message that it accepted before.
+    await raft.propose(b"y", timeout=PATIENCE)
+    assert raft.is_leader()
+
+
+async def test_a_message_needs_the_store_id_of_a_member(leader: tuple[Raft, RemoteNode]) -> None:
+    """A removed node must not disrupt the remaining members (thesis section 4.2.3)."""
+    raft, _ = leader
+    await raft.change_config(add_learners=[Peer(i, free_address(), f"store {i}") for i in (2, 3)])
+    await raft.change_config(remove=[3])
+    async with create_client(raft.get_peers()[1].address, timeout=PATIENCE) as client:
+        with pytest.raises(StoreIdMismatch):
+            await client.send_message(heartbeat(from_=2), store_id="store 3")
+        with pytest.raises(PeerRejected, match="was removed"):
+            await client.send_message(heartbeat(from_=3), store_id="store 3")
+        await raft.propose(b"y", timeout=PATIENCE)
+        assert raft.metrics().term < 1000
+        await client.send_message(heartbeat(from_=2), store_id="store 2")
+    state = raft._node.state
+    await state.wait_until(lambda: state.term >= 1000, timeout=PATIENCE, what="the new term")

@@ -1,0 +1,67 @@
+"""A follower whose state differs from the leader's requests a snapshot, and restores it."""
+
+from __future__ import annotations
+
+import asyncio
+
+import pytest
+
+from raftify.errors import Rejected
+from raftify.testing.simulation import SimulatedCluster, SimulatedNode
+from tests.support.simulation import simulated, tally
+
+
+async def request_snapshot(node: SimulatedNode) -> None:
+    await node.call(lambda _: node.runtime.api.request_snapshot(timeout=10))
+
+
+async def follower_with_other_state(cluster: SimulatedCluster) -> SimulatedNode:
+    """Return a follower that has applied all entries, but has another state than the leader."""
+    leader = await cluster.leader()
+    for i in range(5):
+        await leader.raft.propose(b"k%d" % i)
+    await cluster.wait_applied()
+    follower = next(node for node in cluster.running() if node is not leader)
+    tally(follower).order.reverse()
+    return follower
+
+
+@simulated()
+async def test_a_requested_snapshot_replaces_the_state_at_the_same_index(
+    cluster: SimulatedCluster,
+) -> None:
+    leader, follower = await cluster.leader(), await follower_with_other_state(cluster)
+    applied = follower.runtime.state.applied
+    await request_snapshot(follower)
+    await cluster.until(lambda: tally(follower).restored == 1, 10)
+    assert follower.runtime.state.applied == applied
+    assert tally(follower).order == tally(leader).order
+    await leader.raft.propose(b"next")
+    await cluster.wait_applied()
+    assert tally(follower).order == tally(leader).order
+    follower.crash()
+    follower.start()
+    await cluster.wait_applied()
+    assert tally(follower).order == tally(leader).order
+    with pytest.raises(Rejected, match="a leader cannot request"):
+        await request_snapshot(leader)
+
+
+@simulated()
+async def test_an_own_snapshot_does_not_replace_a_requested_one(cluster: SimulatedCluster) -> None:
+    """The follower takes a snapshot of its state while it receives that of the leader."""
+    leader, follower = await cluster.leader(), await follower_with_other_state(cluster)
+    await leader.raft.make_snapshot()
+    storage = follower.runtime.storage
+    follower.apply_latency = 2.0
+    own = asyncio.create_task(follower.raft.make_snapshot(timeout=20))
+    await request_snapshot(follower)
+    await cluster.until(lambda: storage.latest_snapshot().metadata.index > 1, 10)
+    assert not own.done()
+    await own
+    await cluster.until(lambda: tally(follower).restored == 1, 10)
+    assert tally(follower).order == tally(leader).order
+    follower.crash()
+    follower.start()
+    await cluster.wait_applied()
+    assert tally(follower).order == tally(leader).order

@@ -1,0 +1,144 @@
+"""Snapshots that take long do not stop the cluster. Runs in virtual time."""
+
+from __future__ import annotations
+
+import asyncio
+from typing import ClassVar
+
+import pytest
+
+from raftify.errors import RaftifyError
+from raftify.testing.simulation import SimulatedCluster, SimulatedNode
+from tests.support.machines import Tally
+from tests.support.simulation import simulated
+
+PAUSE = 3.0
+ELECTION_TIMEOUT = 1.0
+
+
+class SlowSnapshots(Tally):
+    """`snapshot` takes three seconds. Records the nodes that take one at the same time."""
+
+    running: ClassVar[list[object]] = []
+    most_at_once: ClassVar[int] = 0
+
+    async def snapshot(self) -> bytes:
+        self.running.append(self)
+        SlowSnapshots.most_at_once = max(SlowSnapshots.most_at_once, len(self.running))
+        try:
+            await asyncio.sleep(PAUSE)
+            return await super().snapshot()
+        finally:
+            self.running.remove(self)
+
+
+class HangingSnapshots(SlowSnapshots):
+    """`snapshot` never returns while `hangs` is set."""
+
+    hangs = False
+
+    async def snapshot(self) -> bytes:
+        if self.hangs:
+            await asyncio.Event().wait()
+        return await super().snapshot()
+
+
+async def longest_gap(cluster: SimulatedCluster, seconds: float) -> float:
+    """Write for `seconds`; return the longest time without an acknowledged write."""
+    loop = asyncio.get_running_loop()
+    client, end, last, longest = cluster.client(), loop.time() + seconds, loop.time(), 0.0
+    while loop.time() < end:
+        try:
+            await client.propose(b"x", timeout=20)
+        except RaftifyError:
+            continue  # the leader can change during a proposal
+        now = loop.time()
+        longest, last = max(longest, now - last), now
+        await asyncio.sleep(0.05)
+    await client.close()
+    return longest
+
+
+def snapshots(nodes: list[SimulatedNode]) -> list[int]:
+    return [node.raft.metrics().snapshot for node in nodes]
+
+
+@simulated(machine=SlowSnapshots, snapshot_entries=200, snapshot_keep_entries=10)
+async def test_members_take_turns_and_the_leader_transfers_leadership(
+    cluster: SimulatedCluster,
+) -> None:
+    """Before, all members took their snapshots at the same index, and no write was possible."""
+    SlowSnapshots.most_at_once = 0
+    gap = await longest_gap(cluster, 40)
+    assert min(snapshots(cluster.running())) > 400
+    assert SlowSnapshots.most_at_once == 1
+    assert gap < ELECTION_TIMEOUT
+
+
+@simulated(machine=SlowSnapshots, snapshot_entries=200, snapshot_keep_entries=10)
+@pytest.mark.long
+async def test_an_absent_member_loses_its_turn(cluster: SimulatedCluster) -> None:
+    leader = await cluster.leader()
+    absent, other = [node for node in cluster.running() if node is not leader]
+    writing = asyncio.create_task(longest_gap(cluster, 70))
+    while absent.machine not in SlowSnapshots.running:  # noqa: ASYNC110 - there is no event
+        await asyncio.sleep(0.1)
+    absent.crash()
+    SlowSnapshots.running.clear()
+    await writing
+    assert min(snapshots([leader, other])) > 200
+
+
+@simulated(machine=SlowSnapshots, snapshot_entries=50, snapshot_keep_entries=10)
+@pytest.mark.long
+async def test_all_members_take_snapshots_under_constant_load(cluster: SimulatedCluster) -> None:
+    """A snapshot takes as long as writing the entries for the next one: a member always waits."""
+    gap = await longest_gap(cluster, 40)
+    last = min(node.raft.metrics().last_index for node in cluster.running())
+    assert last - min(snapshots(cluster.running())) < 500
+    assert gap < ELECTION_TIMEOUT
+
+
+@simulated(machine=SlowSnapshots, snapshot_entries=200, snapshot_keep_entries=10)
+@pytest.mark.long
+async def test_a_member_joins_after_a_restart_without_a_pause(cluster: SimulatedCluster) -> None:
+    """The leader needs a snapshot for it. The last one contains how long its pause was."""
+    await longest_gap(cluster, 25)
+    for node in cluster.running():
+        node.crash()
+        node.start()
+        await cluster.converge()
+    writing = asyncio.create_task(longest_gap(cluster, 12))
+    await asyncio.sleep(1)
+    await cluster.join()
+    assert await writing < ELECTION_TIMEOUT
+
+
+@simulated(
+    machine=HangingSnapshots, snapshot_entries=200, snapshot_keep_entries=10, snapshot_timeout=20.0
+)
+@pytest.mark.long
+async def test_a_snapshot_that_hangs_loses_its_turn(cluster: SimulatedCluster) -> None:
+    leader = await cluster.leader()
+    hanging, other = [node for node in cluster.running() if node is not leader]
+    assert isinstance(hanging.machine, HangingSnapshots)
+    hanging.machine.hangs = True
+    before = snapshots([hanging])
+    await longest_gap(cluster, 70)
+    assert snapshots([hanging]) == before
+    assert min(snapshots([leader, other])) > 400
+
+
+@simulated(machine=SlowSnapshots, snapshot_entries=0)
+async def test_the_leader_takes_a_requested_snapshot_itself(cluster: SimulatedCluster) -> None:
+    """After each transfer, the follower needed a newer snapshot with the new leader's entry."""
+    for node in cluster.running():
+        await node.raft.make_snapshot()
+    leader = await cluster.leader()
+    await leader.raft.propose(b"x")
+    await cluster.converge()
+    follower = next(node for node in cluster.running() if node is not leader)
+    before = follower.raft.metrics()
+    await follower.call(lambda _: follower.runtime.api.request_snapshot(timeout=1))
+    await cluster.until(lambda: follower.raft.metrics().snapshot > before.snapshot)
+    assert follower.raft.metrics().term == before.term

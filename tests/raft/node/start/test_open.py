@@ -1,0 +1,188 @@
+"""`Raft.open` over gRPC, in one process."""
+
+from __future__ import annotations
+
+import asyncio
+from contextlib import AbstractAsyncContextManager, suppress
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from raftify import Config, Peers, Raft
+from raftify.concurrency.tasks import InterruptedBlock
+from raftify.errors import (
+    ConfigError,
+    DeadlineExceeded,
+    NodeRemoved,
+    RaftifyError,
+    StateMachineError,
+)
+from tests.support.machines import Tally
+from tests.support.ports import free_address
+
+VALID: dict[str, Any] = {"address": "127.0.0.1:7171", "cluster": ["127.0.0.1:7171"]}
+
+
+@pytest.mark.parametrize(
+    ("wrong", "message"),
+    [
+        ({"address": "nowhere"}, "nowhere"),
+        ({"address": "0.0.0.0:7171"}, "does not identify a machine"),
+        ({"cluster": []}, "cluster is empty"),
+        ({"cluster": 5}, "cluster must be a list"),
+        ({"cluster": ["a b"]}, "a b"),
+        ({"initial_size": 0}, "initial_size"),
+        ({"initial_size": "3"}, "initial_size"),
+        ({"name": ""}, "name"),
+        ({"name": "a\nb"}, "name"),
+        ({"create": "no"}, "create"),
+        ({"rejoin": 1}, "rejoin"),
+        ({"data_dir": ""}, "data_dir"),
+        ({"data_dir": 5}, "data_dir"),
+        ({"listen_address": "here"}, "here"),
+        ({"config": {}}, "config must be a Config"),
+        ({"config": Config(initial_peers=Peers({1: "a:1"}))}, "initial_peers has no effect"),
+        ({"config": Config(log_dir="elsewhere")}, "log_dir has no effect"),
+    ],
+)
+async def test_invalid_arguments(wrong: dict[str, Any], message: str, tmp_path: Path) -> None:
+    """They raise before anything is created."""
+    data_dir = tmp_path / "data"
+    with pytest.raises(ConfigError, match=message):
+        async with Raft.open(Tally(), **{**VALID, "data_dir": data_dir, **wrong}):
+            raise AssertionError("the node was started")
+    assert not data_dir.exists()
+
+
+async def test_the_state_machine_is_checked(tmp_path: Path) -> None:
+    machine: Any = object()
+    with pytest.raises(ConfigError, match="AbstractStateMachine"):
+        async with Raft.open(machine, data_dir=tmp_path / "data", **VALID):
+            raise AssertionError("the node was started")
+
+
+async def test_a_waiting_node_names_the_reason_and_can_be_cancelled(tmp_path: Path) -> None:
+    own, other = free_address(), free_address()
+    arguments: Any = {"address": own, "cluster": [own, other], "data_dir": tmp_path}
+    async with Raft.open(Tally(), **arguments) as raft:
+        with pytest.raises(DeadlineExceeded, match=f"waits for an answer of {other}"):
+            await raft.ready(timeout=1)
+        with pytest.raises(RaftifyError):
+            await raft.propose(b"x", timeout=0.1)
+
+    async def run() -> None:
+        async with Raft.open(Tally(), **arguments) as raft:
+            entered.set()
+            await raft.ready(timeout=60)
+
+    entered = asyncio.Event()
+    task = asyncio.create_task(run())
+    await entered.wait()
+    task.cancel()
+    with pytest.raises(asyncio.CancelledError):
+        await task
+    async with Raft.open(Tally(), **arguments):
+        pass  # the port and the directory were released
+
+
+async def test_a_failed_node_interrupts_the_block(tmp_path: Path) -> None:
+    address, reached_end = free_address(), False
+
+    async def run() -> None:
+        nonlocal reached_end
+        node = Raft.open(Tally(), address=address, cluster=[address], data_dir=tmp_path)
+        async with node as raft:
+            await raft.ready(timeout=60)
+            raft.propose_nowait(b"poison")
+            await asyncio.Event().wait()
+            reached_end = True
+
+    async with asyncio.timeout(60):
+        with pytest.raises(StateMachineError, match="apply of Tally raised ValueError"):
+            await run()
+    assert not reached_end
+    task = asyncio.current_task()
+    assert task is not None
+    assert task.cancelling() == 0
+
+
+@pytest.mark.parametrize("cancellations", [1, 2])
+async def test_a_cancelled_block_stops_the_node_first(tmp_path: Path, cancellations: int) -> None:
+    """Also if the task is cancelled again while the node stops."""
+    address, is_ready = free_address(), asyncio.Event()
+    arguments: Any = {"address": address, "cluster": [address], "data_dir": tmp_path}
+
+    async def run() -> None:
+        async with Raft.open(Tally(), **arguments) as raft:
+            await raft.ready(timeout=60)
+            is_ready.set()
+            await asyncio.Event().wait()
+
+    task = asyncio.create_task(run())
+    await is_ready.wait()
+    for _ in range(cancellations):
+        task.cancel()
+        await asyncio.sleep(0)
+        await asyncio.sleep(0)
+    with pytest.raises(asyncio.CancelledError):
+        await task
+    async with Raft.open(Tally(), **arguments) as raft:
+        await raft.ready(timeout=60)
+
+
+@pytest.mark.parametrize("reaction", ["raise", "continue", "end"])
+async def test_an_interrupted_block_leaves_no_cancellation(reaction: str) -> None:
+    """A remaining request would cancel later code of the program."""
+    has_failed = asyncio.Event()
+
+    async def fail() -> None:
+        await asyncio.sleep(0)
+        has_failed.set()
+        raise RuntimeError
+
+    node = asyncio.create_task(fail())
+    with suppress(ZeroDivisionError):
+        block = InterruptedBlock(node)
+        try:
+            if reaction == "end":
+                await has_failed.wait()  # the block ends just before the interruption
+            else:
+                with suppress(asyncio.CancelledError):
+                    await asyncio.Event().wait()
+                if reaction == "raise":
+                    raise ZeroDivisionError
+        finally:
+            block.end()
+    await asyncio.sleep(0)
+    assert isinstance(node.exception(), RuntimeError)
+    task = asyncio.current_task()
+    assert task is not None
+    assert task.cancelling() == 0
+
+
+async def test_a_node_that_was_removed_while_it_was_stopped_joins_at_the_second_start(
+    tmp_path: Path,
+) -> None:
+    addresses = [free_address() for _ in range(3)]
+
+    def open_node(number: int) -> AbstractAsyncContextManager[Raft[Tally]]:
+        return Raft.open(
+            Tally(),
+            address=addresses[number],
+            cluster=addresses,
+            data_dir=tmp_path / str(number),
+            rejoin=True,
+        )
+
+    async with open_node(0) as member, open_node(1):
+        async with open_node(2) as removed:
+            await removed.ready(timeout=60)
+            old_id = removed.get_id()
+        await member.change_config(remove=[old_id])
+        with pytest.raises(NodeRemoved, match="Start it again"):
+            async with open_node(2):
+                await asyncio.Event().wait()
+        async with open_node(2) as again:
+            await again.ready(timeout=60)
+            assert again.get_id() > old_id

@@ -1,0 +1,111 @@
+"""HealthMonitor: conditions that stop a node or its cluster are logged. Runs in virtual time."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import re
+import time
+from pathlib import Path
+
+import pytest
+
+from raftify.testing.simulation import SimulatedCluster
+from tests.support.local_cluster import LocalCluster
+from tests.support.machines import Tally
+from tests.support.simulation import simulated
+
+LOG = logging.getLogger("tests.health")
+
+
+def warnings(caplog: pytest.LogCaptureFixture, text: str) -> list[str]:
+    """Return the warnings that contain `text`."""
+    return [
+        record.getMessage()
+        for record in caplog.records
+        if record.name == LOG.name
+        and record.levelno == logging.WARNING
+        and text in record.getMessage()
+    ]
+
+
+@simulated(logger=LOG)
+async def test_a_lost_quorum_is_reported_once_and_then_rarely(
+    cluster: SimulatedCluster, caplog: pytest.LogCaptureFixture
+) -> None:
+    """Before, nothing was logged as a warning after 40 s without a quorum."""
+    survivor, *others = cluster.running()
+    for node in others:
+        node.crash()
+    await asyncio.sleep(40)
+    assert len(warnings(caplog, "there has been no leader for")) == 1
+    for node in others:
+        (text,) = warnings(caplog, f"node {node.id} at {node.address} has not responded for")
+        assert text.startswith(f"node {survivor.id}: ")
+    assert len(survivor.raft.metrics().problems) == 3
+    await asyncio.sleep(700)
+    assert len(warnings(caplog, "there has been no leader for")) == 3
+    others[0].start()
+    await cluster.leader()
+    await asyncio.sleep(5)
+    assert [others[1].address in problem for problem in survivor.raft.metrics().problems] == (
+        [True] if survivor.leads else []
+    )
+
+
+@simulated(logger=LOG)
+async def test_a_new_leader_does_not_report_members_with_which_it_had_no_contact_before(
+    cluster: SimulatedCluster, caplog: pytest.LogCaptureFixture
+) -> None:
+    """Followers do not exchange messages while there is a leader."""
+    await asyncio.sleep(60)
+    leader = await cluster.leader()
+    await leader.raft.transfer_leader()
+    await asyncio.sleep(10)
+    assert not warnings(caplog, "")
+
+
+@simulated(logger=LOG)
+async def test_a_new_member_is_not_reported_immediately(
+    cluster: SimulatedCluster, caplog: pytest.LogCaptureFixture
+) -> None:
+    leader = await cluster.leader()
+    await asyncio.sleep(60)
+    await leader.raft.add_learner(9, "n9:7000", blocking=False)
+    await asyncio.sleep(3)
+    assert not warnings(caplog, "")
+    await asyncio.sleep(5)
+    (text,) = warnings(caplog, "node 9 at n9:7000 has not responded for")
+    assert text.endswith((" 5 s", " 6 s"))
+
+
+class Hanging(Tally):
+    async def apply(self, data: bytes) -> bytes:
+        if data == b"hang":
+            await asyncio.Event().wait()
+        return await super().apply(data)
+
+
+@simulated(1, machine=Hanging, logger=LOG)
+async def test_a_hanging_apply_is_reported(
+    cluster: SimulatedCluster, caplog: pytest.LogCaptureFixture
+) -> None:
+    leader = await cluster.leader()
+    leader.raft.propose_nowait(b"hang")
+    await asyncio.sleep(20)
+    (text,) = warnings(caplog, "`apply` of the state machine has not returned for 1")
+    assert "no entry is applied meanwhile" in text
+    leader.crash()
+
+
+async def test_a_blocked_event_loop_is_reported(
+    tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    """Before, the log did not say why the leader lost its leadership."""
+    async with LocalCluster(tmp_path) as cluster:
+        node = await cluster.bootstrap()
+        time.sleep(1)  # noqa: ASYNC251 - the mistake of the program
+        metrics = await node.raft.wait(10).until(lambda m: bool(m.problems))
+        (problem,) = metrics.problems
+        assert re.match(r"the event loop was blocked for (0\.9|1\.\d) s", problem)
+        assert problem in caplog.text

@@ -1,0 +1,101 @@
+"""Nodes are killed under load: no acknowledged write is lost, and none is applied twice."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from tests.support.ports import free_address
+from tests.support.processes import NodeProcess, ProcessCluster, Writer
+
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(180)]
+
+
+def check(dumps: list[dict[str, Any]], writers: list[Writer]) -> None:
+    """Check that all nodes have applied each acknowledged write once, and in the same order."""
+    acknowledged = {entry for writer in writers for entry in writer.acknowledged}
+    sent = acknowledged | {entry for writer in writers for entry in writer.unknown}
+    assert acknowledged
+    for dump in dumps:
+        assert acknowledged <= set(dump["order"])
+        assert set(dump["order"]) <= sent
+        assert set(dump["counts"].values()) == {1}
+        assert dump["order"] == dumps[0]["order"]
+
+
+async def write_while(cluster: ProcessCluster, act: Any) -> list[Writer]:
+    """Run four writers during `act(writers)`. Return the writers."""
+    addresses = [node.address for node in cluster.nodes]
+    writers = [Writer(addresses, f"w{i}") for i in range(4)]
+    tasks = [asyncio.create_task(writer.run()) for writer in writers]
+    try:
+        await asyncio.gather(*(writer.until(20) for writer in writers))
+        await act(writers)
+        await asyncio.gather(*(writer.until(20) for writer in writers))
+    finally:
+        for writer in writers:
+            writer.stop()
+        await asyncio.gather(*tasks)
+    return writers
+
+
+async def test_the_leader_is_killed_under_load(tmp_path: Path) -> None:
+    async with ProcessCluster(tmp_path) as cluster:
+        await cluster.grow_to(3)
+
+        async def act(writers: list[Writer]) -> None:
+            leader = await cluster.leader()
+            await leader.kill()
+            await asyncio.gather(*(writer.until(20) for writer in writers))
+            await leader.start()
+
+        writers = await write_while(cluster, act)
+        check(await cluster.dumps(), writers)
+
+
+async def test_a_killed_follower_receives_a_snapshot_after_its_restart(tmp_path: Path) -> None:
+    async with ProcessCluster(tmp_path, snapshot_entries=100, snapshot_keep_entries=10) as cluster:
+        await cluster.grow_to(3)
+        killed: list[NodeProcess] = []
+
+        async def act(writers: list[Writer]) -> None:
+            leader = await cluster.leader()
+            follower = next(n for n in cluster.nodes if n is not leader)
+            killed.append(follower)
+            await follower.kill()
+            await asyncio.gather(*(writer.until(100) for writer in writers))
+            await follower.start()
+
+        writers = await write_while(cluster, act)
+        dumps = await cluster.dumps()
+        check(dumps, writers)
+        assert dumps[cluster.nodes.index(killed[0])]["restored"] >= 1
+
+
+async def test_all_nodes_are_killed_at_once(tmp_path: Path) -> None:
+    addresses = {i: free_address() for i in range(1, 4)}
+    initial = json.dumps(addresses)
+    async with ProcessCluster(tmp_path) as cluster:
+        await asyncio.gather(
+            *(
+                cluster.add("--node-id", str(i), "--initial-peers", initial, address=address)
+                for i, address in addresses.items()
+            )
+        )
+
+        async def act(writers: list[Writer]) -> None:
+            await asyncio.gather(*(node.kill() for node in cluster.nodes))
+            await asyncio.gather(*(node.start() for node in cluster.nodes))
+
+        writers = await write_while(cluster, act)
+        check(await cluster.dumps(), writers)
+
+
+async def test_a_stopped_node_exits_with_code_0(tmp_path: Path) -> None:
+    async with ProcessCluster(tmp_path) as cluster:
+        node = await cluster.add()
+        assert await node.quit() == 0

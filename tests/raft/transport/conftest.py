@@ -1,0 +1,24 @@
+from __future__ import annotations
+
+import socket
+from collections.abc import AsyncIterator, Iterator
+
+import pytest
+
+from tests.raft.transport.fakes import Machines
+
+
+@pytest.fixture
+async def machines() -> AsyncIterator[Machines]:
+    running = Machines()
+    yield running
+    await running.stop()
+
+
+@pytest.fixture
+def silent_address() -> Iterator[str]:
+    """An address that accepts connections, but never responds."""
+    with socket.socket() as listener:
+        listener.bind(("127.0.0.1", 0))
+        listener.listen()
+        yield f"127.0.0.1:{listener.getsockname()[1]}"

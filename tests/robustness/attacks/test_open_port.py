@@ -1,0 +1,73 @@
+"""Attacks on the open port of real processes. For longer runs see `tests/robustness/attacks/port.py`."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from random import Random
+
+import pytest
+
+from tests.robustness.attacks.attack_runner import Cost, attacked_cluster, changes, exceeded_limits
+from tests.robustness.attacks.invalid_requests import INVALID_REQUESTS
+from tests.robustness.attacks.malformed_requests import MALFORMED_REQUESTS
+from tests.robustness.attacks.memory_limits import ELECTION_TIMEOUT
+from tests.robustness.attacks.resource_exhaustion import RESOURCE_EXHAUSTION
+from tests.robustness.attacks.target import Attack
+from tests.robustness.state_machine import FOR_ANOTHER_CLUSTER, Sink
+
+
+@pytest.mark.slow
+@pytest.mark.timeout(400)
+@pytest.mark.skipif(not Path("/proc/self/fd").exists(), reason="measures by /proc")
+@pytest.mark.parametrize(
+    "attacks",
+    [
+        (*MALFORMED_REQUESTS, *INVALID_REQUESTS),
+        RESOURCE_EXHAUSTION,
+    ],
+    ids=["content", "weight"],
+)
+@pytest.mark.long
+async def test_cluster_withstands_all_attacks(attacks: tuple[Attack, ...], tmp_path: Path) -> None:
+    random = Random(4)
+    # Twice the limit of `make soak`, because the machine also runs other tests.
+    async with attacked_cluster(tmp_path, worst_write=2 * ELECTION_TIMEOUT, hold=1) as runner:
+        for attack in attacks:
+            cost = await runner.run(attack, random)
+            assert not cost.faults, cost
+
+
+@pytest.mark.parametrize(
+    ("acknowledged", "cost", "fault"),
+    [
+        (9, Cost("x", seconds=2.0, peak_mib=60, worst_write=0.1), ""),
+        (0, Cost("x", seconds=0.1, peak_mib=60, worst_write=0.1), ""),
+        (0, Cost("x", seconds=1.0, peak_mib=60, worst_write=0.1), "only 0 writes"),
+        (3, Cost("x", seconds=8.0, peak_mib=60, worst_write=0.1), "only 3 writes"),
+        (9, Cost("x", seconds=2.0, peak_mib=60, worst_write=2.1), "a write took more than 2 s"),
+        (
+            9,
+            Cost("x", seconds=2.0, peak_mib=101, worst_write=0.1),
+            "memory increased by more than 100",
+        ),
+    ],
+)
+def test_exceeded_limits_are_reported(acknowledged: int, cost: Cost, fault: str) -> None:
+    found = exceeded_limits(cost, limit_mib=100, acknowledged=acknowledged, worst_write=2.0)
+    assert [fault in text for text in found] == [True] * bool(fault)
+
+
+async def test_applied_entry_of_another_cluster_is_reported() -> None:
+    sink = Sink()
+    await sink.apply(b"honest")
+    assert not sink.counts
+    await sink.apply(FOR_ANOTHER_CLUSTER)
+    other = Sink()
+    await other.restore(await sink.snapshot())
+    assert (other.number, other.counts) == (2, {"for another cluster": 1})
+    same = ("term", "leader_id", "role", "voters", "learners", "addresses", "max_id_kept")
+    old = {**dict.fromkeys(same, 0), "node_id": 1, "descriptors": 9, "tasks": 9, "counts": {}}
+    assert changes(old, old) == []
+    assert changes(old, {**old, "counts": other.counts}) == [
+        "node 1: counts {} -> Counter({'for another cluster': 1})"
+    ]

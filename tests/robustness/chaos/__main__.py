@@ -1,0 +1,117 @@
+"""Chaos tests: real processes with real faults. Run `python -m tests.robustness.chaos` or `make chaos`.
+
+The program starts clusters of three and five nodes. Each node is a process with LMDB and gRPC.
+Clients write and read continuously while one fault follows the other. See docs/testing/chaos.md.
+"""
+
+from __future__ import annotations
+
+import argparse
+import asyncio
+import json
+import os
+import random
+import shutil
+import sys
+import tempfile
+from functools import partial
+from pathlib import Path
+
+from raftify.concurrency.event_loop import new_event_loop
+from tests.robustness.chaos.faults import FAULTS
+from tests.robustness.chaos.namespaces import NamespaceNetwork, enter
+from tests.robustness.chaos.network import Network
+from tests.robustness.chaos.proxy import ProxyNetwork
+from tests.robustness.chaos.report import as_json, as_text
+from tests.robustness.chaos.runner import ChaosRun, Findings
+from tests.robustness.chaos.volumes import Directory, best_volume
+from tests.support.arguments import count
+
+#: Set after the program has restarted itself with GRPC_ENABLE_FORK_SUPPORT=0. It cannot check the
+#: gRPC variable itself, because a module may have set it after gRPC was loaded.
+_RESTARTED = "RAFTIFY_CHAOS_RESTARTED"
+
+
+def size(text: str) -> int:
+    """Parse the size of a cluster, which must be able to lose a node."""
+    number = count(text)
+    if number < 3:
+        raise argparse.ArgumentTypeError(f"a cluster must have at least 3 nodes, not {number}")
+    return number
+
+
+def parse() -> argparse.Namespace:
+    parser = argparse.ArgumentParser(prog="python -m tests.robustness.chaos", description=__doc__)
+    parser.add_argument(
+        "--cycles", type=count, default=500, help="number of kills; 10 for a short run"
+    )
+    parser.add_argument("--sizes", type=size, nargs="+", default=[3, 5], help="cluster sizes")
+    parser.add_argument("--network", choices=["auto", "namespaces", "proxy"], default="auto")
+    parser.add_argument("--only", default="", help="comma-separated parts of fault names")
+    parser.add_argument(
+        "--seed", type=int, help="determines the order of the faults; default: random"
+    )
+    parser.add_argument("--results", type=Path, default=Path("bench-results"))
+    arguments = parser.parse_args()
+    for part in arguments.only.split(","):
+        if not any(part in name for name in FAULTS):
+            parser.error(f"--only: no fault name contains {part!r}; choose from {list(FAULTS)}")
+    return arguments
+
+
+async def run_all(arguments: argparse.Namespace, work: Path, *, namespaces: bool) -> list[Findings]:
+    """Run the test for each cluster size, and stop after the first failure."""
+    results: list[Findings] = []
+    kills = -(-arguments.cycles // len(arguments.sizes))
+    volume = await best_volume(work) if namespaces else Directory
+    for size in arguments.sizes:
+        network: Network = NamespaceNetwork() if namespaces else ProxyNetwork()
+        directory = work / f"{size}-nodes"
+        directory.mkdir()
+        print(f"{size} nodes; {network.kind}; {volume.kind}", flush=True)  # noqa: T201 - a program
+        run = ChaosRun(
+            size, network, volume, directory, seed=arguments.seed, say=partial(print, flush=True)
+        )
+        results.append(await run.run(kills, arguments.only))
+        if results[-1].wrong:
+            break
+    return results
+
+
+def main() -> int:
+    arguments = parse()
+    if _RESTARTED not in os.environ:
+        # gRPC reads this variable when it is loaded, which has already happened. With fork support,
+        # it logs an error for each child process, and sometimes kills the process at its start.
+        os.environ.update({_RESTARTED: "1", "GRPC_ENABLE_FORK_SUPPORT": "0"})
+        os.execv(sys.executable, [sys.executable, "-m", "tests.robustness.chaos", *sys.argv[1:]])
+    namespaces = False
+    if arguments.network != "proxy":
+        reason = enter()
+        namespaces = not reason
+        if reason:
+            print(f"no network namespaces: {reason}", flush=True)  # noqa: T201 - a program
+            if arguments.network == "namespaces":
+                return 2
+    if arguments.seed is None:
+        arguments.seed = random.SystemRandom().randrange(1 << 32)
+    results: Path = arguments.results.resolve()
+    results.mkdir(parents=True, exist_ok=True)
+    # Not in the system's temporary directory, which may be an in-memory file system.
+    work = Path(tempfile.mkdtemp(prefix="chaos-", dir=results))
+    print(f"seed {arguments.seed}; working directory {work}", flush=True)  # noqa: T201 - a program
+    with asyncio.Runner(loop_factory=new_event_loop) as runner:
+        findings = runner.run(run_all(arguments, work, namespaces=namespaces))
+    text = as_text(findings)
+    (results / "chaos.txt").write_text(text + "\n")
+    (results / "chaos.json").write_text(json.dumps(as_json(findings), indent=1) + "\n")
+    print(f"\n{text}")  # noqa: T201 - a program
+    if any(f.wrong for f in findings):
+        print(f"the logs of the nodes are in {work}")  # noqa: T201 - a program
+        return 1
+    shutil.rmtree(work)
+    return 0
+
+
+if __name__ == "__main__":
+    sys.exit(main())

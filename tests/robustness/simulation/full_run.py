@@ -1,0 +1,114 @@
+"""The fault run of this project: the default run, and all checks of raftify's own API.
+
+It adds requests, membership changes, lost disks, compound faults, lease reads and all ways to
+bootstrap a cluster. `make sim` executes it.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+from raftify.testing.fault_injection import ALL_FAULTS as DEFAULT_FAULTS
+from raftify.testing.fault_injection import KeyValueWorkload, RunReport, Workload
+from raftify.testing.fault_injection.actors import FinalChecks, Supervisor, workload_clients
+from raftify.testing.fault_injection.context import Actor, Fault, RunContext, draw_run_config
+from raftify.testing.fault_injection.faults import DISK_FAULTS, PROCESS_FAULTS, clock_skew, pause
+from raftify.testing.fault_injection.runner import run
+from raftify.testing.simulation.observer import Observer
+from raftify.testing.simulation.trace import Trace
+from tests.robustness.simulation.bootstrap import bootstrap_cluster
+from tests.robustness.simulation.checkers import ArchiveChecker, LeaderTaskChecker, RemovalChecker
+from tests.robustness.simulation.clients import NewLeaderClient, StaleLeaderClient
+from tests.robustness.simulation.compound_faults import (
+    COMPOUND_FAULTS,
+    CompoundFaultNemesis,
+    restart_with_slow_disk,
+)
+from tests.robustness.simulation.final_scenarios import FinalScenario
+from tests.robustness.simulation.membership_changes import MembershipNemesis
+from tests.robustness.simulation.requests import (
+    REQUESTS,
+    MessageReplayer,
+    campaign,
+    disable_timers,
+    replayed_message,
+)
+from tests.robustness.simulation.watch_client import WatchClient
+
+ALL_FAULTS: tuple[tuple[Fault, ...], ...] = (*DEFAULT_FAULTS, REQUESTS)
+#: Faults that cannot invalidate a lease. A lease requires correct clocks, and voters that ignore
+#: other candidates while the leader is active (see `ReadOnlyOption.LEASE_BASED`). Network faults
+#: are excluded: a leader notices the loss of its quorum only at the end of the next election
+#: timeout, and the others may have elected another leader by then.
+_LEASE_SAFE_FAULTS = frozenset([*PROCESS_FAULTS, *DISK_FAULTS, *REQUESTS]) - {
+    clock_skew, pause, campaign, disable_timers, replayed_message,
+}  # fmt: skip
+#: All other compound faults include a partition.
+_LEASE_SAFE_COMPOUND_FAULTS = (restart_with_slow_disk,)
+
+
+def run_seed(
+    seed: int | str,
+    *,
+    workload: Workload | None = None,
+    size: int | None = None,
+    seconds: float | None = None,
+    faults: Sequence[Sequence[Fault]] = ALL_FAULTS,
+    membership_changes: bool = True,
+    observers: Sequence[Observer] = (),
+    trace: Trace | None = None,
+) -> RunReport:
+    """Execute the full fault run of `seed` and return its report.
+
+    See `raftify.testing.fault_injection.run_seed` for the other arguments and the exceptions.
+
+    Args:
+        faults: as there. Without any fault, there are no compound faults either.
+        membership_changes: False disables membership changes and lost disks.
+    """
+    workload = workload or KeyValueWorkload()
+    config = draw_run_config(
+        seed,
+        size=size,
+        seconds=seconds,
+        max_proposal_bytes=workload.max_proposal_bytes,
+        lease_reads=True,
+    )
+    compound_faults = COMPOUND_FAULTS if any(faults) else ()
+    if config.lease_reads and config.lease_safe:
+        faults = lease_safe_faults(faults)
+        compound_faults = _LEASE_SAFE_COMPOUND_FAULTS if any(faults) else ()
+
+    def create_actors(context: RunContext) -> list[Actor]:
+        context.cluster.observers += [MessageReplayer(), RemovalChecker(context.is_lost)]
+        clients = workload_clients(context)
+        # The names of clients determine their random numbers.
+        return [
+            LeaderTaskChecker(context),
+            Supervisor(context),
+            *clients,
+            StaleLeaderClient(context, "witness"),
+            NewLeaderClient(context, "greeter"),
+            WatchClient(context, "spectator"),
+            CompoundFaultNemesis(context, compound_faults),
+            *([MembershipNemesis(context)] if membership_changes else []),
+            FinalChecks(context, clients[0]),
+            *([ArchiveChecker(context)] if config.archive_logs else []),
+            FinalScenario(context),
+        ]
+
+    return run(
+        config,
+        workload,
+        faults=faults,
+        requests=REQUESTS,
+        bootstrap=bootstrap_cluster,
+        actors=create_actors,
+        observers=observers,
+        trace=trace,
+    )
+
+
+def lease_safe_faults(faults: Sequence[Sequence[Fault]]) -> list[list[Fault]]:
+    """Return those of `faults` that cannot invalidate a lease."""
+    return [[fault for fault in group if fault in _LEASE_SAFE_FAULTS] for group in faults]

@@ -1,0 +1,351 @@
+"""Regression tests for bugs that fault runs have found, with the seeds that found them."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from contextlib import suppress
+from types import SimpleNamespace
+from typing import Any
+
+import pytest
+
+from raftify.core.config import RaftConfig
+from raftify.core.types import ConfState
+from raftify.errors import NodeRemoved, RaftifyError
+from raftify.raft.config import Config
+from raftify.raft.node.service.peer_service import PeerServiceImpl
+from raftify.raft.node.shared.state import NodeState
+from raftify.raft.peers import Membership, Peer
+from raftify.raft.storage.interface import StoreIdentity
+from raftify.testing.fault_injection.kv_store import Store
+from raftify.testing.simulation import SimulatedCluster, simulate
+from tests.robustness.simulation.full_run import run_seed
+
+
+def node_8(errors: list[RaftifyError], probes: list[int]) -> PeerServiceImpl:
+    """Return node 8 of a cluster with voters 5, 7 and 8 and learners 2 and 3."""
+    peers = {i: Peer(i, f"n{i}:7000") for i in (2, 3, 5, 7, 8)}
+    membership = Membership(5, ConfState((5, 7, 8), (2, 3)), peers, max_id=8)
+    state = NodeState(StoreIdentity("c", 8, "own"), "n8:7000", membership)
+    service = PeerServiceImpl.__new__(PeerServiceImpl)
+    service._logged = {}
+    service._state = state
+    service._logger = logging.getLogger("raftify.tests")
+    service._rejected_by = set()
+    service._on_rejected = errors.append
+    monitor: Any = SimpleNamespace(contact_members_soon=lambda: probes.append(len(probes)))
+    service._monitor = monitor
+    authenticator: Any = SimpleNamespace(is_from_member=lambda node_id, error: True)
+    service._authenticator = authenticator
+    return service
+
+
+async def test_removed_node_probes_members_again_after_each_rejection() -> None:
+    """Seed 45: some members rejected a removed node.
+
+    The others had not applied its removal yet when the node probed them. It never probed them
+    again, and campaigned forever.
+    """
+    errors: list[RaftifyError] = []
+    probes: list[int] = []
+    node = node_8(errors, probes)
+    removed = NodeRemoved("node 8 was removed")
+    for member in (5, 2, 5, 2):
+        node.report_rejected(member, removed)
+    assert len(probes) == 4
+    assert not errors
+    node.report_rejected(7, removed)
+    assert errors == [removed]
+
+
+async def test_rejections_of_learners_do_not_stop_a_removed_voter() -> None:
+    """Seed 156: one of two voters was removed, and stopped after two learners had rejected it.
+
+    The other voter had lost the commit index of the removal in a crash. It needed the vote of the
+    removed node to commit the removal again.
+    """
+    errors: list[RaftifyError] = []
+    probes: list[int] = []
+    node = node_8(errors, probes)
+    removed = NodeRemoved("node 8 was removed")
+    for learner in (2, 3):
+        node.report_rejected(learner, removed)
+    node.report_rejected(5, removed)
+    assert not errors
+    node.report_rejected(7, removed)
+    assert errors == [removed]
+
+
+def test_learner_reports_its_new_address() -> None:
+    """Seed 41: a learner restarted at another address while no leader knew that address.
+
+    A learner never campaigns, so it did not connect to any member. The leader continued to use the
+    old address.
+    """
+
+    async def scenario(cluster: SimulatedCluster) -> None:
+        await cluster.start(3)
+        learner = cluster.new_machine()
+        learner.start((await cluster.ticket(learner, await cluster.leader())).reserved_id)
+        cluster.nodes[learner.id] = learner
+        leader = await cluster.leader()
+        await leader.raft.add_learner(learner.id, learner.address)
+        learner.crash()
+        learner.start(address=f"{learner.name}:7001")
+        await leader.raft.propose(b'[1, ["put", "x", 1]]')
+        await learner.applied(leader.runtime.state.committed)
+        await cluster.until(
+            lambda: leader.raft.get_peers()[learner.id].address == f"{learner.name}:7001"
+        )
+
+    simulate(scenario, machine=Store, config=Config(), timeout=120)
+
+
+@pytest.mark.parametrize("votes", [False, True])
+def test_node_with_wrong_address_finds_leader_that_joined_later(votes: bool) -> None:
+    """Seed 228: a wrong address was set for a node that had been down while the leader joined.
+
+    Neither of the two could connect to the other.
+    """
+
+    async def scenario(cluster: SimulatedCluster) -> None:
+        first, _, away = await cluster.start(3)
+        if not votes:
+            await first.raft.change_config(add_learners=[away.id])
+        await cluster.wait_applied()
+        away.crash()
+        joined = await cluster.join()
+        await joined.raft.transfer_leader(joined.id, timeout=10)
+        async with cluster.client() as client:
+            await client.set_peers({away.id: f"{away.name}:9"})
+        away.start()
+        await cluster.converge()
+        await cluster.until(lambda: joined.raft.get_peers()[away.id].address == away.address)
+
+    simulate(scenario, machine=Store, config=Config(), timeout=120)
+
+
+def test_two_nodes_with_new_addresses_find_each_other() -> None:
+    """Seed 233: the leader changed its address while a follower was down.
+
+    The follower restarted at another address, too. Each connected to the old address of the other.
+    """
+
+    async def scenario(cluster: SimulatedCluster) -> None:
+        first, second, third = await cluster.start(3)
+        second.crash()
+        first.crash()
+        first.start(address=f"{first.name}:7001")
+        while not first.raft.is_leader():
+            with suppress(RaftifyError):  # there may be no leader yet, or it may not be ready
+                await third.raft.transfer_leader(first.id, timeout=5)
+            await asyncio.sleep(1)
+        # Only the third node receives the new address of the first one.
+        await first.raft.propose(b'[1, ["put", "x", 1]]')
+        second.start(address=f"{second.name}:7002")
+        addresses = {f"{first.name}:7001", f"{second.name}:7002"}
+        await cluster.until(
+            lambda: addresses < {str(p.address) for p in first.raft.get_peers().values()}
+        )
+        await cluster.converge()
+
+    simulate(scenario, machine=Store, config=Config(), timeout=120)
+
+
+def test_learner_with_new_address_connects_to_leader_that_joined_later() -> None:
+    """Seed 20018: a learner was notified of the leader and its address, but did not connect to it.
+
+    It connected only to members that its membership contained. The leader continued to use the old
+    address.
+    """
+
+    async def scenario(cluster: SimulatedCluster) -> None:
+        (first,) = await cluster.start(1)
+        learner = cluster.new_machine()
+        learner.start((await cluster.ticket(learner, first)).reserved_id)
+        cluster.nodes[learner.id] = learner
+        await first.raft.add_learner(learner.id, learner.address)
+        learner.crash()
+        second = await cluster.join()
+        await second.raft.transfer_leader(second.id, timeout=10)
+        await second.raft.change_config(add_learners=[first.id], timeout=10)
+        learner.start(address=f"{learner.name}:7001")
+        await cluster.converge()
+        await cluster.until(
+            lambda: second.raft.get_peers()[learner.id].address == f"{learner.name}:7001"
+        )
+
+    simulate(scenario, machine=Store, config=Config(), timeout=120)
+
+
+def test_learner_that_was_removed_while_unreachable_stops() -> None:
+    """Seeds 636 and 670: a learner was never notified of its removal.
+
+    A leader sends nothing to a removed node, and a learner sends nothing without a request. One
+    learner keeps its process, the other one restarts.
+    """
+
+    async def scenario(cluster: SimulatedCluster) -> None:
+        await cluster.start(3)
+        leader = await cluster.leader()
+        learners = []
+        for _ in range(2):
+            learner = cluster.new_machine()
+            learner.start((await cluster.ticket(learner, leader)).reserved_id)
+            cluster.nodes[learner.id] = learner
+            await leader.raft.add_learner(learner.id, learner.address)
+            learners.append(learner)
+        isolated, down = learners
+        for node in cluster.nodes.values():
+            cluster.network.cut(node.name, isolated.name, both_ways=True)
+        down.crash()
+        await leader.raft.change_config(remove=[isolated.id, down.id])
+        cluster.heal()
+        down.start()
+        for learner in learners:
+            async with asyncio.timeout(30):
+                await learner.ended()
+            assert isinstance(learner.failure, NodeRemoved)
+
+    simulate(scenario, machine=Store, config=Config(), timeout=120)
+
+
+def test_membership_is_the_same_after_a_restart() -> None:
+    """Seeds 6000 and 6006: the memberships of a static cluster contained the initial roles.
+
+    Neither the log nor a snapshot contains these roles, so the membership changed at a restart.
+    """
+
+    async def scenario(cluster: SimulatedCluster) -> None:
+        first, second, learner = await cluster.start(2, learners=1, first_leader=1)
+        for node in (second, learner):
+            node.crash()
+            node.start()
+        await cluster.converge()
+        seen = [node.raft.get_peers() for node in (first, second, learner)]
+        assert dict(seen[0]) == dict(seen[1]) == dict(seen[2])
+
+    simulate(scenario, machine=Store, config=Config(), timeout=120)
+
+
+@pytest.mark.parametrize("how", ["quit", "close", "step down"])
+def test_stop_callback_of_leader_task_is_always_completed(how: str) -> None:
+    """Seeds 7100 to 7117: `stop` was not called, or was cancelled.
+
+    This happened if the node ended while the task was already being cancelled, as at each `quit` of
+    a leader.
+    """
+    events: list[str] = []
+
+    async def start(term: int) -> None:
+        try:
+            await asyncio.sleep(1000)
+        finally:
+            await asyncio.sleep(0.1)
+            events.append("cleaned up")
+
+    async def stop(term: int) -> None:
+        events.append("stop")
+        await asyncio.sleep(0.1)
+        events.append("stopped")
+
+    async def scenario(cluster: SimulatedCluster) -> None:
+        (node,) = await cluster.start(1)
+        assert node.process is not None
+        assert node.facade is not None
+        task = node.process.run(node.facade.on_leader_change, start, stop)
+        await asyncio.sleep(1)
+        if how == "close":
+            closing = [asyncio.create_task(node.call(lambda _: task.close())) for _ in range(2)]
+            await asyncio.gather(*closing)
+        elif how == "step down":
+            node.raft.runtime_config.elect = False
+            await node.raft.step_down()
+            await asyncio.sleep(0.15)
+        await node.stop()
+        assert events == ["cleaned up", "stop", "stopped"]
+
+    simulate(scenario, machine=Store, config=Config(), timeout=120)
+
+
+def test_candidate_without_pre_vote_rejoins_nodes_with_check_quorum() -> None:
+    """Seed "short 7": after a rolling change of settings, one node had no pre-vote or check-quorum.
+
+    Its term increased while it was isolated. Afterwards the others ignored its vote requests, and
+    it did not respond to the leader.
+    """
+
+    async def scenario(cluster: SimulatedCluster) -> None:
+        nodes = await cluster.start(3)
+        leader = await cluster.leader()
+        node = next(node for node in nodes if node is not leader)
+        node.crash()
+        node.config = Config(raft_config=RaftConfig(pre_vote=False, check_quorum=False))
+        cluster.network.isolate(node.name)
+        node.start()
+        await cluster.until(lambda: node.runtime.state.term > leader.runtime.state.term + 1)
+        cluster.network.heal()
+        await cluster.converge()
+
+    simulate(scenario, machine=Store, config=Config(), timeout=120)
+
+
+def test_two_members_may_have_the_same_address() -> None:
+    """A node may start at the address of another node that is down.
+
+    `get_peers` raised an error until the other node was back or removed, because two peers had the
+    same address. Fault runs with wrong addresses found this.
+    """
+
+    async def scenario(cluster: SimulatedCluster) -> None:
+        _, second, third = await cluster.start(3)
+        third.crash()
+        async with cluster.client() as client:
+            await client.set_peers({second.id: third.address})
+        leader = await cluster.leader()
+        taken = [peer.address for peer in leader.raft.get_peers().values()]
+        assert taken.count(third.address) == 2
+        # Each node reports its own address.
+        third.start()
+        await cluster.until(
+            lambda: (
+                [*leader.raft.get_peers()] == [1, 2, 3]
+                and leader.raft.get_peers()[second.id].address == second.address
+            )
+        )
+        await cluster.converge()
+
+    simulate(scenario, machine=Store, config=Config(), timeout=120)
+
+
+@pytest.mark.parametrize("many", [False, True], ids=["one", "many at once"])
+def test_proposal_is_repeated_after_wrong_leader_address(many: bool) -> None:
+    """Seed "short 9": the members had the address of another node for the leader.
+
+    A forwarded proposal was rejected there. The caller received this error, although the leader
+    corrected its address a moment later.
+    """
+
+    async def scenario(cluster: SimulatedCluster) -> None:
+        await cluster.start(3)
+        leader = await cluster.leader()
+        other = next(node for node in cluster.running() if node is not leader)
+        async with cluster.client() as client:
+            await client.set_peers({leader.id: other.address})
+        await other.raft.wait(10).until(
+            lambda metrics: metrics.membership.address_of(leader.id) == other.address
+        )
+        data = b'[1, ["put", "x", 1]]'
+        results = (
+            await other.raft.propose_many([data]) if many else [await other.raft.propose(data)]
+        )
+        assert results == [b"null"]
+
+    simulate(scenario, seed=9, machine=Store)
+
+
+@pytest.mark.long
+def test_the_final_check_waits_for_an_entry_that_the_leader_has_just_appended() -> None:
+    """Seed 82: the logs were compared while a periodic comparison of states was uncommitted."""
+    run_seed(82)

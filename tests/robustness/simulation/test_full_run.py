@@ -1,0 +1,155 @@
+"""The full fault run: short runs, reproducibility, and its program."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import subprocess
+import sys
+from pathlib import Path
+from random import Random
+
+import pytest
+
+from raftify.errors import Rejected
+from raftify.testing.fault_injection import RunContext, summary
+from raftify.testing.fault_injection.context import NotPossible, draw_run_config
+from raftify.testing.invariants import AllInvariants
+from raftify.testing.simulation import InvariantFailure
+from tests.robustness.simulation.__main__ import main
+from tests.robustness.simulation.bootstrap import BootstrapMethod, draw_bootstrap
+from tests.robustness.simulation.full_run import run_seed
+
+ROOT = Path(__file__).resolve().parents[3]
+
+
+@pytest.mark.parametrize(
+    "seed", [*range(8), *(pytest.param(n, marks=pytest.mark.long) for n in range(8, 20))]
+)
+def test_short_run_passes(seed: int) -> None:
+    report = run_seed(f"short {seed}", seconds=8)
+    assert report.operations["ok"]
+    assert not report.inconclusive
+
+
+def test_seeds_cover_all_configurations() -> None:
+    configs = [draw_run_config(seed, lease_reads=True) for seed in range(60)]
+    bootstraps = [draw_bootstrap(config.seed, config.size) for config in configs]
+    assert {config.size for config in configs} == set(range(1, 8))
+    assert {plan.method for plan in bootstraps} == set(BootstrapMethod)
+    assert {plan.learners for plan in bootstraps} == {0, 1, 2}
+    assert any(plan.first_leader for plan in bootstraps)
+    assert {config.lease_reads for config in configs} == {True, False}
+    assert {config.mixed_configs for config in configs} == {True, False}
+
+
+def test_seed_gives_same_run_in_another_process() -> None:
+    """Tests different values of PYTHONHASHSEED, so no order of a set may affect the run."""
+    program = "from tests.robustness.simulation.full_run import run_seed;print(run_seed(5, seconds=6).digest)"
+    digests = [run_seed(5, seconds=6).digest]
+    for hash_seed in ("1", "2"):
+        done = subprocess.run(
+            [sys.executable, "-c", program],
+            env={**os.environ, "PYTHONHASHSEED": hash_seed},
+            cwd=ROOT,
+            capture_output=True,
+            check=True,
+            text=True,
+        )
+        digests.append(done.stdout.strip())
+    assert len(set(digests)) == 1
+
+
+def test_run_without_faults_and_membership_changes() -> None:
+    report = run_seed("calm", size=3, seconds=10, faults=(), membership_changes=False)
+    assert report.operations["ok"]
+    assert not report.changes
+    assert not report.skipped
+    assert not [name for name in report.faults if not name.startswith("leader cannot reach")]
+    assert not report.milestones["node restarted at another address"]
+
+
+def test_faults_are_counted_when_they_are_complete() -> None:
+    """Rejected and impossible faults are counted separately."""
+
+    async def done(context: RunContext, random: Random) -> None:
+        await asyncio.sleep(0)
+
+    async def rejected(context: RunContext, random: Random) -> None:
+        raise Rejected("always")
+
+    async def impossible(context: RunContext, random: Random) -> None:
+        raise NotPossible("always")
+
+    faults = [[done] * 4, [rejected] * 4, [impossible] * 4]
+    report = run_seed("counted 3", size=3, seconds=20, faults=faults, membership_changes=False)
+    assert report.faults["done"]
+    assert report.skipped["rejected"]
+    assert report.skipped["impossible"]
+    assert not set(report.faults) & {"rejected", "impossible"}
+    assert not set(report.faults) & set(report.milestones)
+    text = summary([report])
+    assert f"faults: {report.faults.total()} in total" in text
+    assert f"rejected or not possible: {report.skipped.total()} in total" in text
+
+
+def test_program_shows_one_seed(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    trace, diagram = tmp_path / "trace.txt", tmp_path / "diagram.html"
+    assert main(["--seed", "3", "--trace", str(trace), "--drawing", str(diagram)]) == 0
+    assert "seed 3: ok" in capsys.readouterr().out
+    assert "leader" in trace.read_text()
+    assert "<svg" in diagram.read_text()
+
+
+def test_program_reports_failed_seeds(
+    monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    """The output has the command that repeats the run, and the exit status is 1."""
+
+    def fail(self: AllInvariants, node: object) -> None:
+        raise InvariantFailure("TestInvariant", "no source", "always fails")
+
+    assert main(["--seeds", "1", "--first", "3", "--processes", "1"]) == 0
+    monkeypatch.setattr(AllInvariants, "on_step", fail)
+    assert main(["--seeds", "1", "--first", "3", "--processes", "1"]) == 1
+    out = capsys.readouterr().out
+    assert "seed 3: FAILED: InvariantFailure: TestInvariant" in out
+    assert "python -m tests.robustness.simulation --seed 3" in out
+    assert "failed seeds: 3" in out
+
+
+@pytest.mark.slow
+def test_program_runs_seeds_in_several_processes() -> None:
+    """Starts the program as `make sim` does, so that its processes must import the run."""
+    command = [sys.executable, "-m", "tests.robustness.simulation", "--first", "7", "--seeds", "2"]
+    run = subprocess.run(
+        [*command, "--processes", "2"],
+        cwd=ROOT,
+        capture_output=True,
+        text=True,
+        check=False,
+        timeout=50,
+    )
+    assert run.returncode == 0, run.stdout + run.stderr
+    assert "seed 7: ok" in run.stdout
+    assert "2 seeds" in run.stdout
+
+
+def test_killed_program_leaves_no_process() -> None:
+    """All processes share the standard output, which closes when the last of them has ended."""
+    command = [
+        sys.executable,
+        "-m",
+        "tests.robustness.simulation",
+        "--first",
+        "7",
+        "--seeds",
+        "10000",
+    ]
+    with subprocess.Popen(
+        [*command, "--processes", "2"], cwd=ROOT, stdout=subprocess.PIPE, text=True
+    ) as program:
+        assert program.stdout is not None
+        assert program.stdout.readline().startswith("seed ")
+        program.kill()
+        program.communicate(timeout=60)

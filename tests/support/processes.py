@@ -1,0 +1,197 @@
+"""Nodes in their own processes, for tests that kill them."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import os
+import signal
+import sys
+from contextlib import suppress
+from pathlib import Path
+from typing import Any, Self
+
+from raftify.errors import RaftifyError
+from raftify.raft.client import create_client
+from raftify.raft.config import Config
+from tests.support.ports import free_address
+
+ROOT = Path(__file__).resolve().parents[2]
+START_SECONDS = 40
+
+
+def environment_of(release: Path | None) -> dict[str, str]:
+    """Return the environment in which `import raftify` finds the release in this directory.
+
+    None stands for the current code. A program must not be started with `python -m` or in the
+    root directory: Python would find the current code first.
+    """
+    if release is None:
+        return {**os.environ, "PYTHONPATH": str(ROOT)}
+    environment = {**os.environ, "PYTHONPATH": os.pathsep.join([str(release), str(ROOT)])}
+    # Use the bytecode that pip has written beside the modules.
+    environment.pop("PYTHONPYCACHEPREFIX", None)
+    return environment
+
+
+class NodeProcess:
+    """A process that runs `node_program`.
+
+    `release` is the directory of another release of raftify, which the next start uses.
+    """
+
+    def __init__(
+        self, address: str, log_dir: Path, arguments: list[str], release: Path | None = None
+    ) -> None:
+        self.address = address
+        self.log_dir = log_dir
+        self.arguments = arguments
+        self.node_id = 0
+        self.release = release
+        self._process: asyncio.subprocess.Process | None = None
+
+    @property
+    def process(self) -> asyncio.subprocess.Process:
+        assert self._process is not None
+        return self._process
+
+    async def start(self) -> None:
+        await self.spawn()
+        self.node_id = int(await self._read("ready"))
+
+    async def spawn(self, *, stderr: int | None = None) -> None:
+        """Start the process, without waiting for the node."""
+        self._process = await asyncio.create_subprocess_exec(
+            sys.executable, str(ROOT / "tests/support/node_program.py"),
+            "--address", self.address, "--log-dir", str(self.log_dir), *self.arguments,
+            env=environment_of(self.release), limit=1 << 26,
+            stdin=asyncio.subprocess.PIPE, stdout=asyncio.subprocess.PIPE, stderr=stderr,
+        )  # fmt: skip
+
+    async def _read(self, kind: str) -> Any:
+        assert self.process.stdout is not None
+        async with asyncio.timeout(START_SECONDS):
+            line = await self.process.stdout.readline()
+        assert line, f"the node at {self.address} exited with code {await self.process.wait()}"
+        actual_kind, value = json.loads(line)
+        assert actual_kind == kind
+        return value
+
+    async def ask(self, command: str) -> Any:
+        assert self.process.stdin is not None
+        self.process.stdin.write(f"{command}\n".encode())
+        await self.process.stdin.drain()
+        return await self._read(command)
+
+    async def kill(self) -> None:
+        """Kill the process with SIGKILL."""
+        self.process.send_signal(signal.SIGKILL)
+        await self.process.wait()
+
+    async def quit(self) -> int:
+        assert self.process.stdin is not None
+        self.process.stdin.close()
+        async with asyncio.timeout(START_SECONDS):
+            return await self.process.wait()
+
+    async def end(self) -> None:
+        if self._process is not None and self._process.returncode is None:
+            with suppress(ProcessLookupError):
+                self._process.kill()
+            await self._process.wait()
+
+
+class ProcessCluster:
+    """A cluster of processes in `directory`."""
+
+    def __init__(self, directory: Path, **settings: Any) -> None:
+        self.directory = directory
+        self.settings = json.dumps(settings)
+        self.nodes: list[NodeProcess] = []
+        self.client_config = Config()
+
+    async def __aenter__(self) -> Self:
+        return self
+
+    async def __aexit__(self, *exc: object) -> None:
+        await asyncio.gather(*(node.end() for node in self.nodes))
+
+    async def add(
+        self, *arguments: str, address: str | None = None, release: Path | None = None
+    ) -> NodeProcess:
+        address = address or free_address()
+        name = f"node-{len(self.nodes) + 1}"
+        all_arguments = [*arguments, "--settings", self.settings]
+        node = NodeProcess(address, self.directory / name, all_arguments, release)
+        self.nodes.append(node)
+        await node.start()
+        return node
+
+    async def grow_to(self, size: int) -> None:
+        first_node = await self.add()
+        for _ in range(size - 1):
+            await self.add("--peer", first_node.address)
+
+    async def leader(self, timeout: float = 30) -> NodeProcess:
+        """Return the leader when a quorum has confirmed it."""
+        alive = [n for n in self.nodes if n.process.returncode is None]
+        async with create_client(
+            [n.address for n in alive], timeout=timeout, config=self.client_config
+        ) as client:
+            await client.read_index()
+            view = await client.get_peers()
+            return next(n for n in self.nodes if n.node_id == view.leader_id)
+
+    async def dumps(self) -> list[dict[str, Any]]:
+        """Return the states of all nodes when they have applied all committed entries."""
+        async with create_client(
+            [n.address for n in self.nodes], timeout=30, config=self.client_config
+        ) as client:
+            index = await client.read_index()
+        return [await self._dump_at(node, index) for node in self.nodes]
+
+    async def _dump_at(self, node: NodeProcess, index: int) -> dict[str, Any]:
+        async with asyncio.timeout(30):
+            while True:
+                dump: dict[str, Any] = await node.ask("dump")
+                if dump["applied"] >= index:
+                    return dump
+                await asyncio.sleep(0.05)
+
+
+class Writer:
+    """Proposes numbered entries sequentially, and records which were acknowledged."""
+
+    def __init__(self, addresses: list[str], name: str, config: Config | None = None) -> None:
+        self.acknowledged: list[str] = []
+        self.unknown: list[str] = []
+        self.progress = asyncio.Event()
+        self._addresses = addresses
+        self._name = name
+        self._config = config
+        self._stop = False
+
+    async def run(self) -> None:
+        number = 0
+        async with create_client(self._addresses, timeout=20, config=self._config) as client:
+            while not self._stop:
+                number += 1
+                entry = f"{self._name}-{number}"
+                try:
+                    await client.propose(entry.encode())
+                except RaftifyError:
+                    self.unknown.append(entry)
+                else:
+                    self.acknowledged.append(entry)
+                self.progress.set()
+
+    async def until(self, count: int) -> None:
+        """Wait until `count` more entries have been acknowledged."""
+        target = len(self.acknowledged) + count
+        async with asyncio.timeout(60):
+            while len(self.acknowledged) < target:
+                self.progress.clear()
+                await self.progress.wait()
+
+    def stop(self) -> None:
+        self._stop = True

@@ -1,0 +1,101 @@
+"""The decorator `simulated` for tests that run on a simulated cluster, and their helpers."""
+
+from __future__ import annotations
+
+import asyncio
+import inspect
+import logging
+from collections.abc import Awaitable, Callable
+from contextlib import suppress
+from typing import Any
+
+from raftify.core.types import ConfChangeSingle, ConfChangeType, ConfChangeV2
+from raftify.errors import RaftifyError
+from raftify.raft.config import Config
+from raftify.raft.peers import Membership
+from raftify.testing.invariants import AllInvariants
+from raftify.testing.simulation import SimulatedCluster, SimulatedNode, simulate
+from tests.support.machines import Tally
+
+
+def simulated(
+    size: int = 3,
+    *,
+    seed: int = 0,
+    machine: Callable[[], Tally] = Tally,
+    logger: logging.Logger | None = None,
+    invariants: bool = True,
+    **settings: Any,
+) -> Callable[[Callable[..., Awaitable[None]]], Callable[..., None]]:
+    """Run `async def test(cluster, ...)` on a simulated cluster of `size` nodes with a leader.
+
+    At the end, all nodes are stopped. The test fails if one of them leaves a task running.
+
+    Args:
+        size: number of voters; 0 to start without nodes.
+        invariants: False for tests that violate invariants on purpose, for example by wiping a
+            disk.
+        settings: fields of `Config`.
+    """
+
+    def decorate(test: Callable[..., Awaitable[None]]) -> Callable[..., None]:
+        def run(*args: Any, **kwargs: Any) -> None:
+            async def scenario(cluster: SimulatedCluster) -> None:
+                if size:
+                    await cluster.start(size)
+                await test(cluster, *args, **kwargs)
+                await stop_all(cluster)
+
+            simulate(
+                scenario,
+                machine=machine,
+                seed=seed,
+                config=Config(**settings),
+                observers=[AllInvariants()] if invariants else [],
+                logger=logger,
+                timeout=5_000,
+            )
+
+        signature = inspect.signature(test)
+        _, *parameters = signature.parameters.values()
+        run.__signature__ = signature.replace(parameters=parameters)  # type: ignore[attr-defined]
+        run.__name__, run.__doc__, run.__module__ = test.__name__, test.__doc__, test.__module__
+        return run
+
+    return decorate
+
+
+async def stop_all(cluster: SimulatedCluster) -> None:
+    """Stop all running nodes. End delays of disks and state machines first."""
+    for node in cluster.running():
+        node.disk_latency = node.apply_latency = 0.0
+        with suppress(RaftifyError):
+            await node.stop()
+
+
+async def until(holds: Callable[[], bool], seconds: float) -> None:
+    """Wait until `holds()` returns True, for tests in real time."""
+    async with asyncio.timeout(seconds):
+        while not holds():  # noqa: ASYNC110 - there is no event
+            await asyncio.sleep(0.0005)
+
+
+def tally(node: SimulatedNode) -> Tally:
+    """Return the node's state machine."""
+    assert isinstance(node.machine, Tally)
+    return node.machine
+
+
+def membership(node: SimulatedNode) -> Membership:
+    return node.runtime.state.membership
+
+
+async def follower(cluster: SimulatedCluster) -> SimulatedNode:
+    """Return a running node that is not the leader."""
+    leader = await cluster.leader()
+    return next(node for node in cluster.running() if node is not leader)
+
+
+def one(kind: ConfChangeType, node_id: int) -> ConfChangeV2:
+    """Return a membership change of a single node."""
+    return ConfChangeV2(changes=(ConfChangeSingle(kind, node_id),))

@@ -1,0 +1,313 @@
+"""Backup files and their commands, without nodes. See also tests/raft/node/start/test_restore.py."""
+
+from __future__ import annotations
+
+import io
+import itertools
+import os
+import signal
+import threading
+import zlib
+from collections.abc import Callable
+from dataclasses import replace
+from hashlib import sha256
+from pathlib import Path
+from typing import Any
+from unittest.mock import AsyncMock, patch
+
+import pytest
+
+from raftify.cli.commands.backup import _delete_old
+from raftify.cli.main import main
+from raftify.cli.output import ProgressReport
+from raftify.core.types import Entry
+from raftify.errors import (
+    CallNotImplemented,
+    Compacted,
+    ConfigError,
+    NotALogDirectory,
+    PeerUnreachable,
+    StorageCorrupted,
+)
+from raftify.raft.node.start.open_store import open_backend
+from raftify.raft.peers import Membership, Peers
+from raftify.raft.storage.history.backup_file import (
+    BackupHeader,
+    encode_backup_entries,
+    read_backup,
+)
+from raftify.raft.wire.records import BackupChunk, SnapshotDescriptor
+
+Capture = pytest.CaptureFixture[str]
+
+
+def sample(uid: str = "old", *, index: int = 6, term: int = 3, **fields: Any) -> bytes:
+    """Return a backup with one entry. `fields` are those of the membership."""
+    membership = Membership.of(Peers({1: "a:1", 2: "b:1"}), index=1, cluster_uid=uid)
+    snapshot = SnapshotDescriptor("file", 5, zlib.crc32(b"state"), replace(membership, **fields))
+    data = BackupHeader("shop", 1, 3, 1_800_000_000, False, index, index - 1, 2, snapshot).encode()
+    data += encode_backup_entries([Entry(term=term, index=index, data=b"entry")]) + b"state"
+    return data + sha256(data).digest()
+
+
+def whole(data: bytes) -> BackupChunk:
+    return BackupChunk("id", data, len(data))
+
+
+GOOD = whole(sample())
+HALF = BackupChunk("id", sample()[:90], 0)
+
+
+@pytest.fixture
+def file(tmp_path: Path) -> Path:
+    (tmp_path / "file").write_bytes(sample())
+    return tmp_path / "file"
+
+
+def backup(responses: Any, *arguments: object, address: str = "a:1") -> int:
+    node = AsyncMock(backup=AsyncMock(side_effect=responses))
+    with patch("raftify.cli.commands.backup.GrpcRemoteNode", return_value=node):
+        return main(["backup", address, *map(str, arguments)])
+
+
+def restore(file: Path, directory: Path, *options: str) -> int:
+    return main(["restore", str(file), f"--data-dir={directory}", "--address=b:1", *options])
+
+
+def test_each_flipped_bit_and_truncation_is_detected(file: Path) -> None:
+    assert main(["verify", str(file)]) == 0
+    data = sample()
+    damaged = [data + b"\0", *(data[:size] for size in range(len(data)))]
+    damaged += [(int.from_bytes(data) ^ 1 << i).to_bytes(len(data)) for i in range(8 * len(data))]
+    for content in damaged:
+        file.unlink()
+        file.write_bytes(content)
+        with pytest.raises(StorageCorrupted):
+            read_backup(file, lambda *_: None)
+    assert main(["verify", str(file)]) == 1
+    assert restore(file, file.parent / "data") == 2
+    assert [*file.parent.iterdir()] == [file]
+
+
+@pytest.mark.parametrize(
+    ("responses", "message"),
+    [
+        ([HALF, PeerUnreachable("lost")], "a:1: lost"),
+        ([HALF, Compacted("")] * 3, "snapshot_keep_bytes"),
+        ([BackupChunk("id", HALF.data, 90)], "truncated"),
+        ([CallNotImplemented("")], "upgrade it"),
+    ],
+)
+def test_a_failed_backup_changes_no_file(
+    tmp_path: Path, capsys: Capture, responses: Any, message: str
+) -> None:
+    assert backup([GOOD], tmp_path, "--keep=1") == 0
+    (good,) = tmp_path.iterdir()
+    assert backup(responses, good) != 0
+    assert backup(responses, tmp_path, "--keep=1") != 0
+    assert message in capsys.readouterr().err
+    assert ([*tmp_path.iterdir()], good.read_bytes()) == ([good], sample())
+
+
+def test_a_backup_begins_again_and_uses_the_next_member(file: Path) -> None:
+    responses = [HALF, PeerUnreachable(""), HALF, Compacted(""), GOOD]
+    assert backup(responses, file, address="a:1,b:1") == 0
+    assert (file.read_bytes(), file.stat().st_mode & 0o777) == (sample(), 0o600)
+
+
+def test_retention_deletes_only_its_own_files(tmp_path: Path, file: Path) -> None:
+    assert backup([whole(sample("new"))], tmp_path, "--keep=1") == 0
+    (tmp_path / "raftify-old-20000101T000000.000000Z.backup").write_text("not a backup")
+    foreign, created = {*tmp_path.iterdir()}, list[Path]()
+    for _ in range(3):
+        assert backup([GOOD], tmp_path, "--keep=2") == 0
+        created += {*tmp_path.iterdir()} - foreign - {*created}
+    assert {*tmp_path.iterdir()} == foreign | {*created[1:]}
+    future = created[2].rename(tmp_path / "raftify-old-29990101T000000.000000Z.backup")
+    assert backup([GOOD], tmp_path, "--keep=1") == 0
+    (kept,) = {*tmp_path.iterdir()} - foreign
+    assert kept not in (future, *created)
+
+
+def test_retention_after_the_clock_was_ahead(tmp_path: Path, file: Path) -> None:
+    file.rename(tmp_path / "raftify-old-29990101T000000.000000Z.backup")
+    newer = [sample(index=7), sample(index=8)]
+    for data in newer:
+        assert backup([whole(data)], tmp_path, "--keep=2") == 0
+    assert {path.read_bytes() for path in tmp_path.iterdir()} == {*newer}
+
+
+@pytest.mark.parametrize("method", ["open", "unlink"])
+def test_a_file_of_another_user_does_not_stop_the_retention(
+    tmp_path: Path, file: Path, capsys: Capture, method: str
+) -> None:
+    foreign = file.rename(tmp_path / "raftify-old-20000101T000000.000000Z.backup")
+    original = getattr(Path, method)
+
+    def refuse(path: Path, *arguments: object, **keywords: object) -> object:
+        if path == foreign:
+            raise PermissionError(13, "Permission denied", str(path))
+        return original(path, *arguments, **keywords)
+
+    with patch.object(Path, method, refuse):
+        for index in (7, 8, 9):
+            assert backup([whole(sample(index=index))], tmp_path, "--keep=1") == 0
+    assert {path.read_bytes() for path in tmp_path.iterdir()} == {sample(), sample(index=9)}
+    assert foreign.name in capsys.readouterr().err
+
+
+def test_two_schedules_in_one_directory_keep_a_backup(tmp_path: Path) -> None:
+    with patch("raftify.cli.commands.backup._delete_old") as delete:
+        for _ in range(2):
+            assert backup([GOOD], tmp_path, "--keep=1") == 0
+    for call in delete.call_args_list:  # both have saved their file before one deletes
+        _delete_old(*call.args)
+    assert [path.read_bytes() for path in tmp_path.iterdir()] == [sample()]
+
+
+@pytest.mark.parametrize("missing", [1, 37, 40])
+def test_a_truncated_file_does_not_count_as_a_backup(tmp_path: Path, missing: int) -> None:
+    assert backup([GOOD], tmp_path, "--keep=2") == 0
+    truncated = sample(index=7)[:-missing]
+    (tmp_path / "raftify-old-20000101T000000.000000Z.backup").write_bytes(truncated)
+    assert backup([whole(sample(index=8))], tmp_path, "--keep=2") == 0
+    assert {p.read_bytes() for p in tmp_path.iterdir()} == {sample(), truncated, sample(index=8)}
+
+
+def test_a_schedule_fails_if_its_output_is_closed(tmp_path: Path, capsys: Capture) -> None:
+    reader, writer = os.pipe()
+    os.close(reader)
+    with os.fdopen(writer, "w") as pipe, patch("sys.stdout", pipe):
+        assert backup([GOOD], tmp_path, "--every=0.001") == 1
+    assert "output was closed" in capsys.readouterr().err
+
+
+def test_a_file_is_not_replaced_by_less_data(file: Path) -> None:
+    assert backup([whole(sample(index=5))], file, "--stale") == 2
+    assert backup([whole(sample("reinstalled", index=9))], file) == 2
+    assert ([*file.parent.iterdir()], file.read_bytes()) == ([file], sample())
+    assert backup([whole(sample("restored", predecessor_uids=("old",)))], file) == 0
+    file.write_bytes(b"")  # as from mktemp
+    assert backup([GOOD], file, "--stale") == 0
+
+
+@pytest.mark.parametrize(
+    "fields", [{"index": 1}, {"index": 2**64 - 1}, {"max_id": 2**64 - 1}, {"term": 1}, {"term": 4}]
+)
+def test_impossible_numbers_with_a_correct_checksum(file: Path, fields: Any) -> None:
+    file.write_bytes(sample(**fields))
+    assert (main(["verify", str(file)]), restore(file, file.parent / "data")) == (1, 2)
+    assert [*file.parent.iterdir()] == [file]
+
+
+def test_a_pipe_is_not_reported_as_damaged(tmp_path: Path, capsys: Capture) -> None:
+    os.mkfifo(pipe := tmp_path / "pipe")
+    with pipe.open("r+b", buffering=0) as writer:
+        writer.write(sample())
+        assert main(["verify", str(pipe)]) == 2
+    assert "not a regular file" in capsys.readouterr().err
+
+
+@pytest.mark.parametrize(("link", "target"), [("restore.new", "other"), ("LOCK", "other/notes")])
+def test_a_restore_follows_no_links(tmp_path: Path, file: Path, link: str, target: str) -> None:
+    for name in ("data", "other"):
+        (tmp_path / name).mkdir()
+    (tmp_path / "other/notes").write_text("notes")
+    (tmp_path / "data" / link).symlink_to(tmp_path / target)
+    assert restore(file, tmp_path / "data") == 2
+    assert (tmp_path / "other/notes").read_text() == "notes"
+
+
+def test_a_schedule_outlasts_a_missing_certificate(tmp_path: Path) -> None:
+    def responses() -> Any:
+        yield from (GOOD, ConfigError("cannot read the key"), GOOD)
+        signal.raise_signal(signal.SIGTERM)
+        yield from itertools.repeat(PeerUnreachable("stopped"))
+
+    assert backup([ConfigError("cannot read the key")], tmp_path, "--every=0.001") == 2
+    assert backup(responses(), tmp_path, "--every=0.001") == 0
+    assert len([*tmp_path.iterdir()]) == 2
+
+
+def test_a_schedule_continues_after_a_failure(tmp_path: Path, capsys: Capture) -> None:
+    def responses() -> Any:
+        yield from (GOOD, PeerUnreachable("lost"), GOOD, GOOD)
+        signal.raise_signal(signal.SIGTERM)
+        yield from itertools.repeat(PeerUnreachable("stopped"))
+
+    assert backup(responses(), tmp_path, "--every=0.001", "--keep=2") == 0
+    out, err = capsys.readouterr()
+    assert (out.count("Saved"), err.count("lost"), len([*tmp_path.iterdir()])) == (3, 1, 2)
+
+
+@pytest.mark.skipif(os.geteuid() != 0, reason="needs root")
+def test_root_restores_for_the_owner_of_a_mount_point(file: Path) -> None:
+    directory = file.parent / "data"
+    (directory / "lost+found").mkdir(parents=True)
+    os.chown(directory, 1234, 1234)
+    assert restore(file, directory) == 0
+    assert [p.name for p in directory.rglob("*") if p.stat().st_uid != 1234] == ["lost+found"]
+
+
+def test_invalid_arguments(tmp_path: Path, file: Path) -> None:
+    assert restore(file, tmp_path) == 2
+    assert restore(file, tmp_path / "data", "--earlier-restores=69") == 2
+    assert restore(file, tmp_path / "data", "--address=0.0.0.0:7171") == 2
+    file.write_text("notes")
+    for options in ([], ["--keep=0"], ["--keep=1", "--stale"]):
+        assert backup([], tmp_path, *options) == 2
+    assert backup([], file) == backup([], file, "--every=1") == backup([], file / "x") == 2
+    assert ([*tmp_path.iterdir()], file.read_text()) == ([file], "notes")
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("backend", ["lmdb", "rocksdb"])
+def test_a_restore_that_is_interrupted_at_any_step(file: Path, backend: str) -> None:
+    remaining = 0
+
+    def failing(function: Callable[..., object]) -> Callable[..., object]:
+        def call(*arguments: object, **keywords: object) -> object:
+            nonlocal remaining
+            if (remaining := remaining - 1) < 0:
+                raise KeyboardInterrupt
+            return function(*arguments, **keywords)
+
+        return call
+
+    calls: Any = {n: failing(getattr(os, n)) for n in ("rename", "replace", "rmdir", "unlink")}
+    for step in itertools.count():
+        directory, remaining = file.parent / str(step), step
+        with patch.multiple(os, **calls):
+            code = restore(file, directory, f"--backend={backend}")
+        if code:
+            with pytest.raises(NotALogDirectory, match="did not finish"):
+                open_backend(backend, directory)
+            assert restore(file, directory, f"--backend={backend}") == 0
+        assert restore(file, directory) == 2
+        storage = open_backend(backend, directory)
+        with storage.open_snapshot(storage.latest_snapshot()) as state:
+            assert (state.read(), storage.entries(6, 7)[0].data) == (b"state", b"entry")
+        assert (storage.was_copied(), [*storage.membership().peers]) == (False, [2])
+        storage.close()
+        if not code:
+            break
+    assert step > 8
+
+
+@pytest.mark.parametrize("is_terminal", [False, True])
+def test_progress_of_a_blocked_command(is_terminal: bool) -> None:
+    written = threading.Event()
+
+    class Output(io.StringIO):
+        def isatty(self) -> bool:
+            return is_terminal
+
+        def flush(self) -> None:
+            written.set()
+
+    progress = ProgressReport()
+    progress.step("receiving")(1024, 4096)
+    with patch("sys.stderr", Output()) as output, patch("raftify.cli.output._DELAY", 0), progress:
+        assert written.wait(30)
+    assert "receiving: 1.0 KiB of 4.0 KiB, 25 %" in output.getvalue()
+    assert ("\r" in output.getvalue()) == is_terminal

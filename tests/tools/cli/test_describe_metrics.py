@@ -1,0 +1,126 @@
+"""`raftify-cli describe metrics`, and `describe node` with the state machine, with real nodes."""
+
+from __future__ import annotations
+
+import dataclasses
+import io
+from pathlib import Path
+
+import pytest
+from rich.console import Console
+
+from raftify.cli.commands.describe import show_metrics
+from raftify.cli.format import Decoders, MachineDecoder
+from raftify.cli.main import EXIT_OK
+from raftify.errors import MalformedMessage
+from raftify.raft.node.status.metrics import Metrics, PeerMetrics
+from raftify.raft.node.status.report import describe_metrics
+from tests.support.cli_process import CliProcess
+from tests.support.fake_cluster import FakeCluster
+from tests.support.local_cluster import LocalCluster
+from tests.support.machines import Tally
+
+MACHINE = "tests.support.machines:Tally"
+
+
+def shown(metrics: dict[str, object]) -> str:
+    output = io.StringIO()
+    show_metrics(Console(file=output, width=80, color_system=None), metrics)
+    return output.getvalue()
+
+
+async def test_all_metrics_are_printed(tmp_path: Path) -> None:
+    async with LocalCluster(tmp_path) as cluster:
+        leader = await cluster.grow_to(2)
+        described = describe_metrics(leader.raft.metrics())
+        assert set(described) == {field.name for field in dataclasses.fields(Metrics)}
+        peers = described["peers"]
+        assert isinstance(peers, dict)
+        assert {"node_id", *peers["2"]} == {field.name for field in dataclasses.fields(PeerMetrics)}
+        text = shown(described)
+        for name in set(described) - {"membership", "peers"}:
+            assert name in text
+        assert "Replication progress" in text
+        assert max(map(len, text.splitlines())) <= 80
+
+
+def test_unknown_metrics_are_printed() -> None:
+    text = shown({"node_id": 3, "novelty": "\x1b[31m", "peers": {"2": {"speed": 5}}, "term": None})
+    assert "Metrics of node 3" in text
+    assert "novelty" in text
+    assert "speed" in text
+    assert "\x1b" not in text
+
+
+async def test_node_without_metrics() -> None:
+    async with FakeCluster().client() as client:
+        with pytest.raises(MalformedMessage, match="another version"):
+            await client.metrics()
+
+
+@pytest.mark.slow
+async def test_metrics_and_state_of_a_running_node(tmp_path: Path, cli: CliProcess) -> None:
+    async with LocalCluster(tmp_path) as cluster:
+        leader = await cluster.grow_to(2)
+        await leader.raft.propose(b"fig")
+        metrics = await cli.run_json("describe", "metrics", leader.address)
+        assert (metrics["role"], metrics["term"]) == ("leader", leader.raft.metrics().term)
+        assert metrics["membership"]["voters"] == [1, 2]
+        assert list(metrics["peers"]) == ["2"]
+        code, out, err = await cli.run("describe", "metrics", leader.address)
+        assert (code, err) == (EXIT_OK, "")
+        assert "Metrics of node 1" in out
+        state = await cli.run_json("describe", "node", leader.address, "--machine", "json:loads")
+        assert (state["state_machine"], state["state_machine_error"]) == (
+            "[['fig'], {'fig': 1}]",
+            None,
+        )
+        code, out, err = await cli.run("describe", "node", leader.address, "--state")
+        assert (code, err) == (EXIT_OK, "")
+        assert '[["fig"], {"fig": 1}]' in out
+
+
+class FailingTally(Tally):
+    def encode(self) -> bytes:
+        raise OSError("cannot encode")
+
+
+@pytest.mark.slow
+async def test_error_of_encode_is_shown(tmp_path: Path, cli: CliProcess) -> None:
+    async with LocalCluster(tmp_path, make_machine=FailingTally) as cluster:
+        leader = await cluster.bootstrap()
+        state = await cli.run_json("describe", "node", leader.address, "--machine", MACHINE)
+        assert state["state_machine"] is None
+        assert (
+            "encode of FailingTally raised OSError: cannot encode" in state["state_machine_error"]
+        )
+        code, out, err = await cli.run("describe", "node", leader.address, "--state")
+        assert (code, err) == (EXIT_OK, "")
+        assert "cannot be shown" in out
+
+
+def test_kinds_of_state_machine_decoders() -> None:
+    data = b'[["a"], {"a": 2}]'
+
+    class Named(Tally):
+        def __repr__(self) -> str:
+            return f"Named({dict(self.counts)})"
+
+    def make() -> Named:
+        return Named()
+
+    machines: tuple[MachineDecoder, ...] = (Named, make)
+    for machine in machines:
+        result = Decoders(machine=machine).state(data)
+        assert result is not None
+        assert (result.text, result.error) == ("Named({'a': 2})", "")
+    result = Decoders(machine=len).state(data)
+    assert result is not None
+    assert result.text == str(len(data))
+    result = Decoders(machine=Named).state(b"no json")
+    assert result is not None
+    assert result.error.startswith("JSONDecodeError")
+    result = Decoders(machine=lambda: 7).state(data)  # type: ignore[arg-type]  # invalid on purpose
+    assert result is not None
+    assert "the function returned int" in result.error
+    assert Decoders().state(data) is None

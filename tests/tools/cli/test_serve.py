@@ -1,0 +1,86 @@
+"""`raftify-cli serve` with one node. tests/examples/test_bank.py runs a cluster."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from unittest.mock import AsyncMock, Mock
+
+import pytest
+
+from examples.bank.v1 import Bank
+from raftify import Client
+from raftify.cli.main import main
+from raftify.errors import CommittedLogConflict, NodeRemoved, PeerRejected, StoreIdMismatch
+from raftify.raft.storage import LogReader
+from tests.support.cli_process import CliProcess
+from tests.support.example_processes import program, read_until
+from tests.support.ports import free_address
+
+pytestmark = pytest.mark.slow
+BANK = "examples.bank.v1:Bank"
+
+
+@pytest.mark.long
+async def test_a_start_a_stop_and_the_exit_codes(tmp_path: Path, cli: CliProcess) -> None:
+    address, data, config = free_address(), tmp_path / "data", tmp_path / "raftify.toml"
+    config.write_text('cluster_id = "bank"\ntick_interval = -1')
+    serve = ("serve", f"--address={address}", f"--cluster={address}", f"--data-dir={data}")
+    async with program(
+        "-m", "raftify.cli.main", *serve, BANK, f"--config={config}", "--name=alpha",
+        RAFTIFY_TICK_INTERVAL="0.01",
+    ) as server:  # fmt: skip
+        assert "became leader" in await read_until(server, f"node 1 serves {BANK} at {address}")
+        async with Client(Bank, cluster=address) as client:
+            assert await client.call(Bank.deposit, "ann", 5) == 5
+        for arguments, expected, message in [
+            (["bank"], 2, "write package.module:Name"),
+            (["pathlib:Path"], 2, "expected a subclass of raftify.State"),
+            ([BANK, "--certs="], 2, "--certs is empty"),
+            ([BANK, f"--config={config}"], 2, "tick_interval must be above 0"),
+            ([BANK], 2, str(data)),
+            ([BANK, f"--data-dir={tmp_path / 'other'}"], 1, address),
+        ]:
+            code, _, error = await cli.run(*serve, *arguments)
+            assert (code, message in error) == (expected, True), error
+        server.terminate()
+        assert await server.wait() == 0
+    with LogReader.open(data) as log:
+        assert log.identity is not None
+        assert (log.identity.cluster_id, log.membership.peers[1].name) == ("bank", "alpha")
+
+    config.write_text('cluster_id = "bank"')
+    code, _, error = await cli.run(
+        *serve, "tests.tools.cli.test_replay:Notes", f"--config={config}"
+    )
+    assert (code, "lacks fields or commands" in error) == (1, True), error
+
+
+@pytest.mark.parametrize("kind", [NodeRemoved, PeerRejected, StoreIdMismatch])
+def test_data_that_needs_an_operator_has_exit_code_2(
+    kind: type[Exception], monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    monkeypatch.setattr(
+        "raftify.cli.commands.serve._run_node", AsyncMock(side_effect=kind("the reason"))
+    )
+    monkeypatch.setattr("raftify.cli.commands.serve.logging", Mock())
+    assert main(["serve", "--address=a:1", "--cluster=a:1", "--data-dir=data"]) == 2
+    assert "the reason" in capsys.readouterr().err
+
+
+def test_a_log_conflict_prevents_restarts(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    run = AsyncMock(side_effect=[CommittedLogConflict("the reason"), None])
+    monkeypatch.setattr("raftify.cli.commands.serve._run_node", run)
+    monkeypatch.setattr("raftify.cli.commands.serve.logging", Mock())
+    serve = ["serve", "--address=a:1", "--cluster=a:1", f"--data-dir={tmp_path}"]
+    assert (main(serve), main(serve), run.call_count) == (2, 2, 1)
+    assert capsys.readouterr().err.count("the reason") == 2
+    (tmp_path / "CONFLICT").unlink()
+    assert main(serve) == 0
+
+
+async def test_other_commands_do_not_import_the_programming_model() -> None:
+    check = "import sys, raftify.cli.main as m; m.make_parser(); print('msgspec' in sys.modules)"
+    async with program("-c", check) as process:
+        assert (await process.communicate())[0] == b"False\n"

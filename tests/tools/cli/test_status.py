@@ -1,0 +1,70 @@
+"""`raftify-cli status` with real processes."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import shutil
+import signal
+import sys
+from pathlib import Path
+from subprocess import PIPE, Popen
+
+import pytest
+
+import raftify
+from tests.support.cli_process import ROOT, CliProcess
+from tests.support.example_processes import read_until
+from tests.support.ports import free_address
+from tests.support.served_cluster import Servers
+
+pytestmark = [pytest.mark.slow, pytest.mark.long, pytest.mark.timeout(180)]
+
+
+async def test_status_during_failures(tmp_path: Path, cli: CliProcess) -> None:
+    async with Servers(tmp_path) as servers:
+        await servers.start()
+        one, two, three = servers.addresses
+        code, out, _ = await cli.run("status", one, "--wait", 30)
+        assert (code, out[:8], out.count("follower")) == (0, "healthy:", 2)
+        await cli.run_json("snapshot", one)
+        watch = await servers.cli("status", one, "--watch")
+        await read_until(watch, "healthy")
+
+        servers.nodes[one].send_signal(signal.SIGSTOP)
+        await read_until(watch, f"at {one} does not answer (since ")
+        await read_until(watch, " leader  ")
+        code, out, _ = await cli.run("status", f"{one},{two}", "--wait", 3)
+        assert code == 1
+        assert f"at {one} does not answer (since " in out.splitlines()[0]
+        code, out, _ = await cli.run("status", one)
+        assert (code, "no member answers" in out) == (3, True)
+
+        async def kill(address: str) -> None:
+            servers.nodes[address].kill()
+            await servers.nodes[address].wait()
+
+        await asyncio.gather(kill(one), kill(two))
+        await read_until(watch, "there is no leader")
+        code, out, _ = await cli.run("status", three, "--json")
+        assert (code, json.loads(out)["leader_id"]) == (3, 0)
+
+        shutil.rmtree(tmp_path / two)
+        await servers.spawn(one)
+        await servers.spawn(two)
+        status = await cli.run_json("status", one, "--wait", 60)
+        rows = {row["address"]: row for row in status["members"]}
+        assert (len(status["members"]), rows[two]["node_id"]) == (3, 4)
+        assert rows[two]["role"] == "follower"
+        assert rows[one]["snapshot_age_seconds"] > 0
+        assert rows[one]["data_bytes"] > 0
+        assert rows[one]["version"] == raftify.__version__
+
+
+@pytest.mark.parametrize("options", [[], ["--watch"]])
+def test_a_closed_pipe_does_not_change_the_exit_code(options: list[str]) -> None:
+    command = [sys.executable, "-m", "raftify.cli.main", "status", free_address(), *options]
+    with Popen(command, stdout=PIPE, cwd=ROOT) as process:
+        assert process.stdout is not None
+        process.stdout.close()
+    assert process.returncode == 3
