@@ -22,7 +22,7 @@ from benchmarks.load import IN_FLIGHT, PAYLOAD, run_round
 from benchmarks.node import BATCH
 from benchmarks.results import Table
 from benchmarks.run import Run, create_parser
-from examples.children import free_ports
+from examples.support.children import free_ports
 
 #: Seconds. The first is the default of CPython.
 SWITCH_INTERVALS = (0.005, 0.001, 0.0001)

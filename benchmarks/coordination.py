@@ -11,7 +11,7 @@ from benchmarks.driver import RATE, Cluster, Program
 from benchmarks.load import Round
 from benchmarks.run import Run, create_parser
 from benchmarks.systems.catalog import Unavailable, build
-from examples.children import TOP, Child
+from examples.support.children import TOP, Child
 
 GO_MODULE = TOP / "benchmarks" / "systems" / "etcd"
 ETCD = TOP / "build" / "peers" / "etcd"

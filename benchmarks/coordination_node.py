@@ -18,7 +18,7 @@ from unittest.mock import patch
 import raftify
 from benchmarks.load import PAYLOAD, Round, run_round
 from benchmarks.process import Setup, run_process, serve
-from examples.children import serve_commands
+from examples.support.children import serve_commands
 from raftify.cli.main import main
 
 _KEYS = 10_000

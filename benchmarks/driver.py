@@ -15,8 +15,8 @@ from typing import Any, Self
 
 from benchmarks.load import Round
 from benchmarks.process import Setup
-from examples.children import Child, ChildFailed, Children, free_ports
-from examples.process_cluster import STEP_TIMEOUT_SECONDS, NodeState
+from examples.support.children import Child, ChildFailed, Children, free_ports
+from examples.support.process_cluster import STEP_TIMEOUT_SECONDS, NodeState
 
 RATE, P50, P99, CPU = "per second", "p50 ms", "p99 ms", "CPU µs each"
 #: Duration of a warm-up relative to its measurement.

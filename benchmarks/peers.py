@@ -13,7 +13,7 @@ from benchmarks.load import IN_FLIGHT
 from benchmarks.results import Results
 from benchmarks.run import Run, create_parser
 from benchmarks.systems.catalog import SYSTEMS, System, Unavailable, from_checkout, prepare
-from examples.children import TOP
+from examples.support.children import TOP
 
 TITLES = {
     RATE: "Writes per second",

@@ -1,7 +1,8 @@
 """The start and the commands of a measured process.
 
 The programs of all systems use the same protocol. The only command line argument is a `Setup` as
-JSON. Commands and results are lines of JSON; see `examples.children`. The common commands are:
+JSON. Commands and results are lines of JSON; see `examples.support.children`. The common commands
+are:
 
     cpu()                       CPU seconds of all threads since the start of the process
     write(in_flight, seconds)   write entries of 100 bytes and return a `Round`
@@ -24,7 +25,7 @@ from typing import Any
 
 import raftify
 from benchmarks.load import PAYLOAD, Round, run_round
-from examples.children import Handler, serve_commands
+from examples.support.children import Handler, serve_commands
 
 
 @dataclass(frozen=True, slots=True)

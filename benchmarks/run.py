@@ -10,7 +10,7 @@ from pathlib import Path
 
 from benchmarks.driver import Cluster, InvalidRun, Program
 from benchmarks.results import Results
-from examples.children import TOP, ChildFailed
+from examples.support.children import TOP, ChildFailed
 
 _METHOD = (
     "All processes run on one machine and use the loopback interface. Unless noted otherwise, a "

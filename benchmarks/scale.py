@@ -12,7 +12,7 @@ from benchmarks.driver import RATE, Cluster, InvalidRun
 from benchmarks.load import PAYLOAD, percentile
 from benchmarks.node import BATCH
 from benchmarks.run import Run, create_parser
-from examples.children import Child
+from examples.support.children import Child
 from raftify import Config
 
 SIZES = (16, 256, 4096, 65_536, 1 << 20)

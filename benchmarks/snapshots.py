@@ -17,8 +17,8 @@ from time import perf_counter
 from typing import BinaryIO, Final, Self
 
 import raftify
-from examples.children import TOP, Children, serve_commands
-from examples.process_cluster import ProcessCluster, run_node
+from examples.support.children import TOP, Children, serve_commands
+from examples.support.process_cluster import ProcessCluster, run_node
 from raftify import AbstractStateMachine, Config, Raft, StreamingStateMachine, create_client
 from raftify.errors import RaftifyError
 from raftify.raft.state_machine import BinaryWriter

@@ -1,4 +1,4 @@
-"""A web service with a replicated queue. docs/guide/services.md shows how to run it."""
+"""A web service with a replicated queue. docs/objects/services.md shows how to run it."""
 
 from dataclasses import field
 from os import environ as env

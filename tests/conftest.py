@@ -10,8 +10,8 @@ from collections.abc import Iterator
 import pytest
 from hypothesis import HealthCheck, settings
 
-# These tests need external programs. They run only if the command line names their folder.
-collect_ignore = ["etcd_clients", "operations_tools"]
+# These tests need external programs. They run only if the command line names the folder.
+collect_ignore = ["external"]
 
 # Config.load reads all variables RAFTIFY_* as settings, also in the programs that tests start.
 if "RAFTIFY_CONFORMANCE" in os.environ:

@@ -15,11 +15,16 @@ from pathlib import Path
 
 from rich.console import Console
 
-from examples.children import ChildFailed, Children
 from examples.demo.checks import Check, check_writes
 from examples.demo.report import show_checks, show_nodes, show_throughput
 from examples.demo.writers import History, Writers
-from examples.process_cluster import STEP_TIMEOUT_SECONDS, ProcessCluster, StepTimeout, leader_of
+from examples.support.children import ChildFailed, Children
+from examples.support.process_cluster import (
+    STEP_TIMEOUT_SECONDS,
+    ProcessCluster,
+    StepTimeout,
+    leader_of,
+)
 from raftify import create_client
 from raftify.errors import RaftifyError
 

@@ -5,8 +5,8 @@ from __future__ import annotations
 import json
 from typing import Self
 
-from examples.children import serve_commands
-from examples.process_cluster import STEP_TIMEOUT_SECONDS, run_node
+from examples.support.children import serve_commands
+from examples.support.process_cluster import STEP_TIMEOUT_SECONDS, run_node
 from raftify import AbstractStateMachine, Config, Raft
 
 #: With a tick of 50 ms, a new leader is elected 0.5 to 1 s after the failure of the old one.

@@ -11,7 +11,7 @@ from rich.text import Text
 
 from examples.demo.checks import Check
 from examples.demo.writers import History
-from examples.process_cluster import NodeState
+from examples.support.process_cluster import NodeState
 
 BARS = " ▁▂▃▄▅▆▇█"
 

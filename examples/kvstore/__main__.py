@@ -7,8 +7,8 @@ import sys
 
 from examples.kvstore.store import KvStore
 from examples.kvstore.web import KvApi
-from examples.program import add_common_options, add_node_options, listen, run_program
-from examples.web import serve_http
+from examples.support.program import add_common_options, add_node_options, listen, run_program
+from examples.support.web import serve_http
 from raftify import Config, Raft
 
 LOG_PREFIX = "./logs/kvstore-"
@@ -17,7 +17,7 @@ START_SECONDS = 60.0
 
 
 def main() -> int:
-    """Return the exit code, see `examples.program`."""
+    """Return the exit code, see `examples.support.program`."""
     parser = argparse.ArgumentParser(prog="python -m examples.kvstore", description=__doc__)
     add_node_options(parser, log_prefix=LOG_PREFIX)
     parser.add_argument(

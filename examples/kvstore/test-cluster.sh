@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
 # Tests a kvstore cluster with curl: writes and reads, kills the leader and restarts it.
-source "$(dirname "$0")/../testing.sh"
+source "$(dirname "$0")/../support/testing.sh"
 
 start() { run "$1" examples.kvstore --http-addr "${http[$1]}"; }
 leader_of() { call GET "$1" /metrics | field current_leader; }

@@ -11,7 +11,7 @@ from starlette.exceptions import HTTPException
 from starlette.requests import Request
 
 from examples.kvstore.commands import Command, check_text
-from examples.web import read_body
+from examples.support.web import read_body
 
 MAX_BODY_BYTES: Final = 2 << 20
 #: Limits of the query parameter `timeout`, in seconds.

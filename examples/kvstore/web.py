@@ -29,7 +29,7 @@ from examples.kvstore.validation import (
     read_json,
     timeout_of,
 )
-from examples.web import handle_http_exception, handle_raft_error
+from examples.support.web import handle_http_exception, handle_raft_error
 from raftify import Raft
 from raftify.errors import ConfChangeRejected, NoLeader, OutcomeUnknown, RaftifyError
 

@@ -6,10 +6,10 @@ import argparse
 import sys
 
 from examples.matchengine.machine import MatchMachine
-from examples.matchengine.stream import TradeStreams
-from examples.matchengine.web import MatchApi
-from examples.program import add_common_options, add_node_options, listen, run_program
-from examples.web import serve_http
+from examples.matchengine.web.routes import MatchApi
+from examples.matchengine.web.stream import TradeStreams
+from examples.support.program import add_common_options, add_node_options, listen, run_program
+from examples.support.web import serve_http
 from raftify import Config, Raft
 
 LOG_PREFIX = "./logs/matchengine-"
@@ -18,7 +18,7 @@ START_SECONDS = 60.0
 
 
 def main() -> int:
-    """Return the exit code, see `examples.program`."""
+    """Return the exit code, see `examples.support.program`."""
     parser = argparse.ArgumentParser(prog="python -m examples.matchengine", description=__doc__)
     add_node_options(parser, log_prefix=LOG_PREFIX)
     parser.add_argument(

@@ -10,9 +10,9 @@ import json
 from collections.abc import Mapping, Sequence
 from typing import Any, Self
 
-from examples.matchengine.orders import CancelOrder, Command
+from examples.matchengine.engine.orders import CancelOrder, Command
+from examples.matchengine.engine.results import Result, decode_result
 from examples.matchengine.queries import encode_query
-from examples.matchengine.results import Result, decode_result
 from raftify import create_client
 from raftify.errors import RaftifyError
 

@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Iterator
 from random import Random
 
-from examples.matchengine.amounts import SCALE
-from examples.matchengine.orders import CancelOrder, Command, Kind, PlaceOrder, Side
+from examples.matchengine.engine.amounts import SCALE
+from examples.matchengine.engine.orders import CancelOrder, Command, Kind, PlaceOrder, Side
 
 SYMBOLS = ("BTC-USD", "ETH-USD", "SOL-USD", "XAU-USD")
 #: The smallest price difference, in units.

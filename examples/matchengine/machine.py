@@ -5,12 +5,12 @@ from __future__ import annotations
 from io import BytesIO
 from typing import BinaryIO, Self
 
-from examples.matchengine.engine import Engine
-from examples.matchengine.limits import Limits
-from examples.matchengine.orders import decode_command
+from examples.matchengine.engine.limits import Limits
+from examples.matchengine.engine.matching import Engine
+from examples.matchengine.engine.orders import decode_command
+from examples.matchengine.engine.results import Reason, Rejected
+from examples.matchengine.engine.snapshots import read_engine, write_engine
 from examples.matchengine.queries import handle_query
-from examples.matchengine.results import Reason, Rejected
-from examples.matchengine.snapshots import read_engine, write_engine
 from raftify import StreamingStateMachine
 from raftify.raft.state_machine import BinaryWriter
 

@@ -6,7 +6,7 @@ import json
 from collections.abc import Mapping
 from typing import Any
 
-from examples.matchengine.engine import Engine
+from examples.matchengine.engine.matching import Engine
 from examples.matchengine.views import (
     MAX_LEVELS,
     MAX_TRADES,

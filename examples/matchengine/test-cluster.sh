@@ -1,7 +1,7 @@
 #!/usr/bin/env bash
 # Tests a matchengine cluster with curl: orders on all nodes, trades, a repeated order, a killed leader, and
 # a restart from snapshot and log.
-source "$(dirname "$0")/../testing.sh"
+source "$(dirname "$0")/../support/testing.sh"
 
 start() { run "$1" examples.matchengine --http-addr "${http[$1]}"; }
 leader_of() { call GET "$1" /status | field leader_id; }

@@ -4,11 +4,11 @@ from __future__ import annotations
 
 from typing import Any, Final
 
-from examples.matchengine.amounts import format_amount
-from examples.matchengine.engine import Engine
-from examples.matchengine.orders import Kind, Side
-from examples.matchengine.results import Status
-from examples.matchengine.trades import Trade
+from examples.matchengine.engine.amounts import format_amount
+from examples.matchengine.engine.matching import Engine
+from examples.matchengine.engine.orders import Kind, Side
+from examples.matchengine.engine.results import Status
+from examples.matchengine.engine.trades import Trade
 
 MAX_LEVELS: Final = 1_000
 MAX_TRADES: Final = 1_000

@@ -7,7 +7,7 @@ import sys
 
 from examples.memstore.store import HashStore
 from examples.memstore.web import serve_http
-from examples.program import add_common_options, add_node_options, listen, run_program
+from examples.support.program import add_common_options, add_node_options, listen, run_program
 from raftify import Config, Raft
 
 LOG_PREFIX = "./logs/"
@@ -16,7 +16,7 @@ START_SECONDS = 60.0
 
 
 def main() -> int:
-    """Return the exit code, see `examples.program`."""
+    """Return the exit code, see `examples.support.program`."""
     parser = argparse.ArgumentParser(prog="python -m examples.memstore", description=__doc__)
     add_node_options(parser, log_prefix=LOG_PREFIX)
     parser.add_argument(

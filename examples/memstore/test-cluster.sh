@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
 # Tests a memstore cluster with curl: the leader is killed, a disk is lost, and a node leaves.
-source "$(dirname "$0")/../testing.sh"
+source "$(dirname "$0")/../support/testing.sh"
 
 start() { run "$1" examples.memstore --web-server "${http[$1]}"; }
 leader_of() { call GET "$1" /leader | field leader_id; }

@@ -9,8 +9,8 @@ from http import HTTPStatus
 
 from aiohttp import web
 
-from examples.http_status import http_status
 from examples.memstore.store import HashStore, SetCommand
+from examples.support.http_status import http_status
 from raftify import Raft
 from raftify.errors import NotLeader, RaftifyError
 

@@ -5,7 +5,7 @@
 
 All objects run on one event loop in a background thread, and any number of threads can share them.
 Ctrl-C cancels a call. Blocks that are still open end when the interpreter exits. See
-docs/guide/blocking.md.
+docs/objects/blocking.md.
 
 Raises:
     ConfigError: a call was made inside a command, a read or a state machine, or in a process that
@@ -90,7 +90,7 @@ def lifespan(self, app: object, /) -> NoReturn:  # noqa: ARG001 - as in `raftify
     )
 
 
-# After a change here or in one of these classes, run `python -m scripts.blocking_stub`.
+# After a change here or in one of these classes, run `python -m scripts.generate.blocking_stub`.
 Client = blocking_class(model_client.Client)
 LeaderTask = blocking_class(leader_tasks.LeaderTask)
 Node = blocking_class(node.Node, lifespan=lifespan)

@@ -103,7 +103,7 @@ def add_address(parser: argparse.ArgumentParser, *, timeout: float, single: bool
         "--cluster-id", default="", metavar="ID", help="reject nodes of any other cluster"
     )
     tls = parser.add_argument_group(
-        "TLS", "for clusters that use it; docs/guide/security.md describes the certificates"
+        "TLS", "for clusters that use it; docs/operations/security.md describes the certificates"
     )
     tls.add_argument(
         "--certs",

@@ -32,7 +32,7 @@ def tune_interpreter() -> None:
 
     The garbage collector runs less often (`gc.set_threshold`), so objects in reference cycles are
     freed later. A computing thread releases the GIL sooner (`sys.setswitchinterval`), so it delays
-    writes less. Importing raftify changes neither. docs/guide/performance.md has measurements.
+    writes less. Importing raftify changes neither. docs/operations/performance.md has measurements.
     """
     if threshold := gc.get_threshold()[0]:  # 0 turns the collector off
         gc.set_threshold(max(threshold, _GC_THRESHOLD))

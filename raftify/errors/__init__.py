@@ -62,7 +62,7 @@
 
 The class shows whether a request may have had an effect: after `Rejected` it had none, after
 `OutcomeUnknown` the entry may still be applied, after `LocalApplyPending` the leader has applied
-it. docs/guide/errors.md has examples for retries.
+it. docs/reference/errors.md has examples for retries.
 """
 
 from __future__ import annotations

@@ -39,7 +39,7 @@ class ClusterProblem:
 
 @dataclass(slots=True)
 class MemberStatus:
-    """One row of the table; see docs/guide/cli.md. None: the value is unknown."""
+    """One row of the table; see docs/reference/cli.md. None: the value is unknown."""
 
     node_id: int
     address: str

@@ -3,7 +3,7 @@
 - The headings and links of docs/README.md are the navigation. Another README.md below docs/ adds
   the pages of its directory.
 - A linked file or directory outside docs/ becomes a page below repository/.
-- A module that docs/api.md links to becomes a part of the API reference.
+- A module that docs/reference/api.md links to becomes a part of the API reference.
 """
 
 from __future__ import annotations
@@ -84,7 +84,7 @@ class Pages:
         if not (path.exists() and path.is_relative_to(self._root)):
             self._problems.append(f"{source.relative_to(self._root)}: broken link to {link}")
             return link
-        if source == self._docs / "api.md" and path.suffix == ".py":
+        if source == self._docs / "reference/api.md" and path.suffix == ".py":
             parts = path.relative_to(self._root).with_suffix("").parts
             target = self._reference.add(".".join(parts).removesuffix(".__init__"))
         else:
@@ -94,7 +94,7 @@ class Pages:
         return os.path.relpath(target, self._target(source).parent)
 
     def _navigation(self, source: Path, text: str) -> str:
-        if source == self._docs / "api.md":
+        if source == self._docs / "reference/api.md":
             return self._toctree("", self._reference.modules)
         if source == self._docs / "README.md":
             sections = re.findall(r"(?ms)^## (.*?)$(.*?)(?=^## |\Z)", text)

@@ -1,4 +1,6 @@
-"""Invalid input from peers, storage and callers. docs/testing/invalid-input.md lists the outcomes.
+"""Invalid input from peers, storage and callers.
+
+docs/internals/evidence/invalid-input.md lists the outcomes.
 
 `rejects` expects a typed error, an unchanged state, and a node that still works.
 """

@@ -13,13 +13,13 @@ from typing import Any
 
 import pytest
 
-from examples.children import TOP
 from examples.demo.node import WriteCounter
 from examples.kvstore.store import KvStore
+from examples.matchengine.engine.orders import CancelOrder, Kind, PlaceOrder, Side
 from examples.matchengine.machine import MatchMachine
-from examples.matchengine.orders import CancelOrder, Kind, PlaceOrder, Side
 from examples.memstore.store import HashStore, SetCommand
 from examples.sqlite_counters import SqliteCounters
+from examples.support.children import TOP
 from raftify import AbstractStateMachine, RejectEntry
 
 VALUES = [

@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from examples.children import TOP
+from examples.support.children import TOP
 from raftify.cli.main import main as raftify_cli
 from tests.examples.matchengine.orders import wait_for_http
 from tests.support.example_processes import program
@@ -58,7 +58,7 @@ async def run_curl(request: str) -> str:
     return output.decode()
 
 
-@pytest.mark.slow
+@pytest.mark.real
 @pytest.mark.timeout(180)
 @pytest.mark.skipif(shutil.which("curl") is None, reason="the READMEs use curl")
 @pytest.mark.parametrize("example", RESPONSES)

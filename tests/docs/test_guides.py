@@ -1,8 +1,8 @@
 """All Python snippets in docs/ can be executed, page by page and in order.
 
-The first and the last snippet of docs/getting-started.md are executed before each page. They define
-a state machine, and `start`, which starts a node on an in-memory network. Snippets after a line
-`<!-- shape -->` are not executed, but must be valid Python.
+The first and the last snippet of docs/state-machines/tutorial.md are executed before each page.
+They define a state machine, and `start`, which starts a node on an in-memory network. Snippets
+after a line `<!-- shape -->` are not executed, but must be valid Python.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ from typing import Any
 
 import pytest
 
-from examples.children import TOP
+from examples.support.children import TOP
 from raftify import Cluster, Raft
 from raftify.errors import RaftifyError
 from tests.support.coordination import COORDINATION_PAGES, single_node
@@ -32,10 +32,10 @@ TESTED_ELSEWHERE = {
     "linearizability.md",
     "chaos.md",
     "blocking.md",
-    "pysyncobj.md",
+    "from-pysyncobj.md",
     "recipes.md",
     "storage.md",
-    "testing-objects.md",
+    "testing.md",
 }
 SNIPPET = re.compile(r"^(<!-- shape -->\n)?```python\n(.*?)^```$", re.MULTILINE | re.DOTALL)
 MAX_SHAPES = 2
@@ -66,14 +66,14 @@ async def run(code: CodeType, namespace: dict[str, Any]) -> None:
         await running
 
 
-@pytest.mark.slow
+@pytest.mark.real
 @pytest.mark.timeout(180)
-@pytest.mark.parametrize("page", GUIDES, ids=lambda page: page.stem)
+@pytest.mark.parametrize("page", GUIDES, ids=lambda page: str(page.relative_to(DOCS)))
 async def test_the_snippets_run_in_order(
     page: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.chdir(tmp_path)
-    first = snippets(DOCS / "getting-started.md")[::2]
+    first = snippets(DOCS / "state-machines/tutorial.md")[::2]
     own = snippets(page)
     namespace: dict[str, Any] = {"__name__": "guide"}
     async with AsyncExitStack() as stack:
@@ -81,7 +81,7 @@ async def test_the_snippets_run_in_order(
         if page.name in COORDINATION_PAGES:
             cluster = Cluster(lambda: single_node(tmp_path / "service"))
             namespace["cluster"], first = await stack.enter_async_context(cluster), []
-        for is_shape, code in own if page.name == "getting-started.md" else [*first, *own]:
+        for is_shape, code in own if page.name == "tutorial.md" else [*first, *own]:
             if not is_shape:
                 await run(code, namespace)
     assert sum(is_shape for is_shape, _ in own) <= MAX_SHAPES
@@ -97,7 +97,9 @@ async def stop_nodes(namespace: dict[str, Any]) -> None:
         assert outcome is None or isinstance(outcome, RaftifyError), outcome
 
 
-@pytest.mark.parametrize("page", sorted(DOCS.rglob("*.md")), ids=lambda page: page.stem)
+@pytest.mark.parametrize(
+    "page", sorted(DOCS.rglob("*.md")), ids=lambda page: str(page.relative_to(DOCS))
+)
 def test_links_are_valid(page: Path) -> None:
     text = page.read_text(encoding="utf-8")
     for target in re.findall(r"\]\(((?!https?:)[^)#]+)(?:#[^)]*)?\)", text):

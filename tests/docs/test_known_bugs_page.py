@@ -1,4 +1,4 @@
-"""The tests that docs/testing/known-bugs.md names exist, and its rows are numbered without gaps."""
+"""The tests that known-bugs.md names exist, and its rows are numbered without gaps."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ import re
 from pathlib import Path
 
 ROOT = Path(__file__).resolve().parents[2]
-TEXT = (ROOT / "docs" / "testing" / "known-bugs.md").read_text()
+TEXT = (ROOT / "docs/internals/evidence/known-bugs.md").read_text()
 
 
 def test_all_listed_tests_exist() -> None:

@@ -1,4 +1,4 @@
-"""The files and functions that docs/architecture.md and SECURITY.md name exist."""
+"""The files and functions that docs/internals/architecture.md and SECURITY.md name exist."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ NAME = re.compile(r"(?:[A-Za-z_]\w*\.)*([A-Za-z_]\w*)")
 
 
 def test_the_architecture_page_names_existing_files_and_functions() -> None:
-    terms = CODE.findall((ROOT / "docs/architecture.md").read_text())
+    terms = CODE.findall((ROOT / "docs/internals/architecture.md").read_text())
     package = ROOT / "raftify"
     source = "\n".join(p.read_text() for p in package.rglob("*.py"))
     paths = [term for term in terms if PATH.fullmatch(term)]

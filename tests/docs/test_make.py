@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from examples.children import TOP
+from examples.support.children import TOP
 
 needs_make = pytest.mark.skipif(shutil.which("make") is None, reason="needs make")
 

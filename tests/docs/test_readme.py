@@ -1,4 +1,4 @@
-"""The programs in README.md and docs/guide/deployment.md work as described."""
+"""The programs in README.md and docs/operations/deployment.md work as described."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from examples.children import TOP
+from examples.support.children import TOP
 from raftify.raft.config import Config
 from raftify.raft.transport import connect
 from raftify.raft.transport.interface import RemoteNode
@@ -32,7 +32,7 @@ async def next_count(node: asyncio.subprocess.Process) -> int:
     raise AssertionError("the node has exited")
 
 
-@pytest.mark.slow
+@pytest.mark.real
 @pytest.mark.timeout(180)
 async def test_the_first_program(tmp_path: Path) -> None:
     (text,) = SNIPPET.findall(README)
@@ -121,7 +121,7 @@ class Counters:
         return max([await next_count(node) for node in self.running.values()])
 
 
-@pytest.mark.slow
+@pytest.mark.real
 @pytest.mark.timeout(300)
 @pytest.mark.long
 async def test_the_first_program_survives_failures(tmp_path: Path) -> None:
@@ -173,8 +173,10 @@ async def test_the_first_program_survives_failures(tmp_path: Path) -> None:
 @pytest.mark.parametrize("nodes", [1, 2], ids=["ready", "waiting"])
 async def test_signals_stop_the_server(tmp_path: Path, nodes: int, number: signal.Signals) -> None:
     """With two addresses, the node waits for the other one."""
-    machine = SNIPPET.findall((TOP / "docs/getting-started.md").read_text(encoding="utf-8"))[0]
-    server = SNIPPET.findall((TOP / "docs/guide/deployment.md").read_text(encoding="utf-8"))[0]
+    machine = SNIPPET.findall(
+        (TOP / "docs/state-machines/tutorial.md").read_text(encoding="utf-8")
+    )[0]
+    server = SNIPPET.findall((TOP / "docs/operations/deployment.md").read_text(encoding="utf-8"))[0]
     cluster = [f"127.0.0.1:{port}" for port in free_ports(nodes)]
     server = re.sub(r"cluster=\[.*\]", f"cluster={cluster}", server)
     server = server.replace("10.0.0.1:7171", cluster[0]).replace("/var/lib/myapp", str(tmp_path))

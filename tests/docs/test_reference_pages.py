@@ -20,7 +20,7 @@ PAGES = [
     *(page for page in ROOT.glob("*.md") if page.name != "CHANGELOG.md"),
     *(page for name in ("deploy", "docs", "examples") for page in (ROOT / name).rglob("*.md")),
 ]
-CONFIGURATION = (ROOT / "docs/guide/configuration.md").read_text()
+CONFIGURATION = (ROOT / "docs/reference/configuration.md").read_text()
 #: Values for the placeholders whose type the parser checks.
 PLACEHOLDERS = {"ADDR": "a:1", "HOST:PORT": "a:1"} | dict.fromkeys(
     ["ID", "INDEX", "N", "SECONDS"], "1"
@@ -89,7 +89,7 @@ def messages(node: ast.AST) -> Iterator[str]:
 
 
 def test_troubleshooting_quotes_real_messages() -> None:
-    page = (ROOT / "docs/guide/troubleshooting.md").read_text()
+    page = (ROOT / "docs/operations/troubleshooting.md").read_text()
     quoted = re.findall(r"(?m)^\| `([^`]+)` \|", page)
     real = "\n".join(text for source in sources() for text in messages(ast.parse(source)))
     assert len(quoted) > 40

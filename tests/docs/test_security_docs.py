@@ -1,4 +1,4 @@
-"""The commands and the code in docs/guide/security.md work."""
+"""The commands and the code in docs/operations/security.md work."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ from tests.support.local_cluster import make_config
 from tests.support.machines import Tally
 from tests.support.ports import free_address
 
-PAGE = Path(__file__).resolve().parents[2] / "docs" / "guide" / "security.md"
+PAGE = Path(__file__).resolve().parents[2] / "docs/operations/security.md"
 
 
 def snippet(language: str) -> str:

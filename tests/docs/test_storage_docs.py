@@ -16,7 +16,7 @@ from tests.testing.broken import lives, machines, suites
 from tests.testing.broken.correct import ReopenableStorage
 from tests.testing.nested import run_suites
 
-DOCS = Path(__file__).resolve().parents[2] / "docs" / "guide"
+DOCS = Path(__file__).resolve().parents[2] / "docs/extending"
 
 pytestmark = pytest.mark.timeout(200)
 
@@ -56,7 +56,11 @@ async def test_recovery_example_in_the_recovery_guide(
     monkeypatch.chdir(tmp_path)
     machine = Tally()
     (tmp_path / "rescued.snapshot").write_bytes(b'[["old"], {"old": 1}]')
-    [code] = [code for _, code in snippets("recovery.md") if "bootstrap_from_snapshot" in code]
+    [code] = [
+        code
+        for _, code in snippets("../operations/recovery.md")
+        if "bootstrap_from_snapshot" in code
+    ]
     namespace: dict[str, object] = {
         "Config": Config, "Raft": Raft, "LmdbStorage": LmdbStorage, "machine": machine,
     }  # fmt: skip

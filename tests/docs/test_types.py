@@ -10,11 +10,11 @@ from textwrap import indent
 
 import pytest
 
-from examples.children import TOP
+from examples.support.children import TOP
 from tests.support.coordination import COORDINATION_PAGES
 
 SNIPPET = re.compile(r"^(<!-- shape -->\n)?```python\n(.*?)^```$", re.MULTILINE | re.DOTALL)
-#: Pages whose code does not continue the first and the last snippet of getting-started.md.
+#: Pages whose code does not continue the first and the last snippet of tutorial.md.
 INDEPENDENT = {
     "README.md",
     "getting-started.md",
@@ -37,17 +37,19 @@ def snippets(page: Path) -> list[str]:
 
 def program(page: Path) -> str:
     """Return a module whose main function contains the page's code."""
-    first = [] if page.name in INDEPENDENT else snippets(TOP / "docs" / "getting-started.md")[::2]
+    first = (
+        [] if page.name in INDEPENDENT else snippets(TOP / "docs/state-machines/tutorial.md")[::2]
+    )
     body = "\n".join([*first, DEFINITIONS.get(page.name, ""), *snippets(page)])
     return "async def main() -> None:\n" + indent(body, "    ")
 
 
-@pytest.mark.slow
+@pytest.mark.real
 @pytest.mark.timeout(300)
 async def test_programs_and_documented_code_have_correct_types(tmp_path: Path) -> None:
     """One run of mypy checks all files, because most of its time is spent on raftify itself."""
     pages = [TOP / "README.md", *sorted((TOP / "docs").rglob("*.md"))]
-    files = [TOP / "tests" / "node" / "user_program.py"]
+    files = [Path(__file__).with_name("user_program.py")]
     for page in pages:
         if snippets(page) and page.name not in NOT_CHECKED:
             stem = page.parent.name + "_" + page.stem.replace("-", "_")

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 
-from examples.children import serve_commands
+from examples.support.children import serve_commands
 from raftify.errors import DeadlineExceeded, NoLeader
 
 

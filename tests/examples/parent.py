@@ -6,7 +6,7 @@ import asyncio
 import sys
 from pathlib import Path
 
-from examples.children import Children
+from examples.support.children import Children
 
 
 async def run(log: Path) -> None:

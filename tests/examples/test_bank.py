@@ -24,7 +24,7 @@ V1, V2 = "examples.bank.v1:Bank", "examples.bank.v2:Bank"
 
 
 @pytest.mark.long
-@pytest.mark.slow
+@pytest.mark.real
 @pytest.mark.timeout(180)
 async def test_a_rolling_upgrade_under_load_and_its_replay(tmp_path: Path) -> None:
     cluster, certs = [free_address() for _ in range(3)], tmp_path / "certs"

@@ -18,7 +18,7 @@ from benchmarks.driver import RATE, Cluster, InvalidRun, Program
 from benchmarks.load import percentile, run_round
 from benchmarks.results import Results, Table
 from benchmarks.systems.catalog import SYSTEMS, Unavailable, from_checkout, prepare
-from examples.children import TOP
+from examples.support.children import TOP
 from tests.support.example_processes import names_in, needs_proc, processes_of, program
 
 
@@ -130,7 +130,7 @@ async def test_a_failed_write_ends_the_round() -> None:
         await run_round(propose, b"", in_flight=2, seconds=0.02)
 
 
-@pytest.mark.slow
+@pytest.mark.real
 @pytest.mark.timeout(120)
 @needs_proc
 @pytest.mark.long
@@ -149,7 +149,7 @@ async def test_a_quick_run_writes_the_results(tmp_path: Path) -> None:
     assert processes_of(tmp_path) == []
 
 
-@pytest.mark.slow
+@pytest.mark.real
 @pytest.mark.timeout(120)
 async def test_profiling_the_leader(tmp_path: Path) -> None:
     async with program(
@@ -161,7 +161,7 @@ async def test_profiling_the_leader(tmp_path: Path) -> None:
     assert (tmp_path / "leader.prof").stat().st_size > 0
 
 
-@pytest.mark.slow
+@pytest.mark.real
 @pytest.mark.timeout(120)
 @pytest.mark.long
 async def test_measuring_a_restart(tmp_path: Path) -> None:

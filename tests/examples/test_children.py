@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from examples.children import Child, ChildFailed, Children, free_ports
+from examples.support.children import Child, ChildFailed, Children, free_ports
 from tests.support.example_processes import program, wait_for_exit
 
 CHILD = "tests.examples.echo_child"

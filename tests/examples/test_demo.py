@@ -76,7 +76,7 @@ def test_the_longest_gap_after_the_kill() -> None:
     assert recorded.longest_gap_after(8.2) == 0.0
 
 
-@pytest.mark.slow
+@pytest.mark.real
 @pytest.mark.timeout(120)
 @needs_proc
 async def test_the_demo_succeeds(tmp_path: Path) -> None:
@@ -87,7 +87,7 @@ async def test_the_demo_succeeds(tmp_path: Path) -> None:
     assert processes_of(tmp_path) == []
 
 
-@pytest.mark.slow
+@pytest.mark.real
 @pytest.mark.timeout(120)
 @needs_proc
 @pytest.mark.parametrize(
@@ -110,7 +110,7 @@ async def test_all_nodes_exit_if_the_demo_is_stopped(
     assert processes_of(tmp_path) == []
 
 
-@pytest.mark.slow
+@pytest.mark.real
 @pytest.mark.timeout(120)
 @needs_proc
 @pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM])

@@ -7,7 +7,7 @@ from http import HTTPStatus
 
 import pytest
 
-from examples.http_status import http_status
+from examples.support.http_status import http_status
 from raftify import errors
 from raftify.errors import OutcomeUnknown, RaftifyError, Rejected
 

@@ -10,7 +10,7 @@ from pathlib import Path
 import aiohttp
 import pytest
 
-from examples.children import TOP
+from examples.support.children import TOP
 from tests.support.example_processes import program, read_until
 from tests.support.ports import free_address, free_ports
 
@@ -20,7 +20,7 @@ def test_the_example_has_at_most_40_lines() -> None:
 
 
 @pytest.mark.long
-@pytest.mark.slow
+@pytest.mark.real
 @pytest.mark.timeout(180)
 async def test_kills_lose_no_job_and_streams_do_not_block_the_shutdown(tmp_path: Path) -> None:
     cluster, ports = [free_address() for _ in range(3)], free_ports(3)

@@ -16,7 +16,7 @@ from examples.kvstore.client import (
 )
 from tests.examples.kvstore_node import KvNode, client_of, cluster_of
 
-pytestmark = [pytest.mark.slow, pytest.mark.timeout(300)]
+pytestmark = [pytest.mark.real, pytest.mark.timeout(300)]
 
 
 async def test_the_nodes_create_a_cluster(tmp_path: Path) -> None:

@@ -11,11 +11,11 @@ from unittest.mock import Mock
 import pytest
 from starlette.routing import Route
 
-from examples.children import TOP
 from examples.kvstore.commands import Command
 from examples.kvstore.responses import ERROR_STATUS
 from examples.kvstore.store import MAX_SESSIONS, MAX_VALUE_CHARS, KvStore
 from examples.kvstore.web import KvApi
+from examples.support.children import TOP
 from raftify import Raft
 
 

@@ -11,7 +11,7 @@ import pytest
 from raftify import create_client
 from tests.examples.memstore_node import MemstoreNode, cluster_of_three
 
-pytestmark = [pytest.mark.slow, pytest.mark.timeout(120)]
+pytestmark = [pytest.mark.real, pytest.mark.timeout(120)]
 
 
 async def test_every_node_accepts_writes_and_reads(tmp_path: Path) -> None:

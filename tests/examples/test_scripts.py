@@ -10,13 +10,13 @@ from pathlib import Path
 
 import pytest
 
-from examples.children import TOP
+from examples.support.children import TOP
 from tests.support.example_processes import names_in
 
 SCRIPTS = sorted((TOP / "examples").glob("*/test-cluster.sh"))
 
 
-@pytest.mark.slow
+@pytest.mark.real
 @pytest.mark.timeout(300)
 @pytest.mark.skipif(
     shutil.which("curl") is None or shutil.which("bash") is None, reason="needs bash and curl"

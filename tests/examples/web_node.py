@@ -13,7 +13,7 @@ from typing import Self
 
 import aiohttp
 
-from examples.children import TOP
+from examples.support.children import TOP
 from tests.support.ports import free_ports
 
 START_SECONDS = 60.0

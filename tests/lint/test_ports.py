@@ -8,7 +8,7 @@ from itertools import pairwise
 
 import pytest
 
-from examples.children import TOP
+from examples.support.children import TOP
 from tests.support import ports
 
 

@@ -1,4 +1,4 @@
-"""The project uses standard terms. docs/glossary.md explains them."""
+"""The project uses standard terms. docs/reference/glossary.md explains them."""
 
 from __future__ import annotations
 

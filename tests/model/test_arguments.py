@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 import raftify
-from examples.children import TOP
+from examples.support.children import TOP
 from raftify import errors
 from raftify.errors import ConfigError
 from tests.support.ports import free_address
@@ -66,6 +66,6 @@ async def test_invalid_arguments(tmp_path: Path) -> None:
 
 
 def test_the_package_exports_the_errors_of_the_guide() -> None:
-    words = re.findall(r"`(\w+)`", (TOP / "docs/guide/replicated-objects.md").read_text())
+    words = re.findall(r"`(\w+)`", (TOP / "docs/objects/index.md").read_text())
     named = {w for w in words if getattr(vars(errors).get(w), "__module__", "") == errors.__name__}
     assert named <= {*raftify.__all__}

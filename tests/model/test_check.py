@@ -23,7 +23,7 @@ import pytest
 from hypothesis import strategies as st
 from msgspec import Meta
 
-from examples.children import TOP
+from examples.support.children import TOP
 from raftify import Raft, State, command, context, query
 from raftify.concurrency.subprocesses import subprocess_environment
 from raftify.errors import ConfigError, NoLeader
@@ -36,7 +36,7 @@ from raftify.testing.history.session_checks import CheckFailed
 from raftify.testing.objects import runner
 from tests.support.ports import free_ports
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.real
 
 
 class Color(Enum):
@@ -357,7 +357,7 @@ def test_invalid_arguments(arguments: dict[str, Any], message: str) -> None:
 
 @pytest.mark.long
 def test_the_guide_passes_as_a_test_module(tmp_path: Path) -> None:
-    page = (TOP / "docs/guide/testing-objects.md").read_text()
+    page = (TOP / "docs/objects/testing.md").read_text()
     code = "\n".join(re.findall(r"```python\n(.*?)```", page, re.DOTALL))
     code = code.replace("seeds=100", "seeds=1").replace("7171", str(free_ports(1)[0]))
     (tmp_path / "test_bank.py").write_text(code)

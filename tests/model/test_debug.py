@@ -25,7 +25,7 @@ from raftify.model.debugging import second_process as debug
 from tests.support.ports import free_ports
 from tests.support.states import started
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.real
 LETTERS = set("abcdefghijklmnop")
 
 

@@ -19,7 +19,7 @@ from zoneinfo import ZoneInfo
 
 import pytest
 
-from examples.children import TOP
+from examples.support.children import TOP
 from raftify import CommandFailed, ReservedId, State, command, context
 from raftify.errors import ConfigError, RejectEntry, ReplicaFailure
 from raftify.model.replica.digest import digest_of, sample_digest

@@ -77,7 +77,7 @@ uvicorn.run(fastapi.FastAPI(lifespan=node.lifespan), port=0)
 """
 
 
-@pytest.mark.slow
+@pytest.mark.real
 @pytest.mark.long
 async def test_a_failed_node_ends_the_process(tmp_path: Path) -> None:
     async with program("-c", FAILING_SERVER, free_address(), str(tmp_path)) as server:

@@ -13,7 +13,7 @@ from pathlib import Path
 
 import pytest
 
-from examples.children import TOP
+from examples.support.children import TOP
 
 needs_proc = pytest.mark.skipif(not Path("/proc/self/cmdline").exists(), reason="needs /proc")
 

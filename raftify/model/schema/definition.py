@@ -144,7 +144,7 @@ class Definition:
                 f"{self.name} lacks fields or commands that the cluster uses: "
                 f"{', '.join(sorted(missing))}. If this program is old, install the newer one. To "
                 "delete them with their data, list them in `removes` of a new @migration; see "
-                "docs/guide/versions.md"
+                "docs/objects/versions.md"
             )
         if own.version == schema.version and (old := own.commands.keys() & schema.replaced):
             raise ConfigError(
@@ -160,5 +160,5 @@ class Definition:
             ):
                 raise ConfigError(
                     f"{method.label} cannot accept the calls that the cluster uses: {reason}. "
-                    "Correct this, or add a command with another name; see docs/guide/versions.md"
+                    "Correct this, or add a command with another name; see docs/objects/versions.md"
                 )

@@ -61,7 +61,7 @@ class Config:
             joining. The value must be the same on all nodes. It is used only if the log is empty.
         tls: certificates for all connections, including those of clients. None turns TLS off: there
             is no encryption and no authentication, so keep the port in a private network. See
-            docs/guide/security.md.
+            docs/operations/security.md.
         tick_interval: length of a tick, the time unit of `raft_config`. Increase it if the round
             trip between the nodes takes longer than this.
         proposal_timeout: default time limit of `propose` and of reads, including the search for a
@@ -117,7 +117,7 @@ class Config:
         max_snapshot_bytes: maximum size of a snapshot that this node accepts from another one.
         bootstrap_from_snapshot: disaster recovery: create a new cluster with this node as its only
             member, from a snapshot of an old cluster (a file, or a directory that contains one).
-            See docs/guide/recovery.md.
+            See docs/operations/recovery.md.
         learner_max_lag: a learner that lacks more committed entries than this cannot become a
             voter, except by force.
         max_proposal_bytes: maximum size of a proposal. Larger ones fail with ProposalTooLarge. To
@@ -133,7 +133,7 @@ class Config:
             `max_proposal_bytes` by 1 MiB and should be the same on all nodes and clients. Larger
             messages between nodes are split. Every caller that can reach the port can send messages
             of this size, and each one blocks the event loop for about 3 ms per MiB. See
-            docs/guide/security.md.
+            docs/operations/security.md.
         max_connections: maximum number of open connections, including those of peers. 0: derived
             from the limit of open files of the process.
         max_client_calls: maximum number of concurrent calls and streams of clients. Further ones

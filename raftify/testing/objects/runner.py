@@ -47,7 +47,7 @@ def check(
         def test_bank() -> None:
             check(Bank, seeds=100)
 
-    docs/guide/testing-objects.md lists the checks. This function needs the extra `testing`.
+    docs/objects/testing.md lists the checks. This function needs the extra `testing`.
     It issues a UserWarning that names the commands of which no call succeeded.
 
     Args:

@@ -31,7 +31,7 @@ from tests.coordination.etcd.blocking_client import (
 )
 from tests.support.ports import free_address
 
-pytestmark = [pytest.mark.long, pytest.mark.slow]
+pytestmark = [pytest.mark.long, pytest.mark.real]
 
 
 @pytest.fixture(scope="module")

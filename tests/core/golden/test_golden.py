@@ -1,4 +1,4 @@
-"""Golden tests: scripts in tests/core/golden with the Readies and messages of each step."""
+"""Golden tests: scripts with the Readies and messages of each step."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ import pytest
 from tests.core.datadriven import run
 from tests.core.golden.runner import GoldenRunner, rewrite, update_output
 
-SCRIPTS = sorted((Path(__file__).parent / "golden").glob("*.txt"))
+SCRIPTS = sorted((Path(__file__).parent / "scripts").glob("*.txt"))
 
 
 def test_there_are_scripts() -> None:

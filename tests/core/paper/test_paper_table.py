@@ -1,4 +1,4 @@
-"""docs/testing/raft-paper.md lists all tests of the paper, and only existing tests."""
+"""docs/internals/evidence/raft-paper.md lists all tests of the paper, and only existing tests."""
 
 from __future__ import annotations
 
@@ -6,8 +6,8 @@ import re
 from pathlib import Path
 
 CORE = Path(__file__).parent
-ROOT = CORE.parents[1]
-PAGE = ROOT / "docs" / "testing" / "raft-paper.md"
+ROOT = CORE.parents[2]
+PAGE = ROOT / "docs/internals/evidence/raft-paper.md"
 _NAMED = re.compile(r"`([\w/]+\.py)::(test_\w+)`")
 
 

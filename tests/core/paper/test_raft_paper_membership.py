@@ -1,7 +1,7 @@
 """Section 6 of the extended Raft paper, and the thesis on membership, transfers and clients.
 
-docs/testing/raft-paper.md lists all statements with their tests. Nodes use the configuration that
-they have applied, not the latest one in their log (docs/decisions/0002).
+docs/internals/evidence/raft-paper.md lists all statements with their tests. Nodes use the
+configuration that they have applied, not the latest one in their log (docs/decisions/0002).
 """
 
 from __future__ import annotations

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
-from examples.matchengine.orders import CancelOrder, Command, Kind, PlaceOrder, Side
+from examples.matchengine.engine.orders import CancelOrder, Command, Kind, PlaceOrder, Side
 
 
 @dataclass

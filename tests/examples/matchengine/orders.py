@@ -6,8 +6,8 @@ import asyncio
 
 from hypothesis import strategies as st
 
-from examples.matchengine.amounts import SCALE, parse_amount
-from examples.matchengine.orders import CancelOrder, Command, Kind, PlaceOrder, Side
+from examples.matchengine.engine.amounts import SCALE, parse_amount
+from examples.matchengine.engine.orders import CancelOrder, Command, Kind, PlaceOrder, Side
 
 
 def limit(order_id: str, side: Side, price: str, quantity: str, symbol: str = "AB") -> PlaceOrder:

@@ -12,26 +12,26 @@ from pathlib import Path
 
 import pytest
 
-from examples.children import Children
-from examples.matchengine.amounts import SCALE
 from examples.matchengine.client import MatchClient
+from examples.matchengine.engine.amounts import SCALE
+from examples.matchengine.engine.orders import CancelOrder, Command
+from examples.matchengine.engine.results import Cancelled, Placed, Rejected, Result
 from examples.matchengine.flow import order_flow
 from examples.matchengine.machine import MatchMachine
-from examples.matchengine.orders import CancelOrder, Command
-from examples.matchengine.results import Cancelled, Placed, Rejected, Result
-from examples.process_cluster import ProcessCluster, leader_of
+from examples.support.children import Children
+from examples.support.process_cluster import ProcessCluster, leader_of
 from raftify.errors import NoLeader, OutcomeUnknown, RaftifyError
 from tests.examples.matchengine.orders import buy, sell
 from tests.support.example_processes import names_in, program
 from tests.support.ports import free_ports
 
-pytestmark = [pytest.mark.slow, pytest.mark.timeout(180)]
+pytestmark = [pytest.mark.real, pytest.mark.timeout(180)]
 
 
 @asynccontextmanager
 async def cluster_of_three(directory: Path) -> AsyncIterator[ProcessCluster]:
     async with Children() as children:
-        cluster = ProcessCluster(children, directory, "examples.matchengine.bench_node")
+        cluster = ProcessCluster(children, directory, "benchmarks.engine.node")
         await cluster.form()
         yield cluster
 
@@ -125,7 +125,7 @@ async def test_a_restarted_node_receives_a_snapshot_with_the_same_state(tmp_path
 @pytest.mark.long
 async def test_a_quick_benchmark(tmp_path: Path) -> None:
     async with program(
-        "-m", "examples.matchengine.bench", "--quick", "--dir", str(tmp_path)
+        "-m", "benchmarks.engine.__main__", "--quick", "--dir", str(tmp_path)
     ) as bench:
         output, _ = await bench.communicate()
     assert bench.returncode == 0, output.decode()

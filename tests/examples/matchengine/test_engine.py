@@ -4,11 +4,10 @@ from __future__ import annotations
 
 import pytest
 
-from examples.matchengine.amounts import SCALE, format_amount, parse_amount
-from examples.matchengine.engine import Engine
-from examples.matchengine.limits import Limits
-from examples.matchengine.machine import MatchMachine
-from examples.matchengine.orders import (
+from examples.matchengine.engine.amounts import SCALE, format_amount, parse_amount
+from examples.matchengine.engine.limits import Limits
+from examples.matchengine.engine.matching import Engine
+from examples.matchengine.engine.orders import (
     CancelOrder,
     Command,
     Kind,
@@ -16,7 +15,7 @@ from examples.matchengine.orders import (
     Side,
     decode_command,
 )
-from examples.matchengine.results import (
+from examples.matchengine.engine.results import (
     Cancelled,
     Fill,
     Placed,
@@ -26,6 +25,7 @@ from examples.matchengine.results import (
     Status,
     decode_result,
 )
+from examples.matchengine.machine import MatchMachine
 from tests.examples.matchengine.orders import buy, limit, market, sell
 
 

@@ -12,10 +12,10 @@ from typing import Any
 import aiohttp
 import pytest
 
-from examples.matchengine.engine import Engine
-from examples.matchengine.orders import Kind, PlaceOrder, Side
+from examples.matchengine.engine.matching import Engine
+from examples.matchengine.engine.orders import Kind, PlaceOrder, Side
 from examples.matchengine.queries import encode_query, handle_query, run_query
-from examples.matchengine.validation import InvalidOrder, parse_json, parse_order, parse_orders
+from examples.matchengine.web.validation import InvalidOrder, parse_json, parse_order, parse_orders
 from tests.examples.matchengine.orders import buy, sell, wait_for_http
 from tests.support.example_processes import program
 from tests.support.ports import free_ports
@@ -153,7 +153,7 @@ async def one_node(directory: Path) -> AsyncIterator[Node]:
             yield Node(session, http_addr)
 
 
-@pytest.mark.slow
+@pytest.mark.real
 @pytest.mark.timeout(180)
 async def test_the_status_of_each_error(tmp_path: Path) -> None:
     async with one_node(tmp_path) as node:

@@ -8,12 +8,12 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from examples.matchengine.engine import Engine
-from examples.matchengine.limits import Limits, check_order
+from examples.matchengine.engine.limits import Limits, check_order
+from examples.matchengine.engine.matching import Engine
+from examples.matchengine.engine.orders import Command, Kind, PlaceOrder, Side
+from examples.matchengine.engine.results import Placed, Status
+from examples.matchengine.engine.snapshots import read_engine
 from examples.matchengine.machine import MatchMachine
-from examples.matchengine.orders import Command, Kind, PlaceOrder, Side
-from examples.matchengine.results import Placed, Status
-from examples.matchengine.snapshots import read_engine
 from tests.examples.matchengine.naive_book import NaiveEngine
 from tests.examples.matchengine.orders import COMMANDS, buy, market, sell
 

@@ -12,11 +12,11 @@ from typing import Any
 import aiohttp
 import pytest
 
-from examples import web
-from examples.matchengine.limits import Limits
+from examples.matchengine.engine.limits import Limits
 from examples.matchengine.machine import MatchMachine
-from examples.matchengine.stream import TradeStreams
-from examples.matchengine.web import MatchApi
+from examples.matchengine.web.routes import MatchApi
+from examples.matchengine.web.stream import TradeStreams
+from examples.support import web
 from raftify import Config, MemStorage, Peers, Raft
 from raftify.testing import MemoryNetwork
 from tests.examples.matchengine.orders import buy, sell

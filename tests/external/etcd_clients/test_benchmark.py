@@ -1,4 +1,4 @@
-"""`make bench-coordination` runs. It needs Go, like the other tests in this directory."""
+"""`make bench NAME=coordination` runs. It needs Go, like the other tests in this directory."""
 
 from __future__ import annotations
 

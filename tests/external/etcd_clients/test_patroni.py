@@ -14,7 +14,7 @@ from time import monotonic
 
 import pytest
 
-from examples.children import TOP
+from examples.support.children import TOP
 from tests.external.etcd_clients.harness import (
     FAULTS,
     Report,
@@ -115,7 +115,7 @@ def _user(name: str) -> dict[str, str]:
 @pytest.fixture
 async def databases(servers: Servers, tmp_path: Path) -> AsyncIterator[list[Database]]:
     """A primary and its replica."""
-    require(_PATRONI, "`make test-etcd-clients` installs it")
+    require(_PATRONI, "`make test-external WHAT=etcd_clients` installs it")
     programs = Path(await run(require("pg_config", _INSTALL), "--bindir"))
     require(programs / "initdb", _INSTALL)
     nodes = [Database(tmp_path / name, programs, servers.gateways) for name in ("first", "second")]

@@ -15,7 +15,7 @@ from urllib.parse import quote
 from raftify import Config, TlsConfig, connect
 from raftify.monitoring.prometheus import METRICS
 from raftify.raft.transport.connection.authority import Authority
-from scripts import dashboard
+from scripts.generate import dashboard
 from tests.external.etcd_clients.harness import require, run, started, until
 from tests.support.ports import free_address
 from tests.tools.monitoring.test_monitoring import get
@@ -27,7 +27,9 @@ INSTALL = "install Prometheus, for example with `apt-get install prometheus`"
 
 
 def test_the_dashboard_is_the_output_of_the_grafana_sdk() -> None:
-    assert dashboard.FILE.read_text() == dashboard.generate(), "run python -m scripts.dashboard"
+    assert dashboard.FILE.read_text() == dashboard.generate(), (
+        "run python -m scripts.generate.dashboard"
+    )
 
 
 async def test_each_alert_is_valid_and_passes_its_unit_test() -> None:

@@ -37,7 +37,7 @@ _STOPPED = "STOPPED: the runbook is not complete\n"
 
 
 def sections(page: str) -> dict[str, str]:
-    parts = re.split(r"^##+ ", (ROOT / "docs/guide" / page).read_text(), flags=re.MULTILINE)
+    parts = re.split(r"^##+ ", (ROOT / "docs/operations" / page).read_text(), flags=re.MULTILINE)
     return {part.splitlines()[0]: part.strip() for part in parts[1:]}
 
 

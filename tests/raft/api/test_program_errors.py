@@ -26,7 +26,7 @@ asyncio.run(main())
 """
 
 
-@pytest.mark.slow
+@pytest.mark.real
 def test_the_error_of_the_program_is_shown() -> None:
     """After the error, `asyncio.run` cancels all tasks, including those of the grpc.aio server.
 

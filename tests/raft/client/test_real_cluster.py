@@ -20,7 +20,7 @@ from raftify.raft.state_machine import AbstractStateMachine
 from raftify.raft.storage import MemStorage
 from tests.support.ports import free_ports
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.real
 
 
 class EntryList(AbstractStateMachine):

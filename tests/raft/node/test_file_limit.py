@@ -12,7 +12,7 @@ import pytest
 from tests.support.processes import NodeProcess, ProcessCluster, Writer
 
 pytestmark = [
-    pytest.mark.slow,
+    pytest.mark.real,
     pytest.mark.timeout(120),
     pytest.mark.skipif(sys.platform != "linux", reason="needs prlimit and /proc"),
 ]

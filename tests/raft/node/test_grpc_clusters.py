@@ -1,4 +1,4 @@
-"""Regression tests that need gRPC, LMDB and real threads. See docs/testing/known-bugs.md."""
+"""Regression tests that need gRPC, LMDB and real threads. See the page known-bugs.md."""
 
 from __future__ import annotations
 
@@ -47,7 +47,7 @@ async def wait_for_address(node: LocalNode, moved: LocalNode) -> None:
     )
 
 
-@pytest.mark.slow
+@pytest.mark.real
 async def test_blocking_state_machine_methods_delay_no_heartbeat(tmp_path: Path) -> None:
     """Bug 44: each method blocks for longer than an election timeout.
 

@@ -12,7 +12,7 @@ import pytest
 from tests.support.ports import free_address
 from tests.support.processes import NodeProcess, ProcessCluster, Writer
 
-pytestmark = [pytest.mark.slow, pytest.mark.timeout(180)]
+pytestmark = [pytest.mark.real, pytest.mark.timeout(180)]
 
 
 def check(dumps: list[dict[str, Any]], writers: list[Writer]) -> None:

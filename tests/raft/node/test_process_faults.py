@@ -1,6 +1,6 @@
 """Tests that need real processes: SIGSTOP, full file systems, and the memory for large snapshots.
 
-Numbers of bugs are rows of docs/testing/known-bugs.md.
+Numbers of bugs are rows of docs/internals/evidence/known-bugs.md.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ from raftify.raft.client import create_client
 from tests.raft.node.test_kill import check, write_while
 from tests.support.processes import NodeProcess, ProcessCluster
 
-pytestmark = [pytest.mark.slow, pytest.mark.timeout(180)]
+pytestmark = [pytest.mark.real, pytest.mark.timeout(180)]
 
 MIB = 1 << 20
 

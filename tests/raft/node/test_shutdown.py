@@ -1,6 +1,6 @@
 """A node can stop at any time: `run` returns, pending calls fail, and all resources are released.
 
-This is row 64 of docs/testing/known-bugs.md.
+This is row 64 of docs/internals/evidence/known-bugs.md.
 """
 
 from __future__ import annotations
@@ -225,7 +225,7 @@ asyncio.run(main())
 """
 
 
-@pytest.mark.slow
+@pytest.mark.real
 def test_a_program_without_quit_exits_without_errors(tmp_path: Path) -> None:
     """`asyncio.run` cancels all tasks at the end. This must not cause errors or block the exit."""
     ended = subprocess.run(

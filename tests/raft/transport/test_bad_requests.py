@@ -1,7 +1,7 @@
 """Each RPC rejects empty, malformed, oversized and malicious requests with a defined error.
 
-`REQUESTS` lists the requests and the expected errors. A new RPC needs an entry there. `tests/robustness/attacks`
-sends random and expensive requests to the same port.
+`REQUESTS` lists the requests and the expected errors. A new RPC needs an entry there.
+`tests/robustness/attacks` sends random and expensive requests to the same port.
 """
 
 from __future__ import annotations

@@ -50,7 +50,7 @@ def _next_index(pipe: Connection, at_least: int) -> int:
     raise AssertionError(f"no message of index {at_least} or above arrived")
 
 
-@pytest.mark.slow
+@pytest.mark.real
 async def test_a_stopped_process_is_detected_and_reached_again_later(
     machines: Machines,
 ) -> None:

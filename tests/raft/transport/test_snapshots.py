@@ -388,7 +388,7 @@ class _Zeros(io.RawIOBase):
         return count
 
 
-@pytest.mark.slow
+@pytest.mark.real
 async def test_300_megabytes_are_sent_with_little_memory(
     machines: Machines, tmp_path: Path
 ) -> None:

@@ -1,9 +1,9 @@
 """Attacks the open port of a node: `python -m tests.robustness.attacks.port --minutes 30 --seed 1`.
 
 The program starts three nodes. The first attack occupies connections and calls for longer than all
-timeouts of a node. All other attacks of tests/robustness/attacks then run against the leader or a follower, in an
-order that depends on the seed, until the time is over and each has run at least once. `--only NAME`
-selects attacks by a part of their name.
+timeouts of a node. All other attacks of tests/robustness/attacks then run against the leader or a
+follower, in an order that depends on the seed, until the time is over and each has run at least
+once. `--only NAME` selects attacks by a part of their name.
 
 The program prints one line for each attack. It exits with code 1 if an attack changed the cluster,
 left files behind, or exceeded the limits for memory and write times (see `Cost.faults`).

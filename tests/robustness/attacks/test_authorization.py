@@ -54,7 +54,7 @@ from tests.robustness.attacks.target import NON_MEMBER_ID, Target
 from tests.robustness.load.process_metrics import descriptors_of, memory_of
 from tests.support.ports import free_address
 
-pytestmark = [pytest.mark.slow, pytest.mark.asyncio(loop_scope="module")]
+pytestmark = [pytest.mark.real, pytest.mark.asyncio(loop_scope="module")]
 with_tls = pytest.mark.parametrize("mode", ["tls"])
 without_tls = pytest.mark.parametrize("mode", ["plain"])
 

@@ -131,6 +131,6 @@ def test_any_text_is_an_address_or_rejected(text: str) -> None:
 
 
 def test_membership_decoder_accepts_any_ids() -> None:
-    """The core validates the ids (see `docs/testing/invalid-input.md`)."""
+    """The core validates the ids (see `docs/internals/evidence/invalid-input.md`)."""
     wire = pb.Membership(max_id=2**64 - 1, peers=[pb.Peer(node_id=2**64 - 1, address="nowhere")])
     assert membership_from_wire(wire).max_id == 2**64 - 1

@@ -1,4 +1,4 @@
-"""Attacks on the open port of real processes. For longer runs see `tests/robustness/attacks/port.py`."""
+"""Attacks on the open port of real processes. For longer runs see `port.py`."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from tests.robustness.attacks.target import Attack
 from tests.robustness.state_machine import FOR_ANOTHER_CLUSTER, Sink
 
 
-@pytest.mark.slow
+@pytest.mark.real
 @pytest.mark.timeout(400)
 @pytest.mark.skipif(not Path("/proc/self/fd").exists(), reason="measures by /proc")
 @pytest.mark.parametrize(

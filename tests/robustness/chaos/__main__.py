@@ -1,7 +1,8 @@
-"""Chaos tests: real processes with real faults. Run `python -m tests.robustness.chaos` or `make chaos`.
+"""Chaos tests: real processes with real faults. Run `make soak KIND=chaos`.
 
 The program starts clusters of three and five nodes. Each node is a process with LMDB and gRPC.
-Clients write and read continuously while one fault follows the other. See docs/testing/chaos.md.
+Clients write and read continuously while one fault follows the other. See
+docs/internals/evidence/chaos.md.
 """
 
 from __future__ import annotations

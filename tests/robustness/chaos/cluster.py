@@ -10,7 +10,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
-from examples.children import Child, ChildFailed, Children
+from examples.support.children import Child, ChildFailed, Children
 from tests.robustness.chaos.exit_codes import NOT_JOINED
 from tests.robustness.chaos.network import Network
 from tests.robustness.chaos.volumes import Directory

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 
-from examples.children import ChildFailed
+from examples.support.children import ChildFailed
 from tests.robustness.chaos.cluster import Machine
 from tests.robustness.chaos.context import FAULT_SECONDS, RunContext
 from tests.robustness.chaos.state_machine import Write

@@ -1,8 +1,8 @@
 """The process of one node. It is controlled by commands on its standard input.
 
 The node bootstraps a cluster, joins the one at --peer-addr, or resumes with the data in its
-directory. The process exits when the node stops. `tests/robustness/chaos/exit_codes.py` defines the exit
-codes.
+directory. The process exits when the node stops. `tests/robustness/chaos/exit_codes.py` defines the
+exit codes.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ import sys
 import threading
 from typing import Any
 
-from examples.children import Handler, serve_commands
+from examples.support.children import Handler, serve_commands
 from raftify import ClusterJoinTicket, Config, Raft, new_event_loop
 from raftify.core.config import RaftConfig
 from raftify.errors import RaftifyError

@@ -12,7 +12,7 @@ import contextlib
 from collections import defaultdict
 from itertools import permutations
 
-from examples.children import free_ports
+from examples.support.children import free_ports
 from tests.robustness.chaos.network import Network
 
 _BLOCK = 1 << 16

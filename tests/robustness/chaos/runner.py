@@ -10,7 +10,7 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
 
-from examples.children import ChildFailed, Children
+from examples.support.children import ChildFailed, Children
 from raftify.raft.client import create_client
 from raftify.testing.history import CheckResult, History, KeyValue, Outcome, check
 from raftify.testing.history.diagram import save_html

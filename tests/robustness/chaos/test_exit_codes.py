@@ -10,7 +10,7 @@ from typing import Any, cast
 
 import pytest
 
-from examples.children import EXIT_ORPHANED, Child, ChildFailed, Children
+from examples.support.children import EXIT_ORPHANED, Child, ChildFailed, Children
 from raftify.errors import (
     DeadlineExceeded,
     InvariantViolation,

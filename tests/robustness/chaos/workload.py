@@ -10,7 +10,7 @@ from bisect import bisect_left, bisect_right
 from collections import Counter
 from collections.abc import Awaitable
 
-from examples.children import ChildFailed
+from examples.support.children import ChildFailed
 from raftify.errors import PeerUnreachable, RaftifyError, Rejected
 from raftify.raft.client import RaftServiceClient
 from raftify.testing.history import Call, History, KeyValue, Outcome, Recorder

@@ -31,7 +31,7 @@ from dataclasses import asdict, dataclass, field
 from pathlib import Path
 from typing import Any
 
-from examples.children import Child, Children, free_ports
+from examples.support.children import Child, Children, free_ports
 from raftify.concurrency.event_loop import new_event_loop
 from raftify.raft.client import create_client
 from tests.robustness.load import process_metrics

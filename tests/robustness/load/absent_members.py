@@ -1,8 +1,8 @@
-"""An endurance test without a majority: `python -m tests.robustness.load.absent_members --minutes 20`.
+"""A long test without a majority: `python -m tests.robustness.load.absent_members --minutes 20`.
 
 Two of three nodes are stopped. The third one tries to reach them all the time, and must not use
-more and more memory, descriptors, threads or tasks (see `tests/robustness/load/growth.py`). Then one
-returns, and a write must succeed. The program writes absent.csv to bench-results.
+more and more memory, descriptors, threads or tasks (see `tests/robustness/load/growth.py`). Then
+one returns, and a write must succeed. The program writes absent.csv to bench-results.
 """
 
 from __future__ import annotations
@@ -13,7 +13,7 @@ import sys
 import tempfile
 from pathlib import Path
 
-from examples.children import Children
+from examples.support.children import Children
 from raftify.concurrency.event_loop import new_event_loop
 from tests.robustness.chaos.state_machine import Write
 from tests.robustness.load.__main__ import LoadTest

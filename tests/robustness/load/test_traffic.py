@@ -6,7 +6,7 @@ import asyncio
 import random
 from typing import cast
 
-from examples.children import Child, ChildFailed
+from examples.support.children import Child, ChildFailed
 from raftify.raft.client import RaftServiceClient
 from tests.robustness.load.__main__ import client_errors
 from tests.robustness.load.traffic import Traffic

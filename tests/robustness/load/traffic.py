@@ -10,7 +10,7 @@ from contextlib import suppress
 from time import perf_counter
 
 from benchmarks.load import percentile
-from examples.children import Child, ChildFailed
+from examples.support.children import Child, ChildFailed
 from raftify.errors import RaftifyError
 from raftify.raft.client import RaftServiceClient
 from tests.robustness.chaos.state_machine import Write

@@ -2,7 +2,7 @@
 
 The runtime uses only one of the ways to drive a RawNode, and its network keeps most messages in
 order. These runs deliver messages in any order, and check the invariants after each call.
-`make sim-core SEEDS=10000` executes many runs; the arguments are those of `make sim`.
+`make sim KIND=core SEEDS=10000` executes many runs; the arguments are those of `make sim`.
 """
 
 from __future__ import annotations

@@ -3,7 +3,7 @@
 All machines have the same `cluster` list. They never acknowledge writes in two clusters, and no
 acknowledged write is lost, unless all disks are lost. At the end, all machines are voters.
 
-`make sim-start SEEDS=1000` executes many runs; the arguments are those of `make sim`.
+`make sim KIND=start SEEDS=1000` executes many runs; the arguments are those of `make sim`.
 """
 
 from __future__ import annotations

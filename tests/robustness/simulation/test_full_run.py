@@ -45,7 +45,8 @@ def test_seeds_cover_all_configurations() -> None:
 
 def test_seed_gives_same_run_in_another_process() -> None:
     """Tests different values of PYTHONHASHSEED, so no order of a set may affect the run."""
-    program = "from tests.robustness.simulation.full_run import run_seed;print(run_seed(5, seconds=6).digest)"
+    program = "from tests.robustness.simulation.full_run import run_seed;"
+    program += "print(run_seed(5, seconds=6).digest)"
     digests = [run_seed(5, seconds=6).digest]
     for hash_seed in ("1", "2"):
         done = subprocess.run(
@@ -118,7 +119,7 @@ def test_program_reports_failed_seeds(
     assert "failed seeds: 3" in out
 
 
-@pytest.mark.slow
+@pytest.mark.real
 def test_program_runs_seeds_in_several_processes() -> None:
     """Starts the program as `make sim` does, so that its processes must import the run."""
     command = [sys.executable, "-m", "tests.robustness.simulation", "--first", "7", "--seeds", "2"]

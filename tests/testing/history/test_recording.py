@@ -106,7 +106,7 @@ sys.stdin.read()
 """
 
 
-@pytest.mark.slow
+@pytest.mark.real
 def test_journals_of_killed_processes_can_be_merged(tmp_path: Path) -> None:
     """The processes share a clock, so operations of different processes are ordered."""
     paths = []

@@ -1,4 +1,4 @@
-"""Run random storage operations on a faulty disk: `python -m tests.testing.simulation.disk_lives 0 100`.
+"""Random operations on a faulty disk: `python -m tests.testing.simulation.disk_lives 0 100`.
 
 A storage in memory executes the same operations. Both must have the same content after each one.
 After a crash or an error, the operation must have taken effect completely or not at all. At the end

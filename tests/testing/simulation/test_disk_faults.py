@@ -202,7 +202,7 @@ def test_a_flipped_bit_in_the_archive_is_detected_when_it_is_read() -> None:
 
 
 def test_a_temporary_io_error_is_not_reported_as_corruption() -> None:
-    """The node would stop permanently. Found by `tests/testing/simulation/disk_lives.py`, seed 3."""
+    """The node would stop permanently. Found by `disk_lives.py`, seed 3."""
     disk = SimulatedDisk(Random(1))
     storage = disk.open(CONFIG)
     storage.initialize(IDENTITY, MEMBERS)

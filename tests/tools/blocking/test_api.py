@@ -25,7 +25,7 @@ from raftify.blocking import loop_thread
 from raftify.blocking.wrappers import FORMS, blocking_function
 from raftify.errors import CommandFailed, ConfigError, NodeStopped, StateMachineError, StorageLocked
 from raftify.raft.transport.connection.channel import Dialer
-from scripts import blocking_stub
+from scripts.generate import blocking_stub
 from tests.support.ports import free_address
 from tests.support.states import Bank, NotEnoughMoney
 
@@ -91,7 +91,7 @@ def ctrl_c(*_: object) -> None:
 
 def test_the_stub_is_current() -> None:
     text = blocking_stub.STUB.read_text()
-    assert text == blocking_stub.generate(), "run `python -m scripts.blocking_stub`"
+    assert text == blocking_stub.generate(), "run `python -m scripts.generate.blocking_stub`"
 
 
 def test_each_public_class_with_coroutines_has_a_blocking_form() -> None:

@@ -11,12 +11,12 @@ from textwrap import dedent
 
 import pytest
 
-from examples.children import TOP
+from examples.support.children import TOP
 from raftify.concurrency.subprocesses import subprocess_environment
 from tests.docs.test_guides import DOCS, SNIPPET
 from tests.support.ports import free_address
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.real
 
 PRELUDE = """
 import atexit, os, sys, threading
@@ -100,7 +100,7 @@ def test_used_objects_raise_after_a_fork(tmp_path: Path) -> None:
 
 @pytest.mark.long
 def test_the_snippets_of_the_guide_run(tmp_path: Path) -> None:
-    snippets = [code for _, code in SNIPPET.findall((DOCS / "guide/blocking.md").read_text())]
+    snippets = [code for _, code in SNIPPET.findall((DOCS / "objects/blocking.md").read_text())]
     assert output_of(tmp_path, *snippets, "print(node.read(Visits.total) >= 4)") == ["True"]
 
 
@@ -140,5 +140,5 @@ def test_the_counter_example_survives_kills_and_restarts(tmp_path: Path) -> None
 
 @pytest.mark.long
 def test_the_counter_of_the_migration_page_runs(tmp_path: Path) -> None:
-    _, (_, code) = SNIPPET.findall((DOCS / "guide/pysyncobj.md").read_text())
+    _, (_, code) = SNIPPET.findall((DOCS / "objects/from-pysyncobj.md").read_text())
     assert output_of(tmp_path, code) == ["5"]

@@ -1,4 +1,4 @@
-"""Backup files and their commands, without nodes. See also tests/raft/node/start/test_restore.py."""
+"""Backup files and their commands, without nodes. See also raft/node/start/test_restore.py."""
 
 from __future__ import annotations
 

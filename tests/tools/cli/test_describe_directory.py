@@ -308,7 +308,7 @@ def test_unreachable_node(capsys: Capture, free_port: int) -> None:
 CLI = (sys.executable, "-W", "error", "-m", "raftify.cli.main")
 
 
-@pytest.mark.slow
+@pytest.mark.real
 def test_long_log_through_a_pipe(long: Path) -> None:
     done = subprocess.run(
         [*CLI, "describe", "logs", long], capture_output=True, text=True, check=True, timeout=50
@@ -320,7 +320,7 @@ def test_long_log_through_a_pipe(long: Path) -> None:
     assert done.stderr == ""
 
 
-@pytest.mark.slow
+@pytest.mark.real
 @pytest.mark.parametrize("raw", [[], ["--raw"]], ids=["table", "raw"])
 def test_closed_pipe_is_no_error(long: Path, raw: list[str]) -> None:
     with subprocess.Popen(
@@ -336,7 +336,7 @@ def test_closed_pipe_is_no_error(long: Path, raw: list[str]) -> None:
         assert process.wait(timeout=50) == EXIT_OK
 
 
-@pytest.mark.slow
+@pytest.mark.real
 def test_output_in_ascii(sample: Path) -> None:
     environment = {**os.environ, "PYTHONIOENCODING": "ascii"}
     done = subprocess.run(
@@ -357,7 +357,7 @@ def test_output_in_ascii(sample: Path) -> None:
     assert json.loads(raw.stdout.splitlines()[-1])["data"].startswith("grüße")
 
 
-@pytest.mark.slow
+@pytest.mark.real
 def test_read_while_another_process_writes(sample: Path, capsys: Capture) -> None:
     seen = 7
     with writing(sample, "lmdb", burst=100) as writer:

@@ -58,7 +58,7 @@ async def test_node_without_metrics() -> None:
             await client.metrics()
 
 
-@pytest.mark.slow
+@pytest.mark.real
 async def test_metrics_and_state_of_a_running_node(tmp_path: Path, cli: CliProcess) -> None:
     async with LocalCluster(tmp_path) as cluster:
         leader = await cluster.grow_to(2)
@@ -85,7 +85,7 @@ class FailingTally(Tally):
         raise OSError("cannot encode")
 
 
-@pytest.mark.slow
+@pytest.mark.real
 async def test_error_of_encode_is_shown(tmp_path: Path, cli: CliProcess) -> None:
     async with LocalCluster(tmp_path, make_machine=FailingTally) as cluster:
         leader = await cluster.bootstrap()

@@ -10,7 +10,7 @@ from raftify.cli.main import EXIT_FAILED, EXIT_OK
 from tests.support.cli_process import CliProcess
 from tests.support.service_cluster import served_cluster
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.real
 
 
 async def test_describe_node_shows_the_given_node(cli: CliProcess) -> None:

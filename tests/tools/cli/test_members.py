@@ -11,7 +11,7 @@ from tests.support.cli_process import CliProcess
 from tests.support.local_cluster import LocalCluster
 from tests.support.ports import free_address
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.real
 
 
 @pytest.fixture(autouse=True)

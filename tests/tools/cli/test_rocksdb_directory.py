@@ -55,7 +55,7 @@ def test_corrupted_log(sample: Path, capsys: Capture) -> None:
         assert str(sample) in err
 
 
-@pytest.mark.slow
+@pytest.mark.real
 def test_new_entries_are_visible(sample: Path, capsys: Capture) -> None:
     with writing(sample, "rocksdb", burst=1) as writer:
         for index in range(8, 14):

@@ -16,7 +16,7 @@ from tests.support.cli_process import CliProcess
 from tests.support.example_processes import program, read_until
 from tests.support.ports import free_address
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.real
 BANK = "examples.bank.v1:Bank"
 
 

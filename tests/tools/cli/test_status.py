@@ -18,7 +18,7 @@ from tests.support.example_processes import read_until
 from tests.support.ports import free_address
 from tests.support.served_cluster import Servers
 
-pytestmark = [pytest.mark.slow, pytest.mark.long, pytest.mark.timeout(180)]
+pytestmark = [pytest.mark.real, pytest.mark.long, pytest.mark.timeout(180)]
 
 
 async def test_status_during_failures(tmp_path: Path, cli: CliProcess) -> None:

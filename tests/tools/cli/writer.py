@@ -1,7 +1,7 @@
 """A process that writes to a log while a test reads it.
 
-The process runs `python -m tests.tools.cli.writer DIRECTORY KIND BURST`. It writes BURST entries for each
-line of its standard input, and then prints the last index. `writing` starts it.
+The process runs `python -m tests.tools.cli.writer DIRECTORY KIND BURST`. It writes BURST entries
+for each line of its standard input, and then prints the last index. `writing` starts it.
 """
 
 from __future__ import annotations

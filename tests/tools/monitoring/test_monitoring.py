@@ -19,7 +19,7 @@ from grpc_health.v1.health_pb2_grpc import HealthStub
 from prometheus_client import CollectorRegistry
 
 from benchmarks.node import Counter
-from examples.children import TOP
+from examples.support.children import TOP
 from raftify import (
     Config,
     LmdbStorage,
@@ -188,7 +188,7 @@ async def test_the_console_uses_the_certificate_of_its_node(tmp_path: Path) -> N
 
 def test_the_guide_has_all_metrics_and_alerts() -> None:
     alerts = re.findall(r"alert: (\w+)", (TOP / "deploy/monitoring/alerts.yml").read_text())
-    guide = (TOP / "docs/guide/monitoring.md").read_text()
+    guide = (TOP / "docs/operations/monitoring.md").read_text()
     assert not [name for name in [*METRICS, *alerts] if f"`{name}`" not in guide]
 
 

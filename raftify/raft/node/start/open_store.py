@@ -337,8 +337,8 @@ def _recover(
     """Create a cluster of this node, whose state machine starts with an existing snapshot.
 
     For the permanent loss of most machines or logs of a cluster. The old cluster is not involved;
-    `docs/guide/recovery.md` describes the risks. After a crash during this function, repeating it
-    is safe.
+    `docs/operations/recovery.md` describes the risks. After a crash during this function, repeating
+    it is safe.
     """
     if isinstance(node_id, ReservedId) or config.initial_peers is not None:
         raise ConfigError(

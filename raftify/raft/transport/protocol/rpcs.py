@@ -2,14 +2,14 @@
 
 `RaftServicer` serves the table, and `RpcClient` (remote_node.py) calls it. To add an RPC:
 
-1. Define it in protos/raft_service.proto and run `make protos`.
+1. Define it in protos/raft_service.proto and run `make generate WHAT=protos`.
 2. Add a method to `NodeApi` (interface.py) and implement it in `NodeService` (node/api.py).
 3. Add a handler and an `Rpc` to this module.
 4. Add the caller's side to `RpcClient`.
 5. Add a public method to `RaftServiceClient` or `Raft`, or a command to raftify-cli, if users need
    it.
-6. Add an example call to tests/raft/transport/test_bad_requests.py and tests/raft/transport/test_calls.py.
-   Add its roles to the table in docs/guide/security.md.
+6. Add an example call to tests/raft/transport/test_bad_requests.py and test_calls.py.
+   Add its roles to the table in docs/operations/security.md.
 
 The streaming RPCs (Messages, InstallSnapshot, ProposeStream) are in separate modules. The first two
 are for nodes of the cluster. ProposeStream has the roles of Propose.

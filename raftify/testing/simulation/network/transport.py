@@ -173,7 +173,8 @@ class SimulatedTransport(Transport):
 class _PeerStream:
     """Sends messages to one peer in order, and reconnects after errors.
 
-    Like `raftify.raft.transport.outgoing.peer_stream`, it drops messages while the peer is unreachable.
+    Like `raftify.raft.transport.outgoing.peer_stream`, it drops messages while the peer is
+    unreachable.
     """
 
     def __init__(self, transport: SimulatedTransport, peer_id: int, address: str) -> None:

@@ -1,6 +1,7 @@
 """New kinds of entries are used only after an explicit step, when all members support them.
 
-Decision 0022 has the rules. tests/raft/node/membership/test_rolling_upgrade.py runs them with two releases.
+Decision 0022 has the rules. tests/raft/node/membership/test_rolling_upgrade.py runs them with two
+releases.
 """
 
 from __future__ import annotations

@@ -27,7 +27,7 @@ from tests.support.processes import (
     environment_of,
 )
 
-pytestmark = [pytest.mark.slow, pytest.mark.timeout(120)]
+pytestmark = [pytest.mark.real, pytest.mark.timeout(120)]
 
 #: Prints the release, the result of a write and the number of members. Arguments: the addresses.
 CLIENT = """

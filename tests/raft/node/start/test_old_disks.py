@@ -229,7 +229,7 @@ def test_fewer_old_members_are_only_reported(caplog: pytest.LogCaptureFixture) -
 def test_a_recovered_copy_accepts_writes_only_without_the_production_list(
     production: str, is_drill: bool
 ) -> None:
-    """The restore drill of docs/guide/backup.md has only its own address as `cluster`."""
+    """The restore drill of docs/operations/backup.md has only its own address as `cluster`."""
 
     async def scenario(cluster: SimulatedCluster[Journal]) -> None:
         *members, test = add_machines(cluster, production + "T", known=production)

@@ -25,7 +25,7 @@ from tests.support.cli_process import CliProcess
 from tests.support.example_processes import program, read_until
 from tests.support.ports import free_address
 
-pytestmark = [pytest.mark.slow, pytest.mark.long]
+pytestmark = [pytest.mark.real, pytest.mark.long]
 
 
 class Machines:

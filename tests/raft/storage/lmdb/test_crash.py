@@ -23,7 +23,7 @@ from tests.raft.storage.making import IDENTITY, MEMBERS, make_entries, make_snap
 SOAK = int(os.environ.get("RAFTIFY_SOAK", "1"))
 
 
-@pytest.mark.slow
+@pytest.mark.real
 def test_kill_at_each_system_call_leaves_a_complete_state(
     tmp_path: Path,
 ) -> None:
@@ -36,7 +36,7 @@ def test_kill_at_each_system_call_leaves_a_complete_state(
     assert not died.keys() & {"StorageCorrupted", "something else"}
 
 
-@pytest.mark.slow
+@pytest.mark.real
 def test_power_failure_leaves_a_complete_state(
     tmp_path: Path,
 ) -> None:
@@ -97,7 +97,7 @@ for i in range(2, 52):
 _META_BYTES = "120"
 
 
-@pytest.mark.slow
+@pytest.mark.real
 @pytest.mark.skipif(not Path("/usr/bin/strace").exists(), reason="needs strace")
 def test_pages_are_synced_before_the_meta_page(tmp_path: Path) -> None:
     """Each write must sync its pages, and then write the meta page with a synchronous descriptor.

@@ -30,7 +30,7 @@ print(seconds, int(re.search(r"VmHWM:\\s+(\\d+) kB", status)[1]) * 1024)
 """
 
 
-@pytest.mark.slow
+@pytest.mark.real
 @pytest.mark.skipif(not Path("/proc/self/status").exists(), reason="needs Linux to measure memory")
 def test_large_log_opens_fast(tmp_path: Path) -> None:
     """Time and memory to open a log must not grow with its size. The limits allow slow machines.

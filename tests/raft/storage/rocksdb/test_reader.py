@@ -102,7 +102,7 @@ while True:
 """
 
 
-@pytest.mark.slow
+@pytest.mark.real
 def test_log_of_a_running_node_can_be_read(tmp_path: Path) -> None:
     """The node writes all the time and is often restarted. Each restart creates new files."""
     make_store(tmp_path).close()

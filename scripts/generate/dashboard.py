@@ -1,0 +1,86 @@
+"""Write the Grafana dashboard with typed builders: python -m scripts.generate.dashboard."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+from grafana_foundation_sdk.builders import dashboard, prometheus, stat, timeseries
+from grafana_foundation_sdk.builders.common import ReduceDataOptions, VizLegendOptions
+from grafana_foundation_sdk.cog.encoder import JSONEncoder
+from grafana_foundation_sdk.models.common import BigValueColorMode, DataSourceRef
+from grafana_foundation_sdk.models.dashboard import VariableRefresh
+
+FILE = Path(__file__).resolve().parents[2] / "deploy/monitoring/dashboard.json"
+SOURCE = DataSourceRef(type_val="prometheus", uid="${datasource}")
+#: Title, unit and query. `{}` stands for the selected job, and `[]` for the interval of a rate.
+NUMBERS = [
+    ("Has a leader", "bool_yes_no", "max(raftify_has_leader{})"),
+    ("Ready nodes", "none", "sum(raftify_caught_up{})"),
+    ("Members", "none", "max(raftify_voters{} + raftify_learners{})"),
+    ("Problems", "none", "sum(raftify_problem{})"),
+    ("Term", "none", "max(raftify_term{})"),
+    ("First certificate expires in", "s", "min(raftify_certificate_remaining_seconds{})"),
+]
+PLOTS = [
+    ("Leader", "none", "raftify_is_leader{}"),
+    ("Ready", "none", "raftify_caught_up{}"),
+    (
+        "Leader changes in 15 minutes",
+        "none",
+        "round(increase(raftify_leader_changes_total{}[15m]))",
+    ),
+    ("Committed entries", "ops", "rate(raftify_committed_entries_total{}[])"),
+    ("Pending proposals", "short", "raftify_pending_proposals{}"),
+    ("Entries to apply", "short", "raftify_committed_index{} - raftify_applied_index{}"),
+    *(
+        (
+            f"{name.capitalize().replace('_', ' ')} latency, 99th percentile",
+            "s",
+            f"histogram_quantile(0.99, rate(raftify_{name}_duration_seconds_bucket{{}}[{period}]))",
+        )
+        for name in ("commit", "apply", "disk_sync", "send", "snapshot")
+        for period in ["1h" if name == "snapshot" else ""]
+    ),
+    ("Lag of followers, in entries", "short", "max by (peer_id) (raftify_peer_lag_entries{})"),
+    ("Last contact", "s", "max by (peer_id) (raftify_peer_last_contact_seconds{})"),
+    ("Log size", "bytes", "raftify_log_size_bytes{}"),
+    ("Snapshot size", "bytes", "raftify_snapshot_size_bytes{}"),
+    ("Space for entries", "bytes", "raftify_quota_available_bytes{}"),
+    ("CPU", "percentunit", "rate(process_cpu_seconds_total{}[])"),
+    ("Memory", "bytes", "process_resident_memory_bytes{}"),
+]
+
+
+def target(query: str) -> prometheus.Dataquery:
+    legend = "{{address}}" if "raftify_" in query else "{{instance}}"
+    return (
+        prometheus.Dataquery()
+        .expr(query.replace("{}", '{job="$job"}').replace("[]", "[$__rate_interval]"))
+        .legend_format("node {{peer_id}}" if "peer_id" in query else legend)
+        .ref_id("A")
+    )
+
+
+def generate() -> str:
+    job = dashboard.QueryVariable("job").label("Job").query("label_values(raftify_running, job)")
+    board = dashboard.Dashboard("raftify").uid("raftify").refresh("30s").time("now-1h", "now")
+    board.with_variable(
+        dashboard.DatasourceVariable("datasource").label("Data source").type("prometheus")
+    )
+    board.with_variable(job.datasource(SOURCE).refresh(VariableRefresh.ON_TIME_RANGE_CHANGED))
+    for number, (title, unit, query) in enumerate([*NUMBERS, *PLOTS], 1):
+        panel: stat.Panel | timeseries.Panel
+        if number <= len(NUMBERS):
+            panel = stat.Panel().span(4).height(4).with_target(target(query).instant())
+            panel.color_mode(BigValueColorMode.NONE).reduce_options(
+                ReduceDataOptions().calcs(["last"])
+            )
+        else:
+            panel = timeseries.Panel().span(8).height(8).with_target(target(query)).min(0)
+            panel.legend(VizLegendOptions().show_legend(show_legend=True))
+        board.with_panel(panel.id(number).title(title).unit(unit).datasource(SOURCE))
+    return JSONEncoder(sort_keys=True, indent=2).encode(board.build()) + "\n"
+
+
+if __name__ == "__main__":
+    FILE.write_text(generate())

@@ -1,0 +1,134 @@
+"""Loads and applies the code faults for mutation tests.
+
+Each `*.toml` of a folder has a list `fault`. An item has a `name`, an `origin` (a section of
+the paper or thesis, or an issue of a system that had this bug), a `file`, and the texts `old` and
+`new`. An optional list `also` has more edits.
+"""
+
+from __future__ import annotations
+
+import tomllib
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
+from dataclasses import dataclass
+from pathlib import Path
+
+ROOT = Path(__file__).resolve().parents[2]
+
+
+class InvalidFault(Exception):
+    """A fault does not match the source, or its test could not be executed."""
+
+
+@dataclass(frozen=True)
+class Edit:
+    """Replaces `old`, which `path` contains exactly once, with `new`. Paths start at the root."""
+
+    path: Path
+    old: str
+    new: str
+
+    def apply_to(self, source: str) -> str:
+        """Return `source` with the edit applied.
+
+        Raises:
+            InvalidFault: `source` does not contain `old` exactly once, or the result is not Python.
+        """
+        count = source.count(self.old)
+        if count != 1:
+            raise InvalidFault(
+                f"{self.path} contains the text to replace {count} times instead of once; "
+                "adjust the fault to the source"
+            )
+        broken = source.replace(self.old, self.new)
+        try:
+            compile(broken, str(self.path), "exec")
+        except SyntaxError as error:
+            raise InvalidFault(f"{self.path}: the result is not valid Python: {error}") from error
+        return broken
+
+
+@dataclass(frozen=True)
+class Fault:
+    """An error that can be added to the source code.
+
+    Args:
+        edits: applied together, in this order.
+    """
+
+    name: str
+    origin: str
+    edits: tuple[Edit, ...]
+
+    @property
+    def paths(self) -> list[Path]:
+        return list(dict.fromkeys(edit.path for edit in self.edits))
+
+    def modified_sources(self, folder: Path) -> dict[Path, str]:
+        """Return the modified sources of `folder` by path. Changes no file.
+
+        Raises:
+            InvalidFault: the fault does not match the source.
+        """
+        texts = {path: (folder / path).read_text() for path in self.paths}
+        try:
+            for edit in self.edits:
+                texts[edit.path] = edit.apply_to(texts[edit.path])
+        except InvalidFault as error:
+            raise InvalidFault(f"{self.name}: {error}") from error
+        return texts
+
+    @contextmanager
+    def applied_to(self, folder: Path) -> Iterator[None]:
+        """Apply the fault to the copy of the repository in `folder` while the block runs.
+
+        Raises:
+            InvalidFault: the fault does not match the source.
+        """
+        sound = {path: (folder / path).read_text() for path in self.paths}
+        try:
+            for path, text in self.modified_sources(folder).items():
+                _write(folder / path, text)
+            yield
+        finally:
+            for path, text in sound.items():
+                _write(folder / path, text)
+
+
+def load(folder: Path) -> list[Fault]:
+    """Return the faults of all tables in `folder`, in the order of the files."""
+    faults = []
+    for path in sorted(folder.glob("*.toml")):
+        table = tomllib.loads(path.read_text())
+        for one in table["fault"]:
+            edits = [
+                Edit(Path("raftify", each["file"]), each["old"], each["new"])
+                for each in (one, *one.get("also", ()))
+            ]
+            faults.append(Fault(one["name"], one["origin"], tuple(edits)))
+    return faults
+
+
+def chosen(faults: Sequence[Fault], words: Sequence[str]) -> list[Fault]:
+    """Return the faults with one of `words` in their name or file, or all without words.
+
+    Raises:
+        InvalidFault: no fault matches one of the words.
+    """
+    for word in words:
+        if not any(word in f"{fault.name} {fault.paths}" for fault in faults):
+            raise InvalidFault(
+                f"no fault has {word!r} in its name or file; omit it to test all faults"
+            )
+    return [
+        fault
+        for fault in faults
+        if not words or any(word in f"{fault.name} {fault.paths}" for word in words)
+    ]
+
+
+def _write(path: Path, text: str) -> None:
+    """Write a module. Delete its bytecode, which looks up to date within the same second."""
+    path.write_text(text)
+    for compiled in (path.parent / "__pycache__").glob(f"{path.stem}.*.pyc"):
+        compiled.unlink()
