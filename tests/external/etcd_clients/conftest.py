@@ -1,4 +1,4 @@
-"""Unmodified etcd clients with a cluster of `raftify-cli serve`: `make test-external WHAT=etcd_clients`."""
+"""Unmodified etcd clients with a cluster of `raftify-cli serve`: `make test-external`."""
 
 from __future__ import annotations
 
