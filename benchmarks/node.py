@@ -139,8 +139,8 @@ class Commands:
     async def purge_log(self, index: int) -> int:
         return await self._raft.purge_log(index)
 
-    async def wait_until_caught_up(self) -> int:
-        return await self._raft.wait_until_caught_up()
+    async def read_index(self) -> int:
+        return await self._raft.read_index(timeout=Config().snapshot_timeout)
 
 
 def open_storage(setup: Setup, config: Config) -> StableStorage:

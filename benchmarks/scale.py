@@ -77,7 +77,7 @@ async def replace_leader(cluster: Cluster) -> float:
         if unknown == 100:
             raise InvalidRun("100 writes failed after the leader was killed")
     seconds = perf_counter() - start
-    await (await cluster.start(killed)).call("wait_until_caught_up")
+    await (await cluster.start(killed)).call("read_index")
     await cluster.find_leader()
     applied = (await cluster.leader.call("state"))["writes"] - cluster.acknowledged
     if not 1 <= applied <= 1 + unknown:
@@ -113,7 +113,7 @@ async def restart(run: Run) -> None:
     table = run.results.table(
         "Restart of a follower after SIGKILL",
         "Seconds from the start of the process until the node runs, and until "
-        f"`wait_until_caught_up` returns. The files are in the page cache. {_SNAPSHOTS}",
+        f"`read_index` returns. The files are in the page cache. {_SNAPSHOTS}",
     )
 
     async def measure_restarts(row: str, in_snapshot: int) -> None:
@@ -123,7 +123,7 @@ async def restart(run: Run) -> None:
             node = await cluster.start(index)
             await node.call("state")
             running = perf_counter() - start
-            await node.call("wait_until_caught_up")
+            await node.call("read_index")
             current = perf_counter() - start
             await check_restored(node, in_snapshot)
             await cluster.check()

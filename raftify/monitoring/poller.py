@@ -70,7 +70,7 @@ class ClusterPoller:
             while address in observations.addresses():
                 result: NodeReport | str
                 try:
-                    result = decode_report(await node.debug_node(timeout=self._timeout))
+                    result = decode_report(await node.inspect(timeout=self._timeout))
                 except RaftifyError as error:
                     result = str(error)
                 observations.record(address, result, loop.time())

@@ -87,7 +87,7 @@ async def main(directory: Path) -> None:
         for address in addresses:
             await write(client, 6)
             async with create_client(address, config=config) as node:
-                await node.create_snapshot()
+                await node.make_snapshot()
                 if address == addresses[2]:
                     await node.transfer_leader()
         load = asyncio.create_task(write(client, 60))

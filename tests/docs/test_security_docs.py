@@ -88,7 +88,7 @@ async def test_issued_certificates_have_their_roles() -> None:
         assert await cli(f"snapshot {address} --certs certs/shop") != EXIT_OK
         for name in ("viewer", "beta"):
             async with create_client(address, config=config_of(name)) as client:
-                await client.get_peers()
+                await client.get_cluster_view()
                 with pytest.raises(PermissionDenied):
                     await client.propose(b"denied")
 
@@ -122,7 +122,7 @@ async def test_revocation_of_either_end_stops_an_open_stream(revoked: str) -> No
         with pytest.raises(RaftifyError, match="revoked"):
             await propose_forever(client)
         with pytest.raises(CertificateRejected, match="revoked"):
-            await client.debug_node()
+            await client.inspect()
 
 
 async def test_a_revoked_leader_is_replaced() -> None:

@@ -81,7 +81,7 @@ async def test_a_rolling_upgrade_under_load_and_its_replay(tmp_path: Path) -> No
             assert code == 0, out + err
             before_upgrade = json.loads(out)["index"]
             async with create_client(cluster, config=configs["client"]) as client:
-                view = await client.get_peers()
+                view = await client.get_cluster_view()
             leader = cluster.index(view.leader_address)
             # The kill of the leader makes the client repeat its pending calls.
             for offset, number in enumerate((signal.SIGKILL, signal.SIGTERM, signal.SIGINT)):

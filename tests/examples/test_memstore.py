@@ -128,5 +128,5 @@ async def test_a_node_that_cannot_start_does_not_become_a_member(tmp_path: Path)
         assert "cannot listen on" in await other.cannot_start("--web-server", running.http_addr)
         assert "--web-server: " in await other.cannot_start("--web-server", "foo")
         async with create_client(running.raft_addr) as client:
-            view = await client.get_peers()
+            view = await client.get_cluster_view()
         assert sorted(view.membership.peers) == [1]

@@ -17,7 +17,7 @@ _WITHOUT_RAISES = {
     "Client.close",
     "Raft.quit",
     "RaftServiceClient.close",
-    "RaftServiceClient.create_snapshot",
+    "RaftServiceClient.make_snapshot",
     "RaftServiceClient.read_index",
 }
 

@@ -115,8 +115,8 @@ class FakeRemote:
         await self.node.enter("query", timeout, leader_only=not stale)
         return b"answer to " + data
 
-    async def wait_until_caught_up(self, node_id: int, *, timeout: float) -> int:
-        await self.node.enter("wait_until_caught_up", timeout)
+    async def wait_for_member(self, node_id: int, *, timeout: float) -> int:
+        await self.node.enter("wait_for_member", timeout)
         return len(self.node.applied)
 
     async def change_config(
@@ -177,8 +177,8 @@ class FakeRemote:
         self.node.cluster.elect(to or 2)
         return to or 2
 
-    async def create_snapshot(self, *, timeout: float) -> int:
-        await self.node.enter("create_snapshot", timeout, leader_only=False)
+    async def make_snapshot(self, *, timeout: float) -> int:
+        await self.node.enter("make_snapshot", timeout, leader_only=False)
         return 77
 
     async def snapshot_turn(
@@ -195,8 +195,8 @@ class FakeRemote:
     async def state_digest(self, index: int, *, timeout: float) -> bytes:
         raise NotImplementedError
 
-    async def debug_node(self, *, timeout: float) -> str:
-        await self.node.enter("debug_node", timeout, leader_only=False)
+    async def inspect(self, *, timeout: float) -> str:
+        await self.node.enter("inspect", timeout, leader_only=False)
         return self.node.cluster.debug_text
 
     async def send_message(self, message: Message, *, timeout: float) -> None:

@@ -139,7 +139,7 @@ class ProcessCluster:
             [n.address for n in alive], timeout=timeout, config=self.client_config
         ) as client:
             await client.read_index()
-            view = await client.get_peers()
+            view = await client.get_cluster_view()
             return next(n for n in self.nodes if n.node_id == view.leader_id)
 
     async def dumps(self) -> list[dict[str, Any]]:

@@ -106,7 +106,7 @@ class ServedNode:
             self._check()
         return b"%d answers %b" % (self.node_id, data)
 
-    async def wait_until_caught_up(self, node_id: int, *, timeout: float) -> int:
+    async def wait_for_member(self, node_id: int, *, timeout: float) -> int:
         self._check()
         return 1000 + node_id
 
@@ -174,7 +174,7 @@ class ServedNode:
         self.cluster.leader_id = to
         return to
 
-    async def create_snapshot(self, *, timeout: float) -> int:
+    async def make_snapshot(self, *, timeout: float) -> int:
         return 100 + self.node_id
 
     async def snapshot_turn(
@@ -191,7 +191,7 @@ class ServedNode:
     async def state_digest(self, index: int, *, timeout: float) -> bytes:
         raise NotImplementedError
 
-    async def debug_node(self, *, timeout: float) -> str:
+    async def inspect(self, *, timeout: float) -> str:
         return json.dumps({"node_id": self.node_id, "role": "follower", "state_machine": "größe"})
 
     async def send_message(self, message: Message, *, timeout: float) -> None:

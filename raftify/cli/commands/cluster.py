@@ -209,7 +209,7 @@ def id_or_name(text: str) -> int | str:
 def _list(arguments: argparse.Namespace, _decoders: Decoders) -> None:
     async def ask() -> tuple[ClusterView, list[str]]:
         async with open_client(arguments) as client:
-            view = await client.get_peers()
+            view = await client.get_cluster_view()
             async with open_poller(arguments, client.addresses(), _PROBE_TIMEOUT) as poller:
                 await poller.status()
         # Unlike `status`, this command ignores members that only this machine cannot reach.
@@ -264,7 +264,7 @@ async def _check_members(client: RaftServiceClient, ids: Collection[int]) -> Non
 
     The leader would reject a non-member, too, but with a message about its missing address.
     """
-    membership = (await client.get_peers()).membership
+    membership = (await client.get_cluster_view()).membership
     for wanted in ids:
         if not membership.is_member(wanted):
             raise ConfChangeRejected(
@@ -281,7 +281,7 @@ def _ids_of(member: int | str, membership: Membership) -> list[int]:
 
 
 async def _remove(client: RaftServiceClient, arguments: argparse.Namespace) -> Membership:
-    membership = (await client.get_peers()).membership
+    membership = (await client.get_cluster_view()).membership
     ids = [i for member in arguments.ids for i in _ids_of(member, membership)]
     for missing in (i for i in ids if not membership.is_member(i)):
         if arguments.block:
@@ -306,7 +306,7 @@ async def _remove(client: RaftServiceClient, arguments: argparse.Namespace) -> M
 
 async def _block(client: RaftServiceClient, arguments: argparse.Namespace) -> Membership:
     if arguments.unblock:
-        blocked = (await client.get_peers()).membership.blocked_names
+        blocked = (await client.get_cluster_view()).membership.blocked_names
         for name in (name for name in arguments.names if name not in blocked):
             print_warning(f"the machine {name!r} is not blocked")
     membership = await client.block_machines(arguments.names, unblock=arguments.unblock)
@@ -324,7 +324,7 @@ async def _change(client: RaftServiceClient, arguments: argparse.Namespace) -> M
 
 async def _update(client: RaftServiceClient, arguments: argparse.Namespace) -> Membership:
     await client.set_peers(Peers(arguments.members))
-    return (await client.get_peers()).membership
+    return (await client.get_cluster_view()).membership
 
 
 async def _leave_joint(client: RaftServiceClient, _arguments: argparse.Namespace) -> Membership:
@@ -399,9 +399,9 @@ def _transfer(arguments: argparse.Namespace, _decoders: Decoders) -> None:
 
 
 def _snapshot(arguments: argparse.Namespace, _decoders: Decoders) -> None:
-    async def create_snapshot() -> int:
+    async def make_snapshot() -> int:
         async with open_client(arguments) as client:
-            return await client.create_snapshot()
+            return await client.make_snapshot()
 
-    index = asyncio.run(create_snapshot())
+    index = asyncio.run(make_snapshot())
     print_result({"index": index}, f"the latest snapshot is at index {index}", raw=arguments.raw)

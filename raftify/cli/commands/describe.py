@@ -189,7 +189,7 @@ async def describe_node(
         PeerUnreachable, DeadlineExceeded, PeerRejected: the node did not respond.
     """
     async with client:
-        report = await client.debug_node()
+        report = await client.inspect()
         state = await _read_state(client, decoders) if with_state else None
     if state is not None:
         report |= {"state_machine": state.text or None, "state_machine_error": state.error or None}

@@ -123,7 +123,7 @@ class RemoteEvents:
             await asyncio.sleep(_RETRY_INTERVAL)
 
     async def _stream(self, failed: set[str]) -> None:
-        view = await self._client.get_peers()
+        view = await self._client.get_cluster_view()
         if not view.membership.peers:  # without its id, any cluster would accept the stream
             raise NoLeader("the node belongs to no cluster yet")
         addresses = self._client.addresses()

@@ -33,7 +33,7 @@ async def request_id(
         raise ConfigError(f"config must be a Config, not {type(config).__name__}")
     timeout = seconds(timeout, config.conf_change_request_timeout)
     async with create_client(peer_addr, timeout=timeout, config=config) as client:
-        return await client.request_id(raft_addr, identity)
+        return await client.request_id(raft_addr, identity=identity)
 
 
 async def join(

@@ -633,7 +633,8 @@ class Raft(MembershipChanges, Generic[Machine_co]):
         """Wait until the local state machine has all writes that were acknowledged before the call.
 
         A read of `state_machine()` after it is linearizable, on every node (thesis section 6.4).
-        Returns the log index that the state machine has reached.
+        Returns the log index that the state machine has reached. After a restart, the call waits
+        until the node has restored its snapshot and applied its log, so give it a longer `timeout`.
 
         Raises:
             NoLeader, DeadlineExceeded: not within `timeout` seconds.
@@ -642,20 +643,6 @@ class Raft(MembershipChanges, Generic[Machine_co]):
         node = self._node
         index: int = await node.reads.read(None, seconds(timeout, node.config.proposal_timeout))
         return index
-
-    async def wait_until_caught_up(self, *, timeout: float | None = None) -> int:
-        """Wait after a restart until this node has all entries that the cluster had committed.
-
-        A node restores its latest snapshot and then applies the log. Until that is finished, its
-        state machine is in an old state. Returns the log index that the state machine has reached.
-
-        Args:
-            timeout: seconds; by default `Config.snapshot_timeout`.
-
-        Raises:
-            NoLeader, DeadlineExceeded: not within `timeout`.
-        """
-        return await self.read_index(timeout=seconds(timeout, self._node.config.snapshot_timeout))
 
     # -- membership; see also MembershipChanges ---------------------------------------------
 
@@ -829,7 +816,7 @@ class Raft(MembershipChanges, Generic[Machine_co]):
         """
         node = self._node
         timeout = seconds(timeout, node.config.snapshot_timeout)
-        return await node.api.create_snapshot(timeout=timeout)
+        return await node.api.make_snapshot(timeout=timeout)
 
     async def purge_log(self, index: int, *, timeout: float | None = None) -> int:
         """Compact this node's log up to `index`, but not beyond its latest snapshot.

@@ -245,7 +245,16 @@ class RaftServiceClient(MembershipChanges):
         """Return the given and the learned addresses of the members, the presumed leader first."""
         return self._endpoints.addresses()
 
-    async def get_peers(self, *, timeout: float | None = None) -> ClusterView:
+    async def get_peers(self, *, timeout: float | None = None) -> Peers:
+        """Return the members and their addresses, without their store ids.
+
+        Raises:
+            PeerUnreachable, PeerRejected: see `get_cluster_view`.
+        """
+        view = await self.get_cluster_view(timeout=timeout)
+        return Peers.from_membership(view.membership.peers.values())
+
+    async def get_cluster_view(self, *, timeout: float | None = None) -> ClusterView:
         """Return the membership and the leader, from the leader if possible, else from any node.
 
         Raises:
@@ -306,7 +315,7 @@ class RaftServiceClient(MembershipChanges):
         )
 
     async def request_id(
-        self, raft_addr: str, identity: str = "", *, timeout: float | None = None
+        self, raft_addr: str, *, identity: str = "", timeout: float | None = None
     ) -> ClusterJoinTicket:
         """Reserve an id for a new node that will listen on `raft_addr`.
 
@@ -323,20 +332,22 @@ class RaftServiceClient(MembershipChanges):
             repeatable=True,
         )
 
-    async def transfer_leader(self, to: int | None = None, *, timeout: float | None = None) -> int:
-        """Transfer leadership to the voter `to`; return the id of the new leader.
+    async def transfer_leader(
+        self, node_id: int | None = None, *, timeout: float | None = None
+    ) -> int:
+        """Transfer leadership to the voter `node_id`; return the id of the new leader.
 
         Args:
-            to: by default the most up-to-date active voter.
+            node_id: by default the most up-to-date active voter.
 
         Raises:
             TransferRejected: the node cannot become leader, or no other voter is active.
         """
-        if to is not None:
-            check_node_id(to)
+        if node_id is not None:
+            check_node_id(node_id)
 
         async def transfer(node: RemoteNode, remaining: float) -> int:
-            return await node.transfer_leader(to or INVALID_ID, timeout=remaining)
+            return await node.transfer_leader(node_id or INVALID_ID, timeout=remaining)
 
         leader_id = await self._on_leader(transfer, timeout)
         self._endpoints.follow(self._endpoints.address_of(leader_id))
@@ -371,12 +382,12 @@ class RaftServiceClient(MembershipChanges):
         Raises:
             MalformedMessage: the node runs a version without metrics.
         """
-        metrics = (await self.debug_node(timeout=timeout)).get("metrics")
+        metrics = (await self.inspect(timeout=timeout)).get("metrics")
         if not isinstance(metrics, dict):
             raise MalformedMessage("the node sent no metrics: it runs another version")
         return metrics
 
-    async def debug_node(self, *, timeout: float | None = None) -> dict[str, object]:
+    async def inspect(self, *, timeout: float | None = None) -> dict[str, object]:
         """Return the internal state of the node at the client's first address; see `Raft.inspect`.
 
         It has no `last_entries`, because any client may make this call.
@@ -384,9 +395,7 @@ class RaftServiceClient(MembershipChanges):
         Raises:
             MalformedMessage: the response is not a JSON object.
         """
-        text = await self._on_node(
-            lambda node, remaining: node.debug_node(timeout=remaining), timeout
-        )
+        text = await self._on_node(lambda node, remaining: node.inspect(timeout=remaining), timeout)
         try:
             state = json.loads(text)
         except (ValueError, RecursionError) as error:
@@ -409,10 +418,10 @@ class RaftServiceClient(MembershipChanges):
             lambda node, remaining: node.read_state(timeout=remaining), timeout
         )
 
-    async def create_snapshot(self, *, timeout: float | None = None) -> int:
+    async def make_snapshot(self, *, timeout: float | None = None) -> int:
         """Take a snapshot on the node at the client's first address; return its log index."""
         return await self._on_node(
-            lambda node, remaining: node.create_snapshot(timeout=remaining), timeout
+            lambda node, remaining: node.make_snapshot(timeout=remaining), timeout
         )
 
     async def send_message(

@@ -371,7 +371,7 @@ class MembershipChanges(ABC):
         """
         check_node_id(node_id)
         return await self._ask_leader(
-            lambda leader, remaining: leader.wait_until_caught_up(node_id, timeout=remaining),
+            lambda leader, remaining: leader.wait_for_member(node_id, timeout=remaining),
             timeout=self._change_timeout(timeout),
             what=f"the request to wait for node {node_id}",
             repeatable=True,

@@ -103,7 +103,7 @@ class NodeApi(Protocol):
         """Change the membership; return the new one. For `force` see `Raft.change_config`."""
         ...
 
-    async def wait_until_caught_up(self, node_id: int, *, timeout: float) -> int:
+    async def wait_for_member(self, node_id: int, *, timeout: float) -> int:
         """Wait until member `node_id` has all entries that were committed at the start of the call.
 
         Returns the index up to which the member's log matches.
@@ -175,7 +175,7 @@ class NodeApi(Protocol):
         """
         ...
 
-    async def create_snapshot(self, *, timeout: float) -> int: ...
+    async def make_snapshot(self, *, timeout: float) -> int: ...
 
     async def snapshot_turn(
         self, node_id: int, *, timeout: float, pause: float | None = None
@@ -212,7 +212,7 @@ class NodeApi(Protocol):
         """
         ...
 
-    async def debug_node(self, *, timeout: float) -> str:
+    async def inspect(self, *, timeout: float) -> str:
         """Return the node's internal state as JSON."""
         ...
 

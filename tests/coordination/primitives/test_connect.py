@@ -78,7 +78,7 @@ class Service(AsyncExitStack):
 
     async def leader(self) -> str:
         async with create_client(self.addresses) as client:
-            return (await client.get_peers()).leader_address
+            return (await client.get_cluster_view()).leader_address
 
 
 @pytest.mark.long

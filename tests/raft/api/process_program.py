@@ -63,7 +63,11 @@ def forked_clients(address: str) -> None:
     unused, used = create_client(address), create_client(address)
     fork(lambda: asyncio.run(report({"unused": lambda: propose(unused)})))
     asyncio.run(propose(used))
-    fork(lambda: asyncio.run(report({"used": lambda: propose(used), "get_peers": used.get_peers})))
+    fork(
+        lambda: asyncio.run(
+            report({"used": lambda: propose(used), "get_peers": used.get_cluster_view})
+        )
+    )
 
 
 def client_of_another_thread(address: str) -> None:
@@ -71,7 +75,7 @@ def client_of_another_thread(address: str) -> None:
 
     async def main() -> None:
         await propose(client)
-        calls: Calls = {"thread": lambda: propose(client), "get_peers": client.get_peers}
+        calls: Calls = {"thread": lambda: propose(client), "get_peers": client.get_cluster_view}
         await asyncio.to_thread(lambda: asyncio.run(report(calls)))
         await client.close()
 
@@ -96,7 +100,7 @@ async def _use_node(directory: Path) -> None:
             "quit": raft.quit,
             "storage": storage.last_index,
             "close": storage.close,
-            "new client": lambda: create_client("127.0.0.1:1").get_peers(),
+            "new client": lambda: create_client("127.0.0.1:1").get_cluster_view(),
         }
         fork(lambda: asyncio.run(report(calls)))
         say("parent", await raft.propose(b"e"))

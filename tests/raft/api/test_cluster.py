@@ -391,11 +391,11 @@ async def test_a_client_finds_the_leader(tmp_path: Path) -> None:
         async with create_client(follower.address) as client:
             results = await asyncio.gather(*(client.propose(f"r{i}".encode()) for i in range(300)))
             assert sorted(results) == sorted(f"r{i}:1".encode() for i in range(300))
-            view = await client.get_peers()
+            view = await client.get_cluster_view()
             assert view.leader_id == leader.id
-            debug = await client.debug_node()
+            debug = await client.inspect()
             assert debug["node_id"] == follower.id
-            assert await client.create_snapshot() > 0
+            assert await client.make_snapshot() > 0
 
 
 @pytest.mark.parametrize("with_peers", [True, False])

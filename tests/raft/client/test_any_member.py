@@ -166,7 +166,7 @@ async def test_forwarded_calls_do_not_block_the_calls_of_the_member(
         follower = cluster.nodes[2]
         await leader.raft.add_learner(3, free_address(), blocking=False)
         remote = connect(follower.address, Config())
-        calls = [asyncio.create_task(remote.wait_until_caught_up(3, timeout=50)) for _ in range(4)]
+        calls = [asyncio.create_task(remote.wait_for_member(3, timeout=50)) for _ in range(4)]
         await until(lambda: len(leader.raft._node.state._waiters) >= 4, 20)
         await follower.raft.read_index(timeout=10)
         await remote.close()

@@ -54,7 +54,7 @@ async def test_a_client_writes_to_one_of_two_clusters(a: SimulatedCluster[Tally]
     await stop_all(b)
 
 
-@pytest.mark.parametrize("first", ["metrics", "read_state", "create_snapshot"])
+@pytest.mark.parametrize("first", ["metrics", "read_state", "make_snapshot"])
 @simulated()
 async def test_any_first_call_selects_the_cluster(a: SimulatedCluster[Tally], first: str) -> None:
     b = await second_cluster(a)

@@ -414,7 +414,7 @@ async def test_another_cluster_is_rejected_immediately() -> None:
         with pytest.raises(PeerRejected, match="other"):
             await client.propose(b"x")
         with pytest.raises(PeerRejected, match="other"):
-            await client.get_peers()
+            await client.get_cluster_view()
     assert now() < 0.1
 
 
@@ -528,4 +528,4 @@ async def test_close_ends_all_connections_and_calls() -> None:
     with pytest.raises(TransportError, match="closed"):
         await client.propose(b"3")
     with pytest.raises(TransportError, match="closed"):
-        await client.get_peers()
+        await client.get_cluster_view()

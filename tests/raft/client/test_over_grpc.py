@@ -80,7 +80,7 @@ async def test_no_node_is_running() -> None:
                     await client.propose(b"x")
             assert time.monotonic() - started > 0.4
             with pytest.raises(PeerUnreachable):
-                await client.debug_node()
+                await client.inspect()
 
 
 async def test_another_cluster_is_rejected_immediately() -> None:
@@ -91,7 +91,7 @@ async def test_another_cluster_is_rejected_immediately() -> None:
         with pytest.raises(PeerRejected, match=CLUSTER_ID):
             await client.propose(b"x")
         with pytest.raises(PeerRejected, match=CLUSTER_ID):
-            await client.debug_node()
+            await client.inspect()
 
 
 async def test_the_outcome_is_unknown_if_the_leader_does_not_respond() -> None:
@@ -131,10 +131,11 @@ async def test_all_other_calls() -> None:
         assert set(ticket.peers) == {1, 2, 3}
         await client.set_peers({2: "127.0.0.1:2"})
         assert cluster.moved == [Peer(2, "127.0.0.1:2")]
-        view = await client.get_peers()
+        view = await client.get_cluster_view()
+        assert await client.get_peers() == view.membership.peers != {}
         assert (view.node_id, view.leader_id, view.cluster_id) == (1, 1, CLUSTER_ID)
-        assert (await client.debug_node())["node_id"] == 2
-        assert await client.create_snapshot() == 102
+        assert (await client.inspect())["node_id"] == 2
+        assert await client.make_snapshot() == 102
         assert await client.read_state() == b"state of 2"
         assert await client.initialize({2: "127.0.0.1:2"}) == cluster.membership()
         assert list(cluster.nodes[2].founded.values()) == [Peer(2, "127.0.0.1:2")]

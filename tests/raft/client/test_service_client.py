@@ -78,7 +78,7 @@ def test_invalid_timeouts_are_rejected(timeout: float) -> None:
             with pytest.raises(ConfigError, match="timeout"):
                 await client.read_index(timeout=timeout)
             with pytest.raises(ConfigError, match="timeout"):
-                await client.debug_node(timeout=timeout)
+                await client.inspect(timeout=timeout)
 
     scenario()
 
@@ -140,7 +140,7 @@ def test_a_client_cannot_be_used_in_two_threads() -> None:
         calls: list[Callable[[], Coroutine[object, object, object]]] = [
             lambda: client.propose(b"y", timeout=1),
             lambda: client.query(b"y", timeout=1),
-            client.get_peers,
+            client.get_cluster_view,
             client.metrics,
             client.close,
         ]
@@ -212,34 +212,34 @@ async def test_invalid_changes_are_rejected_without_a_request() -> None:
 
 
 @virtual_time
-async def test_get_peers_prefers_the_leader() -> None:
+async def test_get_cluster_view_prefers_the_leader() -> None:
     cluster = FakeCluster()
     async with cluster.client(2) as client:
-        assert (await client.get_peers()).node_id == 1
+        assert (await client.get_cluster_view()).node_id == 1
         cluster.nodes[1].up = False
-        view = await client.get_peers()
+        view = await client.get_cluster_view()
         assert view.node_id == 2
         assert view.cluster_id == "test"
         assert dict(view.membership.peers) == dict(cluster.membership.peers)
 
 
 @virtual_time
-async def test_get_peers_needs_no_leader() -> None:
+async def test_get_cluster_view_needs_no_leader() -> None:
     cluster = FakeCluster()
     cluster.elect(0)
     async with cluster.client(3) as client:
-        view = await client.get_peers()
+        view = await client.get_cluster_view()
     assert (view.node_id, view.leader_id) == (3, 0)
     assert now() < 0.1
 
 
 @virtual_time
-async def test_get_peers_reports_the_nodes_that_did_not_respond() -> None:
+async def test_get_cluster_view_reports_the_nodes_that_did_not_respond() -> None:
     cluster = FakeCluster(2)
     cluster.nodes[1].up = cluster.nodes[2].up = False
     async with cluster.client(1, 2, timeout=1.0) as client:
         with pytest.raises(PeerUnreachable, match=rf"{address_of(1)} .*refused.*{address_of(2)}"):
-            await client.get_peers()
+            await client.get_cluster_view()
     assert now() == pytest.approx(1.0, abs=0.01)
 
 
@@ -247,7 +247,7 @@ async def test_get_peers_reports_the_nodes_that_did_not_respond() -> None:
 async def test_other_calls_to_the_leader() -> None:
     cluster = FakeCluster()
     async with cluster.client(2) as client:
-        ticket = await client.request_id("10.0.0.9:60061", "machine-9")
+        ticket = await client.request_id("10.0.0.9:60061", identity="machine-9")
         assert (ticket.reserved_id, ticket.raft_addr) == (9, "10.0.0.9:60061")
         assert ticket.leader_addr == "machine-9"
         assert await client.leave_joint() == cluster.membership
@@ -282,10 +282,10 @@ async def test_calls_to_one_node_are_not_sent_to_the_leader() -> None:
     cluster.membership = replace(cluster.membership, cluster_uid="one")
     cluster.debug_text = '{"node_id": 2, "role": "Follower"}'
     async with cluster.client(2, 3) as client:
-        assert await client.debug_node() == {"node_id": 2, "role": "Follower"}
-        assert await client.create_snapshot() == 77
+        assert await client.inspect() == {"node_id": 2, "role": "Follower"}
+        assert await client.make_snapshot() == 77
         await client.send_message(Message(to=2), store_id="one")
-    assert cluster.nodes[2].calls == ["get_peers", "debug_node", "create_snapshot", "send_message"]
+    assert cluster.nodes[2].calls == ["get_peers", "inspect", "make_snapshot", "send_message"]
     assert cluster.nodes[1].calls == cluster.nodes[3].calls == []
 
 
@@ -295,11 +295,11 @@ async def test_calls_to_one_node_are_not_retried() -> None:
     cluster.nodes[2].up = False
     async with cluster.client(2) as client:
         with pytest.raises(PeerUnreachable):
-            await client.debug_node()
+            await client.inspect()
         cluster.nodes[2].up, cluster.nodes[2].silent = True, True
         with pytest.raises(DeadlineExceeded):
-            await client.create_snapshot(timeout=0.5)
-    assert cluster.nodes[2].calls == ["get_peers", "debug_node", "get_peers", "create_snapshot"]
+            await client.make_snapshot(timeout=0.5)
+    assert cluster.nodes[2].calls == ["get_peers", "inspect", "get_peers", "make_snapshot"]
 
 
 @pytest.mark.parametrize("text", ["", "nonsense", "[1, 2]"])
@@ -310,7 +310,7 @@ def test_an_invalid_debug_state_is_rejected(text: str) -> None:
         cluster.debug_text = text
         async with cluster.client() as client:
             with pytest.raises(MalformedMessage, match="JSON"):
-                await client.debug_node()
+                await client.inspect()
 
     scenario()
 

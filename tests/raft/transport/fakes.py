@@ -251,8 +251,8 @@ class FakeNode:
         self._called("query", data, stale, timeout=timeout)
         return self.answer
 
-    async def wait_until_caught_up(self, node_id: int, *, timeout: float) -> int:
-        self._called("wait_until_caught_up", node_id, timeout=timeout)
+    async def wait_for_member(self, node_id: int, *, timeout: float) -> int:
+        self._called("wait_for_member", node_id, timeout=timeout)
         return 1000 + node_id
 
     async def change_config(
@@ -312,8 +312,8 @@ class FakeNode:
         self._called("transfer_leader", to, timeout=timeout)
         return to or 2
 
-    async def create_snapshot(self, *, timeout: float) -> int:
-        self._called("create_snapshot", timeout=timeout)
+    async def make_snapshot(self, *, timeout: float) -> int:
+        self._called("make_snapshot", timeout=timeout)
         return 55
 
     async def snapshot_turn(
@@ -334,8 +334,8 @@ class FakeNode:
         self._called("state_digest", index, timeout=timeout)
         return b"digest"
 
-    async def debug_node(self, *, timeout: float) -> str:
-        self._called("debug_node", timeout=timeout)
+    async def inspect(self, *, timeout: float) -> str:
+        self._called("inspect", timeout=timeout)
         return '{"node_id": 1}'
 
     async def send_message(self, message: Message, *, timeout: float) -> None:

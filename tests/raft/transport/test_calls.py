@@ -72,7 +72,7 @@ Call = Callable[[RemoteNode, float], Awaitable[object]]
 CALLS: dict[str, tuple[Call, bool]] = {
     "change_config": (lambda n, t: n.change_config(CHANGE, timeout=t), True),
     "query": (lambda n, t: n.query(b"?", timeout=t), False),
-    "wait_until_caught_up": (lambda n, t: n.wait_until_caught_up(4, timeout=t), False),
+    "wait_for_member": (lambda n, t: n.wait_for_member(4, timeout=t), False),
     "initialize": (lambda n, t: n.initialize(INITIAL_PEERS, timeout=t), True),
     "read_state": (lambda n, t: n.read_state(timeout=t), False),
     "leave_joint": (lambda n, t: n.leave_joint(timeout=t), True),
@@ -84,12 +84,12 @@ CALLS: dict[str, tuple[Call, bool]] = {
     "discover": (lambda n, t: n.discover("127.0.0.1:5", "uid", timeout=t), False),
     "set_peers": (lambda n, t: n.set_peers([Peer(2, "127.0.0.1:5")], timeout=t), True),
     "transfer_leader": (lambda n, t: n.transfer_leader(3, timeout=t), True),
-    "create_snapshot": (lambda n, t: n.create_snapshot(timeout=t), True),
+    "make_snapshot": (lambda n, t: n.make_snapshot(timeout=t), True),
     "snapshot_turn": (lambda n, t: n.snapshot_turn(2, timeout=t), False),
     "backup": (lambda n, t: n.backup("", timeout=t), False),
     "entry_status": (lambda n, t: n.entry_status(7, timeout=t), False),
     "state_digest": (lambda n, t: n.state_digest(7, timeout=t), False),
-    "debug_node": (lambda n, t: n.debug_node(timeout=t), False),
+    "inspect": (lambda n, t: n.inspect(timeout=t), False),
     "send_message": (lambda n, t: n.send_message(message(1, 2, 3), timeout=t), True),
 }
 
@@ -136,7 +136,7 @@ class TestArguments:
             await remote.query(b"?", timeout=20)
 
     async def test_await_caught_up(self, remote: RemoteNode) -> None:
-        assert await remote.wait_until_caught_up(4, timeout=5) == 1004
+        assert await remote.wait_for_member(4, timeout=5) == 1004
 
     async def test_initialize(self, one: Running, remote: RemoteNode) -> None:
         assert await remote.initialize(INITIAL_PEERS, timeout=5) == MEMBERSHIP.redacted()
@@ -214,11 +214,11 @@ class TestArguments:
         assert await remote.state_digest(7, timeout=5) == b"digest"
         assert one.node.calls == [("state_digest", 7)]
 
-    async def test_create_snapshot(self, remote: RemoteNode) -> None:
-        assert await remote.create_snapshot(timeout=5) == 55
+    async def test_make_snapshot(self, remote: RemoteNode) -> None:
+        assert await remote.make_snapshot(timeout=5) == 55
 
-    async def test_debug_node(self, remote: RemoteNode) -> None:
-        assert await remote.debug_node(timeout=5) == '{"node_id": 1}'
+    async def test_inspect(self, remote: RemoteNode) -> None:
+        assert await remote.inspect(timeout=5) == '{"node_id": 1}'
 
     async def test_send_message(self, one: Running, remote: RemoteNode) -> None:
         m = message(1, 2, 3)

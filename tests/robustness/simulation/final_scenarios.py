@@ -83,7 +83,7 @@ async def disaster_recovery(context: RunContext, members: list[SimulatedNode]) -
     node.config = None
     node.start()
     await cluster.leader()
-    await node.raft.wait_until_caught_up(timeout=_TIMEOUT)
+    await node.raft.read_index(timeout=_TIMEOUT)
     if context.workload.state(node.machine) != state:
         raise SimulationFailed(f"{node} started from a snapshot, but has another state")
     await _check_new_cluster(context, cluster, random)

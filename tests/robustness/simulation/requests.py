@@ -250,14 +250,14 @@ async def inspection_by_client(context: RunContext, random: Random) -> None:
         if index < committed and not context.config.reads_may_be_stale:
             context.fail(f"read_index returned {index}, but {committed} was committed before")
     async with _connect(context, node) as client:
-        view = await client.get_peers()
+        view = await client.get_cluster_view()
         if view.cluster_id != context.cluster.config.cluster_id:
             context.fail(f"get_peers returned another cluster: {view}")
-        metrics, state = await client.metrics(), await client.debug_node()
+        metrics, state = await client.metrics(), await client.inspect()
         if {metrics["node_id"], state["node_id"]} - {node_id, node.id}:
             context.fail(f"{node} returned the ids {metrics['node_id']} and {state['node_id']}")
         type(node.machine).decode(await client.read_state())
-        await client.create_snapshot()
+        await client.make_snapshot()
 
 
 async def transfer_leader_by_client(context: RunContext, random: Random) -> None:

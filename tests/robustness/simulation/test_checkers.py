@@ -96,10 +96,10 @@ def applied_index_decreases(patch: pytest.MonkeyPatch) -> None:
 
 
 def caught_up_too_early(patch: pytest.MonkeyPatch) -> None:
-    async def wait_until_caught_up(self: Raft, *, timeout: float | None = None) -> int:
+    async def read_index(self: Raft, *, timeout: float | None = None) -> int:
         return self._node.state.applied - 1
 
-    patch.setattr(Raft, "wait_until_caught_up", wait_until_caught_up)
+    patch.setattr(Raft, "read_index", read_index)
 
 
 def leader_task_is_not_stopped(patch: pytest.MonkeyPatch) -> None:
@@ -134,7 +134,7 @@ def leader_task_starts_on_followers(patch: pytest.MonkeyPatch) -> None:
         (watch_stops_returning, "but watch still returns"),
         (watch_ignores_interval, "faster than its interval"),
         (applied_index_decreases, "applied decreased"),
-        (caught_up_too_early, "wait_until_caught_up at .* returned"),
+        (caught_up_too_early, "read_index at .* returned"),
         (
             leader_task_is_not_stopped,
             "LeaderTaskStopped|starts its task .* during|closed its leader task|tasks are",

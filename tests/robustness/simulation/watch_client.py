@@ -1,4 +1,4 @@
-"""A client that checks `watch`, `wait`, `wait_until_caught_up` and the inspection of nodes."""
+"""A client that checks `watch`, `wait`, `read_index` and the inspection of nodes."""
 
 from __future__ import annotations
 
@@ -40,7 +40,7 @@ class WatchClient(Actor):
                 continue
             name, check = random.choice([
                 ("watch", self._watch), ("wait", self._wait), ("wait", self._wait),
-                ("wait", self._wait), ("wait until caught up", self._wait_until_caught_up),
+                ("wait", self._wait), ("read index", self._read_index),
                 ("inspect", self._inspect), ("wait for leader", self._wait_for_leader),
             ])  # fmt: skip
             try:
@@ -175,15 +175,15 @@ class WatchClient(Actor):
             if late > _DEADLINE_TOLERANCE and self._had_no_fault(node, start_count, called):
                 context.fail(f"a wait with timeout {timeout} s at {node} ended {late} s late")
 
-    async def _wait_until_caught_up(self, node: SimulatedNode) -> None:
+    async def _read_index(self, node: SimulatedNode) -> None:
         """Check that `node` has applied all entries that were committed before the call."""
         context = self.context
         committed = max(other.runtime.state.committed for other in context.running())
-        index = await node.raft.wait_until_caught_up(timeout=self.random.choice([0.5, 5.0]))
+        index = await node.raft.read_index(timeout=self.random.choice([0.5, 5.0]))
         applied = node.runtime.state.applied
         if applied < index or (index < committed and not context.config.lease_reads):
             context.fail(
-                f"wait_until_caught_up at {node} returned {index}, but {applied} is applied, and "
+                f"read_index at {node} returned {index}, but {applied} is applied, and "
                 f"{committed} was committed before"
             )
 

@@ -145,7 +145,7 @@ def test_debug_output_is_deterministic() -> None:
     async def scenario(cluster: SimulatedCluster[Constant]) -> None:
         await cluster.start(1)
         async with cluster.client() as client:
-            await client.debug_node()
+            await client.inspect()
 
     first, again = (simulate(scenario, machine=machine).trace.digest() for _ in range(2))
     assert first == again

@@ -21,7 +21,7 @@ from tests.tools.monitoring.test_status import event, report
 def node(monkeypatch: pytest.MonkeyPatch) -> AsyncMock:
     """Answers at all addresses. `closed` receives an item for each closed connection."""
     node = AsyncMock(closed=asyncio.Queue())
-    node.debug_node.return_value = json.encode(
+    node.inspect.return_value = json.encode(
         report(1, membership={"peers": {1: {"address": "n:1"}}})
     )
     node.close.side_effect = lambda: node.closed.put_nowait(None)
@@ -71,7 +71,7 @@ async def test_the_console_learns_the_members_without_a_page(
     monkeypatch.setattr("raftify.monitoring.console._IDLE_INTERVAL", 0.01)
     async with serve_console(Address(free_address()), ["n:1"], Config()):
         await node.closed.get()
-        node.debug_node.return_value = json.encode(report(1))
+        node.inspect.return_value = json.encode(report(1))
         while "n:3" not in [call.args[0] for call in node.connect.call_args_list]:
             await node.closed.get()
 
@@ -93,7 +93,7 @@ async def test_the_page_gets_no_exception_of_the_state_machine(
 ) -> None:
     await node.closed.get()
     problem = event("state machine", 1, "KeyError: 'secret'")
-    node.debug_node.return_value = json.encode(report(1, problems=[problem]))
+    node.inspect.return_value = json.encode(report(1, problems=[problem]))
     async with http.ws_connect("/live") as page:
         message = await page.receive_str()
     assert "secret" not in message

@@ -178,7 +178,7 @@ class NodeService:
                     await self._wait_for_promotion(ids, max(deadline - loop.time(), 0))
                 else:
                     for i in ids:
-                        await self.wait_until_caught_up(i, timeout=max(deadline - loop.time(), 0))
+                        await self.wait_for_member(i, timeout=max(deadline - loop.time(), 0))
         return await self.execute_change(
             change, timeout=max(deadline - loop.time(), 0), force=force
         )
@@ -362,7 +362,7 @@ class NodeService:
 
         return await self._executor.submit(propose, timeout)
 
-    async def wait_until_caught_up(self, node_id: int, *, timeout: float) -> int:
+    async def wait_for_member(self, node_id: int, *, timeout: float) -> int:
         """Wait until member `node_id` has all entries that were committed before the call.
 
         Returns the index of the last one.
@@ -487,7 +487,7 @@ class NodeService:
     async def transfer_leader(self, to: int, *, timeout: float) -> int:
         return await self.leader_transfer.transfer(to, timeout=timeout)
 
-    async def create_snapshot(self, *, timeout: float) -> int:
+    async def make_snapshot(self, *, timeout: float) -> int:
         loop, state = asyncio.get_running_loop(), self._state
         deadline = loop.time() + timeout
         await state.check_started()
@@ -580,7 +580,7 @@ class NodeService:
 
     # -- inspection -------------------------------------------------------------------------
 
-    async def debug_node(self, *, timeout: float) -> str:
+    async def inspect(self, *, timeout: float) -> str:
         self._latencies.on_debug_call()
         return json.dumps(self._report())
 

@@ -115,7 +115,7 @@ async def _commit_index(leader: NodeApi, timeout: float) -> int:
     """Return a read index, or the unconfirmed commit index of a leader with too many reads."""
     with suppress(Overloaded):  # an overload must not make all nodes unready together
         return await leader.read_index(timeout=timeout)
-    report = await leader.debug_node(timeout=timeout)
+    report = await leader.inspect(timeout=timeout)
     try:
         return int(json.loads(report)["committed"])
     except (ValueError, LookupError, TypeError) as error:

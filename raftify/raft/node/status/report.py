@@ -1,4 +1,4 @@
-"""The internal state of a node as plain values, for `Raft.inspect` and the `debug_node` RPC.
+"""The internal state of a node as plain values, for `Raft.inspect` and the DebugNode RPC.
 
 The second half converts log entries to text, with the decoder of the user's program.
 """

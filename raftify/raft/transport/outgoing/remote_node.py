@@ -120,7 +120,7 @@ class RpcClient(ABC):
         response = await self._call(rpcs.BLOCK_MACHINES, request, timeout=timeout)
         return membership_from_wire(response.membership)
 
-    async def wait_until_caught_up(self, node_id: int, *, timeout: float) -> int:
+    async def wait_for_member(self, node_id: int, *, timeout: float) -> int:
         request = pb.WaitUntilCaughtUpRequest(node_id=node_id)
         return (await self._call(rpcs.WAIT_UNTIL_CAUGHT_UP, request, timeout=timeout)).matched
 
@@ -184,7 +184,7 @@ class RpcClient(ABC):
         response = await self._call(rpcs.TRANSFER_LEADER, request, timeout=timeout)
         return response.leader_id or to
 
-    async def create_snapshot(self, *, timeout: float) -> int:
+    async def make_snapshot(self, *, timeout: float) -> int:
         return (await self._call(rpcs.CREATE_SNAPSHOT, pb.Empty(), timeout=timeout)).index
 
     async def snapshot_turn(
@@ -212,7 +212,7 @@ class RpcClient(ABC):
         request = pb.StateDigestRequest(index=index)
         return (await self._call(rpcs.STATE_DIGEST, request, timeout=timeout)).digest
 
-    async def debug_node(self, *, timeout: float) -> str:
+    async def inspect(self, *, timeout: float) -> str:
         return (await self._call(rpcs.DEBUG_NODE, pb.Empty(), timeout=timeout)).json
 
     async def read_state(self, *, timeout: float) -> bytes:

@@ -178,10 +178,10 @@ async def _block_machines(
     return _changed(await node.block_machines(names, unblock=unblock, timeout=timeout))
 
 
-async def _wait_until_caught_up(
+async def _wait_for_member(
     node: NodeApi, request: pb.WaitUntilCaughtUpRequest, timeout: float
 ) -> pb.WaitUntilCaughtUpResponse:
-    matched = await node.wait_until_caught_up(request.node_id, timeout=timeout)
+    matched = await node.wait_for_member(request.node_id, timeout=timeout)
     return pb.WaitUntilCaughtUpResponse(matched=matched)
 
 
@@ -218,10 +218,10 @@ async def _transfer_leader(
     return pb.TransferLeaderResponse(leader_id=leader_id)
 
 
-async def _create_snapshot(
+async def _make_snapshot(
     node: NodeApi, _request: pb.Empty, timeout: float
 ) -> pb.CreateSnapshotResponse:
-    return pb.CreateSnapshotResponse(index=await node.create_snapshot(timeout=timeout))
+    return pb.CreateSnapshotResponse(index=await node.make_snapshot(timeout=timeout))
 
 
 async def _backup(node: NodeApi, request: pb.BackupRequest, timeout: float) -> pb.BackupResponse:
@@ -249,8 +249,8 @@ async def _entry_status(
     return pb.EntryStatusResponse(**asdict(await node.entry_status(request.index, timeout=timeout)))
 
 
-async def _debug_node(node: NodeApi, _request: pb.Empty, timeout: float) -> pb.DebugNodeResponse:
-    return pb.DebugNodeResponse(json=await node.debug_node(timeout=timeout))
+async def _inspect(node: NodeApi, _request: pb.Empty, timeout: float) -> pb.DebugNodeResponse:
+    return pb.DebugNodeResponse(json=await node.inspect(timeout=timeout))
 
 
 async def _read_state(node: NodeApi, _request: pb.Empty, timeout: float) -> pb.ReadStateResponse:
@@ -362,7 +362,7 @@ WAIT_UNTIL_CAUGHT_UP = Rpc(
     "WaitUntilCaughtUp",
     pb.WaitUntilCaughtUpRequest,
     pb.WaitUntilCaughtUpResponse,
-    _wait_until_caught_up,
+    _wait_for_member,
     "conf_change_request_timeout",
     _READ,
     is_mutation=False,
@@ -411,7 +411,7 @@ CREATE_SNAPSHOT = Rpc(
     "CreateSnapshot",
     pb.Empty,
     pb.CreateSnapshotResponse,
-    _create_snapshot,
+    _make_snapshot,
     "snapshot_timeout",
     _ADMIN,
 )
@@ -455,7 +455,7 @@ DEBUG_NODE = Rpc(
     "DebugNode",
     pb.Empty,
     pb.DebugNodeResponse,
-    _debug_node,
+    _inspect,
     "request_timeout",
     _READ,
     is_mutation=False,

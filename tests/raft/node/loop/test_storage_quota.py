@@ -200,11 +200,11 @@ async def test_a_small_file_system_that_is_enlarged(tmp_path: Path) -> None:
                 calls = [client.propose(ENTRY * 10) for _ in range(60)]
                 results = await asyncio.gather(*calls, return_exceptions=True)
                 assert {type(result) for result in results} == {bytes, QuotaExceeded}
-                while "storage quota" not in str((await client.get_peers()).problems):
+                while "storage quota" not in str((await client.get_cluster_view()).problems):
                     await client.read_index()
                 resize = ["mount", "-o", "remount,size=64m", str(disk)]
                 await asyncio.to_thread(subprocess.run, resize, check=True)
-                while "storage quota" in str((await client.get_peers()).problems):
+                while "storage quota" in str((await client.get_cluster_view()).problems):
                     await client.read_index()
                 await client.propose(ENTRY * 10)
 
@@ -228,7 +228,7 @@ async def test_requests_for_ids_cannot_fill_the_storage(cluster: SimulatedCluste
     async def request_ids() -> None:
         async with cluster.client() as client:
             for number in range(500):
-                await client.request_id("new:1", f"{number:500}")
+                await client.request_id("new:1", identity=f"{number:500}")
 
     with pytest.raises(QuotaExceeded):
         await request_ids()

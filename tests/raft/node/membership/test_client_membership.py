@@ -82,7 +82,7 @@ def test_membership_changes_by_a_client_while_leaders_crash(seed: int) -> None:
             await _change(cluster, client)
             await crashing
             await client.propose(b"after", timeout=60)
-            membership = (await client.get_peers()).membership
+            membership = (await client.get_cluster_view()).membership
             assert membership.conf_state.voters == (1, 4, 5)
             assert membership.conf_state.learners == (2, 3)
             await cluster.converge()

@@ -89,7 +89,7 @@ async def change_members(cluster: ProcessCluster, leader: NodeProcess) -> None:
     """Let `leader` write every kind of entry that the previous release knows."""
     async with create_client([node.address for node in cluster.nodes], timeout=20) as client:
         assert await client.transfer_leader(leader.node_id) == leader.node_id
-        await client.request_id(free_address(), "a new machine")
+        await client.request_id(free_address(), identity="a new machine")
         await client.set_peers({node.node_id: node.address for node in cluster.nodes})
         last = cluster.nodes[-1].node_id
         await client.change_config(add_learners=[last])
@@ -144,7 +144,7 @@ async def test_rolling_upgrade_with_a_kill_and_a_rollback(previous: Path, tmp_pa
             await restart(third, None)
             await writer.until(25)
             await client.wait_for_member(third.node_id)
-            assert (await client.get_peers()).membership.feature_level == 0
+            assert (await client.get_cluster_view()).membership.feature_level == 0
             membership = await client.raise_feature_level()
             assert membership.feature_level == MAX_FEATURE_LEVEL
             await writer.until(25)

@@ -22,7 +22,7 @@ class Revealing(Tally):
 async def test_debug_output_has_no_data_and_no_store_ids(cluster: SimulatedCluster) -> None:
     leader, joined = await cluster.leader(), await cluster.join()
     await leader.raft.propose(b"secret" * 600)
-    remote = await leader.runtime.api.debug_node(timeout=1)
+    remote = await leader.runtime.api.inspect(timeout=1)
     assert len(remote) < 3000
     assert b"secret".hex() not in remote
     both = remote + json.dumps(leader.raft.inspect())
@@ -46,7 +46,7 @@ async def test_no_call_of_the_state_machine_runs_on_the_event_loop(tmp_path: Pat
     async with LocalCluster(tmp_path, Watched) as cluster:
         node = await cluster.bootstrap()
         async with create_client(node.address) as client:
-            await client.debug_node()
+            await client.inspect()
             await client.read_state()
     assert threads
     assert threading.current_thread() not in threads

@@ -52,7 +52,7 @@ async def test_the_last_entries_are_decoded(tmp_path: Path) -> None:
         with pytest.raises(ConfigError, match="must be a class of log entries or a function"):
             node.raft.inspect(decoder="Number")  # type: ignore[arg-type]
         async with create_client(node.address) as client:
-            assert "last_entries" not in await client.debug_node()
+            assert "last_entries" not in await client.inspect()
         await node.raft.quit()
         await node.task
         assert last_entries(node.raft.inspect()) == plain

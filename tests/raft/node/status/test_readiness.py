@@ -112,7 +112,7 @@ def test_latencies_are_measured_by_batch_and_only_after_a_debug_call() -> None:
 
         async def write() -> Any:
             await node.raft.propose_many([b"x"] * 50)
-            text = await node.call(lambda _: node.runtime.api.debug_node(timeout=1))
+            text = await node.call(lambda _: node.runtime.api.inspect(timeout=1))
             return json.loads(text)["latency"]
 
         assert not any(each["count"] for each in (await write()).values())

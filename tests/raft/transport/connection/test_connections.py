@@ -167,6 +167,6 @@ async def test_closing_a_client() -> None:
     async with served_cluster() as cluster:
         async with create_client(cluster.nodes[2].address) as client:
             await client.propose(b"x")
-            await client.get_peers()
+            await client.get_cluster_view()
             assert connections() > 0
         await until_connections(0)

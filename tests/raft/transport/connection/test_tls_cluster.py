@@ -94,7 +94,7 @@ async def test_clients_and_tools_need_a_certificate(
         client_tls = authority.tls("client", "client")
         async with create_client(first_node.address, config=Config(tls=client_tls)) as client:
             assert await client.propose(b"one") == b"one:1"
-            assert len((await client.get_peers()).membership.peers) == 2
+            assert len((await client.get_cluster_view()).membership.peers) == 2
         async with create_client(first_node.address, timeout=1) as client:
             with pytest.raises(NoLeader, match=r"if it requires TLS, set Config.tls"):
                 await client.propose(b"two")
