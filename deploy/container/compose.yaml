@@ -1,4 +1,4 @@
-# Three nodes on one machine, without TLS, for development. See docs/operations/recipes.md.
+# Three nodes on one machine, without TLS, for development. See docs/operations/deployment.md.
 name: raftify
 
 x-node: &node

@@ -1,4 +1,4 @@
-# Three nodes with TLS. docs/operations/recipes.md describes the image and the secrets.
+# Three nodes with TLS. docs/operations/deployment.md describes the image and the secrets.
 apiVersion: v1
 kind: Service
 metadata:

@@ -33,7 +33,6 @@ TESTED_ELSEWHERE = {
     "chaos.md",
     "blocking.md",
     "from-pysyncobj.md",
-    "recipes.md",
     "storage.md",
     "testing.md",
 }

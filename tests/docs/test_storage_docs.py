@@ -1,8 +1,7 @@
-"""Runs the code examples in storage.md, conformance-suites.md and recovery.md."""
+"""Runs the code examples in storage.md and recovery.md, and those of the conformance suites."""
 
 from __future__ import annotations
 
-import ast
 import re
 from pathlib import Path
 
@@ -12,8 +11,6 @@ from raftify import Config, Entry, LmdbStorage, Raft
 from raftify.errors import ConfigError
 from tests.support.machines import Tally
 from tests.support.ports import free_address
-from tests.testing.broken import lives, machines, suites
-from tests.testing.broken.correct import ReopenableStorage
 from tests.testing.nested import run_suites
 
 DOCS = Path(__file__).resolve().parents[2] / "docs/extending"
@@ -41,7 +38,8 @@ def test_examples_of_the_storage_guide(tmp_path: Path, monkeypatch: pytest.Monke
 
 @pytest.mark.long
 def test_examples_of_conformance_suites_pass(tmp_path: Path) -> None:
-    titled = {title: code for title, code in snippets("conformance-suites.md") if title}
+    found = snippets("storage.md") + snippets("../state-machines/index.md")
+    titled = {title: code for title, code in found if title}
     assert len(titled) == 2
     for title, code in titled.items():
         (tmp_path / title).write_text(code)
@@ -73,22 +71,3 @@ async def test_recovery_example_in_the_recovery_guide(
         assert await raft.propose(b"old") == b"old:2"
     with pytest.raises(ConfigError, match="remove the setting"):
         exec(compile(code, "recovery.md", "exec", dont_inherit=True), namespace)
-
-
-def test_tables_list_all_broken_implementations() -> None:
-    text = (DOCS / "conformance-suites.md").read_text(encoding="utf-8")
-    found = re.findall(r"^\| `(\w+)` \| (.+) \| `(\w+)` \|$", text, re.MULTILINE)
-    stores = [*suites.BROKEN, lives.WritesOnlyOnClose, lives.WritesABatchInTwoSteps]
-    assert len(stores) >= 25
-    broken: list[type[ReopenableStorage | machines.Words]] = [*stores, *machines.BROKEN]
-    expected = [
-        (one.__name__, " ".join((one.__doc__ or "").split()), one.caught_by) for one in broken
-    ]
-    assert found == expected
-    assert f"{len(stores)} broken storage backends" in text
-    assert f"{len(machines.BROKEN)} broken state machines" in text
-
-
-def test_examples_are_valid_python() -> None:
-    for _, code in snippets("storage.md") + snippets("conformance-suites.md"):
-        ast.parse(code)

@@ -41,7 +41,7 @@ def sections(page: str) -> dict[str, str]:
     return {part.splitlines()[0]: part.strip() for part in parts[1:]}
 
 
-SECTIONS = sections("runbooks.md") | sections("recipes.md")
+SECTIONS = sections("runbooks.md") | sections("deployment.md")
 
 
 def script(title: str, block: int = 0, **variables: str) -> str:
