@@ -1,4 +1,4 @@
-"""Encoding of membership changes in entries, compatible with `protos/eraftpb.proto`.
+"""Encoding of membership changes in entries, compatible with `eraftpb.proto`.
 
 The core does not use the protobuf library here, because all nodes must decode the same change from
 the same bytes, regardless of the library's version. The encoded bytes are those of protobuf.

@@ -2,7 +2,7 @@
 """Client and server classes corresponding to protobuf-defined services."""
 import grpc
 
-from raftify.raft.wire import raft_service_pb2 as raft__service__pb2
+from raftify.raft.wire import raft_service_pb2 as raftify_dot_raft_dot_wire_dot_raft__service__pb2
 
 
 class RaftServiceStub(object):
@@ -16,128 +16,128 @@ class RaftServiceStub(object):
         """
         self.Messages = channel.stream_unary(
                 '/raftify.RaftService/Messages',
-                request_serializer=raft__service__pb2.MessageBatch.SerializeToString,
-                response_deserializer=raft__service__pb2.MessagesClosed.FromString,
+                request_serializer=raftify_dot_raft_dot_wire_dot_raft__service__pb2.MessageBatch.SerializeToString,
+                response_deserializer=raftify_dot_raft_dot_wire_dot_raft__service__pb2.MessagesClosed.FromString,
                 )
         self.InstallSnapshot = channel.stream_unary(
                 '/raftify.RaftService/InstallSnapshot',
-                request_serializer=raft__service__pb2.SnapshotChunk.SerializeToString,
-                response_deserializer=raft__service__pb2.SnapshotReceipt.FromString,
+                request_serializer=raftify_dot_raft_dot_wire_dot_raft__service__pb2.SnapshotChunk.SerializeToString,
+                response_deserializer=raftify_dot_raft_dot_wire_dot_raft__service__pb2.SnapshotReceipt.FromString,
                 )
         self.SendMessage = channel.unary_unary(
                 '/raftify.RaftService/SendMessage',
-                request_serializer=raft__service__pb2.SendMessageRequest.SerializeToString,
-                response_deserializer=raft__service__pb2.Empty.FromString,
+                request_serializer=raftify_dot_raft_dot_wire_dot_raft__service__pb2.SendMessageRequest.SerializeToString,
+                response_deserializer=raftify_dot_raft_dot_wire_dot_raft__service__pb2.Empty.FromString,
                 )
         self.ProposeStream = channel.stream_stream(
                 '/raftify.RaftService/ProposeStream',
-                request_serializer=raft__service__pb2.ProposeBatch.SerializeToString,
-                response_deserializer=raft__service__pb2.ProposeResults.FromString,
+                request_serializer=raftify_dot_raft_dot_wire_dot_raft__service__pb2.ProposeBatch.SerializeToString,
+                response_deserializer=raftify_dot_raft_dot_wire_dot_raft__service__pb2.ProposeResults.FromString,
                 )
         self.Propose = channel.unary_unary(
                 '/raftify.RaftService/Propose',
-                request_serializer=raft__service__pb2.ProposeRequest.SerializeToString,
-                response_deserializer=raft__service__pb2.ProposeResponse.FromString,
+                request_serializer=raftify_dot_raft_dot_wire_dot_raft__service__pb2.ProposeRequest.SerializeToString,
+                response_deserializer=raftify_dot_raft_dot_wire_dot_raft__service__pb2.ProposeResponse.FromString,
                 )
         self.ReadIndex = channel.unary_unary(
                 '/raftify.RaftService/ReadIndex',
-                request_serializer=raft__service__pb2.ReadIndexRequest.SerializeToString,
-                response_deserializer=raft__service__pb2.ReadIndexResponse.FromString,
+                request_serializer=raftify_dot_raft_dot_wire_dot_raft__service__pb2.ReadIndexRequest.SerializeToString,
+                response_deserializer=raftify_dot_raft_dot_wire_dot_raft__service__pb2.ReadIndexResponse.FromString,
                 )
         self.Query = channel.unary_unary(
                 '/raftify.RaftService/Query',
-                request_serializer=raft__service__pb2.QueryRequest.SerializeToString,
-                response_deserializer=raft__service__pb2.QueryResponse.FromString,
+                request_serializer=raftify_dot_raft_dot_wire_dot_raft__service__pb2.QueryRequest.SerializeToString,
+                response_deserializer=raftify_dot_raft_dot_wire_dot_raft__service__pb2.QueryResponse.FromString,
                 )
         self.Initialize = channel.unary_unary(
                 '/raftify.RaftService/Initialize',
-                request_serializer=raft__service__pb2.InitializeRequest.SerializeToString,
-                response_deserializer=raft__service__pb2.ChangeConfigResponse.FromString,
+                request_serializer=raftify_dot_raft_dot_wire_dot_raft__service__pb2.InitializeRequest.SerializeToString,
+                response_deserializer=raftify_dot_raft_dot_wire_dot_raft__service__pb2.ChangeConfigResponse.FromString,
                 )
         self.RequestId = channel.unary_unary(
                 '/raftify.RaftService/RequestId',
-                request_serializer=raft__service__pb2.RequestIdRequest.SerializeToString,
-                response_deserializer=raft__service__pb2.RequestIdResponse.FromString,
+                request_serializer=raftify_dot_raft_dot_wire_dot_raft__service__pb2.RequestIdRequest.SerializeToString,
+                response_deserializer=raftify_dot_raft_dot_wire_dot_raft__service__pb2.RequestIdResponse.FromString,
                 )
         self.ChangeConfig = channel.unary_unary(
                 '/raftify.RaftService/ChangeConfig',
-                request_serializer=raft__service__pb2.ChangeConfigRequest.SerializeToString,
-                response_deserializer=raft__service__pb2.ChangeConfigResponse.FromString,
+                request_serializer=raftify_dot_raft_dot_wire_dot_raft__service__pb2.ChangeConfigRequest.SerializeToString,
+                response_deserializer=raftify_dot_raft_dot_wire_dot_raft__service__pb2.ChangeConfigResponse.FromString,
                 )
         self.LeaveJoint = channel.unary_unary(
                 '/raftify.RaftService/LeaveJoint',
-                request_serializer=raft__service__pb2.Empty.SerializeToString,
-                response_deserializer=raft__service__pb2.ChangeConfigResponse.FromString,
+                request_serializer=raftify_dot_raft_dot_wire_dot_raft__service__pb2.Empty.SerializeToString,
+                response_deserializer=raftify_dot_raft_dot_wire_dot_raft__service__pb2.ChangeConfigResponse.FromString,
                 )
         self.RaiseFeatureLevel = channel.unary_unary(
                 '/raftify.RaftService/RaiseFeatureLevel',
-                request_serializer=raft__service__pb2.Empty.SerializeToString,
-                response_deserializer=raft__service__pb2.ChangeConfigResponse.FromString,
+                request_serializer=raftify_dot_raft_dot_wire_dot_raft__service__pb2.Empty.SerializeToString,
+                response_deserializer=raftify_dot_raft_dot_wire_dot_raft__service__pb2.ChangeConfigResponse.FromString,
                 )
         self.WaitUntilCaughtUp = channel.unary_unary(
                 '/raftify.RaftService/WaitUntilCaughtUp',
-                request_serializer=raft__service__pb2.WaitUntilCaughtUpRequest.SerializeToString,
-                response_deserializer=raft__service__pb2.WaitUntilCaughtUpResponse.FromString,
+                request_serializer=raftify_dot_raft_dot_wire_dot_raft__service__pb2.WaitUntilCaughtUpRequest.SerializeToString,
+                response_deserializer=raftify_dot_raft_dot_wire_dot_raft__service__pb2.WaitUntilCaughtUpResponse.FromString,
                 )
         self.GetPeers = channel.unary_unary(
                 '/raftify.RaftService/GetPeers',
-                request_serializer=raft__service__pb2.Empty.SerializeToString,
-                response_deserializer=raft__service__pb2.GetPeersResponse.FromString,
+                request_serializer=raftify_dot_raft_dot_wire_dot_raft__service__pb2.Empty.SerializeToString,
+                response_deserializer=raftify_dot_raft_dot_wire_dot_raft__service__pb2.GetPeersResponse.FromString,
                 )
         self.Discover = channel.unary_unary(
                 '/raftify.RaftService/Discover',
-                request_serializer=raft__service__pb2.DiscoverRequest.SerializeToString,
-                response_deserializer=raft__service__pb2.DiscoverResponse.FromString,
+                request_serializer=raftify_dot_raft_dot_wire_dot_raft__service__pb2.DiscoverRequest.SerializeToString,
+                response_deserializer=raftify_dot_raft_dot_wire_dot_raft__service__pb2.DiscoverResponse.FromString,
                 )
         self.SetPeers = channel.unary_unary(
                 '/raftify.RaftService/SetPeers',
-                request_serializer=raft__service__pb2.SetPeersRequest.SerializeToString,
-                response_deserializer=raft__service__pb2.Empty.FromString,
+                request_serializer=raftify_dot_raft_dot_wire_dot_raft__service__pb2.SetPeersRequest.SerializeToString,
+                response_deserializer=raftify_dot_raft_dot_wire_dot_raft__service__pb2.Empty.FromString,
                 )
         self.BlockMachines = channel.unary_unary(
                 '/raftify.RaftService/BlockMachines',
-                request_serializer=raft__service__pb2.BlockMachinesRequest.SerializeToString,
-                response_deserializer=raft__service__pb2.ChangeConfigResponse.FromString,
+                request_serializer=raftify_dot_raft_dot_wire_dot_raft__service__pb2.BlockMachinesRequest.SerializeToString,
+                response_deserializer=raftify_dot_raft_dot_wire_dot_raft__service__pb2.ChangeConfigResponse.FromString,
                 )
         self.TransferLeader = channel.unary_unary(
                 '/raftify.RaftService/TransferLeader',
-                request_serializer=raft__service__pb2.TransferLeaderRequest.SerializeToString,
-                response_deserializer=raft__service__pb2.TransferLeaderResponse.FromString,
+                request_serializer=raftify_dot_raft_dot_wire_dot_raft__service__pb2.TransferLeaderRequest.SerializeToString,
+                response_deserializer=raftify_dot_raft_dot_wire_dot_raft__service__pb2.TransferLeaderResponse.FromString,
                 )
         self.DebugNode = channel.unary_unary(
                 '/raftify.RaftService/DebugNode',
-                request_serializer=raft__service__pb2.Empty.SerializeToString,
-                response_deserializer=raft__service__pb2.DebugNodeResponse.FromString,
+                request_serializer=raftify_dot_raft_dot_wire_dot_raft__service__pb2.Empty.SerializeToString,
+                response_deserializer=raftify_dot_raft_dot_wire_dot_raft__service__pb2.DebugNodeResponse.FromString,
                 )
         self.ReadState = channel.unary_unary(
                 '/raftify.RaftService/ReadState',
-                request_serializer=raft__service__pb2.Empty.SerializeToString,
-                response_deserializer=raft__service__pb2.ReadStateResponse.FromString,
+                request_serializer=raftify_dot_raft_dot_wire_dot_raft__service__pb2.Empty.SerializeToString,
+                response_deserializer=raftify_dot_raft_dot_wire_dot_raft__service__pb2.ReadStateResponse.FromString,
                 )
         self.CreateSnapshot = channel.unary_unary(
                 '/raftify.RaftService/CreateSnapshot',
-                request_serializer=raft__service__pb2.Empty.SerializeToString,
-                response_deserializer=raft__service__pb2.CreateSnapshotResponse.FromString,
+                request_serializer=raftify_dot_raft_dot_wire_dot_raft__service__pb2.Empty.SerializeToString,
+                response_deserializer=raftify_dot_raft_dot_wire_dot_raft__service__pb2.CreateSnapshotResponse.FromString,
                 )
         self.Backup = channel.unary_unary(
                 '/raftify.RaftService/Backup',
-                request_serializer=raft__service__pb2.BackupRequest.SerializeToString,
-                response_deserializer=raft__service__pb2.BackupResponse.FromString,
+                request_serializer=raftify_dot_raft_dot_wire_dot_raft__service__pb2.BackupRequest.SerializeToString,
+                response_deserializer=raftify_dot_raft_dot_wire_dot_raft__service__pb2.BackupResponse.FromString,
                 )
         self.SnapshotTurn = channel.unary_unary(
                 '/raftify.RaftService/SnapshotTurn',
-                request_serializer=raft__service__pb2.SnapshotTurnRequest.SerializeToString,
-                response_deserializer=raft__service__pb2.SnapshotTurnResponse.FromString,
+                request_serializer=raftify_dot_raft_dot_wire_dot_raft__service__pb2.SnapshotTurnRequest.SerializeToString,
+                response_deserializer=raftify_dot_raft_dot_wire_dot_raft__service__pb2.SnapshotTurnResponse.FromString,
                 )
         self.StateDigest = channel.unary_unary(
                 '/raftify.RaftService/StateDigest',
-                request_serializer=raft__service__pb2.StateDigestRequest.SerializeToString,
-                response_deserializer=raft__service__pb2.StateDigestResponse.FromString,
+                request_serializer=raftify_dot_raft_dot_wire_dot_raft__service__pb2.StateDigestRequest.SerializeToString,
+                response_deserializer=raftify_dot_raft_dot_wire_dot_raft__service__pb2.StateDigestResponse.FromString,
                 )
         self.EntryStatus = channel.unary_unary(
                 '/raftify.RaftService/EntryStatus',
-                request_serializer=raft__service__pb2.EntryStatusRequest.SerializeToString,
-                response_deserializer=raft__service__pb2.EntryStatusResponse.FromString,
+                request_serializer=raftify_dot_raft_dot_wire_dot_raft__service__pb2.EntryStatusRequest.SerializeToString,
+                response_deserializer=raftify_dot_raft_dot_wire_dot_raft__service__pb2.EntryStatusResponse.FromString,
                 )
 
 
@@ -316,128 +316,128 @@ def add_RaftServiceServicer_to_server(servicer, server):
     rpc_method_handlers = {
             'Messages': grpc.stream_unary_rpc_method_handler(
                     servicer.Messages,
-                    request_deserializer=raft__service__pb2.MessageBatch.FromString,
-                    response_serializer=raft__service__pb2.MessagesClosed.SerializeToString,
+                    request_deserializer=raftify_dot_raft_dot_wire_dot_raft__service__pb2.MessageBatch.FromString,
+                    response_serializer=raftify_dot_raft_dot_wire_dot_raft__service__pb2.MessagesClosed.SerializeToString,
             ),
             'InstallSnapshot': grpc.stream_unary_rpc_method_handler(
                     servicer.InstallSnapshot,
-                    request_deserializer=raft__service__pb2.SnapshotChunk.FromString,
-                    response_serializer=raft__service__pb2.SnapshotReceipt.SerializeToString,
+                    request_deserializer=raftify_dot_raft_dot_wire_dot_raft__service__pb2.SnapshotChunk.FromString,
+                    response_serializer=raftify_dot_raft_dot_wire_dot_raft__service__pb2.SnapshotReceipt.SerializeToString,
             ),
             'SendMessage': grpc.unary_unary_rpc_method_handler(
                     servicer.SendMessage,
-                    request_deserializer=raft__service__pb2.SendMessageRequest.FromString,
-                    response_serializer=raft__service__pb2.Empty.SerializeToString,
+                    request_deserializer=raftify_dot_raft_dot_wire_dot_raft__service__pb2.SendMessageRequest.FromString,
+                    response_serializer=raftify_dot_raft_dot_wire_dot_raft__service__pb2.Empty.SerializeToString,
             ),
             'ProposeStream': grpc.stream_stream_rpc_method_handler(
                     servicer.ProposeStream,
-                    request_deserializer=raft__service__pb2.ProposeBatch.FromString,
-                    response_serializer=raft__service__pb2.ProposeResults.SerializeToString,
+                    request_deserializer=raftify_dot_raft_dot_wire_dot_raft__service__pb2.ProposeBatch.FromString,
+                    response_serializer=raftify_dot_raft_dot_wire_dot_raft__service__pb2.ProposeResults.SerializeToString,
             ),
             'Propose': grpc.unary_unary_rpc_method_handler(
                     servicer.Propose,
-                    request_deserializer=raft__service__pb2.ProposeRequest.FromString,
-                    response_serializer=raft__service__pb2.ProposeResponse.SerializeToString,
+                    request_deserializer=raftify_dot_raft_dot_wire_dot_raft__service__pb2.ProposeRequest.FromString,
+                    response_serializer=raftify_dot_raft_dot_wire_dot_raft__service__pb2.ProposeResponse.SerializeToString,
             ),
             'ReadIndex': grpc.unary_unary_rpc_method_handler(
                     servicer.ReadIndex,
-                    request_deserializer=raft__service__pb2.ReadIndexRequest.FromString,
-                    response_serializer=raft__service__pb2.ReadIndexResponse.SerializeToString,
+                    request_deserializer=raftify_dot_raft_dot_wire_dot_raft__service__pb2.ReadIndexRequest.FromString,
+                    response_serializer=raftify_dot_raft_dot_wire_dot_raft__service__pb2.ReadIndexResponse.SerializeToString,
             ),
             'Query': grpc.unary_unary_rpc_method_handler(
                     servicer.Query,
-                    request_deserializer=raft__service__pb2.QueryRequest.FromString,
-                    response_serializer=raft__service__pb2.QueryResponse.SerializeToString,
+                    request_deserializer=raftify_dot_raft_dot_wire_dot_raft__service__pb2.QueryRequest.FromString,
+                    response_serializer=raftify_dot_raft_dot_wire_dot_raft__service__pb2.QueryResponse.SerializeToString,
             ),
             'Initialize': grpc.unary_unary_rpc_method_handler(
                     servicer.Initialize,
-                    request_deserializer=raft__service__pb2.InitializeRequest.FromString,
-                    response_serializer=raft__service__pb2.ChangeConfigResponse.SerializeToString,
+                    request_deserializer=raftify_dot_raft_dot_wire_dot_raft__service__pb2.InitializeRequest.FromString,
+                    response_serializer=raftify_dot_raft_dot_wire_dot_raft__service__pb2.ChangeConfigResponse.SerializeToString,
             ),
             'RequestId': grpc.unary_unary_rpc_method_handler(
                     servicer.RequestId,
-                    request_deserializer=raft__service__pb2.RequestIdRequest.FromString,
-                    response_serializer=raft__service__pb2.RequestIdResponse.SerializeToString,
+                    request_deserializer=raftify_dot_raft_dot_wire_dot_raft__service__pb2.RequestIdRequest.FromString,
+                    response_serializer=raftify_dot_raft_dot_wire_dot_raft__service__pb2.RequestIdResponse.SerializeToString,
             ),
             'ChangeConfig': grpc.unary_unary_rpc_method_handler(
                     servicer.ChangeConfig,
-                    request_deserializer=raft__service__pb2.ChangeConfigRequest.FromString,
-                    response_serializer=raft__service__pb2.ChangeConfigResponse.SerializeToString,
+                    request_deserializer=raftify_dot_raft_dot_wire_dot_raft__service__pb2.ChangeConfigRequest.FromString,
+                    response_serializer=raftify_dot_raft_dot_wire_dot_raft__service__pb2.ChangeConfigResponse.SerializeToString,
             ),
             'LeaveJoint': grpc.unary_unary_rpc_method_handler(
                     servicer.LeaveJoint,
-                    request_deserializer=raft__service__pb2.Empty.FromString,
-                    response_serializer=raft__service__pb2.ChangeConfigResponse.SerializeToString,
+                    request_deserializer=raftify_dot_raft_dot_wire_dot_raft__service__pb2.Empty.FromString,
+                    response_serializer=raftify_dot_raft_dot_wire_dot_raft__service__pb2.ChangeConfigResponse.SerializeToString,
             ),
             'RaiseFeatureLevel': grpc.unary_unary_rpc_method_handler(
                     servicer.RaiseFeatureLevel,
-                    request_deserializer=raft__service__pb2.Empty.FromString,
-                    response_serializer=raft__service__pb2.ChangeConfigResponse.SerializeToString,
+                    request_deserializer=raftify_dot_raft_dot_wire_dot_raft__service__pb2.Empty.FromString,
+                    response_serializer=raftify_dot_raft_dot_wire_dot_raft__service__pb2.ChangeConfigResponse.SerializeToString,
             ),
             'WaitUntilCaughtUp': grpc.unary_unary_rpc_method_handler(
                     servicer.WaitUntilCaughtUp,
-                    request_deserializer=raft__service__pb2.WaitUntilCaughtUpRequest.FromString,
-                    response_serializer=raft__service__pb2.WaitUntilCaughtUpResponse.SerializeToString,
+                    request_deserializer=raftify_dot_raft_dot_wire_dot_raft__service__pb2.WaitUntilCaughtUpRequest.FromString,
+                    response_serializer=raftify_dot_raft_dot_wire_dot_raft__service__pb2.WaitUntilCaughtUpResponse.SerializeToString,
             ),
             'GetPeers': grpc.unary_unary_rpc_method_handler(
                     servicer.GetPeers,
-                    request_deserializer=raft__service__pb2.Empty.FromString,
-                    response_serializer=raft__service__pb2.GetPeersResponse.SerializeToString,
+                    request_deserializer=raftify_dot_raft_dot_wire_dot_raft__service__pb2.Empty.FromString,
+                    response_serializer=raftify_dot_raft_dot_wire_dot_raft__service__pb2.GetPeersResponse.SerializeToString,
             ),
             'Discover': grpc.unary_unary_rpc_method_handler(
                     servicer.Discover,
-                    request_deserializer=raft__service__pb2.DiscoverRequest.FromString,
-                    response_serializer=raft__service__pb2.DiscoverResponse.SerializeToString,
+                    request_deserializer=raftify_dot_raft_dot_wire_dot_raft__service__pb2.DiscoverRequest.FromString,
+                    response_serializer=raftify_dot_raft_dot_wire_dot_raft__service__pb2.DiscoverResponse.SerializeToString,
             ),
             'SetPeers': grpc.unary_unary_rpc_method_handler(
                     servicer.SetPeers,
-                    request_deserializer=raft__service__pb2.SetPeersRequest.FromString,
-                    response_serializer=raft__service__pb2.Empty.SerializeToString,
+                    request_deserializer=raftify_dot_raft_dot_wire_dot_raft__service__pb2.SetPeersRequest.FromString,
+                    response_serializer=raftify_dot_raft_dot_wire_dot_raft__service__pb2.Empty.SerializeToString,
             ),
             'BlockMachines': grpc.unary_unary_rpc_method_handler(
                     servicer.BlockMachines,
-                    request_deserializer=raft__service__pb2.BlockMachinesRequest.FromString,
-                    response_serializer=raft__service__pb2.ChangeConfigResponse.SerializeToString,
+                    request_deserializer=raftify_dot_raft_dot_wire_dot_raft__service__pb2.BlockMachinesRequest.FromString,
+                    response_serializer=raftify_dot_raft_dot_wire_dot_raft__service__pb2.ChangeConfigResponse.SerializeToString,
             ),
             'TransferLeader': grpc.unary_unary_rpc_method_handler(
                     servicer.TransferLeader,
-                    request_deserializer=raft__service__pb2.TransferLeaderRequest.FromString,
-                    response_serializer=raft__service__pb2.TransferLeaderResponse.SerializeToString,
+                    request_deserializer=raftify_dot_raft_dot_wire_dot_raft__service__pb2.TransferLeaderRequest.FromString,
+                    response_serializer=raftify_dot_raft_dot_wire_dot_raft__service__pb2.TransferLeaderResponse.SerializeToString,
             ),
             'DebugNode': grpc.unary_unary_rpc_method_handler(
                     servicer.DebugNode,
-                    request_deserializer=raft__service__pb2.Empty.FromString,
-                    response_serializer=raft__service__pb2.DebugNodeResponse.SerializeToString,
+                    request_deserializer=raftify_dot_raft_dot_wire_dot_raft__service__pb2.Empty.FromString,
+                    response_serializer=raftify_dot_raft_dot_wire_dot_raft__service__pb2.DebugNodeResponse.SerializeToString,
             ),
             'ReadState': grpc.unary_unary_rpc_method_handler(
                     servicer.ReadState,
-                    request_deserializer=raft__service__pb2.Empty.FromString,
-                    response_serializer=raft__service__pb2.ReadStateResponse.SerializeToString,
+                    request_deserializer=raftify_dot_raft_dot_wire_dot_raft__service__pb2.Empty.FromString,
+                    response_serializer=raftify_dot_raft_dot_wire_dot_raft__service__pb2.ReadStateResponse.SerializeToString,
             ),
             'CreateSnapshot': grpc.unary_unary_rpc_method_handler(
                     servicer.CreateSnapshot,
-                    request_deserializer=raft__service__pb2.Empty.FromString,
-                    response_serializer=raft__service__pb2.CreateSnapshotResponse.SerializeToString,
+                    request_deserializer=raftify_dot_raft_dot_wire_dot_raft__service__pb2.Empty.FromString,
+                    response_serializer=raftify_dot_raft_dot_wire_dot_raft__service__pb2.CreateSnapshotResponse.SerializeToString,
             ),
             'Backup': grpc.unary_unary_rpc_method_handler(
                     servicer.Backup,
-                    request_deserializer=raft__service__pb2.BackupRequest.FromString,
-                    response_serializer=raft__service__pb2.BackupResponse.SerializeToString,
+                    request_deserializer=raftify_dot_raft_dot_wire_dot_raft__service__pb2.BackupRequest.FromString,
+                    response_serializer=raftify_dot_raft_dot_wire_dot_raft__service__pb2.BackupResponse.SerializeToString,
             ),
             'SnapshotTurn': grpc.unary_unary_rpc_method_handler(
                     servicer.SnapshotTurn,
-                    request_deserializer=raft__service__pb2.SnapshotTurnRequest.FromString,
-                    response_serializer=raft__service__pb2.SnapshotTurnResponse.SerializeToString,
+                    request_deserializer=raftify_dot_raft_dot_wire_dot_raft__service__pb2.SnapshotTurnRequest.FromString,
+                    response_serializer=raftify_dot_raft_dot_wire_dot_raft__service__pb2.SnapshotTurnResponse.SerializeToString,
             ),
             'StateDigest': grpc.unary_unary_rpc_method_handler(
                     servicer.StateDigest,
-                    request_deserializer=raft__service__pb2.StateDigestRequest.FromString,
-                    response_serializer=raft__service__pb2.StateDigestResponse.SerializeToString,
+                    request_deserializer=raftify_dot_raft_dot_wire_dot_raft__service__pb2.StateDigestRequest.FromString,
+                    response_serializer=raftify_dot_raft_dot_wire_dot_raft__service__pb2.StateDigestResponse.SerializeToString,
             ),
             'EntryStatus': grpc.unary_unary_rpc_method_handler(
                     servicer.EntryStatus,
-                    request_deserializer=raft__service__pb2.EntryStatusRequest.FromString,
-                    response_serializer=raft__service__pb2.EntryStatusResponse.SerializeToString,
+                    request_deserializer=raftify_dot_raft_dot_wire_dot_raft__service__pb2.EntryStatusRequest.FromString,
+                    response_serializer=raftify_dot_raft_dot_wire_dot_raft__service__pb2.EntryStatusResponse.SerializeToString,
             ),
     }
     generic_handler = grpc.method_handlers_generic_handler(
@@ -461,8 +461,8 @@ class RaftService(object):
             timeout=None,
             metadata=None):
         return grpc.experimental.stream_unary(request_iterator, target, '/raftify.RaftService/Messages',
-            raft__service__pb2.MessageBatch.SerializeToString,
-            raft__service__pb2.MessagesClosed.FromString,
+            raftify_dot_raft_dot_wire_dot_raft__service__pb2.MessageBatch.SerializeToString,
+            raftify_dot_raft_dot_wire_dot_raft__service__pb2.MessagesClosed.FromString,
             options, channel_credentials,
             insecure, call_credentials, compression, wait_for_ready, timeout, metadata)
 
@@ -478,8 +478,8 @@ class RaftService(object):
             timeout=None,
             metadata=None):
         return grpc.experimental.stream_unary(request_iterator, target, '/raftify.RaftService/InstallSnapshot',
-            raft__service__pb2.SnapshotChunk.SerializeToString,
-            raft__service__pb2.SnapshotReceipt.FromString,
+            raftify_dot_raft_dot_wire_dot_raft__service__pb2.SnapshotChunk.SerializeToString,
+            raftify_dot_raft_dot_wire_dot_raft__service__pb2.SnapshotReceipt.FromString,
             options, channel_credentials,
             insecure, call_credentials, compression, wait_for_ready, timeout, metadata)
 
@@ -495,8 +495,8 @@ class RaftService(object):
             timeout=None,
             metadata=None):
         return grpc.experimental.unary_unary(request, target, '/raftify.RaftService/SendMessage',
-            raft__service__pb2.SendMessageRequest.SerializeToString,
-            raft__service__pb2.Empty.FromString,
+            raftify_dot_raft_dot_wire_dot_raft__service__pb2.SendMessageRequest.SerializeToString,
+            raftify_dot_raft_dot_wire_dot_raft__service__pb2.Empty.FromString,
             options, channel_credentials,
             insecure, call_credentials, compression, wait_for_ready, timeout, metadata)
 
@@ -512,8 +512,8 @@ class RaftService(object):
             timeout=None,
             metadata=None):
         return grpc.experimental.stream_stream(request_iterator, target, '/raftify.RaftService/ProposeStream',
-            raft__service__pb2.ProposeBatch.SerializeToString,
-            raft__service__pb2.ProposeResults.FromString,
+            raftify_dot_raft_dot_wire_dot_raft__service__pb2.ProposeBatch.SerializeToString,
+            raftify_dot_raft_dot_wire_dot_raft__service__pb2.ProposeResults.FromString,
             options, channel_credentials,
             insecure, call_credentials, compression, wait_for_ready, timeout, metadata)
 
@@ -529,8 +529,8 @@ class RaftService(object):
             timeout=None,
             metadata=None):
         return grpc.experimental.unary_unary(request, target, '/raftify.RaftService/Propose',
-            raft__service__pb2.ProposeRequest.SerializeToString,
-            raft__service__pb2.ProposeResponse.FromString,
+            raftify_dot_raft_dot_wire_dot_raft__service__pb2.ProposeRequest.SerializeToString,
+            raftify_dot_raft_dot_wire_dot_raft__service__pb2.ProposeResponse.FromString,
             options, channel_credentials,
             insecure, call_credentials, compression, wait_for_ready, timeout, metadata)
 
@@ -546,8 +546,8 @@ class RaftService(object):
             timeout=None,
             metadata=None):
         return grpc.experimental.unary_unary(request, target, '/raftify.RaftService/ReadIndex',
-            raft__service__pb2.ReadIndexRequest.SerializeToString,
-            raft__service__pb2.ReadIndexResponse.FromString,
+            raftify_dot_raft_dot_wire_dot_raft__service__pb2.ReadIndexRequest.SerializeToString,
+            raftify_dot_raft_dot_wire_dot_raft__service__pb2.ReadIndexResponse.FromString,
             options, channel_credentials,
             insecure, call_credentials, compression, wait_for_ready, timeout, metadata)
 
@@ -563,8 +563,8 @@ class RaftService(object):
             timeout=None,
             metadata=None):
         return grpc.experimental.unary_unary(request, target, '/raftify.RaftService/Query',
-            raft__service__pb2.QueryRequest.SerializeToString,
-            raft__service__pb2.QueryResponse.FromString,
+            raftify_dot_raft_dot_wire_dot_raft__service__pb2.QueryRequest.SerializeToString,
+            raftify_dot_raft_dot_wire_dot_raft__service__pb2.QueryResponse.FromString,
             options, channel_credentials,
             insecure, call_credentials, compression, wait_for_ready, timeout, metadata)
 
@@ -580,8 +580,8 @@ class RaftService(object):
             timeout=None,
             metadata=None):
         return grpc.experimental.unary_unary(request, target, '/raftify.RaftService/Initialize',
-            raft__service__pb2.InitializeRequest.SerializeToString,
-            raft__service__pb2.ChangeConfigResponse.FromString,
+            raftify_dot_raft_dot_wire_dot_raft__service__pb2.InitializeRequest.SerializeToString,
+            raftify_dot_raft_dot_wire_dot_raft__service__pb2.ChangeConfigResponse.FromString,
             options, channel_credentials,
             insecure, call_credentials, compression, wait_for_ready, timeout, metadata)
 
@@ -597,8 +597,8 @@ class RaftService(object):
             timeout=None,
             metadata=None):
         return grpc.experimental.unary_unary(request, target, '/raftify.RaftService/RequestId',
-            raft__service__pb2.RequestIdRequest.SerializeToString,
-            raft__service__pb2.RequestIdResponse.FromString,
+            raftify_dot_raft_dot_wire_dot_raft__service__pb2.RequestIdRequest.SerializeToString,
+            raftify_dot_raft_dot_wire_dot_raft__service__pb2.RequestIdResponse.FromString,
             options, channel_credentials,
             insecure, call_credentials, compression, wait_for_ready, timeout, metadata)
 
@@ -614,8 +614,8 @@ class RaftService(object):
             timeout=None,
             metadata=None):
         return grpc.experimental.unary_unary(request, target, '/raftify.RaftService/ChangeConfig',
-            raft__service__pb2.ChangeConfigRequest.SerializeToString,
-            raft__service__pb2.ChangeConfigResponse.FromString,
+            raftify_dot_raft_dot_wire_dot_raft__service__pb2.ChangeConfigRequest.SerializeToString,
+            raftify_dot_raft_dot_wire_dot_raft__service__pb2.ChangeConfigResponse.FromString,
             options, channel_credentials,
             insecure, call_credentials, compression, wait_for_ready, timeout, metadata)
 
@@ -631,8 +631,8 @@ class RaftService(object):
             timeout=None,
             metadata=None):
         return grpc.experimental.unary_unary(request, target, '/raftify.RaftService/LeaveJoint',
-            raft__service__pb2.Empty.SerializeToString,
-            raft__service__pb2.ChangeConfigResponse.FromString,
+            raftify_dot_raft_dot_wire_dot_raft__service__pb2.Empty.SerializeToString,
+            raftify_dot_raft_dot_wire_dot_raft__service__pb2.ChangeConfigResponse.FromString,
             options, channel_credentials,
             insecure, call_credentials, compression, wait_for_ready, timeout, metadata)
 
@@ -648,8 +648,8 @@ class RaftService(object):
             timeout=None,
             metadata=None):
         return grpc.experimental.unary_unary(request, target, '/raftify.RaftService/RaiseFeatureLevel',
-            raft__service__pb2.Empty.SerializeToString,
-            raft__service__pb2.ChangeConfigResponse.FromString,
+            raftify_dot_raft_dot_wire_dot_raft__service__pb2.Empty.SerializeToString,
+            raftify_dot_raft_dot_wire_dot_raft__service__pb2.ChangeConfigResponse.FromString,
             options, channel_credentials,
             insecure, call_credentials, compression, wait_for_ready, timeout, metadata)
 
@@ -665,8 +665,8 @@ class RaftService(object):
             timeout=None,
             metadata=None):
         return grpc.experimental.unary_unary(request, target, '/raftify.RaftService/WaitUntilCaughtUp',
-            raft__service__pb2.WaitUntilCaughtUpRequest.SerializeToString,
-            raft__service__pb2.WaitUntilCaughtUpResponse.FromString,
+            raftify_dot_raft_dot_wire_dot_raft__service__pb2.WaitUntilCaughtUpRequest.SerializeToString,
+            raftify_dot_raft_dot_wire_dot_raft__service__pb2.WaitUntilCaughtUpResponse.FromString,
             options, channel_credentials,
             insecure, call_credentials, compression, wait_for_ready, timeout, metadata)
 
@@ -682,8 +682,8 @@ class RaftService(object):
             timeout=None,
             metadata=None):
         return grpc.experimental.unary_unary(request, target, '/raftify.RaftService/GetPeers',
-            raft__service__pb2.Empty.SerializeToString,
-            raft__service__pb2.GetPeersResponse.FromString,
+            raftify_dot_raft_dot_wire_dot_raft__service__pb2.Empty.SerializeToString,
+            raftify_dot_raft_dot_wire_dot_raft__service__pb2.GetPeersResponse.FromString,
             options, channel_credentials,
             insecure, call_credentials, compression, wait_for_ready, timeout, metadata)
 
@@ -699,8 +699,8 @@ class RaftService(object):
             timeout=None,
             metadata=None):
         return grpc.experimental.unary_unary(request, target, '/raftify.RaftService/Discover',
-            raft__service__pb2.DiscoverRequest.SerializeToString,
-            raft__service__pb2.DiscoverResponse.FromString,
+            raftify_dot_raft_dot_wire_dot_raft__service__pb2.DiscoverRequest.SerializeToString,
+            raftify_dot_raft_dot_wire_dot_raft__service__pb2.DiscoverResponse.FromString,
             options, channel_credentials,
             insecure, call_credentials, compression, wait_for_ready, timeout, metadata)
 
@@ -716,8 +716,8 @@ class RaftService(object):
             timeout=None,
             metadata=None):
         return grpc.experimental.unary_unary(request, target, '/raftify.RaftService/SetPeers',
-            raft__service__pb2.SetPeersRequest.SerializeToString,
-            raft__service__pb2.Empty.FromString,
+            raftify_dot_raft_dot_wire_dot_raft__service__pb2.SetPeersRequest.SerializeToString,
+            raftify_dot_raft_dot_wire_dot_raft__service__pb2.Empty.FromString,
             options, channel_credentials,
             insecure, call_credentials, compression, wait_for_ready, timeout, metadata)
 
@@ -733,8 +733,8 @@ class RaftService(object):
             timeout=None,
             metadata=None):
         return grpc.experimental.unary_unary(request, target, '/raftify.RaftService/BlockMachines',
-            raft__service__pb2.BlockMachinesRequest.SerializeToString,
-            raft__service__pb2.ChangeConfigResponse.FromString,
+            raftify_dot_raft_dot_wire_dot_raft__service__pb2.BlockMachinesRequest.SerializeToString,
+            raftify_dot_raft_dot_wire_dot_raft__service__pb2.ChangeConfigResponse.FromString,
             options, channel_credentials,
             insecure, call_credentials, compression, wait_for_ready, timeout, metadata)
 
@@ -750,8 +750,8 @@ class RaftService(object):
             timeout=None,
             metadata=None):
         return grpc.experimental.unary_unary(request, target, '/raftify.RaftService/TransferLeader',
-            raft__service__pb2.TransferLeaderRequest.SerializeToString,
-            raft__service__pb2.TransferLeaderResponse.FromString,
+            raftify_dot_raft_dot_wire_dot_raft__service__pb2.TransferLeaderRequest.SerializeToString,
+            raftify_dot_raft_dot_wire_dot_raft__service__pb2.TransferLeaderResponse.FromString,
             options, channel_credentials,
             insecure, call_credentials, compression, wait_for_ready, timeout, metadata)
 
@@ -767,8 +767,8 @@ class RaftService(object):
             timeout=None,
             metadata=None):
         return grpc.experimental.unary_unary(request, target, '/raftify.RaftService/DebugNode',
-            raft__service__pb2.Empty.SerializeToString,
-            raft__service__pb2.DebugNodeResponse.FromString,
+            raftify_dot_raft_dot_wire_dot_raft__service__pb2.Empty.SerializeToString,
+            raftify_dot_raft_dot_wire_dot_raft__service__pb2.DebugNodeResponse.FromString,
             options, channel_credentials,
             insecure, call_credentials, compression, wait_for_ready, timeout, metadata)
 
@@ -784,8 +784,8 @@ class RaftService(object):
             timeout=None,
             metadata=None):
         return grpc.experimental.unary_unary(request, target, '/raftify.RaftService/ReadState',
-            raft__service__pb2.Empty.SerializeToString,
-            raft__service__pb2.ReadStateResponse.FromString,
+            raftify_dot_raft_dot_wire_dot_raft__service__pb2.Empty.SerializeToString,
+            raftify_dot_raft_dot_wire_dot_raft__service__pb2.ReadStateResponse.FromString,
             options, channel_credentials,
             insecure, call_credentials, compression, wait_for_ready, timeout, metadata)
 
@@ -801,8 +801,8 @@ class RaftService(object):
             timeout=None,
             metadata=None):
         return grpc.experimental.unary_unary(request, target, '/raftify.RaftService/CreateSnapshot',
-            raft__service__pb2.Empty.SerializeToString,
-            raft__service__pb2.CreateSnapshotResponse.FromString,
+            raftify_dot_raft_dot_wire_dot_raft__service__pb2.Empty.SerializeToString,
+            raftify_dot_raft_dot_wire_dot_raft__service__pb2.CreateSnapshotResponse.FromString,
             options, channel_credentials,
             insecure, call_credentials, compression, wait_for_ready, timeout, metadata)
 
@@ -818,8 +818,8 @@ class RaftService(object):
             timeout=None,
             metadata=None):
         return grpc.experimental.unary_unary(request, target, '/raftify.RaftService/Backup',
-            raft__service__pb2.BackupRequest.SerializeToString,
-            raft__service__pb2.BackupResponse.FromString,
+            raftify_dot_raft_dot_wire_dot_raft__service__pb2.BackupRequest.SerializeToString,
+            raftify_dot_raft_dot_wire_dot_raft__service__pb2.BackupResponse.FromString,
             options, channel_credentials,
             insecure, call_credentials, compression, wait_for_ready, timeout, metadata)
 
@@ -835,8 +835,8 @@ class RaftService(object):
             timeout=None,
             metadata=None):
         return grpc.experimental.unary_unary(request, target, '/raftify.RaftService/SnapshotTurn',
-            raft__service__pb2.SnapshotTurnRequest.SerializeToString,
-            raft__service__pb2.SnapshotTurnResponse.FromString,
+            raftify_dot_raft_dot_wire_dot_raft__service__pb2.SnapshotTurnRequest.SerializeToString,
+            raftify_dot_raft_dot_wire_dot_raft__service__pb2.SnapshotTurnResponse.FromString,
             options, channel_credentials,
             insecure, call_credentials, compression, wait_for_ready, timeout, metadata)
 
@@ -852,8 +852,8 @@ class RaftService(object):
             timeout=None,
             metadata=None):
         return grpc.experimental.unary_unary(request, target, '/raftify.RaftService/StateDigest',
-            raft__service__pb2.StateDigestRequest.SerializeToString,
-            raft__service__pb2.StateDigestResponse.FromString,
+            raftify_dot_raft_dot_wire_dot_raft__service__pb2.StateDigestRequest.SerializeToString,
+            raftify_dot_raft_dot_wire_dot_raft__service__pb2.StateDigestResponse.FromString,
             options, channel_credentials,
             insecure, call_credentials, compression, wait_for_ready, timeout, metadata)
 
@@ -869,7 +869,7 @@ class RaftService(object):
             timeout=None,
             metadata=None):
         return grpc.experimental.unary_unary(request, target, '/raftify.RaftService/EntryStatus',
-            raft__service__pb2.EntryStatusRequest.SerializeToString,
-            raft__service__pb2.EntryStatusResponse.FromString,
+            raftify_dot_raft_dot_wire_dot_raft__service__pb2.EntryStatusRequest.SerializeToString,
+            raftify_dot_raft_dot_wire_dot_raft__service__pb2.EntryStatusResponse.FromString,
             options, channel_credentials,
             insecure, call_credentials, compression, wait_for_ready, timeout, metadata)

@@ -3,19 +3,23 @@
 from __future__ import annotations
 
 import re
+import subprocess
+import sys
 from importlib import resources
+from itertools import permutations
 from pathlib import Path
 
 import pytest
 from google.protobuf import descriptor_pb2
 from google.protobuf.descriptor import FileDescriptor
 
+from raftify.coordination.etcd import etcd_pb2
 from raftify.raft.wire import eraftpb_pb2, raft_service_pb2, raft_service_pb2_grpc
 
 protoc = pytest.importorskip("grpc_tools.protoc")
 
 ROOT = Path(__file__).parents[3]
-MODULES = {"eraftpb.proto": eraftpb_pb2, "raft_service.proto": raft_service_pb2}
+MODULES = {module.DESCRIPTOR.name: module for module in (eraftpb_pb2, raft_service_pb2, etcd_pb2)}
 
 
 def compiled(proto: str, directory: Path) -> descriptor_pb2.FileDescriptorProto:
@@ -50,6 +54,8 @@ def test_the_modules_match_the_proto_files(proto: str, tmp_path: Path) -> None:
     module = MODULES[proto]
     expected = normalized(compiled(proto, tmp_path))
     assert normalized(committed(module.DESCRIPTOR)) == expected
+    assert proto.startswith("raftify/")
+    assert f"{expected.package}.".startswith("raftify.")
     assert expected.message_type, "two empty files would also be equal"
 
 
@@ -120,3 +126,34 @@ def test_raw_message_differs_from_message_only_in_its_entries() -> None:
     for field in raw.fields:
         typed_field = typed.fields_by_name[field.name]
         assert field.type == typed_field.type or field.name == "entries"
+
+
+FOREIGN_DEFINITIONS = """
+import sys
+from google.protobuf import descriptor_pb2, descriptor_pool
+
+def import_raftify():
+    import raftify, raftify.coordination.etcd.methods, raftify.raft.wire.health
+
+def add_foreign_definitions():
+    import grpc_health.v1.health_pb2_grpc
+    for name, package, message in [
+        ("eraftpb.proto", "eraftpb", "Entry"),
+        ("raft_service.proto", "raft_service", "Empty"),
+        ("etcd.proto", "etcdserverpb", "RangeRequest"),
+        ("kv.proto", "mvccpb", "KeyValue"),
+    ]:
+        file = descriptor_pb2.FileDescriptorProto(name=name, package=package)
+        file.message_type.add(name=message)
+        descriptor_pool.Default().AddSerializedFile(file.SerializeToString())
+
+for step in sys.argv[1:]:
+    globals()[step]()
+"""
+
+
+@pytest.mark.real
+@pytest.mark.parametrize("steps", [*permutations(["add_foreign_definitions", "import_raftify"])])
+def test_a_program_can_have_its_own_definitions_of_raft_and_etcd(steps: tuple[str, ...]) -> None:
+    """A process has one pool of descriptors, in which each file and type name must be unique."""
+    subprocess.run([sys.executable, "-c", FOREIGN_DEFINITIONS, *steps], check=True)

@@ -2,7 +2,7 @@
 
 `RaftServicer` serves the table, and `RpcClient` (remote_node.py) calls it. To add an RPC:
 
-1. Define it in protos/raft_service.proto and run `make generate WHAT=protos`.
+1. Define it in raft_service.proto (see protos/) and run `make generate WHAT=protos`.
 2. Add a method to `NodeApi` (interface.py) and implement it in `NodeService` (node/api.py).
 3. Add a handler and an `Rpc` to this module.
 4. Add the caller's side to `RpcClient`.
@@ -51,7 +51,7 @@ class Rpc(Generic[Q, A]):
     """One unary RPC.
 
     Attributes:
-        name: as in protos/raft_service.proto.
+        name: as in raft_service.proto.
         handler: takes the node, the request and the timeout in seconds.
         default_timeout: the `Config` setting that applies if the caller sets no time limit.
         roles: the callers that may make the call; see `authorization.authorize`.
