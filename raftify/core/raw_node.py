@@ -7,7 +7,7 @@ it returns. The class `Ready` documents the contract between the two.
 from __future__ import annotations
 
 import random
-from collections.abc import Callable
+from collections.abc import Callable, Collection
 from enum import Enum
 from functools import wraps
 from typing import Concatenate, Final, ParamSpec, TypeVar
@@ -32,7 +32,7 @@ from raftify.core.membership.confchange_codec import (
 from raftify.core.raft_core import RaftCore
 from raftify.core.ready import LightReady, Ready
 from raftify.core.ready_queue import ReadyQueue
-from raftify.core.status import Status, status_of
+from raftify.core.status import ProgressStatus, Status, progress_status, status_of
 from raftify.core.types import (
     INVALID_INDEX,
     LOCAL_MESSAGE_TYPES,
@@ -79,6 +79,8 @@ _TERM_TYPES: Final = frozenset(
         MessageType.REQUEST_PRE_VOTE,
     }
 )
+#: An election timeout, in ticks, that is never reached.
+_NEVER: Final = 1 << 62
 _ALL_TYPES: Final = frozenset(MessageType)
 _FATAL_ERRORS: Final = (InvariantViolation, StorageError, StoreIdMismatch, CommittedLogConflict)
 
@@ -138,7 +140,8 @@ class RawNode:
         random: source of the randomized election timeouts. A seeded source makes runs reproducible.
 
     Attributes:
-        raft: the internal state. Treat it as read-only outside of tests.
+        raft: the internal state, only for tests and for the invariants in `raftify.testing`. A
+            driver uses the properties and `status`, because a direct change can break Raft.
         failure: the fatal error that stopped this node, or None.
     """
 
@@ -150,9 +153,22 @@ class RawNode:
     # -- time, messages, elections ----------------------------------------------------------
 
     @_stop_on_failure
-    def tick(self) -> bool:
-        """Advance the logical clock by one tick. Return True if a Ready is probably available."""
-        return self.raft.tick()
+    def tick(self, *, heartbeat: bool = True, elect: bool = True) -> bool:
+        """Advance the logical clock by one tick. Return True if a Ready is probably available.
+
+        Args:
+            heartbeat: if False, a leader's heartbeats do not become due. Its quorum check does.
+            elect: if False, this node does not campaign. Its election timer still runs, so that the
+                lease of an unreachable leader expires.
+        """
+        core = self.raft
+        if not heartbeat and core.role is Role.LEADER:
+            core.heartbeat_elapsed = -1
+        if not elect:
+            core.randomized_election_timeout = _NEVER
+        elif core.randomized_election_timeout == _NEVER:
+            core.reset_randomized_election_timeout()
+        return core.tick()
 
     @_stop_on_failure
     def step(self, message: Message) -> None:
@@ -428,6 +444,80 @@ class RawNode:
     def advance_apply_to(self, applied: int) -> None:
         """Report that all entries up to index `applied` are applied."""
         self.raft.commit_apply(applied)
+
+    # -- the current state ------------------------------------------------------------------
+
+    @property
+    def role(self) -> Role:
+        """The role of this node."""
+        return self.raft.role
+
+    @property
+    def term(self) -> int:
+        """The current term. It may not be persisted yet."""
+        return self.raft.term
+
+    @property
+    def vote(self) -> int:
+        """The node that this node has voted for in the current term, or 0."""
+        return self.raft.vote
+
+    @property
+    def leader_id(self) -> int:
+        """The leader of the current term, or 0 if it is not known."""
+        return self.raft.leader_id
+
+    @property
+    def lead_transferee(self) -> int | None:
+        """The node to which this leader is transferring its leadership, or None."""
+        return self.raft.lead_transferee
+
+    @property
+    def committed(self) -> int:
+        """The commit index."""
+        return self.raft.raft_log.committed
+
+    @property
+    def last_index(self) -> int:
+        """The index of the last entry. It may not be persisted yet."""
+        return self.raft.raft_log.last_index()
+
+    @property
+    def uncommitted_size(self) -> int:
+        """The bytes of this leader's uncommitted proposals; 0 if their size has no limit."""
+        return self.raft.uncommitted_size()
+
+    @property
+    def promotable(self) -> bool:
+        """True if this node is a voter, so that it may campaign."""
+        return self.raft.promotable
+
+    @property
+    def is_leader_silent(self) -> bool:
+        """True if this follower has not heard from its leader for `RaftConfig.election_tick`."""
+        return self.raft.election_elapsed >= self.raft.election_timeout
+
+    @property
+    def skips_bcast_commit(self) -> bool:
+        """The current value of `RaftConfig.skip_bcast_commit`."""
+        return self.raft.skip_bcast_commit
+
+    def match_term(self, index: int, term: int) -> bool:
+        """Return True if the log has an entry with this index and this term."""
+        return self.raft.raft_log.match_term(index, term)
+
+    def is_member(self, node_id: int) -> bool:
+        """Return True if `node_id` is a voter or a learner."""
+        return node_id in self.raft.tracker.progress
+
+    def has_quorum(self, node_ids: Collection[int]) -> bool:
+        """Return True if `node_ids` contain a quorum, in both halves of a joint configuration."""
+        return self.raft.tracker.has_quorum(node_ids)
+
+    def progress(self, node_id: int) -> ProgressStatus | None:
+        """Return a copy of the leader's progress for `node_id`, or None if that is not a member."""
+        progress = self.raft.tracker.get(node_id)
+        return None if progress is None else progress_status(progress)
 
     # -- status and settings ----------------------------------------------------------------
 

@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 from dataclasses import dataclass, field
 
-from raftify.core.membership.progress import ProgressState
+from raftify.core.membership.progress import Progress, ProgressState
 from raftify.core.membership.tracker import Configuration
 from raftify.core.raft_core import RaftCore
 from raftify.core.types import (
@@ -28,6 +28,7 @@ class ProgressStatus:
     state: ProgressState
     paused: bool
     pending_snapshot: int
+    pending_request_snapshot: int
     recent_active: bool
     inflight: int
     committed_index: int
@@ -47,12 +48,15 @@ class Status:
     conf_state: ConfState
     lead_transferee: int | None
     uncommitted_size: int
+    election_elapsed: int
+    randomized_election_timeout: int
     progress: dict[int, ProgressStatus] = field(default_factory=dict)
 
 
 def status_of(core: RaftCore) -> Status:
     """Return the current status of `core`."""
     log = core.raft_log
+    progress = core.tracker.progress if core.role is Role.LEADER else {}
     return Status(
         id=core.id,
         hs=core.hard_state(),
@@ -64,24 +68,25 @@ def status_of(core: RaftCore) -> Status:
         conf_state=core.tracker.conf.to_conf_state(),
         lead_transferee=core.lead_transferee,
         uncommitted_size=core.uncommitted_size() if core.role is Role.LEADER else 0,
-        progress=_progress_of(core) if core.role is Role.LEADER else {},
+        election_elapsed=core.election_elapsed,
+        randomized_election_timeout=core.randomized_election_timeout,
+        progress={node_id: progress_status(one) for node_id, one in progress.items()},
     )
 
 
-def _progress_of(core: RaftCore) -> dict[int, ProgressStatus]:
-    return {
-        node_id: ProgressStatus(
-            matched=progress.matched,
-            next_idx=progress.next_idx,
-            state=progress.state,
-            paused=progress.is_paused(),
-            pending_snapshot=progress.pending_snapshot,
-            recent_active=progress.recent_active,
-            inflight=progress.ins.count(),
-            committed_index=progress.committed_index,
-        )
-        for node_id, progress in core.tracker.progress.items()
-    }
+def progress_status(progress: Progress) -> ProgressStatus:
+    """Return a copy of `progress`."""
+    return ProgressStatus(
+        matched=progress.matched,
+        next_idx=progress.next_idx,
+        state=progress.state,
+        paused=progress.is_paused(),
+        pending_snapshot=progress.pending_snapshot,
+        pending_request_snapshot=progress.pending_request_snapshot,
+        recent_active=progress.recent_active,
+        inflight=progress.ins.count(),
+        committed_index=progress.committed_index,
+    )
 
 
 def describe_conf_state(conf_state: ConfState) -> str:

@@ -417,6 +417,9 @@ class CoreRun:
         assert raw.store() is node.stored
         assert raw.snap() is log.unstable.snapshot
         assert raw.status().hs == node.raft.hard_state()
+        assert raw.match_term(raw.last_index, log.last_term())
+        assert raw.is_member(node.id) == (raw.progress(node.id) is not None)
+        assert raw.has_quorum(self.nodes)
 
     # -- recovery ---------------------------------------------------------------------------
 

@@ -159,12 +159,12 @@ class FailedEntries:
 
     async def decide_before_shutdown(self, stop_requests: Callable[[], None]) -> None:
         """Apply or skip the whole log. After a restart, this leader could not skip its entries."""
-        state, log = self._state, self._raw.raft.raft_log
+        state, raw = self._state, self._raw
         if self._runner.can_skip:
             stop_requests()
             with suppress(RaftifyError):
                 await state.wait_until(
-                    lambda: not state.is_leader or state.applied >= log.last_index(),
+                    lambda: not state.is_leader or state.applied >= raw.last_index,
                     timeout=self._context.config.shutdown_timeout,
                     what="applying the log",
                 )
@@ -176,17 +176,15 @@ class FailedEntries:
 
     def _knows_all_skips(self) -> bool:
         """Return True if this node leads, and has processed the entries of earlier leaders."""
-        raft = self._raw.raft
-        return raft.role is Role.LEADER and raft.raft_log.match_term(
-            self._state.conf_applied_index, raft.term
-        )
+        raw = self._raw
+        return raw.role is Role.LEADER and raw.match_term(self._state.conf_applied_index, raw.term)
 
     async def _decide(self, index: int) -> None:
-        raft, conf = self._raw.raft, self._state.membership.conf_state
-        term = raft.term
+        raw, conf = self._raw, self._state.membership.conf_state
+        term = raw.term
         if not self._knows_all_skips() or self._proposed == (term, index):
             return
-        is_own = raft.raft_log.match_term(index, term)
+        is_own = raw.match_term(index, term)
         voters = sorted({*conf.voters, *conf.voters_outgoing})
         found = await self._ask_active(voters, index)
         if applied := {i for i, status in found.items() if status.is_applied}:
@@ -208,7 +206,7 @@ class FailedEntries:
             return
         remedy = (
             "To skip such entries and accept their loss, start the nodes once with "
-            f"Config(skip_failed_entries_until={raft.raft_log.last_index()})"
+            f"Config(skip_failed_entries_until={raw.last_index})"
         )
         if not absent:
             raise StateMachineError(
@@ -226,6 +224,6 @@ class FailedEntries:
             )  # fmt: skip
 
     def _propose(self, skip: SkipEntry, term: int) -> None:
-        if self._raw.raft.term == term and self._knows_all_skips():
+        if self._raw.term == term and self._knows_all_skips():
             self._raw.propose_batch([Entry(context=encode_command(skip))])
             self._proposed = (term, skip.index)

@@ -97,7 +97,7 @@ class LeaderTransfer:
         return max(matched, key=lambda node_id: (matched[node_id], -node_id))
 
     async def _transfer(self, choose: Callable[[], int], timeout: float) -> int:
-        state, core = self._state, self._raw.raft
+        state = self._state
 
         def start(future: asyncio.Future[int], _deadline: float) -> None:
             to = choose()
@@ -110,7 +110,7 @@ class LeaderTransfer:
         deadline = loop.time() + timeout
         to = await self._executor.submit(start, timeout)
         await state.wait_until(
-            lambda: state.leader_id == to or not core.lead_transferee,
+            lambda: state.leader_id == to or not self._raw.lead_transferee,
             timeout=max(deadline - loop.time(), 0),
             what=f"the transfer to node {to}",
         )

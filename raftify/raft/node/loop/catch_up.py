@@ -52,7 +52,7 @@ class CatchUpPacer:
         for message in messages:
             if not message.entries or message.entries[-1].index >= message.commit:
                 continue
-            progress = self._raw.raft.tracker.get(message.to)
+            progress = self._raw.progress(message.to)
             # A later append may have reached the commit index.
             if progress is not None and progress.next_idx <= message.commit:
                 now = asyncio.get_running_loop().time()
@@ -71,13 +71,13 @@ class CatchUpPacer:
         if not self._paused:
             return
         raw, now = self._raw, asyncio.get_running_loop().time()
-        committed = raw.raft.raft_log.committed
+        committed = raw.committed
         if committed != self._committed:
             self._committed, self._committed_at = committed, now
         is_idle = now >= self._committed_at + _IDLE_SECONDS
         for node_id, pause in list(self._paused.items()):
-            progress = raw.raft.tracker.get(node_id)
-            if progress is None or raw.raft.role is not Role.LEADER:
+            progress = raw.progress(node_id)
+            if progress is None or raw.role is not Role.LEADER:
                 self._release(node_id)
             elif progress.state is not ProgressState.REPLICATE:
                 continue  # probes and snapshots are sent during a pause, too
@@ -86,11 +86,11 @@ class CatchUpPacer:
             elif is_idle or now >= pause.time or committed >= pause.committed:
                 # The next pause begins at the end of this one: a large commit can end several.
                 pause.time, pause.committed = min(pause.time, now), min(pause.committed, committed)
-                limit = min(progress.ins.count() + self._step, _MAX_STEPS * self._step)
+                limit = min(progress.inflight + self._step, _MAX_STEPS * self._step)
                 raw.adjust_max_inflight_msgs(node_id, min(limit, self._max_inflight))
                 raw.send_appends(node_id)
                 raw.adjust_max_inflight_msgs(node_id, 0)
-                if progress.next_idx > committed:
+                if (sent := raw.progress(node_id)) and sent.next_idx > committed:
                     self._release(node_id)
 
     def _release(self, node_id: int) -> None:

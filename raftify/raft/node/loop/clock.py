@@ -57,7 +57,7 @@ class LeaderClock:
         check_sessions_supported(state.membership.feature_level)
         now = self._new_stamp = asyncio.get_running_loop().time()
         # `leader_since` is set at the end of the iteration in which this node became leader.
-        is_known = state.is_leader and state.term == context.raw.raft.term
+        is_known = state.is_leader and state.term == context.raw.term
         start = max(self._last_stamp, context.activity.leader_since) if is_known else now
         time = max(int(context.wall_clock() * MICROSECONDS), 1)
         delta = max(int((now - start) * MICROSECONDS), 0)

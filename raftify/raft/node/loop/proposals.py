@@ -122,7 +122,7 @@ class RequestQueue:
 
     def _process_proposals(self) -> None:
         queued = self._queue.proposals
-        if self._raw.raft.role is not Role.LEADER:
+        if self._raw.role is not Role.LEADER:
             for _, future, _, _ in queued:
                 _fail(future, self._not_leader())
             queued.clear()
@@ -144,7 +144,7 @@ class RequestQueue:
         self._propose(pending)
 
     def _check_term(self, future: asyncio.Future[bytes], wanted: int) -> bool:
-        term = self._raw.raft.term
+        term = self._raw.term
         if wanted == term:
             return True
         future.set_exception(
@@ -207,7 +207,7 @@ class RequestQueue:
 
     def _process_reads(self) -> None:
         reads, self._new_reads = self._new_reads, []
-        if self._raw.raft.role is not Role.LEADER:
+        if self._raw.role is not Role.LEADER:
             for future, _ in reads:
                 _fail(future, self._not_leader())
             return

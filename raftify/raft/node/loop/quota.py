@@ -44,7 +44,7 @@ class StorageQuota:
 
     def __init__(self, context: NodeContext) -> None:
         self._context = context
-        self._core = context.raw.raft
+        self._raw = context.raw
         self._reserve = context.config.storage_reserve_bytes
         self._check = context.storage.space_check() if self._reserve else None
         self._space = StorageSpace(UNLIMITED, UNLIMITED, 0)
@@ -137,7 +137,7 @@ class StorageQuota:
                 had_space_at = loop.time()
             elif loop.time() - had_space_at >= _TRANSFER_SECONDS:
                 others = self._peers_with(max(self._wanted, 1))
-                if self._core.tracker.has_quorum(others):
+                if self._raw.has_quorum(others):
                     await transfer.transfer_unless_recent(timeout=float("inf"), among=others)
 
     async def measure(self) -> None:
@@ -193,12 +193,12 @@ class StorageQuota:
 
     def on_report(self, message: Message) -> None:
         """Record the space of the sender. The type of `message` is in `REPORTS`."""
-        if message.term != self._core.term:
+        if message.term != self._raw.term:
             return
         if message.term != self._reports_term:
             self._reports, self._reports_term = {}, message.term
         has_report = not message.reject or message.msg_type is MessageType.HEARTBEAT_RESPONSE
-        if has_report and message.from_ in self._core.tracker.progress:
+        if has_report and self._raw.is_member(message.from_):
             # Release 0.1.0 and nodes without a quota send 0.
             self._reports[message.from_] = (message.reject_hint or UNLIMITED) - 1
 
@@ -209,19 +209,18 @@ class StorageQuota:
 
     def check(self, size: int, count: int) -> None:
         """Raise QuotaExceeded unless this leader and a quorum have space for `count` entries."""
-        core, log = self._core, self._core.raft_log
+        raw, own_id = self._raw, self._context.state.node_id
         size += count * _ENTRY_OVERHEAD
         if self._is_full or size > self._available:
             # A compaction cannot help an entry that is larger than the space of the whole log.
             if count == 1 and size <= self._measured + self._space.log_bytes:
                 self._refuse(size, is_proposal=True)
-            raise self._exceeded({core.id}, self._remedy)
+            raise self._exceeded({own_id}, self._remedy)
         # The reports of a quorum include all committed entries.
-        size += core.uncommitted_size() + (log.last_index() - log.committed) * _ENTRY_OVERHEAD
+        size += raw.uncommitted_size + (raw.last_index - raw.committed) * _ENTRY_OVERHEAD
         if size > min(self._reports.values(), default=UNLIMITED):
             active, fitting = self._peers_with(0), self._peers_with(size)
-            has_quorum = core.tracker.has_quorum
-            if has_quorum({core.id, *active}) and not has_quorum({core.id, *fitting}):
+            if raw.has_quorum({own_id, *active}) and not raw.has_quorum({own_id, *fitting}):
                 # The reports do not contain the cause.
                 raise self._exceeded(active - fitting, "see the cause in `raftify-cli status`")
 
@@ -241,7 +240,7 @@ class StorageQuota:
 
     def limit_append(self, message: Message) -> Message:
         """Return the append with only its first entries that fit. The leader repeats the others."""
-        if self._check is None or message.index > self._core.raft_log.last_index():
+        if self._check is None or message.index > self._raw.last_index:
             return message  # the core rejects an append after a gap
         entries = message.entries
         size = sum([len(entry.data) for entry in entries])
@@ -252,7 +251,7 @@ class StorageQuota:
             is_of_client = entry.entry_type is EntryType.NORMAL and (
                 entry.data or entry.context == EMPTY_PROPOSAL
             )
-            if is_of_client and not self._core.raft_log.match_term(entry.index, entry.term):
+            if is_of_client and not self._raw.match_term(entry.index, entry.term):
                 size = len(entry.data) + _ENTRY_OVERHEAD
                 if size > self._available_to_follower:
                     self._refuse(size)

@@ -36,8 +36,6 @@ from raftify.raft.wire.records import SnapshotDescriptor, StateCommand
 _ITERATION_BUDGET: Final = 0.02
 #: Minimum seconds between two warnings about invalid messages.
 _WARNING_INTERVAL: Final = 30.0
-#: An election timeout, in ticks, that is never reached.
-_NEVER: Final = 1 << 62
 #: Message types that followers of raft-rs forward to their leader. Nodes of this package use RPCs
 #: instead, which return a result. The leader checks RPCs, but would not check these messages.
 _FORWARDED: Final = frozenset(
@@ -103,7 +101,7 @@ class RaftLoop:
         self._commit_broadcaster = CommitBroadcaster(
             config.commit_broadcast_delay, self._broadcast_commit
         )
-        self._skips_broadcast = raw.raft.skip_bcast_commit
+        self._skips_broadcast = raw.skips_bcast_commit
         self._broadcast_until = 0.0
         self._next_warning = 0.0
         #: The first log of the cluster that this new node belongs to. It is stored together with
@@ -124,7 +122,7 @@ class RaftLoop:
             context,
             self.quota,
             self.clock,
-            on_sent=lambda: self._commit_broadcaster.on_sent(raw.raft.raft_log.committed),
+            on_sent=lambda: self._commit_broadcaster.on_sent(raw.committed),
             not_leader=self.not_leader,
         )
         self.writer = LogWriter(
@@ -208,27 +206,16 @@ class RaftLoop:
         # A storage that raised LogTemporarilyUnavailable does not report when it has the entries,
         # so the core reads them again at every tick. Without such entries the call has no effect.
         self._raw.on_entries_fetched()
-        self._tick()
-
-    def _tick(self) -> None:
-        raft, enabled = self._raw.raft, self.runtime_config
-        if not enabled.tick:
-            return
-        if raft.role is Role.LEADER and not enabled.heartbeat:
-            # Heartbeats never become due. The leader's quorum check continues.
-            raft.heartbeat_elapsed = -1
-        if not enabled.elect or self._state.rival_uid:
-            # The election timer still runs, so that the lease of an unreachable leader expires.
-            raft.randomized_election_timeout = _NEVER
-        elif raft.randomized_election_timeout == _NEVER:
-            raft.reset_randomized_election_timeout()
-        self._raw.tick()
+        enabled = self.runtime_config
+        if enabled.tick:
+            elect = enabled.elect and not self._state.rival_uid
+            self._raw.tick(heartbeat=enabled.heartbeat, elect=elect)
 
     def _step_down_if_disk_stalled(self, now: float) -> None:
         # Heartbeats do not need the disk. Without this check, a leader with a stalled disk would
         # continue to lead, but could not commit anything (hashicorp/raft#503).
         stalled = self.writer.stalled_for(now)
-        if stalled > self._config.disk_stall_timeout and self._raw.raft.role is Role.LEADER:
+        if stalled > self._config.disk_stall_timeout and self._raw.role is Role.LEADER:
             self._logger.error("disk write stalled for %.1f s: stepping down", stalled)
             self._raw.step_down()
 
@@ -279,7 +266,7 @@ class RaftLoop:
 
     def not_leader(self) -> NotLeader:
         """Return the error for a request that only the leader can process."""
-        leader_id = self._raw.raft.leader_id
+        leader_id = self._raw.leader_id
         return NotLeader(
             leader_id=leader_id, leader_address=self.conf_changes.membership.address_of(leader_id)
         )
@@ -313,7 +300,7 @@ class RaftLoop:
             self._campaign()
 
     def _handle_ready(self, ready: Ready) -> None:
-        if self._latencies.is_on and ready.entries and self._raw.raft.role is Role.LEADER:
+        if self._latencies.is_on and ready.entries and self._raw.role is Role.LEADER:
             self._latencies.on_appended(ready.entries[-1].index)
         if ready.messages:
             self._transport.send(ready.messages)
@@ -331,7 +318,7 @@ class RaftLoop:
             self._addresses.publish()
         snapshot = None if ready.snapshot.is_empty() else ready.snapshot
         conf_applied = committed[-1].index if committed else self._state.conf_applied_index
-        if ready.persisted_messages and self._raw.raft.raft_log.committed > conf_applied:
+        if ready.persisted_messages and self._raw.committed > conf_applied:
             cap_reported_commit(conf_applied, ready.persisted_messages)
         self._in_flight.append(
             _InFlightReady(ready.number, ready.persisted_messages, snapshot, membership)
@@ -400,25 +387,25 @@ class RaftLoop:
     # -- changes of the published state -----------------------------------------------------
 
     def _publish_state(self) -> None:
-        raft, state = self._raw.raft, self._state
-        if raft.role is not state.role or raft.leader_id != state.leader_id:
-            self._on_soft_state(raft.role, raft.leader_id)
-        state.term = raft.term
+        raw, state = self._raw, self._state
+        if raw.role is not state.role or raw.leader_id != state.leader_id:
+            self._on_soft_state(raw.role, raw.leader_id)
+        state.term = raw.term
         if state.term != self._leader_term and state.leader_id:
             self._leader_term = state.term
             state.leader_changes += 1
-        if raft.raft_log.committed > state.committed:
+        if (committed := raw.committed) > state.committed:
             if state.is_leader and state.committed:  # 0 before the stored index is published
-                state.committed_as_leader += raft.raft_log.committed - state.committed
+                state.committed_as_leader += committed - state.committed
                 if self._latencies.uncommitted:
-                    self._latencies.on_committed(raft.raft_log.committed)
-            state.committed = raft.raft_log.committed
-            if raft.role is Role.LEADER and raft.skip_bcast_commit:
+                    self._latencies.on_committed(committed)
+            state.committed = committed
+            if raw.role is Role.LEADER and raw.skips_bcast_commit:
                 self._commit_broadcaster.on_commit(state.committed)
         state.notify()
 
     def _on_soft_state(self, role: Role, leader_id: int) -> None:
-        state, term = self._state, self._raw.raft.term
+        state, term = self._state, self._raw.term
         was_leader, former_leader_id = state.role is Role.LEADER, state.leader_id
         state.role, state.leader_id = role, leader_id
         if role is Role.LEADER:
@@ -457,7 +444,7 @@ class RaftLoop:
         them, too, and should do this at the same time as this leader.
         """
         now = asyncio.get_running_loop().time()
-        if now >= self._broadcast_until and self._raw.raft.skip_bcast_commit:
+        if now >= self._broadcast_until and self._raw.skips_bcast_commit:
             with suppress(NodeStopped):
                 self._queue.put_call(lambda: self._raw.skip_bcast_commit(skip=False))
             self._broadcast_commit()

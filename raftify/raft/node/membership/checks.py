@@ -255,14 +255,13 @@ def check_learner_caught_up(
         ConfChangeRejected: a learner does not respond to this leader, or lacks more than `max_lag`
             committed entries.
     """
-    raft = raw.raft
     learners = membership.conf_state.learners
     for single in change.changes:
-        progress = raft.tracker.progress.get(single.node_id)
+        progress = raw.progress(single.node_id)
         is_voter = single.change_type is ConfChangeType.ADD_NODE
         if not is_voter or single.node_id not in learners or progress is None:
             continue
-        lag = raft.raft_log.committed - progress.matched
+        lag = raw.committed - progress.matched
         if lag > max_lag:
             raise ConfChangeRejected(
                 f"learner {single.node_id} is {lag} entries behind, more than "
@@ -281,13 +280,9 @@ def silent_learners(
     change: ConfChangeV2, membership: Membership, raw: RawNode, is_inactive: Callable[[int], bool]
 ) -> list[int]:
     """Return the learners that `change` promotes and that have not responded to this leader."""
-    progress, learners = raw.raft.tracker.progress, membership.conf_state.learners
     promoted = [s.node_id for s in change.changes if s.change_type is ConfChangeType.ADD_NODE]
-    return [
-        node_id
-        for node_id in promoted
-        if node_id in learners and (not progress[node_id].matched or is_inactive(node_id))
-    ]
+    learners = [(i, raw.progress(i)) for i in promoted if i in membership.conf_state.learners]
+    return [i for i, progress in learners if not (progress and progress.matched) or is_inactive(i)]
 
 
 def check_active_quorum(

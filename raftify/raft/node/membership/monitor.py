@@ -31,7 +31,7 @@ class MembershipMonitor:
         config = context.config
         self._state = context.state
         self._transport = context.transport
-        self._raft = context.raw.raft
+        self._raw = context.raw
         self._background = context.background
         self._logger = context.logger
         self._leader = leader
@@ -82,8 +82,7 @@ class MembershipMonitor:
         A voter contacts the others by campaigning. A learner only sends responses. It may have been
         removed while it was down, or the leader may have its old address.
         """
-        raft = self._raft
-        if not raft.promotable and raft.election_elapsed >= raft.election_timeout:
+        if not self._raw.promotable and self._raw.is_leader_silent:
             self.contact_members()
 
     # -- probes -----------------------------------------------------------------------------

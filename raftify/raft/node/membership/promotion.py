@@ -26,7 +26,7 @@ class JoiningMembers:
         self, context: NodeContext, execute_change: Callable[[ConfChangeV2], Awaitable[object]]
     ) -> None:
         self._state = context.state
-        self._raft = context.raw.raft
+        self._raw = context.raw
         self._activity = context.activity
         self._is_inactive = context.activity.is_inactive
         self._background = context.background
@@ -76,12 +76,12 @@ class JoiningMembers:
 
     def _has_caught_up(self, node_id: int) -> bool:
         # While there are new writes, the last ones are always on their way to the learner.
-        progress = self._raft.tracker.progress.get(node_id)
+        progress = self._raw.progress(node_id)
         return (
             progress is not None
             and progress.recent_active
             and progress.matched > 0
-            and progress.matched + self._max_lag >= self._raft.raft_log.committed
+            and progress.matched + self._max_lag >= self._raw.committed
             and not self._is_inactive(node_id)
         )
 

@@ -162,7 +162,7 @@ class VoterRemoval:
         )
 
     def _quorum_persisted(self, index: int) -> bool:
-        progress, own_id = self._raw.raft.tracker.progress, self._state.node_id
+        progress, own_id = self._raw.status().progress, self._state.node_id
         # The durable membership, because a later change could be lost in a crash.
         voters = self._state.durable_membership.conf_state.voters
         acked = [v for v in voters if v in progress and progress[v].committed_index >= index]

@@ -264,9 +264,9 @@ class NodeService:
 
     async def _wait_for_commit_in_term(self, timeout: float) -> None:
         """Wait until a new leader may change the configuration (thesis section 4.1, erratum)."""
-        state, raft = self._state, self._raw.raft
+        state, raw = self._state, self._raw
         await state.wait_until(
-            lambda: not state.is_leader or raft.commit_to_current_term(),
+            lambda: not state.is_leader or raw.match_term(raw.committed, raw.term),
             timeout=timeout,
             what="the new leader's first commit",
         )
@@ -293,8 +293,7 @@ class NodeService:
             future.set_result(membership)
             return
         self._raw.propose_conf_change(b"", normalized)
-        raft = self._raw.raft
-        term, index = raft.term, raft.raft_log.last_index()
+        term, index = self._raw.term, self._raw.last_index
         self._raft_loop.conf_changes.waiters.add(
             term=term, index=index, future=future, deadline=deadline
         )
@@ -371,14 +370,14 @@ class NodeService:
             ConfChangeRejected: the node is not a member.
             DeadlineExceeded: not within `timeout` seconds. The node may not be running.
         """
-        state, raft = self._state, self._raw.raft
+        state, raw = self._state, self._raw
 
         def missing_entries() -> int | None:
-            progress = raft.tracker.progress.get(node_id)
+            progress = raw.progress(node_id)
             return None if progress is None else max(target - progress.matched, 0)
 
         def get_committed(future: asyncio.Future[int], _deadline: float) -> None:
-            future.set_result(raft.raft_log.committed)
+            future.set_result(raw.committed)
 
         deadline = asyncio.get_running_loop().time() + timeout
         target = await self._executor.submit(get_committed, timeout)

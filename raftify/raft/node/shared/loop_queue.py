@@ -209,7 +209,7 @@ class RaftLoopExecutor:
             if future.done():
                 return
             try:
-                if leader_only and self._raw.raft.role is not Role.LEADER:
+                if leader_only and self._raw.role is not Role.LEADER:
                     raise self._not_leader()
                 function(future, deadline)
             except RaftifyError as error:

@@ -113,7 +113,7 @@ class BackupSource:
         header = BackupHeader(
             cluster_id=state.identity.cluster_id,
             node_id=state.node_id,
-            term=context.raw.raft.term,
+            term=context.raw.term,
             time=int(context.wall_clock()),
             is_stale=stale,
             last_index=last_index,

@@ -62,7 +62,7 @@ class SnapshotManager:
         self._latencies = context.latencies
         self._runner = runner
         self._quota = quota
-        self._raft = context.raw.raft
+        self._raw = context.raw
         self._is_inactive = context.activity.is_inactive
         #: The space of all entries up to this index is free, see `_reclaim_space`.
         self._reclaimed_index = 0
@@ -233,7 +233,7 @@ class SnapshotManager:
         """
         return [
             max(progress.pending_snapshot, progress.matched)
-            for node_id, progress in self._raft.tracker.progress.items()
+            for node_id, progress in self._raw.status().progress.items()
             if self._state.is_leader
             and progress.state is not ProgressState.PROBE
             and progress.next_idx <= self._state.committed

@@ -43,7 +43,7 @@ class SnapshotTurns:
     ) -> None:
         config = context.config
         self._state = context.state
-        self._raft = context.raw.raft
+        self._raw = context.raw
         self._activity = context.activity
         self._background = context.background
         self._runner = runner
@@ -160,7 +160,7 @@ class SnapshotTurns:
         """
         return any(
             progress.pending_request_snapshot and not self._activity.is_inactive(node_id)
-            for node_id, progress in self._raft.tracker.progress.items()
+            for node_id, progress in self._raw.status().progress.items()
         )
 
     async def _transfer_leadership(self) -> None:

@@ -91,7 +91,7 @@ class Discovery:
         plan: Callable[[], str],
     ) -> None:
         self._state = context.state
-        self._raft = context.raw.raft
+        self._raw = context.raw
         self._transport = context.transport
         self._activity = context.activity
         self._background = context.background
@@ -167,10 +167,10 @@ class Discovery:
 
     def is_new(self) -> bool:
         """Return True if this node has no log and no vote, and did not receive a join ticket."""
-        raft = self._raft
+        raw = self._raw
         return (
-            raft.raft_log.last_index() == INVALID_INDEX
-            and HardState(raft.term, raft.vote, 0) == HardState()
+            raw.last_index == INVALID_INDEX
+            and HardState(raw.term, raw.vote, 0) == HardState()
             and (bool(self._settings.addresses) or not self._state.joining_cluster_uid)
         )
 
@@ -218,10 +218,8 @@ class Discovery:
 
     def has_leader(self) -> bool:
         """Return True if this node leads, or is in contact with a leader."""
-        state, raft = self._state, self._raft
-        return state.is_leader or (
-            state.leader_id != INVALID_ID and raft.election_elapsed < raft.election_timeout
-        )
+        state = self._state
+        return state.is_leader or (state.leader_id != INVALID_ID and not self._raw.is_leader_silent)
 
     def on_tick(self) -> None:
         """Ask all addresses whose answer is needed. Has an effect once a second."""

@@ -105,10 +105,10 @@ class MetricsCollector:
 
     def read(self) -> Metrics:
         """Return the current metrics."""
-        state, raft = self._state, self._raw.raft
+        state, raw = self._state, self._raw
         if not state.has_ended():
             self._log = _LogIndexes(
-                last_index=raft.raft_log.last_index(),
+                last_index=raw.last_index,
                 snapshot=self._storage.latest_snapshot().metadata.index,
                 compacted_index=self._storage.first_index() - 1,
             )
@@ -118,12 +118,12 @@ class MetricsCollector:
             node_id=state.node_id,
             cluster_id=state.identity.cluster_id,
             running_state=state.running,
-            term=raft.term,
-            vote=raft.vote,
+            term=raw.term,
+            vote=raw.vote,
             role=state.role,
             leader_id=state.leader_id,
             last_index=self._log.last_index,
-            committed=max(state.committed, raft.raft_log.committed),
+            committed=max(state.committed, raw.committed),
             applied=state.applied,
             snapshot=self._log.snapshot,
             compacted_index=self._log.compacted_index,
@@ -144,7 +144,7 @@ class MetricsCollector:
                 progress.state,
                 self._activity.last_contact_seconds(node_id, now),
             )
-            for node_id, progress in self._raw.raft.tracker.progress.items()
+            for node_id, progress in self._raw.status().progress.items()
             if node_id != self._state.node_id
         }
 

@@ -47,7 +47,7 @@ def describe_node(
     depends only on the number of members.
     """
     state, raw, storage = context.state, context.raw, context.storage
-    raft = raw.raft
+    status = raw.status()
     snapshot = storage.latest_snapshot().metadata
     return {
         "node_id": state.node_id,
@@ -57,21 +57,21 @@ def describe_node(
         "address": state.address,
         "running_state": str(state.running),
         "waiting_for": state.waiting_for,
-        "role": raft.role.name.lower(),
-        "term": raft.term,
-        "vote": raft.vote,
-        "leader_id": raft.leader_id,
+        "role": raw.role.name.lower(),
+        "term": raw.term,
+        "vote": raw.vote,
+        "leader_id": raw.leader_id,
         "leader_address": state.leader_address,
         "first_index": storage.first_index(),
-        "last_index": raft.raft_log.last_index(),
-        "committed": raft.raft_log.committed,
+        "last_index": raw.last_index,
+        "committed": raw.committed,
         "applied": state.applied,
         "conf_applied_index": state.conf_applied_index,
-        "persisted": raft.raft_log.persisted,
+        "persisted": status.persisted,
         "snapshot_index": snapshot.index,
         "snapshot_term": snapshot.term,
-        "election_elapsed": raft.election_elapsed,
-        "randomized_election_timeout": raft.randomized_election_timeout,
+        "election_elapsed": status.election_elapsed,
+        "randomized_election_timeout": status.randomized_election_timeout,
         "membership": describe_membership(state.membership),
         "joining": [peer.node_id for peer in state.membership.peers.values() if peer.is_joining],
         "has_last_snapshot_failed": state.has_last_snapshot_failed,

@@ -37,7 +37,6 @@ class RejectingExecutor:
 def make_transfer(executor: RejectingExecutor, matched: dict[int, int] = MATCHED) -> LeaderTransfer:
     progress = {i: SimpleNamespace(matched=at) for i, at in matched.items()}
     raw = SimpleNamespace(
-        raft=None,
         status=lambda: SimpleNamespace(progress=progress),
         transfer_leader=lambda to: None,
     )

@@ -37,11 +37,10 @@ def make_monitor(transport: RecordingTransport, store_id: str = "own") -> Member
         leader_id=2,
         membership=replace(Membership.of(peers, index=1), feature_level=0),
     )
-    raft = SimpleNamespace(promotable=True)
     context: Any = SimpleNamespace(
         state=state,
         transport=transport,
-        raw=SimpleNamespace(raft=raft),
+        raw=SimpleNamespace(promotable=True),
         addresses=SimpleNamespace(),
         config=Config(),
         background=BackgroundTasks(logging.getLogger("test")),

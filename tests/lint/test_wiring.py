@@ -1,0 +1,44 @@
+"""`RawNode` is the only entry point of the core (docs/internals/architecture.md)."""
+
+from __future__ import annotations
+
+import ast
+from pathlib import Path
+
+PACKAGE = Path(__file__).resolve().parents[2] / "raftify"
+#: The modules of the core that a driver needs. All others are behind `RawNode`.
+FOR_DRIVERS = {
+    "config",
+    "log.entry_size",
+    "log.storage",
+    "membership.confchange_codec",
+    "membership.progress",
+    "raw_node",
+    "ready",
+    "status",
+    "types",
+}
+
+
+def syntax(folder: str = "") -> list[tuple[str, ast.AST]]:
+    """Return each syntax node in a folder of the package, with the path of its file."""
+    return [
+        (path.relative_to(PACKAGE).as_posix(), node)
+        for path in sorted((PACKAGE / folder).rglob("*.py"))
+        for node in ast.walk(ast.parse(path.read_text()))
+    ]
+
+
+def enters_the_core(node: ast.AST) -> bool:
+    if isinstance(node, ast.ImportFrom) and (node.module or "").startswith("raftify.core."):
+        return (node.module or "").removeprefix("raftify.core.") not in FOR_DRIVERS
+    if isinstance(node, ast.Attribute) and node.attr == "raft":
+        return ast.unparse(node.value).endswith(("raw", "raw_node"))
+    return isinstance(node, ast.Attribute) and node.attr in ("raft_log", "tracker")
+
+
+def test_raw_node_is_the_only_entry_point_of_the_core() -> None:
+    """The test tools are the exception: they check the internal state of the core."""
+    found = [(path, ast.unparse(node)) for path, node in syntax() if enters_the_core(node)]
+    assert ("testing/simulation/instrumentation.py", "self.context.raw.raft") in found
+    assert [use for use in found if not use[0].startswith(("core/", "testing/"))] == []
