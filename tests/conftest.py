@@ -2,13 +2,16 @@
 
 from __future__ import annotations
 
+import gc
 import os
 import sys
 import threading
-from collections.abc import Iterator
+from collections.abc import Generator, Iterator
 
 import pytest
 from hypothesis import HealthCheck, settings
+
+pytest_plugins = ["tests.support.real_marker"]
 
 # These tests need external programs. They run only if the command line names the folder.
 collect_ignore = ["external"]
@@ -20,6 +23,20 @@ if "RAFTIFY_CONFORMANCE" in os.environ:
 # Tests do not measure time: the machine may be busy.
 settings.register_profile("raftify", deadline=None, suppress_health_check=[HealthCheck.too_slow])
 settings.load_profile("raftify")
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_collection() -> Generator[None, object, object]:
+    """Hide the collected tests and their modules from the garbage collector.
+
+    They are never freed, and each full collection would need half a second to visit them.
+    """
+    gc.disable()
+    try:
+        return (yield)
+    finally:
+        gc.freeze()
+        gc.enable()
 
 
 @pytest.fixture(autouse=True, scope="session")

@@ -13,6 +13,8 @@ import pytest
 
 from examples.support.children import TOP
 
+pytestmark = pytest.mark.real
+
 needs_make = pytest.mark.skipif(shutil.which("make") is None, reason="needs make")
 
 

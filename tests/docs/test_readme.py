@@ -18,6 +18,8 @@ from raftify.raft.transport.interface import RemoteNode
 from tests.support.example_processes import program
 from tests.support.ports import free_ports
 
+pytestmark = pytest.mark.real
+
 README = (TOP / "README.md").read_text(encoding="utf-8")
 SNIPPET = re.compile(r"^```python\n(.*?)^```$", re.MULTILINE | re.DOTALL)
 
@@ -32,7 +34,6 @@ async def next_count(node: asyncio.subprocess.Process) -> int:
     raise AssertionError("the node has exited")
 
 
-@pytest.mark.real
 @pytest.mark.timeout(180)
 async def test_the_first_program(tmp_path: Path) -> None:
     (text,) = SNIPPET.findall(README)
@@ -121,7 +122,6 @@ class Counters:
         return max([await next_count(node) for node in self.running.values()])
 
 
-@pytest.mark.real
 @pytest.mark.timeout(300)
 @pytest.mark.long
 async def test_the_first_program_survives_failures(tmp_path: Path) -> None:

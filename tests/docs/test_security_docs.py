@@ -59,6 +59,7 @@ async def node(name: str, address: str, first: str) -> AsyncIterator[Raft[Tally]
         yield raft
 
 
+@pytest.mark.real
 async def test_the_client_connects_to_the_node() -> None:
     address = free_address()
     namespace: dict[str, Any] = {"Store": Tally, "ME": address, "CLUSTER": [address]}
@@ -80,6 +81,7 @@ def test_the_directory_in_toml_and_environment(monkeypatch: pytest.MonkeyPatch) 
     assert Config.load("node.toml").tls == config_of("beta").tls
 
 
+@pytest.mark.real
 async def test_issued_certificates_have_their_roles() -> None:
     address = free_address()
     await cli("certs issue viewer --role read-only")
@@ -93,6 +95,7 @@ async def test_issued_certificates_have_their_roles() -> None:
                     await client.propose(b"denied")
 
 
+@pytest.mark.real
 async def test_a_certificate_stays_valid_with_a_new_disk_and_address() -> None:
     first = free_address()
     async with node("alpha", first, first) as alpha, node("beta", free_address(), first):
@@ -110,6 +113,7 @@ async def propose_forever(client: RaftServiceClient) -> None:
         await client.propose(b"entry", timeout=2)
 
 
+@pytest.mark.real
 @pytest.mark.parametrize("revoked", ["shop", "alpha"])
 async def test_revocation_of_either_end_stops_an_open_stream(revoked: str) -> None:
     address = free_address()
@@ -125,6 +129,7 @@ async def test_revocation_of_either_end_stops_an_open_stream(revoked: str) -> No
             await client.inspect()
 
 
+@pytest.mark.real
 async def test_a_revoked_leader_is_replaced() -> None:
     first = free_address()
     async with (
@@ -149,6 +154,7 @@ def test_an_invalid_list_keeps_the_previous_one(caplog: pytest.LogCaptureFixture
     assert caplog.text.count("keeping the previous revocation list") == 2
 
 
+@pytest.mark.real
 async def test_a_client_uses_the_certificate_that_replaces_a_revoked_one() -> None:
     address = free_address()
     async with (
@@ -161,6 +167,7 @@ async def test_a_client_uses_the_certificate_that_replaces_a_revoked_one() -> No
         assert await client.propose(b"entry") == b"entry:2"
 
 
+@pytest.mark.real
 async def test_remove_and_block_on_the_command_line(capsys: pytest.CaptureFixture[str]) -> None:
     first = free_address()
     async with node("alpha", first, first):

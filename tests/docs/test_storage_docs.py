@@ -48,6 +48,7 @@ def test_examples_of_conformance_suites_pass(tmp_path: Path) -> None:
         assert sum(results.passed.values()) > 10
 
 
+@pytest.mark.real
 async def test_recovery_example_in_the_recovery_guide(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -66,6 +66,7 @@ def test_only_a_missing_program_needs_a_compiler(
     assert prepare(SYSTEMS[name], tmp_path).program.command == [str(tmp_path / name)]
 
 
+@pytest.mark.real
 def test_raftify_is_imported_from_the_other_checkout(tmp_path: Path) -> None:
     (tmp_path / "raftify").mkdir()
     (tmp_path / "raftify" / "__init__.py").write_text("raise SystemExit(42)")
@@ -73,6 +74,7 @@ def test_raftify_is_imported_from_the_other_checkout(tmp_path: Path) -> None:
     assert subprocess.run(command, cwd=TOP, check=False).returncode == 42
 
 
+@pytest.mark.real
 @pytest.mark.parametrize(
     ("field", "message"), [("term", "was replaced"), ("writes", "only 0 writes were acknowledged")]
 )

@@ -12,6 +12,8 @@ import pytest
 from examples.support.children import Child, ChildFailed, Children, free_ports
 from tests.support.example_processes import program, wait_for_exit
 
+pytestmark = pytest.mark.real
+
 CHILD = "tests.examples.echo_child"
 
 

@@ -33,6 +33,7 @@ class TestSqliteCounters(StateMachineSuite):
         return [b"a", b"b", b"a", b"\xff", b""]
 
 
+@pytest.mark.real
 async def test_each_entry_is_applied_once_after_restarts(tmp_path: Path) -> None:
     """Before, the entries after the last snapshot were applied again at every start."""
     address, path = free_address(), tmp_path / "counters.sqlite"
@@ -49,6 +50,7 @@ async def test_each_entry_is_applied_once_after_restarts(tmp_path: Path) -> None
                 await raft.make_snapshot()
 
 
+@pytest.mark.real
 async def test_a_lost_database_is_restored(tmp_path: Path) -> None:
     address, path = free_address(), tmp_path / "state" / "counters.sqlite"
     for start in range(2):
@@ -65,6 +67,7 @@ async def test_a_lost_database_is_restored(tmp_path: Path) -> None:
         shutil.rmtree(path.parent)
 
 
+@pytest.mark.real
 async def test_the_database_of_another_log_is_rejected(tmp_path: Path) -> None:
     counters = SqliteCounters(tmp_path / "counters.sqlite")
     counters.entry_index = 500
@@ -77,6 +80,7 @@ async def test_the_database_of_another_log_is_rejected(tmp_path: Path) -> None:
             await raft.wait_until_stopped()
 
 
+@pytest.mark.real
 async def test_the_program_counts_its_starts(tmp_path: Path) -> None:
     address = free_address()
     for start in (1, 2, 3):

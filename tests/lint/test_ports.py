@@ -30,6 +30,7 @@ def test_documented_ports_are_not_ephemeral() -> None:
     assert max(ports) < 32_768
 
 
+@pytest.mark.real
 def test_used_ports_are_skipped(monkeypatch: pytest.MonkeyPatch) -> None:
     first, second = ports.free_ports(2)
     assert first != second

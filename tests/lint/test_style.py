@@ -61,6 +61,7 @@ def test_there_are_no_todo_comments(path: Path) -> None:
         assert not any(mark in line for mark in marks), f"{path}:{number}: {line.strip()}"
 
 
+@pytest.mark.real
 def test_no_tracked_file_is_large() -> None:
     listed = subprocess.run(
         ["git", "ls-files", "-z"], cwd=ROOT, capture_output=True, check=False, text=True

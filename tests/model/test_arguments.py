@@ -48,6 +48,7 @@ CALLS = [
 ]
 
 
+@pytest.mark.real
 async def test_invalid_arguments(tmp_path: Path) -> None:
     address = free_address()
     names = {name: getattr(raftify, name) for name in raftify.__all__}

@@ -209,6 +209,7 @@ def test_an_instance_is_an_ordinary_object() -> None:
         context()
 
 
+@pytest.mark.real
 def test_the_codec_is_loaded_on_use_and_checksums_ignore_the_hash_seed() -> None:
     program = (
         "import sys, raftify; assert 'msgspec' not in sys.modules\n"

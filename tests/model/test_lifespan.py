@@ -18,6 +18,8 @@ from tests.support.ports import free_address
 from tests.support.quick_start import quick_start  # noqa: F401 - a fixture
 from tests.support.states import Bank
 
+pytestmark = pytest.mark.real
+
 
 def single(path: Path, **options: Any) -> Node[Bank]:
     address, config = free_address(), Config(tick_interval=0.01)
@@ -77,7 +79,6 @@ uvicorn.run(fastapi.FastAPI(lifespan=node.lifespan), port=0)
 """
 
 
-@pytest.mark.real
 @pytest.mark.long
 async def test_a_failed_node_ends_the_process(tmp_path: Path) -> None:
     async with program("-c", FAILING_SERVER, free_address(), str(tmp_path)) as server:

@@ -43,7 +43,7 @@ def run_suites(
     settings = directory / "pytest.ini"
     settings.write_text("[pytest]\npython_files = *.py\n")
     arguments = [
-        "-c", str(settings), "--rootdir", str(ROOT), "--import-mode=importlib",
+        "-c", str(settings), "--rootdir", str(ROOT), "--import-mode=importlib", "--noconftest",
         "--basetemp", str(directory / "nested"), *disabled, *(f"{file}{name}" for name in only),
     ]  # fmt: skip
     code = pytest.main([*arguments, *selection], plugins=[results])

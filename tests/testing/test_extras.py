@@ -21,12 +21,14 @@ def run_without(package: str, code: str) -> subprocess.CompletedProcess[str]:
     )
 
 
+@pytest.mark.real
 @pytest.mark.parametrize("package", ["pytest", "rocksdict", "uvloop"])
 def test_raftify_works_without_optional_packages(package: str) -> None:
     done = run_without(package, "import raftify, raftify.testing, raftify.cli.main")
     assert (done.returncode, done.stderr) == (0, "")
 
 
+@pytest.mark.real
 @pytest.mark.parametrize(
     ("package", "name", "remedy"),
     [

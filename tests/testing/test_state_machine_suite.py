@@ -34,6 +34,7 @@ def test_a_defect_is_detected(results: Results, broken: type[Words]) -> None:
     assert broken.caught_by in results.failed[f"Test{broken.__name__}"]
 
 
+@pytest.mark.real
 def test_a_dependency_on_string_hashes_is_detected(tmp_path: Path) -> None:
     """The order of a set is the same within one process, so this needs other processes."""
     found = run_suites(

@@ -43,6 +43,7 @@ def test_broken_backend_is_detected(results: Results, broken: type[ReopenableSto
     assert broken.caught_by in results.failed[f"Test{broken.__name__}"]
 
 
+@pytest.mark.real
 @pytest.mark.parametrize("broken", DETECTED_BY_A_KILL)
 def test_backend_is_detected_only_by_a_kill(
     results: Results, broken: type[ReopenableStorage], tmp_path: Path
@@ -55,6 +56,7 @@ def test_backend_is_detected_only_by_a_kill(
     assert killed.failed == {name: {broken.caught_by}}
 
 
+@pytest.mark.real
 def test_correct_backend_survives_kills(tmp_path: Path) -> None:
     killed = run_suites(tmp_path, FILE, "-k", "TestFileStorage and survive_a_kill")
     assert killed.failed == {}

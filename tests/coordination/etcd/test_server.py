@@ -35,6 +35,8 @@ from tests.support.ports import free_address
 from tests.support.quick_start import quick_start  # noqa: F401 - a fixture
 from tests.tools.monitoring.test_monitoring import CHUNKED, read_until_closed
 
+pytestmark = pytest.mark.real
+
 MIB = 1 << 20
 PROGRESS = pb.WatchRequest(progress_request={})
 

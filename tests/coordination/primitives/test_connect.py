@@ -21,6 +21,8 @@ from tests.support.example_processes import program, read_until
 from tests.support.ports import free_address
 from tests.support.quick_start import quick_start  # noqa: F401
 
+pytestmark = pytest.mark.real
+
 
 async def test_a_member_and_a_client_share_locks_and_changes(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch

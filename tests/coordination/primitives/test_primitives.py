@@ -455,6 +455,7 @@ async def test_each_parameter_rejects_invalid_values(cluster: Any, probe: Probe)
     assert not probe.state.values
 
 
+@pytest.mark.real
 @pytest.mark.parametrize("repeat", [True, False])
 @connected
 async def test_the_periodic_job_of_the_guide(cluster: Cluster, probe: Probe, repeat: bool) -> None:

@@ -92,6 +92,7 @@ def test_the_table_lists_all_calls_and_arguments(kind: type, table: bad_calls.Ta
     }
 
 
+@pytest.mark.real
 @pytest.mark.parametrize("which", [0, 1], ids=["leader", "follower"])
 async def test_methods_of_raft(which: int) -> None:
     async with two_nodes() as nodes:
@@ -105,6 +106,7 @@ async def test_methods_of_raft(which: int) -> None:
         assert set(raft.state_machine().counts) == {"later"}
 
 
+@pytest.mark.real
 async def test_methods_of_a_client() -> None:
     async with two_nodes() as (leader, _):
         address = leader.get_peers()[leader.get_id()].address

@@ -30,6 +30,8 @@ from tests.support.local_cluster import LocalCluster, make_config
 from tests.support.machines import PlainTally, Tally
 from tests.support.ports import free_address
 
+pytestmark = pytest.mark.real
+
 
 async def test_a_cluster_of_one(tmp_path: Path) -> None:
     async with LocalCluster(tmp_path) as cluster:

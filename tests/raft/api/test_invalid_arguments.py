@@ -60,6 +60,7 @@ async def bootstrap(**replaced: Any) -> Raft:
     return Raft.bootstrap(**{**arguments, **replaced})
 
 
+@pytest.mark.real
 @pytest.mark.parametrize(
     ("invalid", "message"),
     [
@@ -82,6 +83,7 @@ async def test_invalid_arguments_of_bootstrap_are_rejected(
         await bootstrap(**invalid)
 
 
+@pytest.mark.real
 async def test_a_closed_storage_is_rejected(tmp_path: Path) -> None:
     storage = LmdbStorage.create(tmp_path, make_config())
     storage.close()
@@ -89,6 +91,7 @@ async def test_a_closed_storage_is_rejected(tmp_path: Path) -> None:
         await bootstrap(log_storage=storage)
 
 
+@pytest.mark.real
 async def test_only_one_node_can_use_a_storage(tmp_path: Path) -> None:
     """Two nodes with the same storage object would overwrite each other's log."""
     storage = LmdbStorage.create(tmp_path, make_config())
@@ -108,6 +111,7 @@ async def test_only_one_node_can_use_a_storage(tmp_path: Path) -> None:
     await again.quit()
 
 
+@pytest.mark.real
 async def test_calls_before_run_and_after_quit() -> None:
     raft = await bootstrap()
     assert raft.get_leader_id() == 0
@@ -131,6 +135,7 @@ async def test_calls_before_run_and_after_quit() -> None:
             await call
 
 
+@pytest.mark.real
 async def test_a_call_from_another_event_loop_is_rejected() -> None:
     """A node is bound to its event loop. The call would wait forever."""
     raft = await bootstrap()
@@ -147,6 +152,7 @@ async def _propose(raft: Raft) -> bytes:
     return await raft.propose(b"x", timeout=1)
 
 
+@pytest.mark.real
 async def test_invalid_requests_are_rejected(tmp_path: Path) -> None:
     async with LocalCluster(tmp_path) as cluster:
         raft = (await cluster.bootstrap()).raft

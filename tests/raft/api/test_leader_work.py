@@ -11,6 +11,8 @@ import pytest
 from raftify.errors import ConfigError, NotLeader
 from tests.support.local_cluster import LocalCluster, LocalNode
 
+pytestmark = pytest.mark.real
+
 
 class Recorder:
     """Records the calls of the callbacks of a node."""

@@ -10,6 +10,8 @@ import pytest
 from raftify.errors import ConfigError, NodeStopped, NoLeader, ProposalTooLarge
 from tests.support.local_cluster import LocalCluster, LocalNode
 
+pytestmark = pytest.mark.real
+
 
 async def leader_and_follower(cluster: LocalCluster) -> tuple[LocalNode, LocalNode]:
     await cluster.static(3)

@@ -11,6 +11,8 @@ from raftify.errors import ConfigError, DeadlineExceeded, NotLeader, QueryFailed
 from tests.support.local_cluster import LocalCluster, LocalNode
 from tests.support.machines import PlainTally, Tally
 
+pytestmark = pytest.mark.real
+
 
 class TallyWithAsyncQuery(Tally):
     async def query(self, data: bytes) -> bytes:

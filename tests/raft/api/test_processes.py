@@ -12,6 +12,8 @@ from raftify.errors import ConfigError
 from tests.support.example_processes import program
 from tests.support.local_cluster import LocalCluster
 
+pytestmark = pytest.mark.real
+
 needs_fork = pytest.mark.skipif(not hasattr(os, "fork"), reason="needs fork")
 FORKED = "this process was forked from the one that uses it"
 

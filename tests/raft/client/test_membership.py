@@ -152,6 +152,7 @@ async def test_initialize_is_sent_to_the_first_address() -> None:
     assert cluster.calls("initialize") == [0, 2, 0]
 
 
+@pytest.mark.real
 async def test_creating_and_changing_a_real_cluster(tmp_path: Path) -> None:
     """All changes are made by a client."""
     async with LocalCluster(tmp_path, learner_max_lag=10) as cluster:
@@ -193,6 +194,7 @@ async def test_creating_and_changing_a_real_cluster(tmp_path: Path) -> None:
             assert await client.propose(b"a") == b"a:2"
 
 
+@pytest.mark.real
 async def test_read_state(tmp_path: Path) -> None:
     async with LocalCluster(tmp_path) as cluster:
         first_node = await cluster.bootstrap()
@@ -201,6 +203,7 @@ async def test_read_state(tmp_path: Path) -> None:
             assert Tally.decode(await client.read_state()).order == ["a"]
 
 
+@pytest.mark.real
 async def test_a_failed_read_state_does_not_stop_the_node(tmp_path: Path) -> None:
     class TallyWithoutEncode(Tally):
         def encode(self) -> bytes:

@@ -23,6 +23,8 @@ from raftify.raft.peers import Peer
 from raftify.raft.wire.records import decode_peers
 from tests.support.service_cluster import CLUSTER_ID, served_cluster
 
+pytestmark = pytest.mark.real
+
 #: In seconds. It is exceeded only in case of a bug.
 PATIENCE = 30.0
 

@@ -15,6 +15,8 @@ from tests.support.local_cluster import LocalCluster, LocalNode, make_config
 from tests.support.machines import PlainTally
 from tests.support.ports import free_address
 
+pytestmark = pytest.mark.real
+
 
 class SlowPlain(PlainTally):
     """Has plain methods that block their thread. The entry b"slow" takes 0.8 s."""
@@ -47,7 +49,6 @@ async def wait_for_address(node: LocalNode, moved: LocalNode) -> None:
     )
 
 
-@pytest.mark.real
 async def test_blocking_state_machine_methods_delay_no_heartbeat(tmp_path: Path) -> None:
     """Bug 44: each method blocks for longer than an election timeout.
 

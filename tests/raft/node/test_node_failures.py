@@ -24,6 +24,8 @@ from tests.support.local_cluster import LocalCluster, LocalNode, make_config
 from tests.support.machines import Tally
 from tests.support.ports import free_address
 
+pytestmark = pytest.mark.real
+
 
 class Gated(Tally):
     """Waits in `apply` until the test sets `gate`."""

@@ -172,6 +172,7 @@ async def run_cluster(directory: Path) -> None:
         await leaver.task
 
 
+@pytest.mark.real
 async def test_stopped_clusters_leak_no_resources(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -189,6 +190,7 @@ async def test_stopped_clusters_leak_no_resources(
     assert [r.message for r in caplog.records if r.levelno >= logging.ERROR] == []
 
 
+@pytest.mark.real
 async def test_quit_releases_the_port_and_the_log(tmp_path: Path) -> None:
     config, address = make_config(), free_address()
     for _ in range(5):

@@ -20,6 +20,8 @@ from raftify.raft.transport.outgoing.peer_stream import PeerStream
 from tests.raft.transport.fakes import LOGGER, FakeNode, Machines, message, snapshot_message
 from tests.support.ports import free_port
 
+pytestmark = pytest.mark.real
+
 
 class LongestDelay(random.Random):
     """Chooses the longest delay, and records the delays."""

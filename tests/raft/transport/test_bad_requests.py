@@ -11,6 +11,7 @@ from contextlib import asynccontextmanager
 from typing import Any, Final
 
 import grpc
+import pytest
 
 from raftify import MemStorage, Raft
 from raftify.raft.peers import Peer
@@ -234,6 +235,7 @@ def test_the_table_has_every_rpc() -> None:
     assert all("empty" in rows for rows in REQUESTS.values())
 
 
+@pytest.mark.real
 async def test_invalid_requests_are_rejected() -> None:
     """All requests are sent to one node, which continues to work."""
     async with one_node() as (raft, target):

@@ -52,6 +52,8 @@ from tests.raft.transport.fakes import (
 )
 from tests.support.ports import free_port
 
+pytestmark = pytest.mark.real
+
 CHANGE = ConfChangeV2(
     ConfChangeTransition.EXPLICIT,
     (

@@ -2,10 +2,13 @@
 
 from __future__ import annotations
 
+import pytest
+
 from raftify.raft.transport.interface import Handshake
 from tests.raft.transport.fakes import Machines, message, snapshot_message
 
 
+@pytest.mark.real
 async def test_a_stream_is_reopened_when_the_cluster_uid_is_known(machines: Machines) -> None:
     """A joining node learns the cluster UID through existing streams. No message is lost."""
     one, two = await machines.start(1), await machines.start(2)

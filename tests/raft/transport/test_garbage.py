@@ -32,6 +32,8 @@ from raftify.raft.wire.framing import pack_batch, unpack_batch
 from tests.raft.transport.fakes import CLUSTER, Machines, RawRequest, Running, message
 from tests.robustness.attacks.checksum import with_checksum
 
+pytestmark = pytest.mark.real
+
 PEER = peer_metadata(Handshake(CLUSTER, 2, "store-2", 1))
 SERVICE = pb.DESCRIPTOR.services_by_name["RaftService"]
 UNARY = [method.name for method in SERVICE.methods if not method.client_streaming]

@@ -43,6 +43,8 @@ from tests.robustness.attacks.raw_http2 import (
     request_headers,
 )
 
+pytestmark = pytest.mark.real
+
 Stream = grpc.aio.StreamUnaryCall[bytes, bytes]
 
 

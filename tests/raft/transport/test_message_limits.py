@@ -17,6 +17,8 @@ from raftify.raft.transport.interface import Handshake
 from raftify.raft.wire.framing import unpack_batch
 from tests.raft.transport.fakes import CLUSTER, FakeNode, Machines, message
 
+pytestmark = pytest.mark.real
+
 MIB = 1 << 20
 SMALL = Config(max_proposal_bytes=MIB, max_grpc_message_bytes=2 * MIB)
 LARGE = Config(max_grpc_message_bytes=16 * MIB)

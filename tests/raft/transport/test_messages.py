@@ -34,6 +34,8 @@ from tests.raft.transport.fakes import (
 )
 from tests.support.ports import free_port
 
+pytestmark = pytest.mark.real
+
 
 async def test_messages_arrive_complete_and_in_order(machines: Machines) -> None:
     one, two = await machines.start(1), await machines.start(2)

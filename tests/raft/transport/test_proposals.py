@@ -25,6 +25,8 @@ from raftify.raft.wire import raft_service_pb2 as pb
 from tests.raft.transport.fakes import Machines, Running
 from tests.support.ports import free_port
 
+pytestmark = pytest.mark.real
+
 Pending = list[tuple[bytes, "asyncio.Future[bytes]"]]
 
 

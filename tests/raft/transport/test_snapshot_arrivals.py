@@ -34,6 +34,8 @@ from tests.raft.transport.fakes import (
     snapshot_message,
 )
 
+pytestmark = pytest.mark.real
+
 
 class TestInvalidSnapshots:
     async def send(

@@ -33,6 +33,8 @@ from tests.raft.transport.fakes import (
     snapshot_message,
 )
 
+pytestmark = pytest.mark.real
+
 SMALL_CHUNKS = Config(snapshot_chunk_bytes=1000)
 
 
@@ -388,7 +390,6 @@ class _Zeros(io.RawIOBase):
         return count
 
 
-@pytest.mark.real
 async def test_300_megabytes_are_sent_with_little_memory(
     machines: Machines, tmp_path: Path
 ) -> None:

@@ -29,6 +29,8 @@ from tests.raft.transport.fakes import (
 )
 from tests.support.ports import free_port
 
+pytestmark = pytest.mark.real
+
 
 def others() -> set[asyncio.Task[object]]:
     """Return all tasks, except for this one and those of the gRPC server object."""
@@ -195,7 +197,6 @@ async def test_a_failed_sender_is_logged_and_restarted(
     assert [m.index for m in two.node.received] == [1, 3]
 
 
-@pytest.mark.real
 @pytest.mark.parametrize("how", ["stop", "nodes-first", "cancelled", "forgotten"])
 def test_a_program_that_exits_during_calls_prints_nothing(how: str) -> None:
     """This includes messages at the exit of the interpreter, which need a separate process."""

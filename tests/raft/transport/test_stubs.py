@@ -53,6 +53,7 @@ def test_no_other_rpcs() -> None:
     assert set(RPCS) == set(UNARY)
 
 
+@pytest.mark.real
 async def test_any_program_with_the_generated_stub_can_call(machines: Machines) -> None:
     """The calls need no metadata and no wrapper."""
     one = await machines.start(1)
@@ -102,6 +103,7 @@ async def server_with_invalid_responses() -> AsyncIterator[str]:
         await server.stop(0.5)
 
 
+@pytest.mark.real
 async def test_an_invalid_response() -> None:
     async with server_with_invalid_responses() as address:
         remote = connect(address, Config())
@@ -113,6 +115,7 @@ async def test_an_invalid_response() -> None:
         await remote.close()
 
 
+@pytest.mark.real
 async def test_invalid_results_of_proposals() -> None:
     async with server_with_invalid_responses() as address:
         remote = connect(address, Config())

@@ -10,6 +10,8 @@ import pytest
 
 from tests.robustness.chaos.proxy import ProxyNetwork
 
+pytestmark = pytest.mark.real
+
 #: Time without data after which a direction counts as blocked, in seconds.
 SILENCE = 0.3
 

@@ -43,6 +43,7 @@ def test_seeds_cover_all_configurations() -> None:
     assert {config.mixed_configs for config in configs} == {True, False}
 
 
+@pytest.mark.real
 def test_seed_gives_same_run_in_another_process() -> None:
     """Tests different values of PYTHONHASHSEED, so no order of a set may affect the run."""
     program = "from tests.robustness.simulation.full_run import run_seed;"
@@ -136,6 +137,7 @@ def test_program_runs_seeds_in_several_processes() -> None:
     assert "2 seeds" in run.stdout
 
 
+@pytest.mark.real
 def test_killed_program_leaves_no_process() -> None:
     """All processes share the standard output, which closes when the last of them has ended."""
     command = [

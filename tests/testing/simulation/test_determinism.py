@@ -65,6 +65,7 @@ def digests_in_subprocess(seeds: list[int], hash_seed: str) -> list[str]:
     return done.stdout.split()
 
 
+@pytest.mark.real
 def test_the_trace_does_not_depend_on_the_process_or_string_hashes() -> None:
     here = [run_seed(seed).trace.digest() for seed in (7, 8)]
     assert digests_in_subprocess([7, 8], "1") == here

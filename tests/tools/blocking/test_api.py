@@ -29,6 +29,8 @@ from scripts.generate import blocking_stub
 from tests.support.ports import free_address
 from tests.support.states import Bank, NotEnoughMoney
 
+pytestmark = pytest.mark.real
+
 CONFIG = Config(tick_interval=0.01)
 
 

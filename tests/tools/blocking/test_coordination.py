@@ -17,6 +17,8 @@ from raftify.coordination.store.state import Coordination
 from raftify.errors import ConfigError, NoLeader, ProposalTooLarge
 from tests.support.coordination import single_node
 
+pytestmark = pytest.mark.real
+
 
 @pytest.fixture(scope="module")
 def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[blocking.Cluster]:

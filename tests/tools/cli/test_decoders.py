@@ -187,6 +187,7 @@ def run_program(*command: str | Path, cwd: Path = ROOT) -> str:
     return done.stdout
 
 
+@pytest.mark.real
 def test_decoders_are_imported_from_the_current_directory(tmp_path: Path, text_log: Path) -> None:
     (tmp_path / "mine.py").write_text("def backwards(data): return data[::-1].decode()\n")
     code = "import sys; sys.path.remove(''); from raftify.cli.main import main; sys.exit(main())"
@@ -202,6 +203,7 @@ def test_decoders_are_imported_from_the_current_directory(tmp_path: Path, text_l
     assert "niar:txet" in done.stdout
 
 
+@pytest.mark.real
 def test_cli_of_memstore(tmp_path: Path) -> None:
     store = HashStore({"colour": b"red", "size": b"9"})
     command = SetCommand("colour", b"blue")

@@ -294,6 +294,7 @@ def test_invalid_address(capsys: Capture) -> None:
     assert "nowhere" in err
 
 
+@pytest.mark.real
 def test_unreachable_node(capsys: Capture, free_port: int) -> None:
     address = f"127.0.0.1:{free_port}"
     code, lines, err = run(capsys, "describe", "node", address, "--timeout", "2")

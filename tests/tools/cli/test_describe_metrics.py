@@ -29,6 +29,7 @@ def shown(metrics: dict[str, object]) -> str:
     return output.getvalue()
 
 
+@pytest.mark.real
 async def test_all_metrics_are_printed(tmp_path: Path) -> None:
     async with LocalCluster(tmp_path) as cluster:
         leader = await cluster.grow_to(2)

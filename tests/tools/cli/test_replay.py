@@ -28,6 +28,8 @@ from tests.support.ports import free_address
 from tests.support.quick_start import quick_start  # noqa: F401 - a fixture
 from tests.support.states import started
 
+pytestmark = pytest.mark.real
+
 
 @dataclass
 class Note:

@@ -16,6 +16,8 @@ from raftify.raft.peers import Address
 from tests.support.ports import free_address
 from tests.tools.monitoring.test_status import event, report
 
+pytestmark = pytest.mark.real
+
 
 @pytest.fixture
 def node(monkeypatch: pytest.MonkeyPatch) -> AsyncMock:

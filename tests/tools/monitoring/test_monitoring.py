@@ -48,6 +48,8 @@ from tests.support.ports import free_address
 from tests.support.quick_start import quick_start  # noqa: F401 - a fixture
 from tests.tools.monitoring.test_status import report
 
+pytestmark = pytest.mark.real
+
 
 async def get(address: str, path: str) -> tuple[int, str]:
     async with aiohttp.request("GET", f"http://{address}{path}") as response:

@@ -16,6 +16,8 @@ from tests.support.local_cluster import make_config
 from tests.support.machines import PlainTally, Tally
 from tests.support.ports import free_address
 
+pytestmark = pytest.mark.real
+
 CALLS: dict[str, Callable[[Raft[Any]], Awaitable[object]]] = {
     "propose": lambda raft: raft.propose(b"x"),
     "propose_many": lambda raft: raft.propose_many([b"x"]),

@@ -89,6 +89,7 @@ def test_a_persistent_state_needs_no_index_of_a_rejected_entry() -> None:
     simulate(scenario, machine=lambda: machine, seed=0)
 
 
+@pytest.mark.real
 async def test_a_long_reason_reaches_grpc_clients(tmp_path: Path) -> None:
     data = "\N{PEAR}".encode() * 10_000
     async with LocalCluster(tmp_path, Digits) as cluster:
@@ -133,6 +134,7 @@ async def test_another_exception_names_the_entry_and_a_remedy_that_works(
     assert await (await cluster.leader()).raft.propose(b"1") == b"1:2"
 
 
+@pytest.mark.real
 async def test_stop_iteration_in_a_query_does_not_block_the_node(tmp_path: Path) -> None:
     async with LocalCluster(tmp_path, PlainDigits) as cluster:
         node = await cluster.bootstrap()

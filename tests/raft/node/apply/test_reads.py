@@ -98,6 +98,7 @@ async def test_a_cancelled_query_does_not_block_writes(cluster: SimulatedCluster
     assert await raft.propose(b"a", timeout=1) == b"a:1"
 
 
+@pytest.mark.real
 async def test_a_blocked_query_does_not_discard_earlier_results() -> None:
     gate = threading.Event()
 

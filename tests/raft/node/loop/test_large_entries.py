@@ -11,6 +11,8 @@ from raftify.core.config import RaftConfig
 from raftify.errors import ProposalTooLarge
 from tests.support.local_cluster import LocalCluster
 
+pytestmark = pytest.mark.real
+
 MIB: Final = 1 << 20
 LARGE: Final[dict[str, Any]] = {
     "max_proposal_bytes": 16 * MIB,

@@ -14,7 +14,10 @@ from raftify.raft.node import node
 from raftify.raft.storage.records.directory import FileIdentity
 from tests.support.local_cluster import LocalCluster
 
-pytestmark = pytest.mark.skipif(sys.platform == "win32", reason="Windows cannot delete open files")
+pytestmark = [
+    pytest.mark.real,
+    pytest.mark.skipif(sys.platform == "win32", reason="Windows cannot delete open files"),
+]
 
 
 @pytest.fixture(autouse=True)

@@ -192,6 +192,7 @@ async def test_a_start_with_a_log_above_the_map_size(cluster: SimulatedCluster) 
     await node.raft.propose(ENTRY)
 
 
+@pytest.mark.real
 async def test_a_small_file_system_that_is_enlarged(tmp_path: Path) -> None:
     with small_disk(tmp_path / "small", 4) as disk:
         async with ProcessCluster(disk, snapshot_entries=0, snapshot_bytes=0) as cluster:

@@ -18,6 +18,8 @@ from raftify.errors import (
 from tests.support.local_cluster import LocalCluster, LocalNode, without_store_ids
 from tests.support.ports import free_address
 
+pytestmark = pytest.mark.real
+
 
 def start_waiting(cluster: LocalCluster, node_id: int) -> LocalNode:
     """Start a node without a cluster."""

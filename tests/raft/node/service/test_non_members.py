@@ -64,6 +64,7 @@ async def open_stream(
     return None if error is None else typed_error_in(error)
 
 
+@pytest.mark.real
 async def test_the_cluster_uid_is_no_proof_of_membership(tmp_path: Path) -> None:
     async with LocalCluster(tmp_path) as cluster:
         node = await cluster.bootstrap()
@@ -72,6 +73,7 @@ async def test_the_cluster_uid_is_no_proof_of_membership(tmp_path: Path) -> None
         assert isinstance(await open_stream(node, 77, "store", None), PermissionDenied)
 
 
+@pytest.mark.real
 async def test_a_member_may_omit_the_cluster_uid(tmp_path: Path) -> None:
     """A node that has just joined does not know the UID when it first responds to the leader."""
     async with LocalCluster(tmp_path) as cluster:
@@ -82,6 +84,7 @@ async def test_a_member_may_omit_the_cluster_uid(tmp_path: Path) -> None:
         assert isinstance(await open_stream(node, second.id, "wiped", ""), StoreIdMismatch)
 
 
+@pytest.mark.real
 async def test_a_join_ticket_contains_the_cluster_uid(tmp_path: Path) -> None:
     """Without it, the joining node accepted the first leader of any cluster with the same name."""
     async with LocalCluster(tmp_path) as cluster:
@@ -118,6 +121,7 @@ async def send_message(node: LocalNode, from_id: int, store_id: str | None) -> o
     return None if error is None else typed_error_in(error)
 
 
+@pytest.mark.real
 async def test_send_message_rejects_a_wiped_member(tmp_path: Path) -> None:
     async with LocalCluster(tmp_path) as cluster:
         await cluster.grow_to(2)
@@ -148,6 +152,7 @@ class TestLimitsForDataOfNonMembers:
         assert membership.reserved_ids["second"] == 2
         assert len(membership.reserved_ids) == MAX_RESERVED_IDS + 1
 
+    @pytest.mark.real
     async def test_the_identity_of_a_joining_node_is_limited(self, tmp_path: Path) -> None:
         async with LocalCluster(tmp_path) as cluster:
             node = await cluster.bootstrap()
@@ -167,6 +172,7 @@ class TestLimitsForDataOfNonMembers:
         assert set(transport.peers) == set(range(384, 400))
 
 
+@pytest.mark.real
 async def test_invalid_tickets_are_rejected(tmp_path: Path) -> None:
     async with LocalCluster(tmp_path) as cluster:
         node = await cluster.bootstrap()

@@ -20,6 +20,8 @@ from raftify.raft.transport import connect
 from raftify.raft.transport.interface import RemoteNode
 from tests.support.ports import free_address, free_port
 
+pytestmark = pytest.mark.real
+
 PATIENCE = 20.0
 
 

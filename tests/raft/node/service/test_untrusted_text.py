@@ -88,6 +88,7 @@ def test_usual_hosts_are_valid(host: str) -> None:
     assert Address.parse(f"{host}:7171").host == host
 
 
+@pytest.mark.real
 async def test_no_connection_to_a_unix_socket(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

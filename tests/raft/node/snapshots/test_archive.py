@@ -16,6 +16,8 @@ from tests.support.local_cluster import LocalCluster
 from tests.support.machines import Tally
 from tests.support.ports import free_address
 
+pytestmark = pytest.mark.real
+
 SETTINGS: dict[str, Any] = {
     "archive_compacted_logs": True,
     "snapshot_keep_entries": 0,

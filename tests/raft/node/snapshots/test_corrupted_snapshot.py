@@ -59,6 +59,7 @@ async def running(raft: Raft) -> AsyncIterator[None]:
         await task
 
 
+@pytest.mark.real
 @pytest.mark.parametrize("damage", [flip_a_bit, Path.unlink])
 async def test_a_leader_replaces_a_corrupted_snapshot(
     tmp_path: Path, caplog: pytest.LogCaptureFixture, damage: Callable[[Path], None]

@@ -247,6 +247,7 @@ def test_the_handshake_contains_the_cluster_uid() -> None:
         check_caller(caller_metadata("c", 2, "theirs"), own)
 
 
+@pytest.mark.real
 async def test_a_node_of_another_cluster_over_grpc(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:

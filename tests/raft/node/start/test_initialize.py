@@ -13,6 +13,8 @@ from raftify.raft.node.start.first_membership import static_cluster_uid
 from tests.support.local_cluster import LocalCluster, LocalNode, without_store_ids
 from tests.support.ports import free_address
 
+pytestmark = pytest.mark.real
+
 
 def start_waiting(cluster: LocalCluster, *ids: int) -> tuple[list[LocalNode], dict[int, str]]:
     """Start nodes without a cluster. Return them and their addresses."""

@@ -14,6 +14,8 @@ from raftify.raft.storage.records.directory import set_aside_log
 from tests.support.local_cluster import LocalCluster, LocalNode
 from tests.support.ports import free_address
 
+pytestmark = pytest.mark.real
+
 
 async def lose_majority(cluster: LocalCluster) -> LocalNode:
     """Start three nodes, write, and stop all of them. Return one that has all entries.

@@ -62,6 +62,7 @@ async def test_the_state_machine_is_checked(tmp_path: Path) -> None:
             raise AssertionError("the node was started")
 
 
+@pytest.mark.real
 async def test_a_waiting_node_names_the_reason_and_can_be_cancelled(tmp_path: Path) -> None:
     own, other = free_address(), free_address()
     arguments: Any = {"address": own, "cluster": [own, other], "data_dir": tmp_path}
@@ -86,6 +87,7 @@ async def test_a_waiting_node_names_the_reason_and_can_be_cancelled(tmp_path: Pa
         pass  # the port and the directory were released
 
 
+@pytest.mark.real
 async def test_a_failed_node_interrupts_the_block(tmp_path: Path) -> None:
     address, reached_end = free_address(), False
 
@@ -107,6 +109,7 @@ async def test_a_failed_node_interrupts_the_block(tmp_path: Path) -> None:
     assert task.cancelling() == 0
 
 
+@pytest.mark.real
 @pytest.mark.parametrize("cancellations", [1, 2])
 async def test_a_cancelled_block_stops_the_node_first(tmp_path: Path, cancellations: int) -> None:
     """Also if the task is cancelled again while the node stops."""
@@ -161,6 +164,7 @@ async def test_an_interrupted_block_leaves_no_cancellation(reaction: str) -> Non
     assert task.cancelling() == 0
 
 
+@pytest.mark.real
 async def test_a_node_that_was_removed_while_it_was_stopped_joins_at_the_second_start(
     tmp_path: Path,
 ) -> None:

@@ -44,6 +44,7 @@ async def create_and_lose_cluster(tmp_path: Path) -> tuple[Path, bytes, Path]:
     return kept, state, other.log_dir
 
 
+@pytest.mark.real
 async def test_the_new_cluster_has_the_state_of_the_snapshot(tmp_path: Path) -> None:
     kept, state, _ = await create_and_lose_cluster(tmp_path)
     async with LocalCluster(tmp_path / "new") as cluster:
@@ -64,6 +65,7 @@ async def test_the_new_cluster_has_the_state_of_the_snapshot(tmp_path: Path) -> 
         assert again.machine.encode() == others[0].machine.encode()
 
 
+@pytest.mark.real
 async def test_the_new_cluster_has_another_uid(tmp_path: Path) -> None:
     """Nodes reject members of another cluster UID. The logs of old members do not match."""
     kept, _, old_dir = await create_and_lose_cluster(tmp_path)
@@ -78,6 +80,7 @@ async def test_the_new_cluster_has_another_uid(tmp_path: Path) -> None:
         assert new_cluster_uid not in ("", cluster_uid)
 
 
+@pytest.mark.real
 async def test_a_node_with_a_log_is_rejected(tmp_path: Path) -> None:
     """The setting must be removed after the first start. Later it could hide a loss of the disk."""
     kept, _, old_dir = await create_and_lose_cluster(tmp_path)
@@ -91,6 +94,7 @@ async def test_a_node_with_a_log_is_rejected(tmp_path: Path) -> None:
             cluster.start(7, node.address, old_dir, bootstrap_from_snapshot=kept)
 
 
+@pytest.mark.real
 async def test_an_invalid_snapshot_stops_the_node(tmp_path: Path) -> None:
     invalid = tmp_path / "wrong"
     invalid.write_bytes(b"[[], {}")
@@ -162,6 +166,7 @@ def test_the_bootstrap_can_be_repeated_after_a_crash(tmp_path: Path) -> None:
         assert kept.read() == b"state"
 
 
+@pytest.mark.real
 @pytest.mark.parametrize(
     "config",
     [Config(initial_peers=Peers({1: "a:1"})), Config(bootstrap_from_snapshot="old.snapshot")],

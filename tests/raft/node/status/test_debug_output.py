@@ -6,6 +6,8 @@ import json
 import threading
 from pathlib import Path
 
+import pytest
+
 from raftify import create_client
 from raftify.testing.simulation import SimulatedCluster
 from tests.support.local_cluster import LocalCluster
@@ -32,6 +34,7 @@ async def test_debug_output_has_no_data_and_no_store_ids(cluster: SimulatedClust
         assert text.encode().hex() not in both
 
 
+@pytest.mark.real
 async def test_no_call_of_the_state_machine_runs_on_the_event_loop(tmp_path: Path) -> None:
     threads = []
 

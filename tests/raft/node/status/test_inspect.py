@@ -12,6 +12,8 @@ from raftify.errors import ConfigError
 from raftify.raft.node.status.report import LAST_ENTRIES
 from tests.support.local_cluster import LocalCluster
 
+pytestmark = pytest.mark.real
+
 
 class Number(AbstractLogEntry):
     def __init__(self, value: int) -> None:

@@ -14,6 +14,8 @@ from raftify.core.membership.progress import ProgressState
 from raftify.errors import ConfigError, DeadlineExceeded, NodeStopped
 from tests.support.local_cluster import LocalCluster, LocalNode
 
+pytestmark = pytest.mark.real
+
 
 async def leader_and_follower(cluster: LocalCluster) -> tuple[LocalNode, LocalNode]:
     await cluster.static(3)

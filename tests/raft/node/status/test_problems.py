@@ -98,6 +98,7 @@ async def test_a_hanging_apply_is_reported(
     leader.crash()
 
 
+@pytest.mark.real
 async def test_a_blocked_event_loop_is_reported(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:

@@ -148,6 +148,7 @@ def test_invalid_values_in_page_headers_are_detected(tmp_path: Path) -> None:
     assert found > 100
 
 
+@pytest.mark.real
 @pytest.mark.parametrize("kind", damage.KINDS)
 def test_random_corruption_is_detected(tmp_path: Path, kind: str) -> None:
     """Runs in another process, because corruption that is not detected can crash LMDB."""
@@ -164,6 +165,7 @@ def test_random_corruption_is_detected(tmp_path: Path, kind: str) -> None:
     assert detected == 0 if kind == "lock files" else detected >= 15
 
 
+@pytest.mark.real
 def test_zeroed_pages_are_detected(tmp_path: Path) -> None:
     done = subprocess.run(
         [sys.executable, "-m", "tests.raft.storage.damage", str(tmp_path), "every page", "0", "0"],

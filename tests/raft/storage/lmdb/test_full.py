@@ -102,6 +102,7 @@ print(storage.last_index() - last)
 """
 
 
+@pytest.mark.real
 @pytest.mark.skipif(sys.platform == "win32", reason="needs a limit on the size of files")
 def test_full_disk_loses_no_data(tmp_path: Path) -> None:
     """A limit for the size of files simulates a full disk."""

@@ -56,6 +56,7 @@ def test_directory_can_be_opened_only_once(tmp_path: Path) -> None:
     LmdbStorage.create(tmp_path).close()
 
 
+@pytest.mark.real
 def test_directory_is_locked_until_the_other_process_ends(tmp_path: Path) -> None:
     script = (
         "import sys; from raftify.raft.storage import LmdbStorage\n"
@@ -86,6 +87,7 @@ signal.pause()
 """
 
 
+@pytest.mark.real
 @pytest.mark.skipif(not hasattr(os, "fork"), reason="needs fork")
 def test_forked_child_does_not_keep_the_lock(tmp_path: Path) -> None:
     """A lock belongs to the open file, which a forked child inherits."""
@@ -118,6 +120,7 @@ for kind in (LmdbStorage, RocksDbStorage):
 """
 
 
+@pytest.mark.real
 @pytest.mark.skipif(not hasattr(os, "fork"), reason="needs fork")
 def test_storage_cannot_be_used_in_a_forked_process(tmp_path: Path) -> None:
     """The process waited forever for a thread of RocksDB when it exited."""

@@ -154,6 +154,7 @@ storage.close()
 """
 
 
+@pytest.mark.real
 def test_reader_follows_an_increased_map_size(tmp_path: Path) -> None:
     storage = LmdbStorage.create(tmp_path, Config(lmdb_map_size=2 << 20))
     storage.initialize(IDENTITY, MEMBERS)
@@ -174,6 +175,7 @@ with reader._env.reading():
 """
 
 
+@pytest.mark.real
 def test_killed_reader_does_not_prevent_page_reuse(tmp_path: Path) -> None:
     """LMDB keeps the pages for a killed reader until `reader_check` is called."""
     storage = make_store(tmp_path)
@@ -235,6 +237,7 @@ class _Follower:
         self._process.communicate()
 
 
+@pytest.mark.real
 @pytest.mark.parametrize("end", [296, 340, 5000])
 def test_entries_can_be_replaced_while_they_are_listed(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, end: int
@@ -253,6 +256,7 @@ def test_entries_can_be_replaced_while_they_are_listed(
         assert after[2:] == make_entries(402, min(end, 3002), term=3)
 
 
+@pytest.mark.real
 @pytest.mark.parametrize("end", [296, 340, 5000])
 def test_entries_can_be_replaced_while_they_are_verified(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, end: int

@@ -17,6 +17,8 @@ from tests.support.local_cluster import LocalCluster, make_config
 from tests.support.machines import Tally
 from tests.support.ports import free_address
 
+pytestmark = pytest.mark.real
+
 
 class RocksDbCluster(LocalCluster):
     def storage(self, log_dir: Path) -> StableStorage:

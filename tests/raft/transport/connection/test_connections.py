@@ -17,7 +17,10 @@ from raftify.raft.transport.interface import RemoteNode
 from tests.raft.transport.fakes import Machines, Running, message
 from tests.support.service_cluster import served_cluster
 
-pytestmark = pytest.mark.skipif(not Path("/proc/self/fd").exists(), reason="counts in /proc")
+pytestmark = [
+    pytest.mark.real,
+    pytest.mark.skipif(not Path("/proc/self/fd").exists(), reason="counts in /proc"),
+]
 
 #: How long the kernel and gRPC may take to close connections, in units of 10 ms.
 PATIENCE = 200

@@ -25,6 +25,7 @@ def warnings(caplog: pytest.LogCaptureFixture) -> list[str]:
     return [r.getMessage() for r in caplog.records if "expire" in r.getMessage()]
 
 
+@pytest.mark.real
 async def test_a_node_logs_a_warning_when_it_starts(
     machines: Machines, authority: Authority, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -39,6 +40,7 @@ async def test_a_node_logs_a_warning_when_it_starts(
     assert "soon.pem or its issuer expires in 3.0 days" in warning
 
 
+@pytest.mark.real
 async def test_a_certificate_with_enough_time_causes_no_warning(
     machines: Machines, authority: Authority, caplog: pytest.LogCaptureFixture
 ) -> None:

@@ -55,6 +55,7 @@ def _short_interval(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(grpc_transport, "_RESOLVE_INTERVAL", 0.01)
 
 
+@pytest.mark.real
 async def test_the_start_waits_for_the_own_host_name(
     monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -81,6 +82,7 @@ async def test_quit_ends_the_wait_for_the_own_host_name(monkeypatch: pytest.Monk
         await running
 
 
+@pytest.mark.real
 @pytest.mark.parametrize("host", [FOREIGN, "10.0.0.256", "[::g]", "a..b", "a*b", "n" * 64])
 async def test_a_permanent_problem_ends_the_start(host: str) -> None:
     transport = GrpcTransport(f"{host}:7171", Config(), LOGGER)
@@ -90,6 +92,7 @@ async def test_a_permanent_problem_ends_the_start(host: str) -> None:
     await transport.stop(grace=0)
 
 
+@pytest.mark.real
 async def test_nodes_behind_published_ports(tmp_path: Path) -> None:
     """The nodes listen on other ports than those to which the others connect."""
     network = ProxyNetwork()
@@ -110,6 +113,7 @@ async def test_nodes_behind_published_ports(tmp_path: Path) -> None:
     await network.close()
 
 
+@pytest.mark.real
 async def test_the_advertised_name_need_not_be_known_locally() -> None:
     raft = Raft.bootstrap(
         1, "unknown.invalid:7171", MemStorage(), Tally(), make_config(),

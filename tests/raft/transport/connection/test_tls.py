@@ -32,6 +32,8 @@ from tests.raft.transport.fakes import (
 )
 from tests.support.certificates import DAY, HOST, Authority
 
+pytestmark = pytest.mark.real
+
 NODE_NAME = "{name}.raft"
 
 

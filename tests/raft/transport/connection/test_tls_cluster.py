@@ -23,6 +23,8 @@ from tests.support.certificates import HOST, Authority
 from tests.support.local_cluster import LocalCluster, LocalNode, make_config
 from tests.support.ports import free_address
 
+pytestmark = pytest.mark.real
+
 NODE_NAME = "{name}.raft"
 
 

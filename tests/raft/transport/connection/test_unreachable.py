@@ -13,6 +13,8 @@ from raftify.errors import PeerUnreachable
 from raftify.raft.config import Config
 from raftify.raft.transport.connection.channel import Dialer
 
+pytestmark = pytest.mark.real
+
 
 @asynccontextmanager
 async def dialing(address: str) -> AsyncIterator[Dialer]:
