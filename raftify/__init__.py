@@ -1,26 +1,16 @@
-"""Replicate any state machine with the Raft consensus algorithm.
+"""Replicate state between machines with the Raft consensus algorithm.
 
-Define a `State` class and run it with `Node`, or implement `AbstractStateMachine` and run it with
-`Raft.open`. See the README for a quick guide.
+raftify has three layers. The README helps to choose one.
 
-Layers, lowest first. A module imports only from lower layers:
+    coordination/   layer 3: locks, elections, maps, queues, the etcd API (`connect`, `serve`)
+    model/          layer 2: replicates a class (`State`, `Node`, `Client`)
+    raft/           layer 1: replicates a state machine (`Raft`, `RaftServiceClient`)
+    core/           the algorithm without I/O (`RawNode`, `Ready`, `ConfChangeV2`)
 
-    text
-    errors, event_loop, fork
-    core, extras, latency
-    wire
-    peers, state_machine
-    records, config, sessions
-    storage, transport
-    node, client
-    join_leave, leader_tasks, wait
-    raft
-    model
-    coordination
-    metrics
-    console
-    blocking
-    cli, testing
+    blocking/  monitoring/  cli/  testing/      tools for all layers
+    errors/  concurrency/                       used by all layers; they do not depend on Raft
+
+The exported names of this module are public. docs/reference/api.md lists the other public modules.
 """
 
 from importlib import import_module

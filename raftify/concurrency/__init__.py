@@ -1,1 +1,1 @@
-"""Event loops, tasks, threads and processes; no knowledge of Raft."""
+"""Event loops, tasks, threads and processes. This code does not depend on Raft."""

@@ -1,1 +1,1 @@
-"""The programming model: an ordinary class becomes a replicated object (decision 30)."""
+"""Layer 2: replicates an ordinary class, with `State`, `Node` and `Client` (decision 30)."""

@@ -1,4 +1,7 @@
-"""The status of a cluster, the web console, and the HTTP port of a node."""
+"""Status, health checks, Prometheus metrics and the web console.
+
+This code presents the reports of nodes. A node creates its report in `raft/node/status/`.
+"""
 
 from typing import Final
 

@@ -1,1 +1,1 @@
-"""One file for each group of commands."""
+"""The commands of `raftify-cli`, in one file for each group."""

@@ -1,1 +1,1 @@
-"""What a program uses."""
+"""The objects that a program uses: `Cluster`, and its locks, elections, maps and queues."""

@@ -1,1 +1,1 @@
-"""The replicated key-value store."""
+"""The replicated key-value store: revisions, transactions, leases and watches."""

@@ -1,1 +1,1 @@
-"""One function for each role and message type."""
+"""The reactions to messages. `table.py` selects a function by role and message type."""

@@ -1,1 +1,1 @@
-"""Voters, quorums and their progress."""
+"""Voters and learners: their quorums, their progress, and the rules for changing them."""

@@ -1,1 +1,1 @@
-"""Tools that find mistakes in a class."""
+"""Tools that find mistakes in a `State` class."""

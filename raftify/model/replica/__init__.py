@@ -1,1 +1,1 @@
-"""One member's instance."""
+"""The state machine that holds the instance of a `State` class on one member."""

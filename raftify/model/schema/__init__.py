@@ -1,1 +1,1 @@
-"""What a class contains, and how it is encoded."""
+"""The fields and methods of a `State` class, and their encoding."""

@@ -1,1 +1,1 @@
-"""Class Raft and its parts."""
+"""Class `Raft` and its parts. They check arguments, and pass the calls to `raft/node/`."""

@@ -1,4 +1,8 @@
-"""Talking to a cluster from outside it: `create_client` and the client that it returns."""
+"""Access from a program that is not a member: `create_client` and `RaftServiceClient`.
+
+`endpoints.py` finds the leader, and `leader_call.py` repeats a request. `Raft` shares the
+membership calls and the sessions with the client.
+"""
 
 from raftify.raft.client.client import RaftServiceClient, create_client
 from raftify.raft.client.endpoints import Connect

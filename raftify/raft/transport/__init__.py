@@ -1,4 +1,8 @@
-"""Communication between nodes and with clients. `interface` is the contract, the rest is gRPC."""
+"""Communication between nodes and with clients.
+
+`interface.py` is the contract with the node, and `grpc_transport.py` implements it. `outgoing/`
+makes calls and `incoming/` answers them, by the rules of `protocol/` and over a `connection/`.
+"""
 
 from __future__ import annotations
 

@@ -1,1 +1,4 @@
-"""Bytes between nodes and in the log."""
+"""The encoding of messages between nodes and of records in the log.
+
+`make generate` writes the `*_pb2*` modules from protos/.
+"""

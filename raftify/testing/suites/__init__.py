@@ -1,1 +1,1 @@
-"""Conformance tests for a user's own parts."""
+"""Conformance tests for a user's own state machine or storage backend."""

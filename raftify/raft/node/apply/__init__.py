@@ -1,1 +1,1 @@
-"""Committed entries and the user's state machine."""
+"""Calls the user's state machine: committed entries, restored snapshots and reads."""

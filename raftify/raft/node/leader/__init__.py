@@ -1,1 +1,1 @@
-"""Reach the leader; pass on leadership."""
+"""Sends requests of this node to the leader, and transfers leadership."""

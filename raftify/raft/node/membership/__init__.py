@@ -1,1 +1,1 @@
-"""Changes of the members."""
+"""Changes of the members: their checks, promotions and safe removals."""

@@ -1,1 +1,1 @@
-"""What a node answers to its transport."""
+"""The answers of a node to its transport: requests of callers, and messages of peers."""

@@ -1,1 +1,1 @@
-"""What every part of a node may use."""
+"""The state, the context and the queue that every part of a node may use."""

@@ -1,1 +1,1 @@
-"""Snapshots, compaction, backups."""
+"""Takes snapshots, compacts the log, and sends backups."""

@@ -1,1 +1,5 @@
-"""From a data directory to a member."""
+"""The steps from a data directory to a member.
+
+`open_store.py` opens the storage, and `discovery.py` asks the other nodes. With their answers,
+`cluster_finder.py` decides to resume, to join, to create a cluster or to wait.
+"""

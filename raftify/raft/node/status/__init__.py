@@ -1,1 +1,1 @@
-"""What a node reports about itself."""
+"""The report of a node about itself, its problems, and its answer to health checks."""

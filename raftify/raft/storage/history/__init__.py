@@ -1,1 +1,1 @@
-"""Log data outside of a running node."""
+"""Log data outside of a running node: the reader for tools, the archive, backup files."""

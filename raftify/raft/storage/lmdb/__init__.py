@@ -1,1 +1,1 @@
-"""The default database."""
+"""LMDB, the default database of the log."""

@@ -1,1 +1,1 @@
-"""A log as records in any database."""
+"""A log as checksummed records in a key-value database. LMDB and RocksDB share this code."""

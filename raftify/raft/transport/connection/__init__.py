@@ -1,1 +1,1 @@
-"""GRPC channels and TLS."""
+"""Channels and status codes of gRPC; TLS and certificates."""

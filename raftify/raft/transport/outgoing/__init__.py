@@ -1,1 +1,1 @@
-"""This side calls."""
+"""The calling side of the transport: messages, proposals, snapshots and single requests."""

@@ -1,1 +1,1 @@
-"""The rules of calls, shared with the simulation."""
+"""The table of RPCs, the handshake and the authorization. The simulation uses them, too."""

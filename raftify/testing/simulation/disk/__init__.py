@@ -1,1 +1,1 @@
-"""The simulated disk."""
+"""The simulated disk, on which the real storage code runs."""

@@ -1,1 +1,1 @@
-"""The simulated network."""
+"""The simulated network, and the transport that uses it."""
