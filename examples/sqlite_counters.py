@@ -19,8 +19,7 @@ from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import BinaryIO, Self
 
-from raftify import Raft, StreamingStateMachine
-from raftify.raft.state_machine import BinaryWriter
+from raftify import BinaryWriter, Raft, StreamingStateMachine
 
 _TABLES = """
 CREATE TABLE IF NOT EXISTS counters (name TEXT PRIMARY KEY, value INTEGER NOT NULL);

@@ -48,7 +48,9 @@ from raftify.errors import (
     VersionConflict,
     WaitTimeout,
 )
+from raftify.raft.api.leader_tasks import LeaderTask
 from raftify.raft.api.raft import Raft
+from raftify.raft.api.wait import Wait, Watch
 from raftify.raft.client import RaftServiceClient, create_client
 from raftify.raft.client.session import Session
 from raftify.raft.config import Config, TlsConfig
@@ -64,7 +66,12 @@ from raftify.raft.peers import (
     Peers,
     ReservedId,
 )
-from raftify.raft.state_machine import AbstractLogEntry, AbstractStateMachine, StreamingStateMachine
+from raftify.raft.state_machine import (
+    AbstractLogEntry,
+    AbstractStateMachine,
+    BinaryWriter,
+    StreamingStateMachine,
+)
 from raftify.raft.storage import LmdbStorage, MemStorage, StableStorage
 from raftify.version import VERSION as _VERSION
 
@@ -116,6 +123,7 @@ __all__ = [
     "AbstractLogEntry",
     "AbstractStateMachine",
     "Address",
+    "BinaryWriter",
     "Change",
     "ChangesLost",
     "Client",
@@ -139,6 +147,7 @@ __all__ = [
     "InitialRole",
     "Item",
     "Job",
+    "LeaderTask",
     "Lease",
     "LeaseLost",
     "LmdbStorage",
@@ -176,7 +185,9 @@ __all__ = [
     "TlsConfig",
     "UnsupportedCommand",
     "VersionConflict",
+    "Wait",
     "WaitTimeout",
+    "Watch",
     "command",
     "connect",
     "context",

@@ -6,9 +6,8 @@ import asyncio
 import itertools
 from dataclasses import dataclass, field
 
-from raftify import create_client
+from raftify import RaftServiceClient, create_client
 from raftify.errors import OutcomeUnknown, RaftifyError
-from raftify.raft.client import RaftServiceClient
 
 WRITE_TIMEOUT_SECONDS = 5.0
 

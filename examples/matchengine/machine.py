@@ -11,8 +11,7 @@ from examples.matchengine.engine.orders import decode_command
 from examples.matchengine.engine.results import Reason, Rejected
 from examples.matchengine.engine.snapshots import read_engine, write_engine
 from examples.matchengine.queries import handle_query
-from raftify import StreamingStateMachine
-from raftify.raft.state_machine import BinaryWriter
+from raftify import BinaryWriter, StreamingStateMachine
 
 
 class MatchMachine(StreamingStateMachine):

@@ -29,6 +29,8 @@ from raftify.version import VERSION
 
 PROGRAM = "raftify-cli"
 
+__all__ = ["main"]
+
 EXIT_OK = 0
 EXIT_FAILED = 1
 EXIT_USAGE = 2

@@ -27,7 +27,8 @@ Machine = TypeVar("Machine", bound="AbstractStateMachine")
 class BinaryWriter(Protocol):
     """A binary file or another object with a `write` method for bytes."""
 
-    def write(self, data: bytes, /) -> int: ...
+    def write(self, data: bytes, /) -> int:
+        """Write all of `data`, and return its length in bytes."""
 
 
 class AbstractLogEntry(ABC):

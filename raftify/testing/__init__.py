@@ -18,7 +18,7 @@ from importlib import import_module
 from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
-    from raftify.testing.memory_network import MemoryNetwork
+    from raftify.testing.memory_network import MemoryNetwork, MemoryRemote, MemoryTransport
     from raftify.testing.objects.runner import check
     from raftify.testing.suites.state_machine import StateMachineSuite
     from raftify.testing.suites.storage import (
@@ -31,6 +31,8 @@ _MODULES = {
     "CrashSafeStorageSuite": "suites.storage",
     "DurableStorageSuite": "suites.storage",
     "MemoryNetwork": "memory_network",
+    "MemoryRemote": "memory_network",
+    "MemoryTransport": "memory_network",
     "StateMachineSuite": "suites.state_machine",
     "StorageSuite": "suites.storage",
     "check": "objects.runner",
@@ -39,6 +41,8 @@ __all__ = [
     "CrashSafeStorageSuite",
     "DurableStorageSuite",
     "MemoryNetwork",
+    "MemoryRemote",
+    "MemoryTransport",
     "StateMachineSuite",
     "StorageSuite",
     "check",
@@ -46,9 +50,7 @@ __all__ = [
 
 # pytest explains a failed `assert` only in modules that were registered before their import.
 if _pytest := sys.modules.get("pytest"):
-    _pytest.register_assert_rewrite(
-        f"{__name__}.suites.state_machine", f"{__name__}.suites.storage"
-    )
+    _pytest.register_assert_rewrite(f"{__name__}.suites")
 
 
 def __getattr__(name: str) -> object:

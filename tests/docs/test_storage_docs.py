@@ -9,6 +9,9 @@ import pytest
 
 from raftify import Config, Entry, LmdbStorage, Raft
 from raftify.errors import ConfigError
+from raftify.raft.storage import StoreIdentity
+from raftify.raft.storage.backend import LocalDirectory
+from raftify.raft.storage.history.log_archive import LogArchive
 from tests.support.machines import Tally
 from tests.support.ports import free_address
 from tests.testing.nested import run_suites
@@ -29,11 +32,15 @@ def snippets(page: str) -> list[tuple[str, str]]:
 def test_examples_of_the_storage_guide(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     pytest.importorskip("rocksdict")
     monkeypatch.chdir(tmp_path)
+    archived = [Entry(term=2, index=5, data=b"a"), Entry(term=2, index=6, data=b"b")]
+    owner = StoreIdentity("default", 1, "store")
+    LogArchive(LocalDirectory(tmp_path / "compacted-logs"), owner, 1 << 30).append(archived)
     namespace: dict[str, object] = {"Path": Path, "Entry": Entry}
     plain = [code for title, code in snippets("storage.md") if not title]
     assert len(plain) == 3
     for code in plain:
         exec(compile(code, "storage.md", "exec", dont_inherit=True), namespace)
+    assert namespace["entries"] == archived
 
 
 @pytest.mark.long

@@ -15,6 +15,7 @@ import raftify
 #: Coroutines that raise only the exceptions that their class documents.
 _WITHOUT_RAISES = {
     "Client.close",
+    "LeaderTask.close",
     "Raft.quit",
     "RaftServiceClient.close",
     "RaftServiceClient.make_snapshot",
@@ -68,7 +69,7 @@ def test_every_public_method_has_a_docstring(name: str, doc: str) -> None:
     [(name, doc) for name, function, doc in FUNCTIONS if inspect.iscoroutinefunction(function)],
 )
 def test_every_public_coroutine_documents_its_exceptions(name: str, doc: str) -> None:
-    if name in _WITHOUT_RAISES:
+    if name in _WITHOUT_RAISES or name.startswith("Wait."):
         assert "Raises:" not in doc, f"{name} documents exceptions: remove it from _WITHOUT_RAISES"
     else:
         assert "Raises:" in doc, f"{name} has no section 'Raises:'"

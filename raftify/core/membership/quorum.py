@@ -195,13 +195,3 @@ class JointConfig:
     def describe(self, acked: Mapping[int, Acknowledged]) -> str:
         """Return the diagram of `MajorityConfig.describe` for the voters of both halves."""
         return MajorityConfig(self.ids()).describe(acked)
-
-
-__all__ = [
-    "UNBOUNDED_INDEX",
-    "AckedIndex",
-    "Acknowledged",
-    "JointConfig",
-    "MajorityConfig",
-    "VoteResult",
-]

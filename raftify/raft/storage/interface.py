@@ -2,9 +2,7 @@
 
 `StableStorage` keeps the log, the hard state (term, vote, commit index), the membership and the
 latest snapshot of one node. To write a backend, implement it and run the conformance suite
-`raftify.testing.CrashSafeStorageSuite`. For an ordered key-value store with atomic, synced
-transactions it is less work to implement `Environment` (backend.py) and to derive from
-`RecordStorage`.
+`raftify.testing.CrashSafeStorageSuite`.
 """
 
 from __future__ import annotations

@@ -7,7 +7,9 @@ makes calls and `incoming/` answers them, by the rules of `protocol/` and over a
 from __future__ import annotations
 
 from raftify.raft.config import Config
-from raftify.raft.transport.interface import RemoteNode
+from raftify.raft.transport.interface import Handshake, NodeApi, PeerService, RemoteNode, Transport
+
+__all__ = ["Handshake", "NodeApi", "PeerService", "RemoteNode", "Transport", "connect"]
 
 
 def connect(address: str, config: Config, *, cluster_id: str = "", to_id: int = 0) -> RemoteNode:

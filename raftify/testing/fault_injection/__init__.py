@@ -12,8 +12,15 @@ faults and checks.
 from __future__ import annotations
 
 from raftify.testing.fault_injection.actors import default_actors
-from raftify.testing.fault_injection.context import Actor, Fault, RunContext, SimulationFailed
+from raftify.testing.fault_injection.context import (
+    Actor,
+    Fault,
+    RunContext,
+    SimulationFailed,
+    sleep_until_end,
+)
 from raftify.testing.fault_injection.kv_store import KeyValueWorkload
+from raftify.testing.fault_injection.program import main
 from raftify.testing.fault_injection.runner import ALL_FAULTS, RunReport, run_seed, summary
 from raftify.testing.fault_injection.workload import Workload
 
@@ -27,6 +34,8 @@ __all__ = [
     "SimulationFailed",
     "Workload",
     "default_actors",
+    "main",
     "run_seed",
+    "sleep_until_end",
     "summary",
 ]

@@ -2,7 +2,7 @@
 
 `Recorder` records the operations of clients as a `History`. `check` decides whether the history is
 linearizable with respect to a `Model`. `draw` and `save_html` visualize the result.
-`session_checks` checks weaker guarantees, such as monotonic reads.
+Functions such as `monotonic_reads` check weaker guarantees.
 
 Example:
     recorder = Recorder()
@@ -27,23 +27,47 @@ from raftify.testing.history.linearizability import (
 )
 from raftify.testing.history.models import Effect, FifoQueue, KeyValue, Model
 from raftify.testing.history.recorder import Call, Recorder
+from raftify.testing.history.session_checks import (
+    Anomaly,
+    CheckFailed,
+    KeyValueView,
+    RegisterView,
+    applied_once,
+    assert_no_anomalies,
+    monotonic_reads,
+    no_failed_writes_applied,
+    no_lost_writes,
+    no_phantom,
+    read_your_writes,
+)
 
 __all__ = [
+    "Anomaly",
     "Call",
+    "CheckFailed",
     "CheckResult",
     "Effect",
     "FifoQueue",
     "History",
     "Inconclusive",
     "KeyValue",
+    "KeyValueView",
     "Model",
     "NotLinearizable",
     "Operation",
     "Outcome",
     "Partition",
     "Recorder",
+    "RegisterView",
     "Verdict",
+    "applied_once",
+    "assert_no_anomalies",
     "check",
     "draw",
+    "monotonic_reads",
+    "no_failed_writes_applied",
+    "no_lost_writes",
+    "no_phantom",
+    "read_your_writes",
     "save_html",
 ]

@@ -336,19 +336,3 @@ def index_history(
     view = view or KeyValueView()
     operations = sorted(validate_operations(history), key=lambda operation: operation.called)
     return view, operations, Writes(operations, view)
-
-
-__all__ = [
-    "Anomaly",
-    "CheckFailed",
-    "KeyValueView",
-    "RegisterView",
-    "Writes",
-    "applied_once",
-    "assert_no_anomalies",
-    "monotonic_reads",
-    "no_failed_writes_applied",
-    "no_lost_writes",
-    "no_phantom",
-    "read_your_writes",
-]

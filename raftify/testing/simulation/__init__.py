@@ -6,6 +6,7 @@ from raftify.testing.simulation.cluster import (
     simulate,
     virtual_time,
 )
+from raftify.testing.simulation.disk.disk import SimulatedDisk
 from raftify.testing.simulation.loop import Deadlock, SimulatedLoop
 from raftify.testing.simulation.network.network import LinkConditions, SimulatedNetwork
 from raftify.testing.simulation.node import SimulatedNode
@@ -25,6 +26,7 @@ __all__ = [
     "NodeView",
     "Observer",
     "SimulatedCluster",
+    "SimulatedDisk",
     "SimulatedLoop",
     "SimulatedNetwork",
     "SimulatedNode",

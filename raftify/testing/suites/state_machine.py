@@ -25,8 +25,6 @@ except ImportError as error:
         "pip install pytest"
     ) from error
 
-__all__ = ["StateMachineSuite"]
-
 #: Values of PYTHONHASHSEED for the other processes. Each gives sets of strings another order.
 _HASH_SEEDS = ("1", "2")
 _REPLAY_TIMEOUT = 60.0

@@ -28,8 +28,6 @@ from raftify.testing.suites.log_cases import (
 )
 from raftify.testing.suites.snapshot_cases import LocalSnapshotCases, ReceivedSnapshotCases
 
-__all__ = ["CrashSafeStorageSuite", "DurableStorageSuite", "StorageSuite"]
-
 
 class StorageSuite(
     InitializationCases,

@@ -5,7 +5,7 @@ from __future__ import annotations
 import sys
 from collections.abc import Sequence
 
-from raftify.testing.fault_injection import __main__ as fault_injection
+from raftify.testing import fault_injection
 from tests.robustness.simulation.full_run import run_seed
 
 

@@ -34,7 +34,7 @@ from raftify.core.types import (
 )
 from raftify.errors import ConfChangeRejected, MalformedMessage, Rejected
 from raftify.raft.node.loop.conf_applier import decode_change
-from raftify.testing.fault_injection.__main__ import main
+from raftify.testing.fault_injection import main
 from raftify.testing.fault_injection.context import (
     SimulationFailed,
     draw_node_config,

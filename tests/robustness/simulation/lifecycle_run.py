@@ -17,7 +17,7 @@ from random import Random
 from raftify.core.types import INVALID_INDEX
 from raftify.errors import RaftifyError
 from raftify.raft.node.start.discovery import ClusterSettings
-from raftify.testing.fault_injection.__main__ import main
+from raftify.testing.fault_injection import main
 from raftify.testing.fault_injection.runner import RunReport
 from raftify.testing.invariants import AllInvariants, DurableOnQuorum
 from raftify.testing.simulation import LinkConditions, SimulatedCluster, Trace, simulate

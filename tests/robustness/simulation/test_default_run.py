@@ -25,9 +25,9 @@ from raftify.testing.fault_injection import (
     run_seed,
     summary,
 )
-from raftify.testing.fault_injection.__main__ import main, run_many
 from raftify.testing.fault_injection.context import draw_run_config, sleep_until_end
 from raftify.testing.fault_injection.kv_store import Store
+from raftify.testing.fault_injection.program import main, run_many
 from raftify.testing.history.history import History, Operation, Outcome
 from raftify.testing.history.linearizability import Inconclusive, NotLinearizable, Verdict, check
 from raftify.testing.history.models import KeyValue

@@ -26,8 +26,6 @@ from raftify.testing.simulation.trace import (
     fingerprint,
 )
 
-__all__ = ["LinkConditions", "SimulatedNetwork"]
-
 #: Minimum and maximum seconds until a sender detects a refused or closed connection.
 _REFUSED_SECONDS: Final = (0.001, 0.01)
 #: Minimum and maximum seconds until a sender gives up a connection that returns nothing.
