@@ -1,126 +1,131 @@
-"""Modules import only from lower layers, and each third-party library is used in few packages."""
+"""The order of the package: small folders, imports in one direction, libraries in few places."""
 
 from __future__ import annotations
 
 import ast
 import re
 import sys
+from collections import defaultdict
 from collections.abc import Iterator
 from graphlib import TopologicalSorter
 from pathlib import Path
 
 import pytest
 
-ROOT = Path(__file__).resolve().parents[2]
-PACKAGE = ROOT / "raftify"
+PACKAGE = Path(__file__).resolve().parents[2] / "raftify"
+TREES = {p: ast.parse(p.read_text()) for p in sorted(PACKAGE.rglob("*.py")) if "_pb2" not in p.name}
+MAX_ENTRIES = 12
 
-#: The layers, lowest first. Packages in the same layer must not import each other.
-LAYERS: list[set[str]] = [
-    {"subprocess_env", "text", "version"},
-    {"errors", "event_loop", "fork"},
-    {"core", "extras", "latency"},
-    {"wire"},
-    {"peers", "state_machine"},
-    {"records", "config", "sessions"},
-    {"storage", "transport"},
-    {"node", "client"},
-    {"join_leave", "leader_tasks", "wait"},
-    {"raft"},
-    {"model"},
-    {"coordination"},
-    {"metrics"},
-    {"console"},
-    {"blocking"},
-    {"cli", "testing"},
-]
-#: The packages that may import each third-party library.
-USERS = {
-    "grpc": {"transport", "client", "wire"},
-    "google": {"wire"},
-    "cryptography": {"transport"},
-    "aiohttp": {"transport", "coordination", "console"},
-    "prometheus_client": {"metrics"},
-    "lmdb": {"storage"},
-    "msgspec": {"model", "coordination", "console", "testing"},
-    "hypothesis": {"testing"},
-    "rocksdict": {"storage"},
-    "pytest": {"testing"},
-    "uvloop": {"event_loop"},
-    "rich": {"cli"},
+#: The entries of a folder, lowest first. Entries between two "<" must not import each other.
+ORDER = {
+    "": "errors version < concurrency core < raft < model < coordination < monitoring testing "
+    "< blocking cli < __init__",
+    "raft": "latency peers state_machine < config wire < sessions storage transport < client node "
+    "< api",
+    "raft/node": "shared < leader < apply < loop < membership snapshots status < start < service "
+    "< node",
 }
-
-
-def modules() -> list[Path]:
-    return sorted(p for p in PACKAGE.rglob("*.py") if "_pb2" not in p.name)
-
-
-def package_of(path: Path) -> str:
-    """Return the top-level package or module inside raftify that contains `path`."""
-    return path.relative_to(PACKAGE).with_suffix("").parts[0]
+#: The folders and modules that may import each third-party library.
+USERS = {
+    "aiohttp": ["raft/transport", "coordination/etcd", "monitoring"],
+    "cryptography": ["raft/transport/connection"],
+    "google": ["raft/wire", "coordination/etcd"],
+    "grpc": ["raft/transport"],
+    "hypothesis": ["testing"],
+    "lmdb": ["raft/storage/lmdb"],
+    "msgspec": ["model", "coordination", "monitoring", "testing"],
+    "prometheus_client": ["monitoring"],
+    "pytest": ["testing"],
+    "rich": ["cli"],
+    "rocksdict": ["raft/storage/rocksdb"],
+    "shtab": ["cli"],
+    "uvloop": ["concurrency/event_loop.py"],
+}
+#: Modules with side effects or hidden state, which the core must not use.
+NOT_IN_CORE = {"asyncio", "time", "threading", "socket", "logging", "os", "io", "pathlib"}
 
 
 def imports_of(path: Path) -> Iterator[str]:
-    for node in ast.walk(ast.parse(path.read_text())):
+    """Yield the dotted name of each imported object. Imports inside of functions count, too."""
+    for node in ast.walk(TREES[path]):
         if isinstance(node, ast.Import):
             yield from (alias.name for alias in node.names)
         elif isinstance(node, ast.ImportFrom):
             assert node.level == 0, f"{path}: relative imports hide the layer"
-            assert node.module
-            if node.module == "raftify":
-                yield from (f"raftify.{alias.name}" for alias in node.names)
-            else:
-                yield node.module
+            yield from (f"{node.module}.{alias.name}" for alias in node.names)
 
 
-def layer_of(package: str) -> int:
-    found = [i for i, layer in enumerate(LAYERS) if package in layer]
-    assert found, f"{package} is missing in LAYERS"
-    return found[0]
+IMPORTS = {path.relative_to(PACKAGE): set(imports_of(path)) for path in TREES}
 
 
-@pytest.mark.parametrize("path", modules(), ids=lambda p: str(p.relative_to(PACKAGE)))
-def test_modules_import_only_lower_layers(path: Path) -> None:
-    package = package_of(path)
-    if package == "__init__":
-        return  # it exports the public names of all layers
-    for name in imports_of(path):
-        if name.split(".")[0] != "raftify" or name == "raftify":
-            continue
-        target = name.split(".")[1]
-        if target == package or target == "__version__":
-            continue
-        assert layer_of(target) < layer_of(package), f"{package} must not import {target}"
+def module_of(name: str) -> tuple[str, ...]:
+    """Return the path inside the package of the module that has the object `name`, without .py."""
+    parts = tuple(name.split(".")[1:])
+    for place in (parts, parts[:-1]):
+        if PACKAGE.joinpath(*place, "__init__.py").exists():
+            return (*place, "__init__")
+        if PACKAGE.joinpath(*place).with_suffix(".py").exists():
+            return place
+    raise AssertionError(f"{name} does not exist")
 
 
-@pytest.mark.parametrize("path", modules(), ids=lambda p: str(p.relative_to(PACKAGE)))
-def test_libraries_are_imported_only_where_allowed(path: Path) -> None:
-    package = package_of(path)
-    for name in imports_of(path):
-        top = name.split(".")[0]
-        if top in USERS:
-            assert package in USERS[top], f"{top} is imported outside of {USERS[top]}"
-        if package == "core":
-            assert top == "raftify" or top in sys.stdlib_module_names
+@pytest.fixture(scope="module")
+def graphs() -> dict[str, dict[str, set[str]]]:
+    """For each folder, the entries that each of its entries imports."""
+    found: dict[str, dict[str, set[str]]] = defaultdict(lambda: defaultdict(set))
+    for path, names in IMPORTS.items():
+        source = path.with_suffix("").parts
+        for target in {module_of(name) for name in names if name.split(".")[0] == "raftify"}:
+            depth = next(i for i, part in enumerate(source) if part != target[i])
+            found["/".join(source[:depth])][source[depth]].add(target[depth])
+    return found
 
 
-#: Modules with side effects or hidden state, which the core must not use.
-NOT_IN_CORE = {"asyncio", "time", "threading", "socket", "logging", "os", "io", "random", "pathlib"}
+def test_folders_are_small_and_say_what_belongs_there() -> None:
+    for folder in {path.parent for path in TREES}:
+        entries = {
+            path.relative_to(folder).parts[0]
+            for path in folder.rglob("*.py")
+            if path != folder / "__init__.py"
+        }
+        assert len(entries) <= MAX_ENTRIES, f"{folder}: separate a subject, or remove something"
+        assert ast.get_docstring(TREES[folder / "__init__.py"]), f"{folder} has no docstring"
 
 
-@pytest.mark.parametrize("path", sorted((PACKAGE / "core").rglob("*.py")), ids=lambda p: p.name)
-def test_the_core_is_sans_io(path: Path) -> None:
-    """Exception: the core uses the type `random.Random` for its random source, an argument."""
-    for name in imports_of(path):
-        if name == "random":
-            assert "random.Random" in path.read_text() or "import Random" in path.read_text()
-            assert "random.random(" not in path.read_text()
-            continue
-        assert name.split(".")[0] not in NOT_IN_CORE
+def test_the_entries_of_a_folder_import_each_other_without_a_cycle(
+    graphs: dict[str, dict[str, set[str]]],
+) -> None:
+    assert "raft/node/loop" in graphs
+    for graph in graphs.values():
+        TopologicalSorter(graph).prepare()
+
+
+@pytest.mark.parametrize("folder", ORDER)
+def test_imports_lead_to_lower_layers(folder: str, graphs: dict[str, dict[str, set[str]]]) -> None:
+    layers = ORDER[folder].split("<")
+    rank = {entry: number for number, layer in enumerate(layers) for entry in layer.split()}
+    for entry, imported in graphs[folder].items():
+        assert {name for name in imported if rank[name] >= rank[entry]} == set(), entry
+
+
+def test_libraries_are_imported_only_where_allowed() -> None:
+    for path, names in IMPORTS.items():
+        libraries = {name.split(".")[0] for name in names} - {"raftify", "_typeshed"}
+        for library in libraries - sys.stdlib_module_names:
+            assert any(map(path.is_relative_to, USERS[library])), f"{path} imports {library}"
+
+
+def test_the_core_is_sans_io() -> None:
+    """The core uses `random` only for the type of its random source, which is an argument."""
+    for path, names in IMPORTS.items():
+        if path.is_relative_to("core"):
+            assert not NOT_IN_CORE & {name.split(".")[0] for name in names}, path
+            assert not re.search(r"(?<![\w.])random\.[a-z]+\(", (PACKAGE / path).read_text()), path
 
 
 def defined_types(path: Path) -> Iterator[str]:
     """Yield the public classes, type aliases and type variables of a module."""
-    for node in ast.parse(path.read_text()).body:
+    for node in TREES[path].body:
         match node:
             case ast.ClassDef(name=name):
                 yield name
@@ -132,7 +137,7 @@ def defined_types(path: Path) -> Iterator[str]:
 def test_class_names_in_the_package_are_unique() -> None:
     """Exceptions: an interface and its implementation, and aliases with one meaning."""
     files: dict[str, list[str]] = {}
-    for path in modules():
+    for path in TREES:
         if path == PACKAGE / "blocking/__init__.py":
             continue  # it repeats the names of the asyncio API
         for name in defined_types(path):
@@ -140,22 +145,3 @@ def test_class_names_in_the_package_are_unique() -> None:
                 files.setdefault(name, []).append(str(path.relative_to(PACKAGE)))
     repeated = {name: places for name, places in files.items() if len(places) > 1}
     assert repeated.keys() <= {"Cursor", "Event", "Json", "Lock", "Value"}, repeated
-
-
-def test_there_are_no_import_cycles() -> None:
-    """A topological order of all modules exists. Imports inside of functions count, too."""
-    names = {
-        ".".join(("raftify", *p.relative_to(PACKAGE).with_suffix("").parts)) for p in modules()
-    }
-    graph = {name: set[str]() for name in names}
-    for path in modules():
-        name = ".".join(("raftify", *path.relative_to(PACKAGE).with_suffix("").parts))
-        for node in ast.walk(ast.parse(path.read_text())):
-            if isinstance(node, ast.ImportFrom) and node.module:
-                for alias in node.names:
-                    as_module = f"{node.module}.{alias.name}"
-                    target = as_module if as_module in names else node.module
-                    target = target if target in names else f"{target}.__init__"
-                    if target in names and target != name:
-                        graph[name].add(target)
-    assert len(list(TopologicalSorter(graph).static_order())) == len(names)
