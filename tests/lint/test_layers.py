@@ -41,6 +41,8 @@ USERS = {
     "shtab": ["cli"],
     "uvloop": ["concurrency/event_loop.py"],
 }
+#: Type checkers contain these modules, and the package does not import them at run time.
+ONLY_FOR_TYPES = {"_typeshed", "typing_extensions"}
 #: Modules with side effects or hidden state, which the core must not use.
 NOT_IN_CORE = {"asyncio", "time", "threading", "socket", "logging", "os", "io", "pathlib"}
 
@@ -110,7 +112,7 @@ def test_imports_lead_to_lower_layers(folder: str, graphs: dict[str, dict[str, s
 
 def test_libraries_are_imported_only_where_allowed() -> None:
     for path, names in IMPORTS.items():
-        libraries = {name.split(".")[0] for name in names} - {"raftify", "_typeshed"}
+        libraries = {name.split(".")[0] for name in names} - {"raftify", *ONLY_FOR_TYPES}
         for library in libraries - sys.stdlib_module_names:
             assert any(map(path.is_relative_to, USERS[library])), f"{path} imports {library}"
 
