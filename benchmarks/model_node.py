@@ -6,7 +6,7 @@ import json
 from contextlib import AsyncExitStack
 from dataclasses import dataclass, field
 from time import perf_counter
-from typing import Any, Self
+from typing import Any
 
 from benchmarks.process import Setup, run_process, serve
 from raftify import AbstractStateMachine, Client, Config, Node, Raft, RejectEntry, State, command
@@ -49,19 +49,10 @@ class HandWrittenBank(AbstractStateMachine):
         raise RejectEntry("not a transfer")
 
     def snapshot(self) -> bytes:
-        return self.encode()
+        return json.dumps(self.accounts).encode()
 
     def restore(self, data: bytes) -> None:
         self.accounts = json.loads(data)
-
-    def encode(self) -> bytes:
-        return json.dumps(self.accounts).encode()
-
-    @classmethod
-    def decode(cls, data: bytes) -> Self:
-        bank = cls()
-        bank.restore(data)
-        return bank
 
 
 class MinimalBank(HandWrittenBank):

@@ -10,7 +10,6 @@ import cProfile
 import sys
 import threading
 from contextlib import AsyncExitStack
-from typing import Self
 
 from benchmarks.load import PAYLOAD, Round, run_round
 from benchmarks.process import Setup, run_process, serve
@@ -56,12 +55,6 @@ class Counter(AbstractStateMachine):
 
     def encode(self) -> bytes:
         return self.applied.to_bytes(8)
-
-    @classmethod
-    def decode(cls, data: bytes) -> Self:
-        counter = cls()
-        counter.restore(data)
-        return counter
 
 
 class AsyncCounter(Counter):

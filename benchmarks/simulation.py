@@ -27,19 +27,10 @@ class Counter(AbstractStateMachine):
         return b""
 
     async def snapshot(self) -> bytes:
-        return self.encode()
+        return str(self.total).encode()
 
     async def restore(self, data: bytes) -> None:
         self.total = int(data)
-
-    def encode(self) -> bytes:
-        return str(self.total).encode()
-
-    @classmethod
-    def decode(cls, data: bytes) -> Counter:
-        counter = cls()
-        counter.total = int(data)
-        return counter
 
 
 async def idle(cluster: SimulatedCluster) -> None:

@@ -14,7 +14,7 @@ import tempfile
 from collections.abc import Callable
 from pathlib import Path
 from time import perf_counter
-from typing import BinaryIO, Final, Self
+from typing import BinaryIO, Final
 
 import raftify
 from examples.support.children import TOP, Children, serve_commands
@@ -44,13 +44,6 @@ class Simple(AbstractStateMachine):
         return b"".join(self.values.values())
 
     def restore(self, data: bytes) -> None: ...
-
-    def encode(self) -> bytes:
-        return b""
-
-    @classmethod
-    def decode(cls, data: bytes) -> Self:
-        return cls(len(data))
 
 
 class Split(Simple, StreamingStateMachine):

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-from typing import Self
 
 from examples.support.children import serve_commands
 from examples.support.process_cluster import STEP_TIMEOUT_SECONDS, run_node
@@ -26,19 +25,10 @@ class WriteCounter(AbstractStateMachine):
         return str(self.counts[write_id]).encode()
 
     def snapshot(self) -> bytes:
-        return self.encode()
+        return json.dumps(self.counts).encode()
 
     def restore(self, data: bytes) -> None:
         self.counts = json.loads(data)
-
-    def encode(self) -> bytes:
-        return json.dumps(self.counts).encode()
-
-    @classmethod
-    def decode(cls, data: bytes) -> Self:
-        machine = cls()
-        machine.restore(data)
-        return machine
 
 
 async def run(raft_addr: str, cluster: list[str], log_dir: str) -> None:

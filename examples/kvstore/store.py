@@ -7,7 +7,7 @@ later log entries again.
 from __future__ import annotations
 
 import json
-from typing import Any, Final, Self
+from typing import Any, Final
 
 from examples.kvstore.commands import Command
 from raftify import AbstractStateMachine
@@ -93,24 +93,14 @@ class KvStore(AbstractStateMachine):
     # event loop. No entry is applied in the meantime.
 
     def snapshot(self) -> bytes:
-        return self.encode()
-
-    def restore(self, data: bytes) -> None:
-        other = self.decode(data)
-        self._values, self._sessions = other._values, other._sessions
-        self._last_session = other._last_session
-
-    def encode(self) -> bytes:
         sessions = [[i, seq, result.decode()] for i, (seq, result) in self._sessions.items()]
         return _json({"values": self._values, "sessions": sessions, "opened": self._last_session})
 
-    @classmethod
-    def decode(cls, data: bytes) -> Self:
-        state, store = json.loads(data), cls()
-        store._values = dict(state["values"])
-        store._sessions = {i: (seq, result.encode()) for i, seq, result in state["sessions"]}
-        store._last_session = state["opened"]
-        return store
+    def restore(self, data: bytes) -> None:
+        state = json.loads(data)
+        self._values = dict(state["values"])
+        self._sessions = {i: (seq, result.encode()) for i, seq, result in state["sessions"]}
+        self._last_session = state["opened"]
 
 
 def _json(value: Any) -> bytes:

@@ -2,8 +2,7 @@
 
 from __future__ import annotations
 
-from io import BytesIO
-from typing import BinaryIO, Self
+from typing import BinaryIO
 
 from examples.matchengine.engine.limits import Limits
 from examples.matchengine.engine.matching import Engine
@@ -53,12 +52,3 @@ class MatchMachine(StreamingStateMachine):
 
     def read_snapshot(self, file: BinaryIO) -> None:
         self.engine = read_engine(file, self.engine.limits)
-
-    def encode(self) -> bytes:
-        return self.snapshot()
-
-    @classmethod
-    def decode(cls, data: bytes) -> Self:
-        machine = cls()
-        machine.read_snapshot(BytesIO(data))
-        return machine

@@ -2,10 +2,13 @@
 
 from __future__ import annotations
 
+import inspect
 from abc import ABC, abstractmethod
 from collections.abc import Awaitable, Callable
 from io import BytesIO
-from typing import TYPE_CHECKING, BinaryIO, Protocol, Self
+from typing import TYPE_CHECKING, Any, BinaryIO, Final, Protocol, Self, cast
+
+from raftify.errors import ConfigError
 
 if TYPE_CHECKING:
     # typing_extensions is part of every type checker and not needed at run time.
@@ -22,6 +25,9 @@ else:
 
 #: The user's state machine class as a parameter of a function.
 Machine = TypeVar("Machine", bound="AbstractStateMachine")
+
+#: Limit for the default `encode` of a `StreamingStateMachine`, whose state may not fit in memory.
+_MAX_ENCODED_BYTES: Final = 64 << 20
 
 
 class BinaryWriter(Protocol):
@@ -137,14 +143,40 @@ class AbstractStateMachine(ABC):
         """
         raise NotImplementedError(f"{type(self).__name__} has no digest method")
 
-    @abstractmethod
     def encode(self) -> bytes:
-        """Return the complete state as bytes, for tools that show or copy it."""
+        """Return the complete state as bytes, for tools that show or copy it.
+
+        This method is optional. The default returns the result of `snapshot`.
+
+        Raises:
+            ConfigError: `snapshot` is a coroutine that waits, which a plain method cannot do.
+        """
+        return cast("bytes", _result_now(self.snapshot(), self, "encode", "snapshot"))
 
     @classmethod
-    @abstractmethod
     def decode(cls, data: bytes) -> Self:
-        """Return a state machine with the state that `encode` converted to `data`."""
+        """Return a state machine with the state that `encode` converted to `data`.
+
+        This method is optional. The default calls `restore` on a new instance.
+
+        Raises:
+            ConfigError: the default cannot work. `__init__` needs arguments, the state is on a
+                disk, `restore` is a coroutine that waits, or it cannot read the result of `encode`.
+        """
+        if cls.applied_index is not AbstractStateMachine.applied_index:
+            raise _must_write(cls, "decode", "would overwrite the state on the disk")
+        try:
+            inspect.signature(cls).bind()
+        except TypeError as error:
+            raise _must_write(cls, "decode", "has no arguments for `__init__`") from error
+        machine = cls()
+        try:
+            _result_now(machine.restore(data), machine, "decode", "restore")
+        except Exception as error:
+            if has_default_encode(machine) or isinstance(error, ConfigError):
+                raise
+            raise _must_write(cls, "decode", "cannot `restore` the result of `encode`") from error
+        return machine
 
 
 class StreamingStateMachine(AbstractStateMachine):
@@ -180,11 +212,60 @@ class StreamingStateMachine(AbstractStateMachine):
         """Replace the complete state by the content of `file`, written by `write_snapshot`."""
 
     def snapshot(self) -> bytes:
-        buffer = BytesIO()
+        return self._write_to(BytesIO())
+
+    def restore(self, data: bytes) -> None:
+        self.read_snapshot(BytesIO(data))
+
+    def encode(self) -> bytes:
+        """Return what `write_snapshot` writes. This method is optional.
+
+        Raises:
+            ConfigError: it writes more than 64 MiB. A tool must not use up the memory of a node.
+        """
+        return self._write_to(_LimitedBuffer(type(self)))
+
+    def _write_to(self, buffer: BytesIO) -> bytes:
         finish = self.write_snapshot(buffer)
         if finish is not None:
             finish()
         return buffer.getvalue()
 
-    def restore(self, data: bytes) -> None:
-        self.read_snapshot(BytesIO(data))
+
+class _LimitedBuffer(BytesIO):
+    def __init__(self, kind: type) -> None:
+        super().__init__()
+        self._kind = kind
+
+    def write(self, data: Any, /) -> int:
+        if self.tell() + len(data) > _MAX_ENCODED_BYTES:
+            limit = f"keeps the state in memory, so it stops at {_MAX_ENCODED_BYTES >> 20} MiB"
+            raise _must_write(self._kind, "encode", limit)
+        return super().write(data)
+
+
+def has_default_encode(machine: AbstractStateMachine) -> bool:
+    """Return True if the result of `machine.encode` is a snapshot, because it is not overridden."""
+    return type(machine).encode in (AbstractStateMachine.encode, StreamingStateMachine.encode)
+
+
+def _result_now(result: object, machine: AbstractStateMachine, method: str, called: str) -> object:
+    """Return the result of the call that the default of `method` has made.
+
+    Most coroutines of a state machine never wait, so they can run without an event loop.
+    """
+    if not inspect.iscoroutine(result):
+        return result
+    failure = _must_write(type(machine), method, f"cannot wait for the coroutine `{called}`")
+    try:
+        result.send(None)
+    except StopIteration as end:
+        return end.value
+    except RuntimeError as error:  # "no running event loop"
+        raise failure from error
+    result.close()
+    raise failure
+
+
+def _must_write(kind: type, method: str, problem: str) -> ConfigError:
+    return ConfigError(f"write the method {kind.__name__}.{method}: its default {problem}")

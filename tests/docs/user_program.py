@@ -5,9 +5,9 @@ Each `type: ignore` marks an error that mypy must report. mypy also reports an u
 
 from __future__ import annotations
 
-from typing import Self, assert_type
+from typing import assert_type
 
-from raftify import AbstractStateMachine, MemStorage, Raft
+from raftify import AbstractStateMachine, MemStorage, Raft, RaftServiceClient, create_client
 
 
 class Counter(AbstractStateMachine):
@@ -21,19 +21,10 @@ class Counter(AbstractStateMachine):
         return b"%d" % self.count
 
     async def snapshot(self) -> bytes:
-        return self.encode()
+        return b"%d" % self.count
 
     async def restore(self, data: bytes) -> None:
         self.count = int(data)
-
-    def encode(self) -> bytes:
-        return b"%d" % self.count
-
-    @classmethod
-    def decode(cls, data: bytes) -> Self:
-        counter = cls()
-        counter.count = int(data)
-        return counter
 
 
 class Web:
@@ -67,6 +58,7 @@ async def use() -> None:
     raft.state_machine().cuont += 1  # type: ignore[attr-defined]  # a misspelt name
     async with start(1) as running:
         assert_type(running, Raft[Counter])
+    assert_type(await create_client("127.0.0.1:7171"), RaftServiceClient)
     Web(raft)
     status(raft)
 

@@ -6,7 +6,7 @@ import json
 import random
 import zlib
 from collections.abc import Callable
-from typing import BinaryIO, Self
+from typing import BinaryIO
 
 from raftify.raft.state_machine import BinaryWriter, StreamingStateMachine
 from tests.support.machines import Tally
@@ -82,9 +82,3 @@ class BigBytes(Big):
         self.read_header(line)
         if len(rest) != self.size_bytes:
             raise ValueError(f"received {len(rest)} bytes instead of {self.size_bytes}")
-
-    @classmethod
-    def decode(cls, data: bytes) -> Self:
-        machine = cls()
-        machine.restore(data)
-        return machine

@@ -28,15 +28,6 @@ class Journal(AbstractStateMachine):
     def restore(self, snapshot: bytes) -> None:
         self.entries = json.loads(snapshot)
 
-    def encode(self) -> bytes:
-        return self.snapshot()
-
-    @classmethod
-    def decode(cls, data: bytes) -> Journal:
-        journal = cls()
-        journal.restore(data)
-        return journal
-
 
 Machine = SimulatedNode[Journal]
 

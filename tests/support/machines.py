@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import json
 from collections import Counter
-from typing import Self
 
 from raftify.raft.state_machine import AbstractStateMachine
 
@@ -30,19 +29,12 @@ class Tally(AbstractStateMachine):
         return self.encode()
 
     async def restore(self, data: bytes) -> None:
-        other = self.decode(data)
-        self.counts, self.order = other.counts, other.order
+        self.order, counts = json.loads(data)
+        self.counts = Counter(counts)
         self.restored += 1
 
     def encode(self) -> bytes:
         return json.dumps([self.order, self.counts]).encode()
-
-    @classmethod
-    def decode(cls, data: bytes) -> Self:
-        machine = cls()
-        order, counts = json.loads(data)
-        machine.order, machine.counts = list(order), Counter(counts)
-        return machine
 
     def twice(self) -> list[str]:
         """Return the entries that were applied more than once."""

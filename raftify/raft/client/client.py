@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import json
 import random
-from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Generator, Iterable, Mapping, Sequence
 from types import TracebackType
 from typing import Self, TypeVar, cast
 
@@ -60,7 +60,8 @@ def create_client(
     The client finds the leader and the other members itself. Several addresses let it start while
     some members are down. If it cannot reach the leader, another member forwards its calls. It
     connects at the first call, so an unreachable address causes an error only then. Use the client
-    as an async context manager, or call `close()` at the end.
+    as an async context manager, or call `close()` at the end. The result can also be awaited, as in
+    raftify for Rust. That returns the same client.
 
     Args:
         addr: `host:port` of one or more members.
@@ -129,6 +130,9 @@ class RaftServiceClient(MembershipChanges):
         self._timeout = timeout
         self._attempt_timeout = attempt_timeout
         self._random = source
+
+    def __await__(self) -> Generator[object, None, Self]:
+        return self.__aenter__().__await__()
 
     async def __aenter__(self) -> Self:
         return self

@@ -6,7 +6,7 @@ import asyncio
 import json
 from collections.abc import Callable, Hashable, Iterable, Sequence
 from random import Random
-from typing import Any, BinaryIO, Self
+from typing import Any, BinaryIO
 
 from raftify.raft.state_machine import AbstractStateMachine, BinaryWriter, StreamingStateMachine
 from raftify.testing.fault_injection.workload import Workload
@@ -71,12 +71,6 @@ class Store(AbstractStateMachine):
     def load(self, data: bytes) -> None:
         """Replace the state with the one that `encode` returned as `data`."""
         self.keys, self.queues, self.applied = json.loads(data)
-
-    @classmethod
-    def decode(cls, data: bytes) -> Self:
-        machine = cls()
-        machine.load(data)
-        return machine
 
     def snapshot(self) -> bytes:
         return self.encode()

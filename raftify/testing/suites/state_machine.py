@@ -15,7 +15,11 @@ from typing import cast
 from raftify.concurrency.subprocesses import class_reference, subprocess_environment
 from raftify.errors import RejectEntry
 from raftify.raft.sessions import Rejection
-from raftify.raft.state_machine import AbstractStateMachine, StreamingStateMachine
+from raftify.raft.state_machine import (
+    AbstractStateMachine,
+    StreamingStateMachine,
+    has_default_encode,
+)
 
 try:
     import pytest
@@ -67,11 +71,12 @@ class StateMachineSuite:
         return ()
 
     def state_of(self, machine: AbstractStateMachine) -> bytes:
-        """Return the state in a form that can be compared, by default `machine.encode()`.
+        """Return the state in a form that can be compared, by default that of `encode`.
 
-        Override this if `encode` can return different bytes for equal states.
+        Without an `encode` method, that is a snapshot. Override this method if these bytes can
+        differ for equal states.
         """
-        return machine.encode()
+        return _snapshot(machine) if has_default_encode(machine) else machine.encode()
 
     def test_apply_is_deterministic(self) -> None:
         first, second = self.make(), self.make()
@@ -159,6 +164,9 @@ class StateMachineSuite:
 
     def test_decode_is_the_inverse_of_encode(self) -> None:
         machine = self.make()
+        default = vars(AbstractStateMachine)["decode"]
+        if has_default_encode(machine) and inspect.getattr_static(machine, "decode") is default:
+            return  # both are optional, and the tests of `restore` cover their defaults
         for entry in (None, *self.entries()):
             if entry is not None:
                 apply_all(machine, [entry])

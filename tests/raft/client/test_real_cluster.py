@@ -7,7 +7,6 @@ import logging
 from collections import Counter
 from collections.abc import AsyncIterator
 from contextlib import AsyncExitStack, asynccontextmanager
-from typing import Self
 
 import pytest
 
@@ -38,15 +37,6 @@ class EntryList(AbstractStateMachine):
 
     async def restore(self, data: bytes) -> None:
         self.entries = data.split(b"\n") if data else []
-
-    def encode(self) -> bytes:
-        return b"\n".join(self.entries)
-
-    @classmethod
-    def decode(cls, data: bytes) -> Self:
-        machine = cls()
-        machine.entries = data.split(b"\n")
-        return machine
 
 
 @asynccontextmanager

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import base64
 import json
-from typing import Self
 
 from raftify.raft.state_machine import AbstractStateMachine
 
@@ -53,19 +52,9 @@ class Registers(AbstractStateMachine):
         times[number] = min(times[number] + 1, _MAX_COUNT)
 
     async def snapshot(self) -> bytes:
-        return self.encode()
-
-    async def restore(self, data: bytes) -> None:
-        other = self.decode(data)
-        self.values, self.times = other.values, other.times
-
-    def encode(self) -> bytes:
         times = {client: base64.b64encode(t).decode() for client, t in self.times.items()}
         return json.dumps([self.values, times]).encode()
 
-    @classmethod
-    def decode(cls, data: bytes) -> Self:
-        machine = cls()
-        machine.values, times = json.loads(data)
-        machine.times = {c: bytearray(base64.b64decode(text)) for c, text in times.items()}
-        return machine
+    async def restore(self, data: bytes) -> None:
+        self.values, times = json.loads(data)
+        self.times = {c: bytearray(base64.b64decode(text)) for c, text in times.items()}

@@ -40,12 +40,6 @@ class Words(AbstractStateMachine):
     def encode(self) -> bytes:
         return json.dumps([self.words, self.count]).encode()
 
-    @classmethod
-    def decode(cls, data: bytes) -> Self:
-        machine = cls()
-        machine.words, machine.count = json.loads(data)
-        return machine
-
 
 class AwaitedWords(Words):
     """Has coroutine methods."""

@@ -22,17 +22,10 @@ class Constant(AbstractStateMachine):
         return b"done"
 
     async def snapshot(self) -> bytes:
-        return self.encode()
+        return b"nothing"
 
     async def restore(self, data: bytes) -> None:
         pass
-
-    def encode(self) -> bytes:
-        return b"nothing"
-
-    @classmethod
-    def decode(cls, data: bytes) -> Constant:
-        return cls()
 
 
 ROOT = Path(__file__).resolve().parents[3]

@@ -44,13 +44,6 @@ class Inverse(AbstractStateMachine):
     def restore(self, snapshot: bytes) -> None:
         pass
 
-    def encode(self) -> bytes:
-        return b""
-
-    @classmethod
-    def decode(cls, data: bytes) -> Self:
-        return cls()
-
     def __aiter__(self) -> Self:
         return self
 

@@ -46,15 +46,6 @@ class TextStore(AbstractStateMachine):
         self.state = data
         return None
 
-    def encode(self) -> bytes:
-        return self.state
-
-    @classmethod
-    def decode(cls, data: bytes) -> Self:
-        store = cls()
-        store.state = data
-        return store
-
 
 class AsyncTextStore(TextStore):
     def restore(self, data: bytes) -> Awaitable[None]:
@@ -79,13 +70,6 @@ class StreamingTextStore(StreamingStateMachine):
 
     def read_snapshot(self, file: BinaryIO) -> None:
         self.state = file.read(3) + b"|" + file.read()
-
-    def encode(self) -> bytes:
-        return self.state
-
-    @classmethod
-    def decode(cls, data: bytes) -> Self:
-        return cls()
 
 
 class TextStoreWithArgument(TextStore):

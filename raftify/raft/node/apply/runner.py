@@ -33,7 +33,11 @@ from raftify.raft.sessions import (
     file_header,
     split_snapshot,
 )
-from raftify.raft.state_machine import AbstractStateMachine, StreamingStateMachine
+from raftify.raft.state_machine import (
+    AbstractStateMachine,
+    StreamingStateMachine,
+    has_default_encode,
+)
 from raftify.raft.wire.records import SnapshotSink
 
 P = ParamSpec("P")
@@ -455,7 +459,9 @@ class StateMachineRunner:
 
     async def encode(self) -> bytes:
         """Return the encoded state machine, or raise QueryFailed."""
-        return await self._read("encode", self.state_machine.encode)
+        machine = self.state_machine
+        is_coroutine = has_default_encode(machine) and inspect.iscoroutinefunction(machine.snapshot)
+        return await self._read("encode", machine.snapshot if is_coroutine else machine.encode)
 
     async def _read(self, operation: str, method: Callable[..., object], *args: object) -> bytes:
         """Call a method that does not change the state. Its exceptions do not stop the node."""

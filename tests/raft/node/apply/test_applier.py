@@ -9,7 +9,7 @@ import logging
 import threading
 from collections.abc import Awaitable, Callable, Sequence
 from io import BytesIO
-from typing import Any, BinaryIO, Self
+from typing import Any, BinaryIO
 from unittest.mock import patch
 
 import pytest
@@ -50,15 +50,6 @@ class Recorder(AbstractStateMachine):
 
     def restore(self, data: bytes) -> None:
         self.applied = data.split(b",")
-
-    def encode(self) -> bytes:
-        return self.snapshot()
-
-    @classmethod
-    def decode(cls, data: bytes) -> Self:
-        machine = cls()
-        machine.restore(data)
-        return machine
 
 
 class AsyncRecorder(Recorder):

@@ -35,13 +35,6 @@ class Nothing(AbstractStateMachine):
     def restore(self, data: bytes) -> None:
         """There is nothing to restore."""
 
-    def encode(self) -> bytes:
-        return b""
-
-    @classmethod
-    def decode(cls, data: bytes) -> Nothing:
-        return cls()
-
 
 @pytest.fixture
 async def leader() -> AsyncIterator[tuple[Raft, RemoteNode]]:

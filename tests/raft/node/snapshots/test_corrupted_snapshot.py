@@ -35,13 +35,6 @@ class Lines(AbstractStateMachine):
     def restore(self, data: bytes) -> None:
         self.lines = data.split(b"\n")
 
-    def encode(self) -> bytes:
-        return b""
-
-    @classmethod
-    def decode(cls, data: bytes) -> Lines:
-        return cls()
-
 
 def flip_a_bit(path: Path) -> None:
     data = bytearray(path.read_bytes())
