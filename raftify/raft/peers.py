@@ -364,8 +364,9 @@ def _reserve(
 class ClusterJoinTicket:
     """The result of `Raft.request_id`: a reserved id, and the cluster that reserved it.
 
-    `peers` and the leader are those at the time of the request. `cluster_uid` prevents the node
-    from joining another cluster with the same `cluster_id`; see `Membership`.
+    `peers` and the leader are those at the time of the request; `leader_id` is 0 if there was none.
+    `cluster_uid` prevents the node from joining another cluster with the same `cluster_id`; see
+    `Membership`.
     """
 
     reserved_id: ReservedId

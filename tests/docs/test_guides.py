@@ -72,7 +72,7 @@ async def test_the_snippets_run_in_order(
     page: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.chdir(tmp_path)
-    first = snippets(DOCS / "state-machines/tutorial.md")[::2]
+    first = snippets(DOCS / "state-machines/tutorial.md")[::3]
     own = snippets(page)
     namespace: dict[str, Any] = {"__name__": "guide"}
     async with AsyncExitStack() as stack:

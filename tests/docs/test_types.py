@@ -38,7 +38,7 @@ def snippets(page: Path) -> list[str]:
 def program(page: Path) -> str:
     """Return a module whose main function contains the page's code."""
     first = (
-        [] if page.name in INDEPENDENT else snippets(TOP / "docs/state-machines/tutorial.md")[::2]
+        [] if page.name in INDEPENDENT else snippets(TOP / "docs/state-machines/tutorial.md")[::3]
     )
     body = "\n".join([*first, DEFINITIONS.get(page.name, ""), *snippets(page)])
     return "async def main() -> None:\n" + indent(body, "    ")

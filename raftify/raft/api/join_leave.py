@@ -50,6 +50,9 @@ async def join(
         timeout=timeout,
         what="the start of the node with `run`",
     )
+    voters = state.membership.conf_state.voters
+    if state.cluster_uid == own.cluster_uid and all(t.reserved_id in voters for t in tickets):
+        return  # The program may have to start further nodes before there can be a leader.
     state.joining_cluster_uid = own.cluster_uid
     # This node must respond to the members before it has received the membership.
     node.context.addresses.add_peers(own.peers)

@@ -420,7 +420,8 @@ class Raft(MembershipChanges, Generic[Machine_co]):
         """Reserve an id for a new node with the address `raft_addr`.
 
         Repeating the call returns the same id until the node is removed, because the cluster
-        replicates the reservation.
+        replicates the reservation. Without a leader, a member answers such a call: after a stop of
+        all nodes, the election may need the node that asks.
 
         Args:
             peer_addr: address of any member.
@@ -445,7 +446,9 @@ class Raft(MembershipChanges, Generic[Machine_co]):
         """Add the nodes of `tickets` to the cluster in one membership change.
 
         Usually `tickets` has only this node's ticket. The node must be running. Returns when this
-        node has received the membership that contains it. Repeating the call is safe.
+        node has received the membership that contains it. Repeating the call is safe. If all these
+        nodes are voters already, it returns without a leader, so a program can call it at every
+        start.
 
         Raises:
             PermissionDenied: TLS separates roles, so a new node can add only itself.

@@ -323,17 +323,18 @@ class RaftServiceClient(MembershipChanges):
     ) -> ClusterJoinTicket:
         """Reserve an id for a new node that will listen on `raft_addr`.
 
-        The same `identity` (by default the address) always gets the same id.
+        The same `identity` (by default the address) always gets the same id. A repeated call needs
+        no leader; see `Raft.request_id`.
 
         Raises:
             JoinRejected: a member already has this address.
         """
         address = Address.parse(raft_addr)
         text("identity", identity)
-        return await self._on_leader(
+        seconds = checked_seconds(timeout, self._timeout)
+        return await self._call(self._endpoints.enter(), seconds, repeatable=True).run(
             lambda node, remaining: node.request_id(address, identity, timeout=remaining),
-            timeout,
-            repeatable=True,
+            ask_members=True,
         )
 
     async def transfer_leader(

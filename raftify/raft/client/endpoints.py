@@ -82,6 +82,8 @@ class EndpointTracker:
     ) -> None:
         self.seeds = tuple(seeds)
         self.leader_address = ""
+        #: The addresses whose latest answer was that they know no leader.
+        self.without_leader: set[str] = set()
         #: The connection to the leader or to a relay, or None. `propose` uses it without a lookup.
         self.leader: RemoteNode | None = None
         self._config = config
@@ -376,14 +378,20 @@ class EndpointTracker:
         except ConfigError:
             raise  # this client cannot be used here, or has invalid certificates
         except RaftifyError as error:
+            self.without_leader.discard(address)
             self.record_answer(address, error)
             return None
         if reason := self._why_other_cluster(view):
+            self.without_leader.discard(address)
             self.record_answer(address, PeerRejected(reason))
             self.forget_leader(address)
             return None
         self.learn_membership(view.membership)
         self._node_ids[address] = view.node_id
+        if view.leader_id:
+            self.without_leader.discard(address)
+        else:
+            self.without_leader.add(address)
         self.record_answer(
             address,
             f"names node {view.leader_id} as leader" if view.leader_id else "knows of no leader",

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import random
 from collections.abc import Awaitable, Callable
+from contextlib import suppress
 from typing import Final, NoReturn, TypeVar
 
 from raftify.errors import (
@@ -20,7 +21,7 @@ from raftify.errors import (
     RaftifyError,
     is_retryable,
 )
-from raftify.raft.client.endpoints import EndpointTracker
+from raftify.raft.client.endpoints import PROBE_TIMEOUT, EndpointTracker
 from raftify.raft.transport.interface import RemoteNode
 
 #: The first retry delay in seconds, about one round trip: a new leader may be ready immediately.
@@ -80,8 +81,11 @@ class LeaderCall:
         self._may_redirect = True
         self._last_error: RaftifyError | None = None
 
-    async def run(self, operation: NodeRequest[T]) -> T:
+    async def run(self, operation: NodeRequest[T], *, ask_members: bool = False) -> T:
         """Return the leader's response.
+
+        Args:
+            ask_members: while there is no leader, also accept the response of a member.
 
         Raises:
             NoLeader: no leader accepted the request before the deadline. The message says how each
@@ -93,6 +97,13 @@ class LeaderCall:
         """
         while True:
             leader = await self._leader()
+            if leader is None:
+                for member in sorted(self._endpoints.without_leader) if ask_members else ():
+                    seconds = min(self._time_left(), PROBE_TIMEOUT)
+                    with suppress(RaftifyError):  # the leader decides on errors
+                        return await operation(self._endpoints.node(member), max(seconds, 0.001))
+                await self._pause()
+                continue
             address = self._endpoints.leader_address
             calls = self._endpoints.begin_call()
             try:
@@ -132,18 +143,15 @@ class LeaderCall:
         """Use the address that a former leader named, unless another call has found the leader."""
         return self._endpoints.leader is not None or self._endpoints.follow(hint)
 
-    async def _leader(self) -> RemoteNode:
-        while True:
-            remaining = self._time_left()
-            if remaining <= 0:
-                raise self._deadline_error() from self._last_error
-            leader = self._endpoints.leader or await self._endpoints.find_leader(remaining)
-            if leader is not None:
-                return leader
-            rejection = self._endpoints.rejection_by_all(self._started)
-            if rejection is not None:
-                raise rejection
-            await self._pause()
+    async def _leader(self) -> RemoteNode | None:
+        """Return the leader, or None if one search does not find it."""
+        remaining = self._time_left()
+        if remaining <= 0:
+            raise self._deadline_error() from self._last_error
+        leader = self._endpoints.leader or await self._endpoints.find_leader(remaining)
+        if leader is None and (rejection := self._endpoints.rejection_by_all(self._started)):
+            raise rejection
+        return leader
 
     async def _pause(self) -> None:
         self._may_redirect = True

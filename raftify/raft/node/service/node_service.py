@@ -432,13 +432,17 @@ class NodeService:
                 self._raft_loop.quota.admit(size, 1)
             self._propose_command(ReserveId(identity), future, deadline)
 
-        membership = await self._executor.submit(reserve, timeout)
+        # After a stop of all nodes, the election may need the caller. If this membership is old,
+        # the id may have been removed: the leader then rejects the node when it joins.
+        state, membership = self._state, self._state.membership
+        if state.leader_id or identity not in membership.reserved_ids:
+            membership = await self._executor.submit(reserve, timeout)
         return ClusterJoinTicket(
             reserved_id=ReservedId(membership.reserved_ids[identity]),
             raft_addr=address,
-            cluster_id=self._state.identity.cluster_id,
-            leader_id=self._state.node_id,
-            leader_addr=self._state.address,
+            cluster_id=state.identity.cluster_id,
+            leader_id=state.leader_id,
+            leader_addr=state.address if state.is_leader else state.leader_address,
             peers=membership.redacted().peers,
             cluster_uid=membership.cluster_uid,
         )

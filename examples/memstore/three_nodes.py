@@ -1,0 +1,66 @@
+"""A replicated dictionary on three nodes. It keeps its data in ./logs, so run it twice."""
+
+import asyncio
+import json
+from contextlib import AsyncExitStack
+from dataclasses import dataclass
+
+from raftify import AbstractLogEntry, AbstractStateMachine, LmdbStorage, Raft, create_client
+
+LEADER, FOLLOWERS = "127.0.0.1:7171", ["127.0.0.1:7172", "127.0.0.1:7173"]
+
+
+@dataclass
+class SetCommand(AbstractLogEntry):
+    key: str
+    value: str
+
+    def encode(self) -> bytes:
+        return f"{self.key}={self.value}".encode()
+
+    @classmethod
+    def decode(cls, data: bytes) -> "SetCommand":
+        key, _, value = data.decode(errors="replace").partition("=")  # accepts any bytes
+        return cls(key, value)
+
+
+class HashStore(AbstractStateMachine):
+    def __init__(self) -> None:
+        self.values: dict[str, str] = {}
+
+    async def apply(self, data: bytes) -> bytes:
+        command = SetCommand.decode(data)
+        self.values[command.key] = command.value
+        return command.value.encode()
+
+    async def query(self, data: bytes) -> bytes:
+        return self.values.get(data.decode(), "").encode()
+
+    async def snapshot(self) -> bytes:
+        return json.dumps(self.values).encode()
+
+    async def restore(self, data: bytes) -> None:
+        self.values = json.loads(data)
+
+
+async def main() -> None:
+    async with AsyncExitStack() as nodes:  # stops the nodes at the end
+        raft = Raft.bootstrap(1, LEADER, LmdbStorage.create("logs/1"), HashStore())
+        await nodes.enter_async_context(raft)
+
+        for address in FOLLOWERS:
+            ticket = await Raft.request_id(address, LEADER)
+            storage = LmdbStorage.create(f"logs/{ticket.reserved_id}")
+            raft = Raft.bootstrap(ticket.reserved_id, address, storage, HashStore())
+            await nodes.enter_async_context(raft)
+            await raft.join_cluster([ticket])
+
+        async with create_client(LEADER) as client:  # a RaftServiceClient, for any program
+            print("before:", await client.query(b"fruit"))
+            await client.propose(SetCommand("fruit", "pear"))
+        await raft.propose(SetCommand("color", "green"))  # on any node
+        print("node 3:", raft.state_machine().values)
+
+
+if __name__ == "__main__":
+    asyncio.run(main())

@@ -1,0 +1,42 @@
+"""examples/memstore/three_nodes.py: the first start, the second start, and `describe`."""
+
+from __future__ import annotations
+
+import re
+import subprocess
+import sys
+from pathlib import Path
+from textwrap import indent
+
+import pytest
+
+from examples.support.children import TOP
+from raftify.cli.main import main
+from tests.support.ports import free_address
+
+PROGRAM = (TOP / "examples/memstore/three_nodes.py").read_text(encoding="utf-8")
+
+
+@pytest.mark.real
+def test_the_second_start_continues_with_the_data(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    code = re.sub(r"127\.0\.0\.1:717\d", lambda _: free_address(), PROGRAM)
+    for before in (b"", b"pear"):
+        command = [sys.executable, "-W", "error", "-c", code]
+        done = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, check=False)
+        assert done.returncode == 0, done.stderr
+        assert done.stdout == f"before: {before!r}\nnode 3: {{'fruit': 'pear', 'color': 'green'}}\n"
+    assert main(["describe", "logs", str(tmp_path / "logs/1")]) == 0
+    logs = capsys.readouterr().out
+    assert (logs.count("fruit=pear"), logs.count("color=green")) == (2, 2)
+    assert main(["describe", "metadata", str(tmp_path / "logs/3")]) == 0
+    metadata = capsys.readouterr().out
+    assert all(address in metadata for address in re.findall(r"127\.0\.0\.1:\d+", code))
+
+
+def test_the_tutorial_has_the_same_code() -> None:
+    page = (TOP / "docs/state-machines/tutorial.md").read_text(encoding="utf-8")
+    classes, start, *_ = re.findall(r"^```python\n(.*?)^```$", page, re.MULTILINE | re.DOTALL)
+    assert classes[classes.index("@dataclass") :] in PROGRAM
+    assert indent(start[start.index("async with") :], "    ") in PROGRAM

@@ -1,0 +1,63 @@
+"""A program can call `bootstrap`, `request_id` and `join_cluster` again at every start."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Sequence
+
+import pytest
+
+from raftify.errors import NoLeader
+from raftify.testing.simulation import SimulatedCluster, SimulatedNode
+from tests.support.simulation import simulated, tally
+
+
+def machines(cluster: SimulatedCluster, size: int) -> list[SimulatedNode]:
+    cluster.nodes.update((i, cluster.new_machine(i)) for i in range(1, size + 1))
+    return list(cluster.nodes.values())
+
+
+async def start_in_order(cluster: SimulatedCluster, nodes: Sequence[SimulatedNode]) -> None:
+    """The calls of examples/memstore/three_nodes.py."""
+    nodes[0].start()
+    for node in nodes[1:]:
+        await cluster.rejoin(node, through=nodes[0])
+
+
+@simulated(0)
+async def test_five_nodes_start_again_one_after_the_other(cluster: SimulatedCluster) -> None:
+    """The first two nodes have no majority, so their calls must not need a leader."""
+    nodes = machines(cluster, 5)
+    await start_in_order(cluster, nodes)
+    await nodes[4].raft.propose(b"a")
+    for node in nodes:
+        node.crash()
+    await start_in_order(cluster, nodes[:2])
+    with pytest.raises(NoLeader):
+        await cluster.ticket(cluster.new_machine(), nodes[0])  # a new id needs a majority
+    for node in nodes[2:]:
+        await cluster.rejoin(node, through=nodes[0])
+    await nodes[4].raft.propose(b"b")
+    assert (nodes[4].id, tally(nodes[4]).order) == (5, ["a", "b"])
+
+
+@pytest.mark.parametrize("writes", range(0, 8, 2))
+@pytest.mark.parametrize("victim", range(3))
+@simulated(0)
+async def test_a_kill_during_the_first_start(
+    cluster: SimulatedCluster, victim: int, writes: int
+) -> None:
+    """All nodes are in one process, which is killed during a write of one of them."""
+    nodes = machines(cluster, 3)
+    starting = asyncio.create_task(start_in_order(cluster, nodes))
+    await cluster.until(lambda: nodes[victim].running)
+    nodes[victim].crash_in_write(writes, power_lost=False)
+    ended = asyncio.create_task(nodes[victim].ended())
+    await asyncio.wait([starting, ended], return_when=asyncio.FIRST_COMPLETED)
+    starting.cancel()
+    for node in nodes:
+        node.crash(power_lost=False)
+    await asyncio.gather(starting, ended, return_exceptions=True)
+    await start_in_order(cluster, nodes)
+    await nodes[2].raft.propose(b"a")
+    assert nodes[2].raft.metrics().membership.conf_state.voters == (1, 2, 3)
