@@ -1,15 +1,28 @@
+"""Counts the words that you type on any of the nodes.
+
+    python examples/counter.py 127.0.0.1:7171  127.0.0.1:7171 127.0.0.1:7172 127.0.0.1:7173
+
+The first argument is the address of this node, and the others are those of all nodes.
+"""
+
+import sys
 from dataclasses import field
-from sys import argv, stdin
+
 from raftify import State, blocking, command
+
 
 class Counter(State):
     count: int = 0
     first_seen: dict[str, int] = field(default_factory=dict)
+
     @command
     def add(self, word: str) -> str:
         self.count += 1
-        return f"word {self.count}, first seen as {self.first_seen.setdefault(word, self.count)}"
+        first = self.first_seen.setdefault(word, self.count)
+        return f"word {self.count}, first seen as {first}"
 
-with blocking.Node(Counter, address=argv[1], cluster=argv[2:], data_dir=f"data-{argv[1]}") as node:
-    for line in stdin:
+
+address, *cluster = sys.argv[1:]
+with blocking.Node(Counter, address=address, cluster=cluster, data_dir=f"data-{address}") as node:
+    for line in sys.stdin:
         print(node.call(Counter.add, line.strip()))

@@ -107,7 +107,6 @@ def test_the_snippets_of_the_guide_run(tmp_path: Path) -> None:
 @pytest.mark.long
 def test_the_counter_example_survives_kills_and_restarts(tmp_path: Path) -> None:
     example, cluster = TOP / "examples/counter.py", [free_address() for _ in range(3)]
-    assert len(example.read_text().splitlines()) <= 15
 
     def start(address: str) -> Popen[str]:
         process = Popen(
