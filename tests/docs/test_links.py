@@ -1,9 +1,11 @@
-"""The files and functions that docs/internals/architecture.md and SECURITY.md name exist."""
+"""The files and functions that architecture.md, guarantees.md and SECURITY.md name exist."""
 
 from __future__ import annotations
 
 import re
 from pathlib import Path
+
+from raftify.testing import invariants
 
 ROOT = Path(__file__).resolve().parents[2]
 CODE = re.compile(r"`([^`\n]+)`")
@@ -28,3 +30,15 @@ def test_the_threat_model_names_existing_tests() -> None:
     source = "\n".join(p.read_text() for p in (ROOT / "tests").rglob("test_*.py"))
     assert len(names) > 20
     assert not [name for name in names if f"def {name}(" not in source]
+
+
+def test_the_guarantees_name_existing_invariants_and_tests() -> None:
+    page = (ROOT / "docs/testing/guarantees.md").read_text()
+    table = page.split("## What raftify guarantees")[1].split("## The evidence")[0]
+    evidence = CODE.findall(" ".join(re.findall(r"(?m)([^|]+)\|$", table)))
+    files = [term for term in evidence if term.endswith(".py")]
+    names = [term for term in evidence if term.isidentifier()]
+    assert files
+    assert names
+    assert not [file for file in files if not (ROOT / "tests" / file).exists()]
+    assert not [name for name in names if not hasattr(invariants, name)]
