@@ -149,8 +149,11 @@ class AbstractStateMachine(ABC):
         This method is optional. The default returns the result of `snapshot`.
 
         Raises:
-            ConfigError: `snapshot` is a coroutine that waits, which a plain method cannot do.
+            ConfigError: `snapshot` is a coroutine that waits, which a plain method cannot do. Or a
+                `StreamingStateMachine` writes more than 64 MiB, which could use up the memory.
         """
+        if isinstance(self, StreamingStateMachine):
+            return _write_to(_LimitedBuffer(type(self)), self)
         return cast("bytes", _result_now(self.snapshot(), self, "encode", "snapshot"))
 
     @classmethod
@@ -212,24 +215,17 @@ class StreamingStateMachine(AbstractStateMachine):
         """Replace the complete state by the content of `file`, written by `write_snapshot`."""
 
     def snapshot(self) -> bytes:
-        return self._write_to(BytesIO())
+        return _write_to(BytesIO(), self)
 
     def restore(self, data: bytes) -> None:
         self.read_snapshot(BytesIO(data))
 
-    def encode(self) -> bytes:
-        """Return what `write_snapshot` writes. This method is optional.
 
-        Raises:
-            ConfigError: it writes more than 64 MiB. A tool must not use up the memory of a node.
-        """
-        return self._write_to(_LimitedBuffer(type(self)))
-
-    def _write_to(self, buffer: BytesIO) -> bytes:
-        finish = self.write_snapshot(buffer)
-        if finish is not None:
-            finish()
-        return buffer.getvalue()
+def _write_to(buffer: BytesIO, machine: StreamingStateMachine) -> bytes:
+    finish = machine.write_snapshot(buffer)
+    if finish is not None:
+        finish()
+    return buffer.getvalue()
 
 
 class _LimitedBuffer(BytesIO):
@@ -246,7 +242,7 @@ class _LimitedBuffer(BytesIO):
 
 def has_default_encode(machine: AbstractStateMachine) -> bool:
     """Return True if the result of `machine.encode` is a snapshot, because it is not overridden."""
-    return type(machine).encode in (AbstractStateMachine.encode, StreamingStateMachine.encode)
+    return type(machine).encode is AbstractStateMachine.encode
 
 
 def _result_now(result: object, machine: AbstractStateMachine, method: str, called: str) -> object:
