@@ -173,7 +173,7 @@ def _roles(membership: Json) -> dict[int, str]:
 
 def _membership_title(membership: Json) -> str:
     title = f"Members, last change at index {membership.get('index', '?')}"
-    if membership.get("feature_level"):
+    if membership.get("feature_level", 1) != 1:
         title += f", feature level {membership['feature_level']}"
     if as_list(membership.get("voters_outgoing")):
         ends = "ends automatically" if membership.get("auto_leave") else "ends with leave-joint"

@@ -19,12 +19,11 @@ from typing import Final
 from raftify.core.types import ConfState
 from raftify.errors import ConfigError
 
-#: The first release that supports each feature level: level 0 is 0.1.0, level 1 is 0.2.0. See
+#: The feature levels that this release supports, each with the first release that has it. See
 #: `Membership.feature_level`, and decision 0022 for how to add a level.
-FEATURE_LEVEL_RELEASES: Final = ("0.1.0", "0.2.0")
-#: The highest feature level that this release supports, and the lowest one.
-MAX_FEATURE_LEVEL: Final = len(FEATURE_LEVEL_RELEASES) - 1
-MIN_FEATURE_LEVEL: Final = 0
+FEATURE_LEVEL_RELEASES: Final = {1: "0.2.0"}
+MAX_FEATURE_LEVEL: Final = max(FEATURE_LEVEL_RELEASES)
+MIN_FEATURE_LEVEL: Final = min(FEATURE_LEVEL_RELEASES)
 #: Maximum number of reserved ids whose nodes have not joined yet. It is a constant and not a
 #: setting, because every node must compute the same membership.
 MAX_RESERVED_IDS: Final = 256
@@ -37,7 +36,7 @@ MAX_METADATA_BYTES: Final = 1 << 16
 #: A DNS name has at most 253 characters.
 _MAX_ADDRESS_LENGTH: Final = 300
 _HOST_NAME: Final = re.compile(r"(?:[\w-]{1,63}\.)*[\w-]{1,63}\.?", re.ASCII)
-#: gRPC reads `unix:7171` as the path of a socket. Earlier releases pass it addresses unchanged.
+#: gRPC reads `unix:7171` as the path of a socket. So these are no host names.
 _GRPC_SCHEMES: Final = (
     "dns",
     "google-c2p",
@@ -194,8 +193,7 @@ class Membership:
             then reserves a new id.
         max_id: highest id that was ever used or reserved. Ids are never reused.
         cluster_uid: unique id of the cluster, set when it was created (`Config.cluster_id` is only
-            a name). It is empty on a joining node until it has received the membership, and in
-            stores of earlier versions.
+            a name). It is empty on a joining node until it has received the membership.
         predecessor_uids: `cluster_uid` of the clusters that `raftify-cli recover` created this one
             from, the oldest first. Usually empty.
         feature_level: all members support the features of this level, now and in future: nodes of
@@ -212,7 +210,7 @@ class Membership:
     max_id: int = 0
     cluster_uid: str = ""
     predecessor_uids: tuple[str, ...] = ()
-    feature_level: int = 0
+    feature_level: int = MIN_FEATURE_LEVEL
     blocked_names: tuple[str, ...] = ()
 
     @classmethod
@@ -230,11 +228,6 @@ class Membership:
             cluster_uid=cluster_uid,
             feature_level=MAX_FEATURE_LEVEL,
         )
-
-    @property
-    def has_secret_store_ids(self) -> bool:
-        """False while members may run release 0.1.0, which sends store ids instead of proofs."""
-        return self.feature_level >= 1
 
     def redacted(self, *, fingerprints: bool = False) -> Membership:
         """Return the membership without secrets. Store ids are empty, or are `fingerprints`."""

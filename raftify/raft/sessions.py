@@ -21,7 +21,6 @@ from raftify.errors import (
     RejectEntry,
     SessionExpired,
     StorageCorrupted,
-    UnsupportedFeatureLevel,
 )
 from raftify.errors.text import short_line
 from raftify.raft.state_machine import AbstractStateMachine
@@ -249,15 +248,6 @@ def _remove_results(session: _Session, lowest: int) -> None:
     else:
         for number in range(session.lowest_pending, lowest):
             session.results.pop(number, None)
-
-
-def check_sessions_supported(feature_level: int) -> None:
-    """Raise UnsupportedFeatureLevel if the cluster can have members that know no sessions."""
-    if feature_level < 1:
-        raise UnsupportedFeatureLevel(
-            "sessions need feature level 1: upgrade all members, and run `raftify-cli member "
-            "raise-feature-level`"
-        )
 
 
 def without_header(entry: bytes) -> bytes | None:

@@ -25,7 +25,6 @@ import logging
 import sys
 from dataclasses import replace
 
-import raftify
 from raftify.concurrency.event_loop import new_event_loop
 from raftify.core.config import RaftConfig
 from raftify.errors import RaftifyError
@@ -163,7 +162,6 @@ def trim() -> bool:
 def describe(raft: Raft[Tally]) -> dict[str, object]:
     machine = raft.state_machine()
     return {
-        "release": raftify.__version__,
         "order": machine.order,
         "counts": machine.counts,
         "restored": machine.restored,

@@ -20,34 +20,14 @@ ROOT = Path(__file__).resolve().parents[2]
 START_SECONDS = 40
 
 
-def environment_of(release: Path | None) -> dict[str, str]:
-    """Return the environment in which `import raftify` finds the release in this directory.
-
-    None stands for the current code. A program must not be started with `python -m` or in the
-    root directory: Python would find the current code first.
-    """
-    if release is None:
-        return {**os.environ, "PYTHONPATH": str(ROOT)}
-    environment = {**os.environ, "PYTHONPATH": os.pathsep.join([str(release), str(ROOT)])}
-    # Use the bytecode that pip has written beside the modules.
-    environment.pop("PYTHONPYCACHEPREFIX", None)
-    return environment
-
-
 class NodeProcess:
-    """A process that runs `node_program`.
+    """A process that runs `node_program`."""
 
-    `release` is the directory of another release of raftify, which the next start uses.
-    """
-
-    def __init__(
-        self, address: str, log_dir: Path, arguments: list[str], release: Path | None = None
-    ) -> None:
+    def __init__(self, address: str, log_dir: Path, arguments: list[str]) -> None:
         self.address = address
         self.log_dir = log_dir
         self.arguments = arguments
         self.node_id = 0
-        self.release = release
         self._process: asyncio.subprocess.Process | None = None
 
     @property
@@ -56,17 +36,13 @@ class NodeProcess:
         return self._process
 
     async def start(self) -> None:
-        await self.spawn()
-        self.node_id = int(await self._read("ready"))
-
-    async def spawn(self, *, stderr: int | None = None) -> None:
-        """Start the process, without waiting for the node."""
         self._process = await asyncio.create_subprocess_exec(
             sys.executable, str(ROOT / "tests/support/node_program.py"),
             "--address", self.address, "--log-dir", str(self.log_dir), *self.arguments,
-            env=environment_of(self.release), limit=1 << 26,
-            stdin=asyncio.subprocess.PIPE, stdout=asyncio.subprocess.PIPE, stderr=stderr,
+            env={**os.environ, "PYTHONPATH": str(ROOT)}, limit=1 << 26,
+            stdin=asyncio.subprocess.PIPE, stdout=asyncio.subprocess.PIPE,
         )  # fmt: skip
+        self.node_id = int(await self._read("ready"))
 
     async def _read(self, kind: str) -> Any:
         assert self.process.stdout is not None
@@ -116,13 +92,11 @@ class ProcessCluster:
     async def __aexit__(self, *exc: object) -> None:
         await asyncio.gather(*(node.end() for node in self.nodes))
 
-    async def add(
-        self, *arguments: str, address: str | None = None, release: Path | None = None
-    ) -> NodeProcess:
+    async def add(self, *arguments: str, address: str | None = None) -> NodeProcess:
         address = address or free_address()
         name = f"node-{len(self.nodes) + 1}"
         all_arguments = [*arguments, "--settings", self.settings]
-        node = NodeProcess(address, self.directory / name, all_arguments, release)
+        node = NodeProcess(address, self.directory / name, all_arguments)
         self.nodes.append(node)
         await node.start()
         return node

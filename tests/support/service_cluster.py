@@ -200,7 +200,7 @@ class ServedNode:
     # -- PeerService: not used by clients ---------------------------------------------------
 
     def handshake(self, to_id: int = 0) -> Handshake:
-        return Handshake(CLUSTER_ID, self.node_id, f"store-{self.node_id}", 0)
+        return Handshake(CLUSTER_ID, self.node_id, 0, sender_proof=f"store-{self.node_id}")
 
     def is_member(self, node_id: int) -> bool:
         return False

@@ -33,7 +33,6 @@ def forged_handshake(node: SimulatedNode, from_id: int, store_id: str = "guess")
     return Handshake(
         state.identity.cluster_id,
         from_id,
-        "",
         state.node_id,
         ADDRESS,
         state.cluster_uid,
@@ -88,7 +87,7 @@ async def attack_by_outsider(context: RunContext, random: Random) -> None:
     from_id = random.choice([UNUSED_ID, *view.membership.peers])
     handshake = forged_handshake(node, from_id, guess)
     if random.random() < 0.3:
-        handshake = replace(handshake, from_store_id=guess)  # as release 0.1.0
+        handshake = replace(handshake, sender_proof=guess)
 
     def attack(service: PeerService) -> None:
         is_same = (

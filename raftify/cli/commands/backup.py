@@ -33,7 +33,6 @@ from raftify.cli.output import (
     print_warning,
 )
 from raftify.errors import (
-    CallNotImplemented,
     Compacted,
     ConfigError,
     RaftifyError,
@@ -274,8 +273,6 @@ async def _download_from_any(
                     await _download(node, arguments, file, progress)
                     return
             errors.append(f"{address} compacts its log too fast: raise Config.snapshot_keep_bytes")
-        except CallNotImplemented:
-            errors.append(f"{address} has no backups: upgrade it to raftify 0.2.0 or later")
         except ConfigError:
             raise
         except RaftifyError as error:

@@ -61,7 +61,7 @@ from raftify.raft.node.start.open_store import (
 )
 from raftify.raft.node.status.metrics import Metrics
 from raftify.raft.node.status.report import EntryDecoder, with_decoded
-from raftify.raft.peers import ClusterJoinTicket, ClusterView, Membership, Peers, check_node_id
+from raftify.raft.peers import ClusterJoinTicket, Membership, Peers, check_node_id
 from raftify.raft.state_machine import AbstractLogEntry, Machine, Machine_co
 from raftify.raft.storage.interface import StableStorage
 from raftify.raft.storage.records.directory import set_aside_log
@@ -575,16 +575,7 @@ class Raft(MembershipChanges, Generic[Machine_co]):
 
     def session(self) -> Session:
         """Return a new `Session`, whose `propose` retries after failures without duplicates."""
-
-        async def get_view(timeout: float) -> ClusterView:
-            return await self._ask_leader(
-                lambda leader, remaining: leader.get_peers(timeout=remaining),
-                timeout=timeout,
-                what="the proposal",
-                repeatable=True,
-            )
-
-        return Session(self.propose, get_view, self._node.config.proposal_timeout)
+        return Session(self.propose, self._node.config.proposal_timeout)
 
     async def query(
         self, data: bytes, *, stale: bool = False, timeout: float | None = None

@@ -201,13 +201,7 @@ class RaftServiceClient(MembershipChanges):
 
     def session(self) -> Session:
         """Return a new `Session`, whose `propose` retries after failures without duplicates."""
-
-        async def get_view(timeout: float) -> ClusterView:
-            return await self._on_leader(
-                lambda node, remaining: node.get_peers(timeout=remaining), timeout, repeatable=True
-            )
-
-        return Session(self.propose, get_view, self._timeout)
+        return Session(self.propose, self._timeout)
 
     async def query(
         self, data: bytes, *, stale: bool = False, timeout: float | None = None
@@ -445,7 +439,7 @@ class RaftServiceClient(MembershipChanges):
         wanted, endpoints = checked_message(message), self._endpoints
         check_name("store_id", store_id)
         proof = sender_proof(store_id, wanted.from_, wanted.to)
-        caller = Handshake("", wanted.from_, "", wanted.to, sender_proof=proof)
+        caller = Handshake("", wanted.from_, wanted.to, sender_proof=proof)
 
         async def send(_node: NodeApi, remaining: float) -> None:
             node = endpoints.connect_as_member(endpoints.seeds[0], caller)

@@ -472,7 +472,6 @@ class MembershipChanges(ABC):
             timeout: seconds.
 
         Raises:
-            UnsupportedFeatureLevel: call `raise_feature_level` first.
             ConfChangeRejected: more than 1,024 machines would be blocked.
             ConfigError, NoLeader, OutcomeUnknown: see `MembershipChanges`.
         """

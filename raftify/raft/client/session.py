@@ -18,8 +18,7 @@ from raftify.errors import (
 )
 from raftify.errors.arguments import seconds
 from raftify.raft.client.payloads import payload
-from raftify.raft.peers import ClusterView
-from raftify.raft.sessions import OPEN_ENTRY, REQUEST, SESSION_PREFIX, check_sessions_supported
+from raftify.raft.sessions import OPEN_ENTRY, REQUEST, SESSION_PREFIX
 from raftify.raft.state_machine import AbstractLogEntry
 
 #: Seconds before the first repetition of a request, and before later ones at most.
@@ -35,14 +34,8 @@ class Session:
     call, and the next call registers it again.
     """
 
-    def __init__(
-        self,
-        propose: Callable[..., Awaitable[bytes]],
-        get_view: Callable[[float], Awaitable[ClusterView]],
-        timeout: float,
-    ) -> None:
+    def __init__(self, propose: Callable[..., Awaitable[bytes]], timeout: float) -> None:
         self._propose = propose
-        self._get_view = get_view
         self._timeout = timeout
         self._id = 0
         self._opening: asyncio.Future[None] | None = None
@@ -65,7 +58,6 @@ class Session:
         Raises:
             DeadlineExceeded: no result within `timeout`. The entry is applied once or never.
             SessionExpired: the same, and the session expired before the entry could be repeated.
-            UnsupportedFeatureLevel: the cluster still has the feature level of release 0.1.0.
             RaftifyError: as for `Raft.propose`. After `Rejected`, no attempt had an effect.
         """
         wanted = data if type(data) is bytes else payload(data)
@@ -138,16 +130,6 @@ class Session:
             self._opening = None
 
     async def _register(self, deadline: float) -> bytes:
-        # A leader of release 0.1.0 would pass the entry to its state machine.
-        while True:
-            try:
-                view = await self._get_view(_time_left(deadline))
-                break
-            except OutcomeUnknown:
-                if _time_left(deadline) < _FIRST_DELAY:
-                    raise
-                await asyncio.sleep(_FIRST_DELAY)
-        check_sessions_supported(view.membership.feature_level)
         try:
             return await self._propose(OPEN_ENTRY, timeout=_time_left(deadline))
         except OutcomeUnknown as error:

@@ -343,7 +343,7 @@ def private_opener(path: str, flags: int) -> int:
 def restrict(directory: Path, names: re.Pattern[str], logger: logging.Logger) -> None:
     """Remove the permissions of other users from the `names` in `directory`, or log a warning.
 
-    Earlier releases and RocksDB create files with such permissions. The directory itself keeps its
+    RocksDB and copy programs create files with such permissions. The directory itself keeps its
     mode if it may have another purpose.
     """
     if os.name != "posix":

@@ -36,7 +36,6 @@ class Handshake:
     """Sent at the start of each call between nodes. The receiver rejects a mismatch (PeerRejected).
 
     Attributes:
-        from_store_id: only at feature level 0, for release 0.1.0; otherwise empty.
         from_address: the caller's address. A node without a membership sends its responses there.
         cluster_uid: see `Membership.cluster_uid`; empty until known.
         feature_level: `Membership.feature_level` of the caller. The receiver must support it.
@@ -50,7 +49,6 @@ class Handshake:
 
     cluster_id: str
     from_id: int
-    from_store_id: str = field(repr=False)
     to_id: int
     from_address: str = ""
     cluster_uid: str = ""
@@ -85,7 +83,7 @@ class NodeApi(Protocol):
         """The last entry that the node's state machine has applied.
 
         For a remote node, the value in its last response to a proposal, which is at least the index
-        of that entry. 0 if the node runs a version that does not send it.
+        of that entry.
         """
         ...
 

@@ -12,7 +12,14 @@ from dataclasses import dataclass, field, replace
 from typing import Protocol
 
 from raftify.errors import ConfigError, MalformedMessage
-from raftify.raft.peers import MAX_FEATURE_LEVEL, InitialRole, Membership, Peer, Peers
+from raftify.raft.peers import (
+    MAX_FEATURE_LEVEL,
+    MIN_FEATURE_LEVEL,
+    InitialRole,
+    Membership,
+    Peer,
+    Peers,
+)
 from raftify.raft.wire import codec
 from raftify.raft.wire import raft_service_pb2 as pb
 
@@ -310,7 +317,7 @@ def membership_from_wire(wire: pb.Membership) -> Membership:
         max_id=wire.max_id,
         cluster_uid=wire.cluster_uid,
         predecessor_uids=tuple(wire.predecessor_uids),
-        feature_level=wire.feature_level,
+        feature_level=wire.feature_level or MIN_FEATURE_LEVEL,
         blocked_names=tuple(wire.blocked_names),
     )
 

@@ -248,7 +248,7 @@ def test_upgrade(cluster: Cluster) -> None:
     before, version = cluster.voters(), cluster.build_wheel("Upgrade")
     with cluster.writing():
         cluster.refuses("Upgrade", "already run", WHEEL="raftify_py-0.2.0-py3-none-any.whl")
-        cluster.refuses("Upgrade", "Go back", WHEEL="raftify_py-0.1.0-py3-none-any.whl")
+        cluster.refuses("Upgrade", "Go back", WHEEL="raftify_py-0.0-py3-none-any.whl")
         broken = "raftify_py-9.0-py3-none-any.whl"
         cluster.refuses("Upgrade", "is invalid", f"touch {broken}", WHEEL=broken)
         cluster.shell(script("Upgrade"))

@@ -11,8 +11,6 @@ from raftify.raft.client import RaftServiceClient
 from raftify.raft.client.endpoints import RELAY_TIME
 from raftify.raft.transport.interface import Handshake
 from raftify.raft.transport.protocol.handshake import (
-    CLUSTER_KEY,
-    PROTOCOL_KEY,
     Metadata,
     caller_metadata,
 )
@@ -122,33 +120,23 @@ async def test_a_call_of_a_node_is_not_forwarded(cluster: SimulatedCluster[Tally
 
 
 @simulated()
-async def test_a_call_of_a_client_of_release_0_1_0_is_not_forwarded(
+async def test_a_call_without_metadata_is_forwarded(
     cluster: SimulatedCluster[Tally], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """It looks for the leader itself. Otherwise it would stay at a former leader."""
-    leader, former = await cluster.leader(), await follower(cluster)
+    former = await follower(cluster)
     network, host = cluster.network, Host("client", None)
     network.register_host("client")
-    sent: Metadata = ()
 
     def metadata(
         cluster_id: str, to_id: int, uid: str, caller: Handshake | None, *, forward: bool
     ) -> Metadata:
         if caller is None:
-            return sent
+            return ()
         return caller_metadata(cluster_id, to_id, uid, caller, forward=forward)
 
     monkeypatch.setattr(rpc, "caller_metadata", metadata)
     remote = rpc.SimulatedRemote(network, host, former.address)
     assert await remote.propose(b"generated stub", timeout=5) == b"generated stub:1"
-    await remote.close()
-    sent = ((PROTOCOL_KEY, "2"), (CLUSTER_KEY, "default"))
-    remote = rpc.SimulatedRemote(network, host, former.address)
-    with pytest.raises(NotLeader) as caught:
-        await remote.propose(b"x", timeout=5)
-    assert caught.value.leader_id == leader.id
-    with pytest.raises(NotLeader):
-        await remote.read_index(timeout=5)
     await remote.close()
 
 

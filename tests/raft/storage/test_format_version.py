@@ -7,13 +7,14 @@ from pathlib import Path
 
 import pytest
 
-from raftify.core.types import HardState
 from raftify.errors import UnsupportedStorageVersion
 from raftify.raft.peers import MAX_FEATURE_LEVEL
 from raftify.raft.storage import LmdbStorage, WriteBatch
 from raftify.raft.storage.records import format as schema
-from tests.raft.storage.making import IDENTITY, MEMBERS, make_entries
+from tests.raft.storage.making import IDENTITY, MEMBERS
 from tests.raft.storage.raw import get_raw
+
+NEWER = replace(MEMBERS, feature_level=MAX_FEATURE_LEVEL + 1)
 
 
 def version_of(path: Path) -> int:
@@ -23,17 +24,14 @@ def version_of(path: Path) -> int:
 
 def test_the_format_version_follows_the_feature_level(tmp_path: Path) -> None:
     storage = LmdbStorage.create(tmp_path)
-    storage.initialize(IDENTITY, replace(MEMBERS, feature_level=0))
-    storage.write(WriteBatch(entries=make_entries(2, 20), hard_state=HardState(1, 1, 15)))
-    storage.write(WriteBatch(membership=replace(MEMBERS, index=3, feature_level=0)))
+    storage.initialize(IDENTITY, MEMBERS)
     storage.close()
-    assert version_of(tmp_path) == 2  # release 0.1.0 can open it
+    assert version_of(tmp_path) == MAX_FEATURE_LEVEL
 
-    for level in (MAX_FEATURE_LEVEL, MAX_FEATURE_LEVEL + 1):
-        storage = LmdbStorage.create(tmp_path)
-        storage.write(WriteBatch(membership=replace(MEMBERS, feature_level=level)))
-        storage.close()
-        assert version_of(tmp_path) == 2 + level
+    storage = LmdbStorage.create(tmp_path)
+    storage.write(WriteBatch(membership=NEWER))
+    storage.close()
+    assert version_of(tmp_path) == NEWER.feature_level
     with pytest.raises(UnsupportedStorageVersion, match="Install the newer version again"):
         LmdbStorage.create(tmp_path)
 
@@ -41,8 +39,8 @@ def test_the_format_version_follows_the_feature_level(tmp_path: Path) -> None:
 def test_recovery_keeps_the_feature_level(tmp_path: Path) -> None:
     """The log can contain entries that need it."""
     storage = LmdbStorage.create(tmp_path)
-    storage.initialize(IDENTITY, replace(MEMBERS, feature_level=MAX_FEATURE_LEVEL))
+    storage.initialize(IDENTITY, NEWER)
     storage.recover()
-    assert storage.membership().feature_level == MAX_FEATURE_LEVEL
+    assert storage.membership().feature_level == NEWER.feature_level
     storage.close()
-    assert version_of(tmp_path) == 2 + MAX_FEATURE_LEVEL
+    assert version_of(tmp_path) == NEWER.feature_level

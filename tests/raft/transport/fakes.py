@@ -56,7 +56,7 @@ def files_in(directory: Path) -> list[Path]:
 
 
 def handshake_of(node_id: int, cluster_id: str = CLUSTER) -> Handshake:
-    return Handshake(cluster_id, node_id, f"store-{node_id}", 0)
+    return Handshake(cluster_id, node_id, 0, sender_proof=f"store-{node_id}")
 
 
 class RawRequest:
@@ -180,8 +180,8 @@ class FakeNode:
             raise PeerRejected(f"this is {CLUSTER!r}, not {handshake.cluster_id!r}")
         if handshake.to_id != self.node_id:
             raise PeerRejected(f"this is node {self.node_id}, not node {handshake.to_id}")
-        known = self.known.setdefault(handshake.from_id, handshake.from_store_id)
-        if known != handshake.from_store_id:
+        known = self.known.setdefault(handshake.from_id, handshake.sender_proof)
+        if known != handshake.sender_proof:
             raise PeerRejected(f"node {handshake.from_id} came with another store")
 
     async def receive(self, messages: Sequence[Message]) -> None:

@@ -214,7 +214,7 @@ async def answer(on: Target, name: str, request: bytes) -> str:
     method, path = METHODS[name], SERVICE + name
     call: Stream | Call
     proof = sender_proof("store", 2, 1)
-    metadata = peer_metadata(Handshake(on.cluster_id, 2, "", 1, sender_proof=proof))
+    metadata = peer_metadata(Handshake(on.cluster_id, 2, 1, sender_proof=proof))
     async with grpc.aio.insecure_channel(on.address, options=OPTIONS) as channel:
         if method.client_streaming:
             kind: Any = channel.stream_stream if method.server_streaming else channel.stream_unary

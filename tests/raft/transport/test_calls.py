@@ -411,7 +411,7 @@ class TestTarget:
             (("raftify-to", "one"),),
             (("raftify-to", "1" * 50),),
             (("raftify-to", "99999999999999999999"),),
-            (("raftify-protocol", "1"),),
+            (("raftify-protocol", "0"), ("raftify-protocol-max", "0")),
         ],
     )
     async def test_invalid_metadata_is_rejected(

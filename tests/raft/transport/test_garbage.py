@@ -22,6 +22,7 @@ from raftify.raft.transport.interface import Handshake
 from raftify.raft.transport.protocol.handshake import (
     CLUSTER_KEY,
     FROM_KEY,
+    MAX_PROTOCOL_KEY,
     PROTOCOL_KEY,
     TO_KEY,
     is_accepted,
@@ -34,7 +35,7 @@ from tests.robustness.attacks.checksum import with_checksum
 
 pytestmark = pytest.mark.real
 
-PEER = peer_metadata(Handshake(CLUSTER, 2, "store-2", 1))
+PEER = peer_metadata(Handshake(CLUSTER, 2, 1, sender_proof="store-2"))
 SERVICE = pb.DESCRIPTOR.services_by_name["RaftService"]
 UNARY = [method.name for method in SERVICE.methods if not method.client_streaming]
 
@@ -129,7 +130,9 @@ class TestMessageStream:
         assert error.code() is grpc.StatusCode.RESOURCE_EXHAUSTED
         await check_node_works(small, machines)
 
-    @pytest.mark.parametrize("missing", [PROTOCOL_KEY, CLUSTER_KEY, FROM_KEY, TO_KEY])
+    @pytest.mark.parametrize(
+        "missing", [PROTOCOL_KEY, MAX_PROTOCOL_KEY, CLUSTER_KEY, FROM_KEY, TO_KEY]
+    )
     async def test_an_incomplete_handshake(self, one: Running, missing: str) -> None:
         error = await self.answer(one, [], tuple(p for p in PEER if p[0] != missing))
         assert error.code() is grpc.StatusCode.FAILED_PRECONDITION

@@ -49,7 +49,7 @@ Stream = grpc.aio.StreamUnaryCall[bytes, bytes]
 
 
 def metadata_of(from_id: int) -> Metadata:
-    return peer_metadata(Handshake(CLUSTER, from_id, f"store-{from_id}", 1))
+    return peer_metadata(Handshake(CLUSTER, from_id, 1, sender_proof=f"store-{from_id}"))
 
 
 def stream(channel: grpc.aio.Channel, name: str, metadata: Metadata = ()) -> Stream:

@@ -310,7 +310,7 @@ class TestRejections:
         one, two = await machines.start(1), await machines.start(2)
 
         def reject(handshake: Handshake) -> None:
-            assert handshake == Handshake(CLUSTER, 1, "store-1", 2)
+            assert handshake == Handshake(CLUSTER, 1, 2, sender_proof="store-1")
             raise kind("go away")
 
         monkeypatch.setattr(two.node, "check_handshake", reject)

@@ -70,7 +70,7 @@ class TestInvalidSnapshots:
         return await machines.start(2, node=FakeNode(2, directory=tmp_path))
 
     async def error_of(self, two: Running, chunks: Sequence[pb.SnapshotChunk | bytes]) -> str:
-        error = await self.send(two, chunks, Handshake(CLUSTER, 1, "store-1", 2))
+        error = await self.send(two, chunks, Handshake(CLUSTER, 1, 2, sender_proof="store-1"))
         assert isinstance(error, MalformedMessage)
         await two.transport.stop(grace=5)
         assert two.node.directory is not None
@@ -80,7 +80,7 @@ class TestInvalidSnapshots:
 
     async def test_a_valid_snapshot(self, two: Running) -> None:
         data = b"0123456789"
-        handshake = Handshake(CLUSTER, 1, "store-1", 2)
+        handshake = Handshake(CLUSTER, 1, 2, sender_proof="store-1")
         assert await self.send(two, self.chunks(data), handshake) is None
         assert len(two.node.received) == 1
 
@@ -88,7 +88,9 @@ class TestInvalidSnapshots:
         header, *_ = self.chunks(b"0123456789")
         header.data = b"0123456789"
         header.crc32 = zlib.crc32(header.header + header.data)
-        assert await self.send(two, [header], Handshake(CLUSTER, 1, "store-1", 2)) is None
+        assert (
+            await self.send(two, [header], Handshake(CLUSTER, 1, 2, sender_proof="store-1")) is None
+        )
 
     async def test_a_chunk_with_a_wrong_checksum(self, two: Running) -> None:
         chunks = self.chunks(b"0123456789")
@@ -152,6 +154,8 @@ class TestInvalidSnapshots:
         assert "passwd" in await self.error_of(two, self.chunks(b"", m))
 
     async def test_a_non_member(self, two: Running) -> None:
-        error = await self.send(two, self.chunks(b"01"), Handshake("other", 1, "store-1", 2))
+        error = await self.send(
+            two, self.chunks(b"01"), Handshake("other", 1, 2, sender_proof="store-1")
+        )
         assert type(error) is PeerRejected
         assert two.node.received == []

@@ -104,7 +104,6 @@ class Target:
             Handshake(
                 self.cluster_id,
                 from_id,
-                "",
                 self.node_id,
                 from_address=address,
                 sender_proof=sender_proof(store_id, from_id, self.node_id),

@@ -110,7 +110,7 @@ def test_any_metadata_is_a_handshake_or_rejected(metadata: list[tuple[str, str |
 def test_any_caller_metadata_is_accepted_or_rejected(
     metadata: list[tuple[str, str | bytes]],
 ) -> None:
-    own = Handshake("default", 1, "store", 0)
+    own = Handshake("default", 1, 0)
     for check in (
         handshake_of_call,
         lambda metadata_: check_caller(metadata_, own),

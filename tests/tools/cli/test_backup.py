@@ -22,7 +22,6 @@ from raftify.cli.main import main
 from raftify.cli.output import ProgressReport
 from raftify.core.types import Entry
 from raftify.errors import (
-    CallNotImplemented,
     Compacted,
     ConfigError,
     NotALogDirectory,
@@ -95,7 +94,6 @@ def test_each_flipped_bit_and_truncation_is_detected(file: Path) -> None:
         ([HALF, PeerUnreachable("lost")], "a:1: lost"),
         ([HALF, Compacted("")] * 3, "snapshot_keep_bytes"),
         ([BackupChunk("id", HALF.data, 90)], "truncated"),
-        ([CallNotImplemented("")], "upgrade it"),
     ],
 )
 def test_a_failed_backup_changes_no_file(

@@ -57,7 +57,6 @@ class StateComparison:
         self._members = members
         self._background = context.background
         self._logger = context.logger
-        self._feature_levels = context.activity.feature_levels
         self._interval = context.config.state_check_interval
         self._timeout = context.config.proposal_timeout
         self._runner = runner
@@ -83,9 +82,7 @@ class StateComparison:
             self._next_time = now + self._interval
         elif now >= self._next_time:
             self._next_time = now + self._interval
-            # Members of release 0.1.0 ignore the command with a warning.
-            others = state.membership.member_ids() - {state.node_id}
-            if others and all(self._feature_levels.get(i, 1) for i in others):
+            if state.membership.member_ids() - {state.node_id}:
                 self._background.add(
                     asyncio.create_task(self._compare()), "compare the states of the members"
                 )

@@ -120,10 +120,7 @@ class LeaderClient:
             return
         now = asyncio.get_running_loop().time
         try:
-            index = leader.applied_index
-            if index == 0:  # release 0.1.0 does not send it
-                index = await leader.read_index(timeout=max(deadline - now(), 0.001))
-            await state.wait_for_applied(index, timeout=max(deadline - now(), 0))
+            await state.wait_for_applied(leader.applied_index, timeout=max(deadline - now(), 0))
         except RaftifyError as error:
             raise self._apply_pending(what, result, error) from error
 

@@ -16,7 +16,6 @@ from raftify.raft.sessions import (
     SESSION_PREFIX,
     STAMP,
     SessionTable,
-    check_sessions_supported,
 )
 
 _EMPTY_STAMP: Final = STAMP.pack(SESSION_PREFIX, 0, 0, 0, 0)
@@ -45,16 +44,12 @@ class LeaderClock:
 
         Args:
             terms: those of the proposals. Only this node's program can set one.
-
-        Raises:
-            UnsupportedFeatureLevel: some members may not know the header.
         """
         self._new_stamp = self._last_stamp
         positions = [i for i, data in enumerate(payloads) if data.startswith(SESSION_PREFIX)]
         if not positions:
             return payloads
         context, state = self._context, self._context.state
-        check_sessions_supported(state.membership.feature_level)
         now = self._new_stamp = asyncio.get_running_loop().time()
         # `leader_since` is set at the end of the iteration in which this node became leader.
         is_known = state.is_leader and state.term == context.raw.term

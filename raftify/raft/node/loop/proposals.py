@@ -23,7 +23,6 @@ from raftify.errors import (
     QuotaExceeded,
     RaftifyError,
     Rejected,
-    UnsupportedFeatureLevel,
 )
 from raftify.raft.node.apply.applier import EMPTY_PROPOSAL
 from raftify.raft.node.loop.clock import LeaderClock
@@ -167,7 +166,7 @@ class RequestQueue:
         try:
             self._quota.check(size, len(proposals))
             term, index = self._propose_entries(self._clock.stamp(payloads, terms), futures)
-        except (Overloaded, QuotaExceeded, UnsupportedFeatureLevel) as error:
+        except (Overloaded, QuotaExceeded) as error:
             if len(proposals) == 1:
                 _fail(futures[0], error)
                 return

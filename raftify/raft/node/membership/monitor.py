@@ -71,8 +71,6 @@ class MembershipMonitor:
         """Return what the membership should contain about this node."""
         state = self._state
         own = replace(own, address=state.address, name=state.name or own.name)
-        if not state.membership.has_secret_store_ids:
-            return own  # release 0.1.0 would ignore the other fields
         store_id = own.store_id or state.identity.store_id
         return replace(own, store_id=store_id, peer_address=state.peer_address)
 

@@ -8,7 +8,7 @@ from dataclasses import replace
 from raftify.core.types import INVALID_ID
 from raftify.errors import NodeRemoved, PeerRejected, PermissionDenied, StoreIdMismatch
 from raftify.raft.node.shared.context import NodeContext
-from raftify.raft.peers import MIN_FEATURE_LEVEL, Peer
+from raftify.raft.peers import MAX_FEATURE_LEVEL, Peer
 from raftify.raft.transport.interface import Caller, CallerRole, Handshake
 from raftify.raft.transport.protocol.handshake import (
     is_same_secret,
@@ -33,10 +33,7 @@ class Authenticator:
         tls = context.config.tls
         self._needs_certificate = tls is not None and bool(tls.node_name)
         #: For members whose store id is not in the membership yet: the proof at the first contact.
-        #: At feature level 0, it is the store id itself.
         self._first_contact = context.storage.known_store_ids()
-        #: A cluster at feature level 0 has called this node before it had a membership.
-        self._has_old_caller = False
         #: Each batch of messages needs this node's handshake and a check of the sender's. These
         #: are the results for members, by id. They are valid while `_inputs` is unchanged.
         self._own: dict[int, Handshake] = {}
@@ -53,11 +50,6 @@ class Authenticator:
                 "one with the old name, or see 'Turning TLS on' in docs/operations/security.md",
                 own.name, state.name,
             )  # fmt: skip
-        if state.cluster_uid == state.identity.store_id and not self._needs_certificate:
-            logger.warning(
-                "release 0.1.0 made the store id of this node public as the cluster UID: use TLS, "
-                "or remove this node and let it join again"
-            )
 
     # -- this node --------------------------------------------------------------------------
 
@@ -75,7 +67,7 @@ class Authenticator:
         state = self._state
         inputs = (
             state.identity, state.membership, state.durable_membership, state.address,
-            state.peer_address, state.joining_cluster_uid, self._has_old_caller,
+            state.peer_address, state.joining_cluster_uid,
         )  # fmt: skip
         if inputs != self._inputs:
             self._own, self._verified = {}, {}
@@ -84,24 +76,18 @@ class Authenticator:
     def _create_handshake(self, to_id: int) -> Handshake:
         state, identity = self._state, self._state.identity
         own_id, store_id, peer = identity.node_id, identity.store_id, self._member(to_id)
-        has_receiver = to_id != INVALID_ID
         return Handshake(
             cluster_id=identity.cluster_id,
             from_id=own_id,
-            from_store_id=store_id if has_receiver and self._has_old_members() else "",
             to_id=to_id,
             from_address=state.peer_address or state.address,
             cluster_uid=state.cluster_uid,
-            feature_level=max(state.membership.feature_level, MIN_FEATURE_LEVEL),
-            sender_proof=sender_proof(store_id, own_id, to_id) if has_receiver else "",
+            feature_level=state.membership.feature_level,
+            max_feature_level=MAX_FEATURE_LEVEL,
+            sender_proof=sender_proof(store_id, own_id, to_id) if to_id != INVALID_ID else "",
             receiver_proof=receiver_proof(peer.store_id, own_id, to_id) if peer else "",
             to_name=peer.name if peer else "",
         )
-
-    def _has_old_members(self) -> bool:
-        """Return True if members may run release 0.1.0, which knows no proofs."""
-        membership = self._state.membership
-        return not membership.has_secret_store_ids if membership.peers else self._has_old_caller
 
     def _member(self, node_id: int) -> Peer | None:
         """Return a member. A removed one counts until its removal is on this node's disk."""
@@ -147,8 +133,6 @@ class Authenticator:
                 f"node {handshake.from_id} is not a member of cluster {handshake.cluster_id!r} as "
                 f"far as {self._state.label} knows: it must join before it sends messages"
             )
-        if handshake.from_store_id:
-            self._has_old_caller = not self._state.expects_proof
 
     def identify(self, certified: Caller, handshake: Handshake | None) -> Caller:
         """See `PeerService.identify`."""
@@ -186,24 +170,21 @@ class Authenticator:
                 f"node {node_id} is the machine {member.name!r}, but the caller's certificate "
                 f"belongs to {handshake.from_name!r}"
             )
-        is_old = self._has_old_members()
-        shown = (is_old and handshake.from_store_id) or handshake.sender_proof
-        valid = self._valid_proofs(member)
-        if not valid and shown:
-            # After a return to release 0.1.0, that release would read a proof as a store id.
-            if not is_old or handshake.from_store_id:
-                self._record_first_contact(node_id, shown)
-        elif not any(is_same_secret(shown, proof) for proof in valid):
+        shown, expected = handshake.sender_proof, self._expected_proof(member)
+        if shown and not expected:
+            self._record_first_contact(node_id, shown)
+        elif not is_same_secret(shown, expected):
             raise StoreIdMismatch(
                 f"node {node_id} has another store than before: its disk was wiped or replaced, so "
                 f"its votes are lost. Remove node {node_id} from the cluster and let the machine "
                 "join with a new id"
             )
 
-    def _valid_proofs(self, member: Peer) -> tuple[str, ...]:
-        """Return the values that identify `member`; none before its first contact."""
-        known = member.store_id or self._first_contact.get(member.node_id, "")
-        return (sender_proof(known, member.node_id, self._state.node_id), known) if known else ()
+    def _expected_proof(self, member: Peer) -> str:
+        """Return the proof that identifies `member`; "" before its first contact."""
+        if member.store_id:
+            return sender_proof(member.store_id, member.node_id, self._state.node_id)
+        return self._first_contact.get(member.node_id, "")
 
     def _record_first_contact(self, node_id: int, proof: str) -> None:
         context = self._context
@@ -228,7 +209,7 @@ class Authenticator:
             return False
         if state.membership.peers:
             own = state.membership.peers.get(state.node_id)
-            expects_proof = not self._has_old_members() and (own is None or bool(own.store_id))
+            expects_proof = own is None or bool(own.store_id)
         else:
             expects_proof = state.expects_proof
         proof = receiver_proof(state.identity.store_id, handshake.from_id, state.node_id)
@@ -248,8 +229,5 @@ class Authenticator:
         member = self._member(node_id)
         if member is None:
             return False
-        if self._has_old_members():
-            return True
-        own = self.handshake(node_id)
-        proofs = (rejection_proof(key, error, own) for key in self._valid_proofs(member))
-        return any(is_same_secret(error.proof, proof) for proof in proofs)
+        proof = rejection_proof(self._expected_proof(member), error, self.handshake(node_id))
+        return is_same_secret(error.proof, proof)

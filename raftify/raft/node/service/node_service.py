@@ -6,7 +6,6 @@ import asyncio
 import json
 from collections.abc import Callable, Sequence
 from contextlib import suppress
-from dataclasses import replace
 from typing import Final
 
 from raftify.core.types import ConfChangeTransition, ConfChangeV2, Entry, Message, Snapshot
@@ -347,11 +346,6 @@ class NodeService:
 
         def propose(future: asyncio.Future[Membership], deadline: float) -> None:
             membership = self._raft_loop.conf_changes.membership
-            if membership.feature_level < 1:
-                raise UnsupportedFeatureLevel(
-                    "blocking machines needs feature level 1: upgrade all members, and run "
-                    "`raftify-cli member raise-feature-level`"
-                )
             if not unblock and len({*membership.blocked_names, *names}) > MAX_BLOCKED_NAMES:
                 raise ConfChangeRejected(
                     f"at most {MAX_BLOCKED_NAMES} machines can be blocked: revoke the certificates "
@@ -477,9 +471,6 @@ class NodeService:
                     raise ConfigError(
                         f"nodes {peer.node_id} and {other.node_id} have the same name {peer.name!r}"
                     )
-        if not self._state.membership.has_secret_store_ids:
-            # Release 0.1.0 would ignore these fields, and get another membership.
-            peers = [replace(peer, store_id="", peer_address="") for peer in peers]
         command = SetAddresses(tuple(peers))
         await self._executor.submit(
             lambda future, deadline: self._propose_command(command, future, deadline), timeout

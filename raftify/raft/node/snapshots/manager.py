@@ -453,9 +453,8 @@ def open_archive(config: Config, storage: StableStorage) -> LogArchive:
     try:
         return LogArchive(storage.archive_folder(path), identity, max_bytes)
     except StorageIdentityMismatch:
-        # Paths appear in logs, and the store id is secret. Release 0.1.0 used it as the name.
-        old, hashed = path / identity.store_id, path / fingerprint(identity.store_id)[1:]
-        folder = storage.archive_folder(old if old.is_dir() else hashed)
+        # Paths appear in logs, and the store id is secret.
+        folder = storage.archive_folder(path / fingerprint(identity.store_id)[1:])
         return LogArchive(folder, identity, max_bytes)
 
 

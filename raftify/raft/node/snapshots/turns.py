@@ -188,7 +188,7 @@ class SnapshotTurns:
         except NodeStopped:
             raise
         except RaftifyError:
-            # Without a leader, a pause delays no write. A leader of an older release has no turns.
+            # Without a leader, a pause delays no write.
             return True
 
     async def _keep_turn(self, is_finished: asyncio.Event) -> None:

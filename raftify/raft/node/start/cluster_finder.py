@@ -510,7 +510,7 @@ class ClusterFinder:
         All members start with the same log if they have the first membership. After a change of
         the membership, only the leader can send the log.
         """
-        self._state.expects_proof = membership.has_secret_store_ids
+        self._state.expects_proof = True
         is_first = membership.index == BOOTSTRAP_INDEX and own.store_id != _store(own)
         first_log = bootstrap_state(membership).snapshot if is_first else None
         await self._assign_id(own.node_id, membership.cluster_uid, first_log, creates=creates)
@@ -530,16 +530,12 @@ class ClusterFinder:
         is_new = self.discovery.is_new()
         if is_new:
             state.joining_cluster_uid = leader.membership.cluster_uid
-        connect = self._context.transport.connect
-        remote = connect(leader.leader_address)
+        remote = self._context.transport.connect(leader.leader_address)
         try:
             if is_new and not self._has_fixed_id:
                 ticket = await remote.request_id(peer.address, peer.store_id, timeout=self._timeout)
-                state.expects_proof = leader.membership.has_secret_store_ids
+                state.expects_proof = True
                 await self._assign_id(ticket.reserved_id, ticket.cluster_uid)
-                # With TLS, a leader of release 0.1.0 needs this id in the metadata.
-                await remote.close()
-                remote = connect(leader.leader_address)
             self._context.addresses.add_peers(leader.membership.peers)
             peer = replace(peer, node_id=state.node_id)
             single = ConfChangeSingle(ConfChangeType.ADD_LEARNER_NODE, peer.node_id)

@@ -130,8 +130,7 @@ class Discovery:
         needs_first_log = membership.index == BOOTSTRAP_INDEX and any(
             is_same_secret(store_id, peer.store_id) for peer in membership.peers.values()
         )
-        has_old_members = membership.peers and not membership.has_secret_store_ids
-        if not (needs_first_log or has_old_members):
+        if not needs_first_log:
             membership = membership.redacted(fingerprints=True)
             node = replace(node, store_id=fingerprint(node.store_id))
         return DiscoveryAnswer(

@@ -81,8 +81,6 @@ def _record_lost_clusters(storage: RecordStorage, header: BackupHeader, count: i
     than the first one of its own cluster.
     """
     old = header.snapshot.membership
-    if old.feature_level < 1:
-        return  # the cluster has no sessions and no clocks
     uids, term = [old.cluster_uid, *map(str, range(count))], storage.term(header.last_index)
     entries = [
         Entry(term=term, index=index, data=clock_entry_of(uid))

@@ -18,7 +18,7 @@ py-lmdb releases the interpreter lock in every call and must wait to get it back
 
 `meta` contains everything else. Each value is the crc32 of key and data (4 bytes), then the data:
 
-    format          format version (4 bytes), see `format_version`
+    format          format version (4 bytes): the feature level of the membership
     identity        JSON array: cluster id, node id, store id
     state           8 bytes each: compacted index, compacted term, last index, term, vote, commit
                     index, number of blocks in `log`, number of the transaction;
@@ -57,9 +57,6 @@ from raftify.raft.storage.backend import RECOVERY_HINT
 from raftify.raft.storage.interface import StoreIdentity
 from raftify.raft.storage.log_state import LogState
 from raftify.raft.wire.codec import decode_entries, decode_entry
-
-#: The format version at feature level 0; see `format_version`.
-_FIRST_FORMAT_VERSION: Final = 2
 
 LOG_DB: Final = b"log"
 META_DB: Final = b"meta"
@@ -248,15 +245,6 @@ def unpack_record(key: bytes, value: bytes, source: object) -> bytes:
             f"{source}: the checksum of the record {name!r} is wrong. {RECOVERY_HINT}"
         )
     return data
-
-
-def format_version(feature_level: int) -> int:
-    """Return the format version of a store whose membership has `feature_level`.
-
-    Each level has its own version, even if the records are the same: the log can contain entries
-    that older releases cannot apply, so these releases must not open the store (decision 0022).
-    """
-    return _FIRST_FORMAT_VERSION + feature_level
 
 
 def encode_version(version: int) -> bytes:

@@ -103,8 +103,12 @@ def put_format(env: Environment) -> None:
 
 
 def _put_version(env: Environment, txn: Transaction, feature_level: int) -> None:
-    """Write the record `format`. It is not part of the checksums in `state`."""
-    version = schema.encode_version(schema.format_version(feature_level))
+    """Write the record `format`. It is not part of the checksums in `state`.
+
+    Each level has its own format version, even if the records are the same: the log can contain
+    entries that older releases cannot apply, so they must not open the store (decision 0022).
+    """
+    version = schema.encode_version(feature_level)
     txn.put(schema.FORMAT_KEY, schema.pack_record(schema.FORMAT_KEY, version), db=env.meta_db)
 
 
@@ -173,13 +177,13 @@ def _check_format(env: Environment, txn: Transaction) -> None:
         if txn.get(schema.STATE_KEY, db=env.meta_db) is not None:
             raise _missing_record(env, "format")
         raise NotALogDirectory(f"{env.path} is an LMDB file, but was not written by raftify")
-    version, highest = schema.decode_version(data), schema.format_version(MAX_FEATURE_LEVEL)
+    version, highest = schema.decode_version(data), MAX_FEATURE_LEVEL
     if version > highest:
         raise UnsupportedStorageVersion(
             f"{env.path} has storage format {version}, but this version of raftify supports only "
             f"formats up to {highest}. Install the newer version again"
         )
-    if version < schema.format_version(MIN_FEATURE_LEVEL):
+    if version < MIN_FEATURE_LEVEL:
         raise StorageError(
             f"{env.path} has storage format {version} of an old raftify version, which is not "
             f"supported. {RECOVERY_HINT}"

@@ -104,10 +104,9 @@ class OriginFile:
 def is_copy(contents: records.Contents, origin: Origin) -> bool:
     """Return True if the directory with these contents was copied or restored from a backup.
 
-    A store of an earlier version is not recognized before its first start with this version. A new
-    store without an owner has no votes, so its copies are harmless.
+    A new store without an owner has no votes, so its copies are harmless.
     """
-    if contents.identity is None or not contents.origins:
+    if contents.identity is None:
         return False
     known = contents.origins
     return not any(

@@ -11,17 +11,14 @@ import grpc
 
 from raftify.core.types import ConfChangeV2, Message
 from raftify.errors import (
-    CallNotImplemented,
     ConfigError,
     MalformedMessage,
     OutcomeUnknown,
     PeerUnreachable,
     RaftifyError,
-    UnsupportedFeatureLevel,
 )
 from raftify.raft.config import Config
 from raftify.raft.peers import (
-    FEATURE_LEVEL_RELEASES,
     ClusterJoinTicket,
     ClusterView,
     DiscoveryAnswer,
@@ -104,13 +101,7 @@ class RpcClient(ABC):
         return membership_from_wire(response.membership)
 
     async def raise_feature_level(self, *, timeout: float) -> Membership:
-        try:
-            response = await self._call(rpcs.RAISE_FEATURE_LEVEL, pb.Empty(), timeout=timeout)
-        except CallNotImplemented as error:
-            raise UnsupportedFeatureLevel(
-                f"the leader runs raftify {FEATURE_LEVEL_RELEASES[0]}: install the newest release "
-                f"on all members first ({error})"
-            ) from error
+        response = await self._call(rpcs.RAISE_FEATURE_LEVEL, pb.Empty(), timeout=timeout)
         return membership_from_wire(response.membership)
 
     async def block_machines(

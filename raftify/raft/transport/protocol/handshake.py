@@ -27,7 +27,6 @@ ReceivedMetadata = Iterable[tuple[str, str | bytes]] | None
 
 CLUSTER_KEY: Final = "raftify-cluster"
 FROM_KEY: Final = "raftify-from"
-STORE_ID_KEY: Final = "raftify-store-id"
 SENDER_PROOF_KEY: Final = "raftify-sender-proof"
 RECEIVER_PROOF_KEY: Final = "raftify-receiver-proof"
 TO_KEY: Final = "raftify-to"
@@ -36,8 +35,7 @@ ADDRESS_KEY: Final = "raftify-address"
 CLUSTER_UID_KEY: Final = "raftify-cluster-uid"
 #: "no" if a client looks for the leader itself. See `RemoteNode.bind`.
 FORWARD_KEY: Final = "raftify-forward"
-#: The lowest and the highest protocol version with which the caller communicates. Release 0.1.0
-#: sends only the first one, and accepts only its own version there.
+#: The lowest and the highest feature level with which the caller communicates (decision 22).
 PROTOCOL_KEY: Final = "raftify-protocol"
 MAX_PROTOCOL_KEY: Final = "raftify-protocol-max"
 #: In the initial metadata of the response: the id of the node that accepted the handshake.
@@ -47,8 +45,6 @@ LIMIT_KEY: Final = "raftify-max-message-bytes"
 
 #: A node stores the first proof of some members.
 _MAX_PROOF_LENGTH: Final = 256
-#: The protocol version at feature level 0. Each feature level has the next version.
-_FIRST_PROTOCOL_VERSION: Final = 2
 
 
 def sender_proof(store_id: str, from_id: int, to_id: int) -> str:
@@ -85,7 +81,6 @@ def _proof(store_id: str, statement: str) -> str:
 def _identity_metadata(handshake: Handshake) -> Metadata:
     fields = (
         (FROM_KEY, str(handshake.from_id)),
-        (STORE_ID_KEY, quote(handshake.from_store_id)),
         (SENDER_PROOF_KEY, handshake.sender_proof),
         (RECEIVER_PROOF_KEY, handshake.receiver_proof),
     )
@@ -136,19 +131,17 @@ def wants_forwarding(metadata: ReceivedMetadata) -> bool:
     """Return True if a member that does not lead must forward this call to the leader.
 
     Calls of nodes are never forwarded, so two nodes cannot forward a call to each other forever.
-    A client of release 0.1.0 looks for the leader itself, but does not send FORWARD_KEY. Programs
-    with a generated stub send no metadata at all.
+    Programs with a generated stub send no metadata at all.
     """
     fields = _text_fields(metadata)
-    is_release_0_1_0 = PROTOCOL_KEY in fields and MAX_PROTOCOL_KEY not in fields
-    return FROM_KEY not in fields and fields.get(FORWARD_KEY) != "no" and not is_release_0_1_0
+    return FROM_KEY not in fields and fields.get(FORWARD_KEY) != "no"
 
 
 def read_handshake(metadata: ReceivedMetadata) -> Handshake:
     """Return the handshake in the metadata of a peer's call.
 
     Raises:
-        PeerRejected: the handshake is incomplete, or the caller supports no protocol version that
+        PeerRejected: the handshake is incomplete, or the caller supports no feature level that
             this release supports.
     """
     fields = _text_fields(metadata)
@@ -167,7 +160,6 @@ def read_handshake(metadata: ReceivedMetadata) -> Handshake:
     return Handshake(
         cluster_id=unquote(fields[CLUSTER_KEY]),
         from_id=from_id,
-        from_store_id=unquote(fields.get(STORE_ID_KEY, ""))[:_MAX_PROOF_LENGTH],
         to_id=_number(fields, TO_KEY),
         from_address=address,
         cluster_uid=unquote(fields.get(CLUSTER_UID_KEY, "")),
@@ -199,8 +191,8 @@ def check_caller(metadata: ReceivedMetadata, own: Handshake, *, joins: bool = Fa
         joins: the caller is about to become a member, so it must support the cluster's features.
 
     Raises:
-        PeerRejected: the call is for another cluster or node, or the caller supports no protocol
-            version that this release supports.
+        PeerRejected: the call is for another cluster or node, or the caller supports no feature
+            level that this release supports.
         JoinRejected: the release of the joining node is too old.
     """
     fields = _text_fields(metadata)
@@ -244,20 +236,12 @@ def _text_fields(metadata: ReceivedMetadata) -> dict[str, str]:
 
 
 def _protocol_metadata(lowest: int, highest: int) -> Metadata:
-    """Return the protocol versions of the feature levels from `lowest` to `highest`."""
-    return (
-        (PROTOCOL_KEY, str(lowest + _FIRST_PROTOCOL_VERSION)),
-        (MAX_PROTOCOL_KEY, str(highest + _FIRST_PROTOCOL_VERSION)),
-    )
+    return ((PROTOCOL_KEY, str(lowest)), (MAX_PROTOCOL_KEY, str(highest)))
 
 
 def _feature_levels(fields: dict[str, str]) -> tuple[int, int]:
     """Return the lowest and the highest feature level with which the caller communicates."""
-    if PROTOCOL_KEY not in fields:
-        raise PeerRejected(f"the handshake is incomplete: {PROTOCOL_KEY} is missing")
-    lowest = _number(fields, PROTOCOL_KEY)
-    highest = _number(fields, MAX_PROTOCOL_KEY) if MAX_PROTOCOL_KEY in fields else lowest
-    return lowest - _FIRST_PROTOCOL_VERSION, highest - _FIRST_PROTOCOL_VERSION
+    return _number(fields, PROTOCOL_KEY), _number(fields, MAX_PROTOCOL_KEY)
 
 
 def check_feature_levels(lowest: int, highest: int, *, required: int = MIN_FEATURE_LEVEL) -> None:
@@ -269,23 +253,24 @@ def check_feature_levels(lowest: int, highest: int, *, required: int = MIN_FEATU
         required: the same as `lowest` for this node: the feature level of its cluster.
 
     Raises:
-        PeerRejected: they have none. The message names the protocol versions of both.
+        PeerRejected: they have none. The message names the levels of both.
     """
     if lowest <= MAX_FEATURE_LEVEL and highest >= required:
         return
-    first = _FIRST_PROTOCOL_VERSION
     advice = (
         f"install raftify {FEATURE_LEVEL_RELEASES[required]} or newer on the caller"
         if highest < required
         else "install a newer release of raftify on this node"
     )
     raise PeerRejected(
-        f"the caller supports the protocol versions {lowest + first} to {highest + first}, this "
-        f"node {required + first} to {MAX_FEATURE_LEVEL + first}: {advice}"
+        f"the caller supports the feature levels {lowest} to {highest}, this node {required} to "
+        f"{MAX_FEATURE_LEVEL}: {advice}"
     )
 
 
 def _number(fields: dict[str, str], key: str) -> int:
+    if key not in fields:
+        raise PeerRejected(f"the handshake is incomplete: {key} is missing")
     text = fields[key]
     if not (text.isascii() and text.isdigit()) or int(text[:20]) >= 1 << 64 or len(text) > 20:
         raise PeerRejected(f"{key} is {text[:40]!r}, which is not a valid number")

@@ -6,7 +6,6 @@ import pytest
 
 from raftify.errors import LocalApplyPending, OutcomeUnknown
 from raftify.testing.simulation import LinkConditions, SimulatedCluster
-from raftify.testing.simulation.network.rpc import SimulatedRemote
 from tests.support.machines import Tally
 from tests.support.simulation import follower, membership, simulated, tally
 
@@ -21,20 +20,6 @@ async def test_a_follower_has_applied_its_own_proposals(cluster: SimulatedCluste
     assert tally(node).order[-2:] == ["a", "b"]
     await node.raft.propose_nowait(b"c")
     assert tally(node).order[-1] == "c"
-
-
-@simulated()
-async def test_a_follower_has_applied_its_proposals_to_a_leader_of_release_0_1_0(
-    cluster: SimulatedCluster[Tally], monkeypatch: pytest.MonkeyPatch
-) -> None:
-    """That release does not send `applied_index`."""
-    monkeypatch.setattr(SimulatedRemote, "applied_index", 0)
-    node = await follower(cluster)
-    for i in range(20):
-        await node.raft.propose(b"%d" % i)
-        assert tally(node).order[-1] == str(i)
-    await node.raft.propose_many([b"a", b"b"])
-    assert tally(node).order[-2:] == ["a", "b"]
 
 
 @simulated()

@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import Sequence
-from dataclasses import replace
 from types import SimpleNamespace
 from typing import Any
 
@@ -34,8 +33,10 @@ def make_monitor(transport: RecordingTransport, store_id: str = "own") -> Member
         address="a:1",
         name="",
         term=1,
-        leader_id=2,
-        membership=replace(Membership.of(peers, index=1), feature_level=0),
+        leader_id=0,
+        identity=SimpleNamespace(store_id=store_id),
+        peer_address="",
+        membership=Membership.of(peers, index=1),
     )
     context: Any = SimpleNamespace(
         state=state,
@@ -64,7 +65,7 @@ def test_rejections_cause_at_most_one_probe_per_tick() -> None:
 
 
 def test_the_store_id_is_announced_to_every_member_repeatedly() -> None:
-    """At feature level 0, nodes do not add their store ids to the log (decision 19)."""
+    """Until the log has the store id, each member must record the proof (decision 19)."""
     transport = RecordingTransport()
     monitor = make_monitor(transport, store_id="")
     monitor.on_tick()

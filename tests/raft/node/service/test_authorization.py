@@ -85,10 +85,21 @@ async def test_an_outsider_is_rejected_with_all_public_values(
     for guess in sorted(public):
         for from_id, error in ((UNUSED_ID, PermissionDenied), (leader.id, StoreIdMismatch)):
             forged = forged_handshake(node, from_id, guess)
-            for handshake in (forged, replace(forged, from_store_id=guess)):
+            for handshake in (forged, replace(forged, sender_proof=guess)):
                 rejection = await open_stream(cluster, node, handshake)
                 assert isinstance(rejection, error)
                 assert store_id(leader) not in str(rejection)
+
+
+@simulated()
+async def test_a_member_needs_the_proof_for_this_receiver(cluster: SimulatedCluster) -> None:
+    await cluster.converge()
+    node, sender, third = cluster.running()
+    valid = forged_handshake(node, sender.id, store_id(sender))
+    for_third = forged_handshake(third, sender.id, store_id(sender)).sender_proof
+    for proof in ("", store_id(sender), for_third, valid.receiver_proof):
+        rejection = await open_stream(cluster, node, replace(valid, sender_proof=proof))
+        assert isinstance(rejection, StoreIdMismatch)
 
 
 @simulated()

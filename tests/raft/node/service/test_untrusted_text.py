@@ -52,7 +52,7 @@ async def test_a_member_cannot_forge_log_lines(
     command = encode_command(SetAddresses((Peer(absent.id, FORGED),)))
     leader.runtime.context.raw.propose_batch([Entry(context=command)])
     await asyncio.sleep(20)
-    assert "health.py" in [r.filename for r in caplog.records if "forged" in r.getMessage()]
+    assert "problems.py" in [r.filename for r in caplog.records if "forged" in r.getMessage()]
     assert "".join(caplog.messages).isprintable()
 
 

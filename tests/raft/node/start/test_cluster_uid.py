@@ -141,7 +141,7 @@ async def test_the_cluster_uid_does_not_reveal_the_store_id(cluster: SimulatedCl
 
 @simulated()
 async def test_unknown_cluster_uids_are_not_compared(cluster: SimulatedCluster) -> None:
-    """A joining node does not know the UID yet, and logs of earlier versions do not contain one."""
+    """A joining node does not know the UID yet."""
     service = service_of(cluster.nodes[1])
     handshake = service_of(cluster.nodes[2]).handshake(1)
     service.check_handshake(handshake)
@@ -236,9 +236,9 @@ def test_membership_changes_keep_the_cluster_uid() -> None:
 
 
 def test_the_handshake_contains_the_cluster_uid() -> None:
-    handshake = Handshake("c", 1, "store", 2, "a:1", cluster_uid="o")
+    handshake = Handshake("c", 1, 2, "a:1", cluster_uid="o")
     assert read_handshake(peer_metadata(handshake)) == handshake
-    unknown = Handshake("c", 2, "other", 0)
+    unknown = Handshake("c", 2, 0)
     own = replace(unknown, cluster_uid="o")
     check_caller(caller_metadata("c", 2, "o"), own)
     check_caller(caller_metadata("c", 2, "o"), unknown)

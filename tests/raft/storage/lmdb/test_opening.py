@@ -152,8 +152,8 @@ def test_file_system_without_locks_is_reported(
 def test_other_format_versions_are_rejected(tmp_path: Path) -> None:
     make_store(tmp_path).close()
     for number, error in (
-        (schema.format_version(MAX_FEATURE_LEVEL + 1), UnsupportedStorageVersion),
-        (schema.format_version(MIN_FEATURE_LEVEL - 1), StorageError),
+        (MAX_FEATURE_LEVEL + 1, UnsupportedStorageVersion),
+        (MIN_FEATURE_LEVEL - 1, StorageError),
     ):
         version = schema.encode_version(number)
         put_record(tmp_path, schema.FORMAT_KEY, schema.pack_record(schema.FORMAT_KEY, version))
