@@ -1,7 +1,10 @@
-"""The state machine: keys, values and sessions.
+"""The state machine: keys, values, and the last write of each HTTP client.
 
 All data is in memory. After a restart, the framework restores the latest snapshot and applies the
 later log entries again.
+
+Most state machines need no sessions of their own, because `raft.session()` removes duplicates. It
+cannot recognize a write that an HTTP client sends a second time, because that is a new call.
 """
 
 from __future__ import annotations

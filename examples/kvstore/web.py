@@ -39,6 +39,8 @@ class KvApi:
 
     def __init__(self, raft: Raft[KvStore]) -> None:
         self._raft = raft
+        # It repeats an entry if the leader fails, and the state machine receives the entry once.
+        self._session = raft.session()
 
     def create_app(self) -> Starlette:
         return Starlette(
@@ -74,12 +76,12 @@ class KvApi:
 
     async def write(self, request: Request) -> Response:
         command = parse_write(await read_json(request))
-        return result_response(await self._raft.propose(command, timeout=timeout_of(request)))
+        return result_response(await self._session.propose(command, timeout=timeout_of(request)))
 
     async def session(self, request: Request) -> Response:
-        """Open a session for exactly-once writes."""
+        """Open a session for an HTTP client that repeats its writes, possibly at another node."""
         command = Command("Open")
-        return result_response(await self._raft.propose(command, timeout=timeout_of(request)))
+        return result_response(await self._session.propose(command, timeout=timeout_of(request)))
 
     async def read(self, request: Request) -> Response:
         """Return the value on this node, which may be old."""
