@@ -74,7 +74,7 @@ async def run(raft_addr: str, cluster: list[str], log_dir: str) -> None:
         await raft.ready(timeout=60)
 
         async def state() -> dict[str, object]:
-            return raft.inspect()
+            return raft.inspect().as_dict()
 
         await serve_commands({"state": state})
 

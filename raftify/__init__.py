@@ -54,8 +54,6 @@ from raftify.raft.api.wait import Wait, Watch
 from raftify.raft.client import RaftServiceClient, create_client
 from raftify.raft.client.session import Session
 from raftify.raft.config import Config, TlsConfig
-from raftify.raft.node.shared.state import RunningState
-from raftify.raft.node.status.metrics import Metrics, PeerMetrics
 from raftify.raft.peers import (
     Address,
     ClusterJoinTicket,
@@ -73,6 +71,15 @@ from raftify.raft.state_machine import (
     StreamingStateMachine,
 )
 from raftify.raft.storage import LmdbStorage, MemStorage, StableStorage
+from raftify.raft.wire.report import (
+    LatencyHistogram,
+    Metrics,
+    NodeReport,
+    PeerMetrics,
+    ReportedEntry,
+    ReportedEvent,
+    RunningState,
+)
 from raftify.version import VERSION as _VERSION
 
 #: The modules of the upper layers' names. They and their codec are imported on first use.
@@ -147,6 +154,7 @@ __all__ = [
     "InitialRole",
     "Item",
     "Job",
+    "LatencyHistogram",
     "LeaderTask",
     "Lease",
     "LeaseLost",
@@ -161,6 +169,7 @@ __all__ = [
     "Metrics",
     "NoLeader",
     "Node",
+    "NodeReport",
     "NodeStopped",
     "OutcomeUnknown",
     "Peer",
@@ -175,6 +184,8 @@ __all__ = [
     "ReadOnlyOption",
     "RejectEntry",
     "Rejected",
+    "ReportedEntry",
+    "ReportedEvent",
     "ReservedId",
     "Role",
     "RunningState",

@@ -24,7 +24,11 @@ async def run(raft_addr: str, cluster: list[str], log_dir: str) -> None:
 
         async def state() -> dict[str, object]:
             engine = machine.engine
-            return {**raft.inspect(), "orders": engine.sequence, "trades": engine.trades.last}
+            return {
+                **raft.inspect().as_dict(),
+                "orders": engine.sequence,
+                "trades": engine.trades.last,
+            }
 
         async def load(*fields: int) -> list[float]:
             return list(await run_load(raft.propose_many, Load(*fields)))

@@ -39,7 +39,7 @@ async def run(raft_addr: str, cluster: list[str], log_dir: str) -> None:
         await raft.ready(timeout=STEP_TIMEOUT_SECONDS)
 
         async def state() -> dict[str, object]:
-            return {**raft.inspect(), "writes": len(raft.state_machine().counts)}
+            return {**raft.inspect().as_dict(), "writes": len(raft.state_machine().counts)}
 
         async def propose(write_id: str) -> int:
             return int(await raft.propose(write_id.encode()))

@@ -106,7 +106,9 @@ async def get_peers(request: web.Request) -> web.Response:
 
 @routes.get("/debug")
 async def debug(request: web.Request) -> web.Response:
-    return web.json_response(text=json.dumps(request.app[RAFT].inspect(), indent=2) + "\n")
+    return web.json_response(
+        text=json.dumps(request.app[RAFT].inspect().as_dict(), indent=2) + "\n"
+    )
 
 
 @routes.post("/leave")

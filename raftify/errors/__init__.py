@@ -360,6 +360,9 @@ class StoreIdMismatch(PeerRejected):
 class CertificateRejected(PeerRejected):
     """One side does not trust the certificate of the other, or only one side uses TLS."""
 
+    #: True if the caller has found that the certificate of the node has expired.
+    has_expired = False
+
 
 class CallNotImplemented(PeerRejected):
     """The node does not have this call: it runs an older release, or another program listens."""

@@ -2,14 +2,17 @@
 
 from __future__ import annotations
 
-import re
 from collections import deque
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field
 from typing import Final
 
+from raftify.core.membership.progress import ProgressState
+from raftify.core.types import Role
+from raftify.errors import CertificateRejected, PeerUnreachable, RaftifyError
 from raftify.errors.text import format_days, short_line
-from raftify.monitoring.report import NodeReport, ReportedMembership, ReportedPeer
+from raftify.raft.peers import Membership, Peer
+from raftify.raft.wire.report import NodeReport, RunningState
 
 #: A member has caught up if it has applied all entries that were committed this many seconds ago.
 #: A limit in entries would be too high for an idle cluster, or too low for a busy one.
@@ -18,9 +21,7 @@ _CERTIFICATE_WARNING_DAYS: Final = 14
 #: Typical limit of the time between the failure of a leader and the next election.
 _ELECTION_SECONDS: Final = 10.0
 _MAX_EVENTS: Final = 50
-#: See `classify_connection_error`. Other errors can say the same about the caller's certificate.
-_EXPIRED: Final = re.compile("is not valid for ca_cert .*certificate has expired")
-_NEW_NODE: Final = "a new node is there"
+_NO_RESPONSE: Final = PeerUnreachable("no response yet")
 
 
 @dataclass(slots=True)
@@ -81,25 +82,25 @@ class Observations:
     #: The report with the newest membership. It remains when its node stops.
     _newest: NodeReport | None = None
     #: By address: when the last call ended, and its report or error.
-    _results: dict[str, tuple[float, NodeReport | str]] = field(default_factory=dict)
+    _results: dict[str, tuple[float, NodeReport | RaftifyError]] = field(default_factory=dict)
     #: Times and commit indexes of the leader. The first is the one that members must have applied.
     _commits: deque[tuple[float, int]] = field(default_factory=deque)
     _starts: dict[tuple[str, int | None], float | None] | None = None
     _events: dict[tuple[str, int], tuple[float, str]] = field(default_factory=dict)
 
     @property
-    def _membership(self) -> ReportedMembership:
-        return self._newest.membership if self._newest else ReportedMembership()
+    def _membership(self) -> Membership:
+        return self._newest.membership if self._newest else Membership()
 
     def addresses(self) -> set[str]:
         """Return the addresses to ask."""
         return {*self.seeds, *(peer.address for peer in self._membership.peers.values())}
 
-    def record(self, address: str, result: NodeReport | str, now: float) -> None:
+    def record(self, address: str, result: NodeReport | RaftifyError, now: float) -> None:
         """Record the report of the node at `address`, or why there is none."""
         self._results[address] = now, result
         chosen = self._choose_cluster()
-        if chosen and not (self._newest and chosen.has_cluster_of(self._newest)):
+        if chosen and not (self._newest and _same_cluster(chosen, self._newest)):
             self._newest = chosen  # the first responses, or the cluster was recovered
             self._commits.clear()
             self._events.clear()
@@ -113,9 +114,9 @@ class Observations:
         reports = [
             r
             for r in map(self._result_at, self.seeds)
-            if not isinstance(r, str) and r.membership.peers and self._has_wanted_id(r)
+            if isinstance(r, NodeReport) and r.membership.peers and self._has_wanted_id(r)
         ]
-        return max(reports, key=lambda r: sum(map(r.has_cluster_of, reports)), default=None)
+        return max(reports, key=lambda r: sum(_same_cluster(r, o) for o in reports), default=None)
 
     def _has_wanted_id(self, report: NodeReport) -> bool:
         return self.cluster_id in ("", report.cluster_id)
@@ -150,14 +151,14 @@ class Observations:
         """Return time, kind and text of the elections and membership changes, oldest first."""
         return [(time, kind, text) for (kind, _), (time, text) in self._events.items()]
 
-    def _result_at(self, address: str) -> NodeReport | str:
-        return self._results[address][1] if address in self._results else "no response yet"
+    def _result_at(self, address: str) -> NodeReport | RaftifyError:
+        return self._results[address][1] if address in self._results else _NO_RESPONSE
 
     def _report_at(self, address: str) -> NodeReport | None:
         result = self._result_at(address)
-        if isinstance(result, str) or self._newest is None:
+        if isinstance(result, RaftifyError) or self._newest is None:
             return None
-        return result if result.has_cluster_of(self._newest) else None
+        return result if _same_cluster(result, self._newest) else None
 
     def reports(self) -> dict[int, NodeReport]:
         """Return the reports of the members that answer, by id."""
@@ -168,7 +169,7 @@ class Observations:
         """Return the report of the leader, unless a member knows a later leader."""
         reports = self.reports().values()
         term = max((r.term for r in reports if r.leader_id), default=0)
-        return next((r for r in reports if r.role == "leader" and r.term == term), None)
+        return next((r for r in reports if r.role is Role.LEADER and r.term == term), None)
 
     def is_complete(self, now: float) -> bool:
         """Return True if enough responses have arrived for a first status."""
@@ -216,30 +217,34 @@ class Observations:
     def _member(
         self,
         node_id: int,
-        peer: ReportedPeer,
+        peer: Peer,
         reports: dict[int, NodeReport],
         leader: NodeReport | None,
     ) -> MemberStatus:
         row = MemberStatus(node_id, short_line(peer.address), short_line(peer.name))
         report = reports.get(node_id)
         witnesses = [leader] if leader and report else reports.values()
-        contacts = (witness.contact_with(node_id) for witness in witnesses)
+        contacts = (witness.last_contact_seconds.get(node_id) for witness in witnesses)
         row.last_contact_seconds = min((c for c in contacts if c is not None), default=None)
         if report is None:
             result = self._result_at(peer.address)
-            if not isinstance(result, str):
-                is_foreign = self._report_at(peer.address) is None
-                result = "a node of another cluster is there" if is_foreign else _NEW_NODE
-            row.error = short_line(result)
+            if isinstance(result, RaftifyError):
+                row.error = short_line(str(result))
+            elif self._is_emptied(node_id):
+                row.error = "a new node is there"
+            else:
+                row.error = "a node of another cluster is there"
             return row
-        is_learner = node_id in self._membership.learners
-        row.role = "learner" if is_learner else short_line(report.role, 20).removeprefix("pre_")
+        is_learner = node_id in self._membership.conf_state.learners
+        row.role = "learner" if is_learner else report.role.name.lower().removeprefix("pre_")
         row.term, row.version = report.term, short_line(report.version, 40)
-        row.compacted_index, row.last_index = max(report.first_index - 1, 0), report.last_index
+        row.compacted_index, row.last_index = report.compacted_index, report.last_index
         row.applied, row.committed = report.applied, report.committed
         row.lag = max(leader.committed - report.applied, 0) if leader else None
-        row.data_bytes, row.snapshot_age_seconds = report.data_bytes, report.snapshot_age_seconds
-        row.certificate_days_left = report.metrics.certificate_days_left
+        if report.log_bytes is not None:
+            row.data_bytes = report.log_bytes + report.snapshot_bytes
+        row.snapshot_age_seconds = report.snapshot_age_seconds
+        row.certificate_days_left = report.certificate_days_left
         return row
 
     def _problems(self, members: Sequence[MemberStatus], now: float) -> Iterator[ClusterProblem]:
@@ -249,28 +254,29 @@ class Observations:
             reasons = map(self._why_no_member, seeds)
             yield ClusterProblem("no answer", None, f"no member answers: {'; '.join(reasons)}")
             return
-        missing = None if leader else _missing_leader(reports, members)
+        missing = None if leader else self._missing_leader(reports, members)
         if missing:
             yield missing
         for row in members:
             if row.error is not None and not (missing and missing.node_id == row.node_id):
-                text = f"node {row.node_id} at {row.address} {_absence(row)}"
+                text = f"node {row.node_id} at {row.address} {self._absence(row.node_id)}"
                 yield ClusterProblem("no answer", row.node_id, text, row.last_contact_seconds)
         for _, report in sorted(reports.items()):
             yield from _own_problems(report, reports, self._label(report.node_id))
         changes = [time for time, kind, _ in self.events() if kind == "membership"]
         changed = now - changes[-1] if changes else None
-        for node_id in leader.joining if leader else ():
+        peers = leader.membership.peers.values() if leader else ()
+        for node_id in (peer.node_id for peer in peers if peer.is_joining):
             text = f"{self._label(node_id)} is joining and is not a voter yet"
             yield ClusterProblem("joining", node_id, text, changed)
-        if self._membership.voters_outgoing:
+        if self._membership.conf_state.voters_outgoing:
             text = "a membership change is not finished: the configuration is joint"
             yield ClusterProblem("joint", None, text, changed)
         if leader is not None:
             yield from self._replication_problems(leader)
-        emptied = {row.address for row in members if row.error == _NEW_NODE}
+        emptied = {row.address for row in members if row.error and self._is_emptied(row.node_id)}
         for address, result in seeds.items():
-            if isinstance(result, str):
+            if isinstance(result, RaftifyError):
                 continue
             if self._report_at(address) is None:
                 yield ClusterProblem("other cluster", None, f"{address} belongs to another cluster")
@@ -278,10 +284,40 @@ class Observations:
                 text = f"the node at {address} has not joined yet{_waiting(result)}"
                 yield ClusterProblem("joining", None, text)
 
+    def _is_emptied(self, node_id: int) -> bool:
+        """For a member without a report: return True if a new node answers at its address."""
+        return self._report_at(self._membership.address_of(node_id)) is not None
+
+    def _absence(self, node_id: int) -> str:
+        """Return the problem of a member that has sent no report."""
+        result = self._result_at(self._membership.address_of(node_id))
+        if self._is_emptied(node_id):
+            return "has started with an empty data directory"
+        if isinstance(result, CertificateRejected) and result.has_expired:
+            return "has an expired certificate: renew it, and do not restart the node"
+        return "does not answer"
+
+    def _missing_leader(
+        self, reports: dict[int, NodeReport], members: Sequence[MemberStatus]
+    ) -> ClusterProblem:
+        latest = max(reports.values(), key=lambda report: (report.term, report.leader_id))
+        i, rows = latest.leader_id, {row.node_id: row for row in members}
+        if i in rows and i not in reports:
+            text = f"leader {i} at {rows[i].address} {self._absence(i)}"
+            return ClusterProblem("no leader", i, text, latest.last_contact_seconds.get(i))
+        ages = (report.without_leader_seconds for report in reports.values())
+        seconds = min((age for age in ages if age is not None), default=None)
+        text = "there is no leader, so no write is possible"
+        for i, report in sorted(reports.items()):
+            if report.waiting_for and not report.waiting_for.startswith("a leader"):
+                text += f": node {i} at {rows[i].address} waits for {report.waiting_for}"
+                break
+        return ClusterProblem("no leader", None, text, seconds)
+
     def _why_no_member(self, address: str) -> str:
         result = self._result_at(address)
-        if isinstance(result, str):
-            return result if address in result else f"{address}: {result}"
+        if isinstance(result, RaftifyError):
+            return str(result) if address in str(result) else f"{address}: {result}"
         if not self._has_wanted_id(result):
             return f"{address}: belongs to cluster {result.cluster_id!r}"
         return f"{address}: not a member{_waiting(result)}"
@@ -302,16 +338,16 @@ class Observations:
         return min(ages, default=0) + _ELECTION_SECONDS
 
     def _replication_problems(self, leader: NodeReport) -> Iterator[ClusterProblem]:
-        voters = len(self._membership.peers) - len(self._membership.learners)
+        voters = len(self._membership.peers) - len(self._membership.conf_state.learners)
         if self.expected_voters not in (None, voters):
             text = f"the number of voters is {voters} instead of {self.expected_voters}"
             yield ClusterProblem("voters", None, text)
         for i, report in sorted(self.reports().items()):
-            progress = leader.metrics.peers.get(i)
+            progress = leader.peers.get(i)
             if (report.leader_id, report.term) != (leader.node_id, leader.term):
                 text = f"{self._label(i)} has no contact with the leader"
-                yield ClusterProblem("no contact", i, text, leader.contact_with(i))
-            elif progress is not None and progress.state == "snapshot":
+                yield ClusterProblem("no contact", i, text, leader.last_contact_seconds.get(i))
+            elif progress is not None and progress.state is ProgressState.SNAPSHOT:
                 yield ClusterProblem(
                     "behind", i, f"{self._label(i)} is behind and receives a snapshot"
                 )
@@ -325,31 +361,10 @@ def _waiting(report: NodeReport) -> str:
     return f", waits for {report.waiting_for}" if report.waiting_for else ""
 
 
-def _absence(row: MemberStatus) -> str:
-    """Return the problem of a member that has sent no report."""
-    if row.error == _NEW_NODE:
-        return "has started with an empty data directory"
-    if _EXPIRED.search(row.error or ""):
-        return "has an expired certificate: renew it, and do not restart the node"
-    return "does not answer"
-
-
-def _missing_leader(
-    reports: dict[int, NodeReport], members: Sequence[MemberStatus]
-) -> ClusterProblem:
-    latest = max(reports.values(), key=lambda report: (report.term, report.leader_id))
-    i, rows = latest.leader_id, {row.node_id: row for row in members}
-    if i in rows and i not in reports:
-        text = f"leader {i} at {rows[i].address} {_absence(rows[i])}"
-        return ClusterProblem("no leader", i, text, latest.contact_with(i))
-    ages = (report.without_leader_seconds for report in reports.values())
-    seconds = min((age for age in ages if age is not None), default=None)
-    text = "there is no leader, so no write is possible"
-    for i, report in sorted(reports.items()):
-        if report.waiting_for and not report.waiting_for.startswith("a leader"):
-            text += f": node {i} at {rows[i].address} waits for {report.waiting_for}"
-            break
-    return ClusterProblem("no leader", None, text, seconds)
+def _same_cluster(one: NodeReport, other: NodeReport) -> bool:
+    """Return False if the two nodes certainly belong to different clusters."""
+    fingerprints = {one.cluster_fingerprint, other.cluster_fingerprint} - {""}
+    return one.cluster_id == other.cluster_id and len(fingerprints) < 2
 
 
 def _own_problems(
@@ -357,7 +372,7 @@ def _own_problems(
 ) -> Iterator[ClusterProblem]:
     """Yield the problems that a node knows itself, unless they repeat another problem."""
     i = report.node_id
-    if report.running_state != "running":
+    if report.running_state is not RunningState.RUNNING:
         yield ClusterProblem("not running", i, f"{node} is {report.running_state}")
     repeated = {"leader", *(f"node {n}" for n in report.membership.peers if n not in reports)}
     for own in report.problems:
@@ -367,7 +382,7 @@ def _own_problems(
     if report.has_last_snapshot_failed:
         text = f"the last snapshot of {node} failed, so its log grows: see its log messages"
         yield ClusterProblem("snapshot", i, text, is_warning=True)
-    days = report.metrics.certificate_days_left
+    days = report.certificate_days_left
     if days is not None and days < 0:
         text = f"the certificate of {node} has expired"
         yield ClusterProblem("certificate expired", i, text, -days * 86400)

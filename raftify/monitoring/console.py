@@ -182,6 +182,7 @@ async def _message_of(poller: ClusterPoller) -> str:
                 "`raftify-cli status` shows the cause"
             )
     leader = observed.leader()
+    latency = leader.latency.get("commit") if leader else None
     message = {
         "time": asyncio.get_running_loop().time(),
         "status": status,
@@ -191,7 +192,7 @@ async def _message_of(poller: ClusterPoller) -> str:
             "time": observed.time_of(leader),
             "term": leader.term,
             "committed": leader.committed,
-            "latency": leader.latency.get("commit"),
+            "latency": latency and {"count": sum(latency.counts), "sum": latency.sum},
         },
     }
     return json.encode(message).decode()

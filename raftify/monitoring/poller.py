@@ -9,10 +9,10 @@ from typing import Final, Self
 
 from raftify.errors import ConfigError, RaftifyError
 from raftify.monitoring.cluster_status import ClusterStatus, Observations
-from raftify.monitoring.report import NodeReport, decode_report
 from raftify.raft.config import Config
 from raftify.raft.peers import Address
 from raftify.raft.transport import connect
+from raftify.raft.wire.report import NodeReport
 
 #: Seconds between two calls to one node.
 POLL_INTERVAL: Final = 0.2
@@ -68,11 +68,11 @@ class ClusterPoller:
         node = connect(address, self._config)
         try:
             while address in observations.addresses():
-                result: NodeReport | str
+                result: NodeReport | RaftifyError
                 try:
-                    result = decode_report(await node.inspect(timeout=self._timeout))
+                    result = await node.inspect(timeout=self._timeout)
                 except RaftifyError as error:
-                    result = str(error)
+                    result = error
                 observations.record(address, result, loop.time())
                 self._start_tasks()
                 if not self._complete.is_set() and observations.is_complete(loop.time()):

@@ -16,9 +16,8 @@ from raftify.errors import ConfigError
 from raftify.monitoring.source import MonitoredNode
 from raftify.raft.latency import BUCKETS
 from raftify.raft.node.node import RaftNode
-from raftify.raft.node.shared.state import RunningState
-from raftify.raft.wire.records import SnapshotDescriptor
-from raftify.version import VERSION
+from raftify.raft.transport.interface import Health
+from raftify.raft.wire.report import NodeReport, RunningState
 
 #: The help text by name, without the prefix. The suffix determines the type.
 METRICS: Final = {
@@ -138,7 +137,7 @@ def _start_read(node: RaftNode[Any] | None) -> Future[list[_Sample]]:
 
     async def read(node: RaftNode[Any]) -> list[_Sample]:
         await node.readiness.check()
-        return [*_samples(node)]
+        return _read(node)
 
     own_loop, result = None, Future[list[_Sample]]()
     with suppress(RuntimeError):
@@ -146,17 +145,19 @@ def _start_read(node: RaftNode[Any] | None) -> Future[list[_Sample]]:
     if node is None or node.state.loop is None or not node.state.loop.is_running():
         result.set_result(_NOT_RUNNING)
     elif node.state.loop is own_loop:
-        result.set_result([*_samples(node)])
+        result.set_result(_read(node))
     else:
         return asyncio.run_coroutine_threadsafe(read(node), node.state.loop)
     return result
 
 
-def _samples(node: RaftNode[Any]) -> Iterator[_Sample]:
+def _read(node: RaftNode[Any]) -> list[_Sample]:
     if node.state.running is not RunningState.RUNNING:
-        yield from _NOT_RUNNING
-        return
-    m, health, state = node.metrics.read(), node.readiness.read(), node.state
+        return _NOT_RUNNING
+    return [*_samples(node.report(), node.readiness.read())]
+
+
+def _samples(m: NodeReport, health: Health) -> Iterator[_Sample]:
     conf = m.membership.conf_state
     values: dict[str, float] = {
         "running": 1,
@@ -164,7 +165,7 @@ def _samples(node: RaftNode[Any]) -> Iterator[_Sample]:
         "caught_up": not health.caught_up,
         "is_leader": m.is_leader,
         "term": m.term,
-        "leader_changes_total": state.leader_changes,
+        "leader_changes_total": m.leader_changes,
         "voters": len({*conf.voters, *conf.voters_outgoing}),
         "learners": len(conf.learners),
         "last_index": m.last_index,
@@ -172,22 +173,21 @@ def _samples(node: RaftNode[Any]) -> Iterator[_Sample]:
         "applied_index": m.applied,
         "snapshot_index": m.snapshot,
         "compacted_index": m.compacted_index,
-        "committed_entries_total": state.committed_as_leader,
-        "pending_proposals": len(node.raft_loop.requests.proposals),
-        "snapshot_failures_total": state.snapshot_failures,
+        "committed_entries_total": m.committed_as_leader,
+        "pending_proposals": m.pending_proposals,
+        "snapshot_failures_total": m.snapshot_failures,
+        "snapshot_size_bytes": m.snapshot_bytes,
     }
-    values["snapshot_size_bytes"] = SnapshotDescriptor.decode(
-        node.storage.latest_snapshot().data
-    ).size_bytes
-    if node.raft_loop.quota.is_enabled:
-        values["log_size_bytes"], values["quota_available_bytes"] = node.raft_loop.quota.usage()
+    if m.log_bytes is not None and m.available_bytes is not None:
+        values["log_size_bytes"], values["quota_available_bytes"] = m.log_bytes, m.available_bytes
     if m.certificate_days_left is not None:
         values["certificate_remaining_seconds"] = m.certificate_days_left * 86_400
     yield from ((name, "", {}, float(value)) for name, value in values.items())
-    yield "node_info", "", {"node_id": str(m.node_id), "version": VERSION}, 1
+    yield "node_info", "", {"node_id": str(m.node_id), "version": m.version}, 1
+    problems = {problem.kind for problem in m.problems}
     for kind in ("event loop", "state machine", "disk", "storage quota"):
-        yield "problem", "", {"kind": kind.replace(" ", "_")}, float(node.has_problem(kind))
-    leading = asyncio.get_running_loop().time() - node.context.activity.leader_since
+        yield "problem", "", {"kind": kind.replace(" ", "_")}, float(kind in problems)
+    leading = m.leader_seconds or 0.0
     for peer in m.peers.values():
         labels, silence = {"peer_id": str(peer.node_id)}, peer.last_contact_seconds
         yield "peer_lag_entries", "", labels, max(m.committed - peer.matched, 0)
@@ -197,7 +197,7 @@ def _samples(node: RaftNode[Any]) -> Iterator[_Sample]:
             labels,
             leading if silence is None else min(silence, leading),
         )
-    for kind, histogram in node.context.latencies.histograms.items():
+    for kind, histogram in m.latency.items():
         name = f"{kind}_duration_seconds"
         for bound, count in zip((*BUCKETS, "+Inf"), accumulate(histogram.counts), strict=True):
             yield name, "_bucket", {"le": str(bound)}, count

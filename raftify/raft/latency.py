@@ -63,6 +63,3 @@ class Latencies:
     def on_committed(self, index: int) -> None:
         while self.uncommitted and self.uncommitted[0][0] <= index:
             self.commit.observe_since(self.uncommitted.popleft()[1])
-
-    def totals(self) -> dict[str, dict[str, float]]:
-        return {name: {"count": sum(h.counts), "sum": h.sum} for name, h in self.histograms.items()}

@@ -22,6 +22,8 @@ from raftify.raft.peers import (
 )
 from raftify.raft.transport.interface import Handshake
 from raftify.raft.wire.records import BackupChunk, EntryStatus
+from raftify.raft.wire.report import NodeReport
+from tests.support.reports import report
 
 Script = deque[RaftifyError | Callable[[], None]]
 
@@ -195,9 +197,9 @@ class FakeRemote:
     async def state_digest(self, index: int, *, timeout: float) -> bytes:
         raise NotImplementedError
 
-    async def inspect(self, *, timeout: float) -> str:
+    async def inspect(self, *, timeout: float) -> NodeReport:
         await self.node.enter("inspect", timeout, leader_only=False)
-        return self.node.cluster.debug_text
+        return report(self.node.node_id)
 
     async def send_message(self, message: Message, *, timeout: float) -> None:
         await self.node.enter("send_message", timeout, leader_only=False)
@@ -217,7 +219,6 @@ class FakeCluster:
         self.connections: list[tuple[str, str]] = []
         self.changes: list[ConfChangeV2] = []
         self.moved: list[Peer] = []
-        self.debug_text = '{"node_id": 1}'
         self.elect(1)
 
     @staticmethod

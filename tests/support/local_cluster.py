@@ -13,10 +13,10 @@ from raftify.core.config import RaftConfig
 from raftify.errors import RaftifyError
 from raftify.raft.api.raft import Raft
 from raftify.raft.config import Config
-from raftify.raft.node.shared.state import RunningState
 from raftify.raft.peers import Membership, Peers, ReservedId
 from raftify.raft.storage.interface import StableStorage
 from raftify.raft.storage.lmdb.storage import LmdbStorage
+from raftify.raft.wire.report import RunningState
 from tests.support.machines import Tally
 from tests.support.ports import free_address
 

@@ -166,7 +166,7 @@ def describe(raft: Raft[Tally]) -> dict[str, object]:
         "counts": machine.counts,
         "restored": machine.restored,
         "tasks": len(asyncio.all_tasks()),
-        **raft.inspect(),
+        **raft.inspect().as_dict(),
     }
 
 

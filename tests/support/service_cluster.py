@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import json
 import logging
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from contextlib import asynccontextmanager
@@ -25,6 +24,8 @@ from raftify.raft.peers import (
 from raftify.raft.transport.grpc_transport import GrpcTransport
 from raftify.raft.transport.interface import Caller, CallerRole, Handshake, Health, NodeApi
 from raftify.raft.wire.records import BackupChunk, EntryStatus, SnapshotSink
+from raftify.raft.wire.report import NodeReport
+from tests.support.reports import report
 
 T = TypeVar("T")
 
@@ -191,8 +192,8 @@ class ServedNode:
     async def state_digest(self, index: int, *, timeout: float) -> bytes:
         raise NotImplementedError
 
-    async def inspect(self, *, timeout: float) -> str:
-        return json.dumps({"node_id": self.node_id, "role": "follower", "state_machine": "größe"})
+    async def inspect(self, *, timeout: float) -> NodeReport:
+        return report(self.node_id, state_machine="größe")
 
     async def send_message(self, message: Message, *, timeout: float) -> None:
         self.messages.append(message)

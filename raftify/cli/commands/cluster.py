@@ -28,8 +28,8 @@ from raftify.cli.output import (
 )
 from raftify.errors import ConfChangeRejected, RaftifyError
 from raftify.raft.client import RaftServiceClient
-from raftify.raft.node.status.report import describe_membership
 from raftify.raft.peers import ClusterView, InitialRole, Membership, Peer, Peers
+from raftify.raft.wire.report import describe_membership
 
 #: Default time limit of changes in seconds. It includes elections and the catch-up of a learner.
 _CHANGE_TIMEOUT: Final = 30.0

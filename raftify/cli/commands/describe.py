@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import argparse
 import asyncio
+from collections.abc import Mapping
 from pathlib import Path
 from typing import Final
 
@@ -29,8 +30,6 @@ from raftify.cli.options import (
     open_client,
 )
 from raftify.cli.output import (
-    Json,
-    as_dict,
     by_id,
     format_range,
     key_value_table,
@@ -39,25 +38,26 @@ from raftify.cli.output import (
     print_json,
     rows_table,
 )
+from raftify.core.types import Role
 from raftify.errors import RaftifyError
 from raftify.raft.client import RaftServiceClient
 from raftify.raft.node.status.report import FormatResult
+from raftify.raft.wire.report import Metrics, NodeReport, describe_membership
 
-#: Maximum length of the state machine's description in a table, in characters.
-MAX_STATE_LENGTH: Final = 600
 #: Default time limit of requests to a node, in seconds.
 _TIMEOUT: Final = 5.0
 _NO_DECODERS: Final = Decoders()
 
-_PROGRESS_COLUMNS: Final = (
-    ("matched", "match"),
-    ("next_idx", "next"),
-    ("state", "state"),
-    ("recent_active", "active"),
-    ("paused", "paused"),
-    ("inflight", "in flight"),
-    ("pending_snapshot", "snapshot"),
-)
+_PROGRESS_COLUMNS: Final = {
+    "matched": "match",
+    "next_idx": "next",
+    "state": "state",
+    "recent_active": "active",
+    "paused": "paused",
+    "inflight": "in flight",
+    "pending_snapshot": "snapshot",
+}
+_PEER_METRICS: Final = ("matched", "next_idx", "state", "last_contact_seconds")
 
 
 def add_describe(commands: Commands) -> None:
@@ -191,12 +191,13 @@ async def describe_node(
     async with client:
         report = await client.inspect()
         state = await _read_state(client, decoders) if with_state else None
-    if state is not None:
-        report |= {"state_machine": state.text or None, "state_machine_error": state.error or None}
-    if raw:
-        print_json(report)
+    if not raw:
+        show_node(make_console(), report, state)
+    elif state is None:
+        print_json(report.as_dict())
     else:
-        show_node(make_console(), report)
+        shown = {"state_machine": state.text or None, "state_machine_error": state.error or None}
+        print_json(report.as_dict() | shown)
 
 
 async def _read_state(client: RaftServiceClient, decoders: Decoders) -> FormatResult:
@@ -208,79 +209,63 @@ async def _read_state(client: RaftServiceClient, decoders: Decoders) -> FormatRe
     return decoders.state(data) or FormatResult(text=preview(data))
 
 
-def show_node(console: Console, report: Json) -> None:
-    """Print the report of a node as tables. Keys that another version leaves out are tolerated."""
-    title = f"Node {report.get('node_id', '?')}"
-    console.print(key_value_table(title, _identity_rows(report)))
+def show_node(console: Console, report: NodeReport, state: FormatResult | None = None) -> None:
+    """Print the report of a node as tables. `state` is shown instead of the name of its class."""
+    console.print(key_value_table(f"Node {report.node_id}", _identity_rows(report)))
     console.print(key_value_table("Log", _log_rows(report)))
-    console.print(membership_table(as_dict(report.get("membership")), report.get("leader_id")))
-    _print_progress(console, report)
+    console.print(membership_table(describe_membership(report.membership), report.leader_id))
+    _print_progress(console, report, _PROGRESS_COLUMNS)
     console.print(key_value_table("Waiting requests", _waiting_rows(report)))
-    console.print(key_value_table("State machine", [("", _state_text(report))]))
+    state = state or FormatResult(text=report.state_machine)
+    text = f"cannot be shown: {state.error}" if state.error else state.text
+    console.print(key_value_table("State machine", [("", text)]))
 
 
-def _identity_rows(report: Json) -> list[tuple[str, object]]:
-    leader_id = report.get("leader_id")
-    leader = f"node {leader_id} at {report.get('leader_address') or 'an unknown address'}"
+def _identity_rows(report: NodeReport) -> list[tuple[str, object]]:
+    leader = f"node {report.leader_id} at {report.leader_address or 'an unknown address'}"
     rows = [
-        ("address", report.get("address")),
-        ("cluster id", report.get("cluster_id")),
-        ("state", report.get("running_state")),
-        ("role", report.get("role")),
-        ("term", report.get("term")),
-        ("voted for", f"node {report['vote']}" if report.get("vote") else None),
-        ("leader", leader if leader_id else "none"),
+        ("address", report.address),
+        ("cluster id", report.cluster_id),
+        ("state", report.running_state),
+        ("role", report.role.name.lower()),
+        ("term", report.term),
+        ("voted for", f"node {report.vote}" if report.vote else None),
+        ("leader", leader if report.leader_id else "none"),
     ]
-    if report.get("role") != "leader":
-        elapsed = report.get("election_elapsed", "?")
-        timeout = report.get("randomized_election_timeout", "?")
-        rows.append(("election timer", f"{elapsed} of {timeout} ticks"))
+    if report.role is not Role.LEADER:
+        timer = f"{report.election_elapsed} of {report.randomized_election_timeout} ticks"
+        rows.append(("election timer", timer))
     return rows
 
 
-def _log_rows(report: Json) -> list[tuple[str, object]]:
-    snapshot, term = report.get("snapshot_index"), report.get("snapshot_term", "?")
+def _log_rows(report: NodeReport) -> list[tuple[str, object]]:
+    snapshot = f"index {report.snapshot}, term {report.snapshot_term}"
     return [
-        ("entries", format_range(report.get("first_index"), report.get("last_index"))),
-        ("persisted up to", report.get("persisted")),
-        ("committed up to", report.get("committed")),
-        ("applied up to", report.get("applied")),
-        ("snapshot", f"index {snapshot}, term {term}" if snapshot else "none"),
+        ("entries", format_range(report.compacted_index + 1, report.last_index)),
+        ("persisted up to", report.persisted),
+        ("committed up to", report.committed),
+        ("applied up to", report.applied),
+        ("snapshot", snapshot if report.snapshot else "none"),
     ]
 
 
-def _print_progress(console: Console, report: Json) -> None:
-    progress = by_id(report.get("progress"))
-    if not progress:
-        return  # only a leader has it
+def _print_progress(console: Console, metrics: Metrics, titles: Mapping[str, str]) -> None:
+    """Print the fields of `PeerMetrics` that `titles` names. Only a leader has them."""
     rows = [
-        (node_id, *(item.get(key) for key, _ in _PROGRESS_COLUMNS)) for node_id, item in progress
+        (node_id, *(_metric_text(name, peer[name]) for name in titles))
+        for node_id, peer in by_id(metrics.as_dict()["peers"])
     ]
-    titles = ("id", *(title for _, title in _PROGRESS_COLUMNS))
-    console.print(rows_table("Replication progress", titles, rows))
+    if rows:
+        console.print(rows_table("Replication progress", ("id", *titles.values()), rows))
 
 
-def _waiting_rows(report: Json) -> list[tuple[str, object]]:
-    waiting = as_dict(report.get("waiting"))
+def _waiting_rows(report: NodeReport) -> list[tuple[str, object]]:
     return [
-        ("proposals", waiting.get("proposals")),
-        ("reads", waiting.get("reads")),
-        ("membership changes", waiting.get("conf_changes")),
-        ("not processed yet", report.get("queue")),
+        ("proposals", report.pending_proposals),
+        ("reads", report.pending_reads),
+        ("membership changes", report.pending_conf_changes),
+        ("not processed yet", report.queue),
     ]
-
-
-def _state_text(report: Json) -> object:
-    if "state_machine_error" not in report:
-        return _shorten(report.get("state_machine"))
-    error = report["state_machine_error"]
-    return f"cannot be shown: {error}" if error else report["state_machine"]
-
-
-def _shorten(text: object) -> object:
-    if isinstance(text, str) and len(text) > MAX_STATE_LENGTH:
-        return f"{text[:MAX_STATE_LENGTH]}… (--raw shows everything)"
-    return text
 
 
 # -- describe metrics --------------------------------------------------------------------------
@@ -290,37 +275,27 @@ async def describe_metrics(client: RaftServiceClient, *, raw: bool) -> None:
     """Print the metrics of the node at the first address of the client.
 
     Raises:
-        MalformedMessage: the node runs an older version that has no metrics.
         PeerUnreachable, DeadlineExceeded, PeerRejected: the node did not respond.
     """
     async with client:
         metrics = await client.metrics()
     if raw:
-        print_json(metrics)
+        print_json(metrics.as_dict())
     else:
         show_metrics(make_console(), metrics)
 
 
-def show_metrics(console: Console, metrics: Json) -> None:
-    """Print metrics as tables, under the names of the fields of `Metrics`.
-
-    Fields that a node of a newer version adds are printed, too.
-    """
+def show_metrics(console: Console, metrics: Metrics) -> None:
+    """Print metrics as tables, under the names of their fields."""
+    values = metrics.as_dict() | {"problems": "; ".join(each.text for each in metrics.problems)}
     rows = [
         (name, _metric_text(name, value))
-        for name, value in metrics.items()
+        for name, value in values.items()
         if name not in ("membership", "peers")
     ]
-    console.print(key_value_table(f"Metrics of node {metrics.get('node_id', '?')}", rows))
-    console.print(membership_table(as_dict(metrics.get("membership")), metrics.get("leader_id")))
-    peers = by_id(metrics.get("peers"))
-    if peers:
-        columns = list(dict.fromkeys(name for _, peer in peers for name in peer))
-        peer_rows = [
-            (node_id, *(_metric_text(name, peer.get(name)) for name in columns))
-            for node_id, peer in peers
-        ]
-        console.print(rows_table("Replication progress", ("id", *columns), peer_rows))
+    console.print(key_value_table(f"Metrics of node {metrics.node_id}", rows))
+    console.print(membership_table(values["membership"], metrics.leader_id))
+    _print_progress(console, metrics, {name: name for name in _PEER_METRICS})
 
 
 def _metric_text(name: str, value: object) -> object:

@@ -28,10 +28,11 @@ from raftify.cli.output import (
 from raftify.core.types import Entry, Snapshot
 from raftify.errors import Compacted, ConfigError
 from raftify.errors.text import printable
-from raftify.raft.node.status.report import FormatResult, describe_membership
+from raftify.raft.node.status.report import FormatResult
 from raftify.raft.storage.history.log_archive import ArchiveReader
 from raftify.raft.storage.history.log_reader import LogReader
 from raftify.raft.wire.records import SnapshotDescriptor
+from raftify.raft.wire.report import describe_membership
 
 _KIND_WIDTH: Final = len("conf-change-v2")
 _SIZE_WIDTH: Final = 8

@@ -19,9 +19,10 @@ from raftify.errors.arguments import check_bool, seconds
 from raftify.raft.client import create_client
 from raftify.raft.config import Config
 from raftify.raft.node.node import RaftNode
-from raftify.raft.node.shared.state import NodeState, RunningState
+from raftify.raft.node.shared.state import NodeState
 from raftify.raft.peers import Address, ClusterJoinTicket, Peer
 from raftify.raft.wire.records import encode_peers
+from raftify.raft.wire.report import RunningState
 
 
 async def request_id(

@@ -50,7 +50,7 @@ from raftify.raft.client.payloads import payload, payloads
 from raftify.raft.client.session import Session
 from raftify.raft.config import Config
 from raftify.raft.node.node import RaftNode
-from raftify.raft.node.shared.state import RunningState, RuntimeConfig
+from raftify.raft.node.shared.state import RuntimeConfig
 from raftify.raft.node.start.open_store import (
     claim_storage,
     open_backend,
@@ -59,7 +59,6 @@ from raftify.raft.node.start.open_store import (
     release_storage,
     was_member,
 )
-from raftify.raft.node.status.metrics import Metrics
 from raftify.raft.node.status.report import EntryDecoder, with_decoded
 from raftify.raft.peers import ClusterJoinTicket, Membership, Peers, check_node_id
 from raftify.raft.state_machine import AbstractLogEntry, Machine, Machine_co
@@ -69,6 +68,7 @@ from raftify.raft.transport.grpc_transport import GrpcTransport
 from raftify.raft.transport.incoming.services import ServiceRouter
 from raftify.raft.transport.interface import NodeApi, Transport
 from raftify.raft.transport.protocol.handshake import validate_unary_message
+from raftify.raft.wire.report import Metrics, NodeReport, RunningState
 
 T = TypeVar("T")
 
@@ -882,21 +882,20 @@ class Raft(MembershipChanges, Generic[Machine_co]):
         """
         return Wait(self._node, seconds(timeout, self._node.config.proposal_timeout))
 
-    def inspect(self, *, decoder: EntryDecoder | None = None) -> dict[str, object]:
-        """Return the node's internal state as plain values, for debugging and tests.
+    def inspect(self, *, decoder: EntryDecoder | None = None) -> NodeReport:
+        """Return the node's metrics, its internal state and its last log entries.
 
-        `state_machine` is the name of its class. `last_entries` are the last log entries, with
-        the bytes of short proposals in hexadecimal.
+        A stopped node returns its last report. `as_dict()` converts the result for JSON.
 
         Args:
             decoder: the class of the program's log entries, or a function from bytes to an object
-                with a readable `str`. Each proposal then has its text as `entry`, or the decoder's
+                with a readable `str`. Each proposal then has its `text`, or the decoder's
                 exception as `decode_error`.
 
         Raises:
             ConfigError: `decoder` is neither.
         """
-        report = self._node.report()
+        report = self._node.inspect()
         return report if decoder is None else with_decoded(report, decoder)
 
     @property

@@ -11,7 +11,7 @@ from raftify.errors import ConfigError, NodeStopped
 from raftify.errors.arguments import as_list, check_int, short_repr, text
 from raftify.raft.client.membership import check_ids
 from raftify.raft.node.node import RaftNode
-from raftify.raft.node.status.metrics import Metrics
+from raftify.raft.wire.report import Metrics
 
 
 class Wait:

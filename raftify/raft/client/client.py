@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import json
 import random
 from collections.abc import Awaitable, Callable, Generator, Iterable, Mapping, Sequence
 from types import TracebackType
@@ -13,7 +12,6 @@ from raftify.core.types import INVALID_ID, Message
 from raftify.errors import (
     ConfigError,
     DeadlineExceeded,
-    MalformedMessage,
     PeerRejected,
     PeerUnreachable,
     RaftifyError,
@@ -42,6 +40,7 @@ from raftify.raft.state_machine import AbstractLogEntry
 from raftify.raft.transport import connect as connect_over_grpc
 from raftify.raft.transport.interface import Handshake, NodeApi, RemoteNode
 from raftify.raft.transport.protocol.handshake import sender_proof
+from raftify.raft.wire.report import Metrics, NodeReport, metrics_fields
 
 T = TypeVar("T")
 
@@ -373,35 +372,24 @@ class RaftServiceClient(MembershipChanges):
             lambda node, remaining: node.initialize(wanted, timeout=remaining), timeout
         )
 
-    async def metrics(self, *, timeout: float | None = None) -> dict[str, object]:
+    async def metrics(self, *, timeout: float | None = None) -> Metrics:
         """Return the metrics of the node at the client's first address.
 
-        The keys are the fields of `Metrics`. Peer ids are strings, as in JSON.
-
         Raises:
-            MalformedMessage: the node runs a version without metrics.
+            PeerUnreachable, MalformedMessage: see `inspect`.
         """
-        metrics = (await self.inspect(timeout=timeout)).get("metrics")
-        if not isinstance(metrics, dict):
-            raise MalformedMessage("the node sent no metrics: it runs another version")
-        return metrics
+        return Metrics(**metrics_fields(await self.inspect(timeout=timeout)))
 
-    async def inspect(self, *, timeout: float | None = None) -> dict[str, object]:
-        """Return the internal state of the node at the client's first address; see `Raft.inspect`.
+    async def inspect(self, *, timeout: float | None = None) -> NodeReport:
+        """Return the report of the node at the client's first address.
 
         It has no `last_entries`, because any client may make this call.
 
         Raises:
-            MalformedMessage: the response is not a JSON object.
+            PeerUnreachable: the node did not answer.
+            MalformedMessage: the response is not a valid report.
         """
-        text = await self._on_node(lambda node, remaining: node.inspect(timeout=remaining), timeout)
-        try:
-            state = json.loads(text)
-        except (ValueError, RecursionError) as error:
-            raise MalformedMessage(f"the node's state is not JSON: {error}") from error
-        if not isinstance(state, dict):
-            raise MalformedMessage(f"the node's state is not a JSON object: {text[:60]!r}")
-        return state
+        return await self._on_node(lambda node, remaining: node.inspect(timeout=remaining), timeout)
 
     async def read_state(self, *, timeout: float | None = None) -> bytes:
         """Return the encoded state machine of the node at the client's first address.

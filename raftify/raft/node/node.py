@@ -39,7 +39,7 @@ from raftify.raft.node.service.node_service import NodeService
 from raftify.raft.node.service.peer_service import PeerServiceImpl
 from raftify.raft.node.shared.context import NodeContext, PeerAddresses
 from raftify.raft.node.shared.loop_queue import RaftLoopQueue
-from raftify.raft.node.shared.state import NodeState, PeerActivity, RunningState
+from raftify.raft.node.shared.state import NodeState, PeerActivity
 from raftify.raft.node.snapshots.manager import SnapshotManager
 from raftify.raft.node.start.cluster_finder import ClusterFinder
 from raftify.raft.node.start.discovery import ClusterSettings
@@ -47,12 +47,13 @@ from raftify.raft.node.start.open_store import can_campaign_at_start, release_st
 from raftify.raft.node.status.metrics import MetricsCollector
 from raftify.raft.node.status.problems import HealthMonitor
 from raftify.raft.node.status.readiness import Readiness
-from raftify.raft.node.status.report import NodeTimeline, describe_node, last_entries
+from raftify.raft.node.status.report import NodeTimeline, last_entries, node_report
 from raftify.raft.peers import DiscoveryAnswer
 from raftify.raft.state_machine import Machine_co
 from raftify.raft.storage.interface import StableStorage, WriteBatch
 from raftify.raft.transport.interface import RemoteNode, Transport
 from raftify.raft.wire.records import StateCommand
+from raftify.raft.wire.report import NodeReport, RunningState
 
 #: Id of the core until the node has one. It sends no messages before.
 _ANY_ID: Final = 1
@@ -109,7 +110,7 @@ class RaftNode(Generic[Machine_co]):
         )
         self.metrics = MetricsCollector(self.context)
         self.api = NodeService(
-            self.context, loop, self._snapshots, self._runner, self._answer, self._describe
+            self.context, loop, self._snapshots, self._runner, self._answer, self.report
         )
         self.leader = self.api.leader
         self.reads = ReadBatcher(self.context, self.leader, self._runner)
@@ -128,7 +129,7 @@ class RaftNode(Generic[Machine_co]):
             self.context, self._runner, loop.writer.stalled_for, loop.quota.problem
         )
         self._timeline = NodeTimeline(self.context)
-        self._last_report: dict[str, object] = {}
+        self._last_report: NodeReport | None = None
         self._rejection: RaftifyError | None = None
         self._quit_before_run = False
         self._stop, self._finished = asyncio.Event(), asyncio.Event()
@@ -181,17 +182,14 @@ class RaftNode(Generic[Machine_co]):
     def _answer(self, caller_address: str, cluster_uid: str, store_id: str) -> DiscoveryAnswer:
         return self._finder.discovery.answer(caller_address, cluster_uid, store_id)
 
-    def has_problem(self, kind: str) -> bool:
-        return self._health.has_problem(kind)
+    def inspect(self) -> NodeReport:
+        """Return the report with the last entries. A stopped node returns its last report."""
+        return self._last_report or replace(self.report(), last_entries=last_entries(self.storage))
 
-    def report(self) -> dict[str, object]:
-        """Return the internal state as plain values. A stopped node returns its last state."""
-        return self._last_report or self._describe() | {"last_entries": last_entries(self.storage)}
-
-    def _describe(self) -> dict[str, object]:
-        now = self.state.loop.time() if self.state.loop else 0.0
-        node = describe_node(self.context, self.raft_loop, self.state_machine, self.metrics.read())
-        return node | self._health.describe(now) | self._timeline.describe(now)
+    def report(self) -> NodeReport:
+        """Return the report without log entries. The storage must be open."""
+        metrics = self.metrics.read()
+        return node_report(self.context, self.raft_loop, metrics, self._health, self._timeline)
 
     def connect(
         self, address: str, config: Config, *, cluster_id: str = "", to_id: int = 0
@@ -415,7 +413,7 @@ class RaftNode(Generic[Machine_co]):
             await self._record_removal(timeout)
         if not await self.context.executors.close(timeout=timeout, logger=self.logger):
             return
-        self._last_report = self.report()
+        self._last_report = self.inspect()
         try:
             self.storage.close()
         except StorageError as error:

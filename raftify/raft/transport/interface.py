@@ -27,6 +27,7 @@ from raftify.raft.peers import (
     Peers,
 )
 from raftify.raft.wire.records import BackupChunk, EntryStatus, SnapshotSink
+from raftify.raft.wire.report import NodeReport
 
 T = TypeVar("T")
 
@@ -210,8 +211,8 @@ class NodeApi(Protocol):
         """
         ...
 
-    async def inspect(self, *, timeout: float) -> str:
-        """Return the node's internal state as JSON."""
+    async def inspect(self, *, timeout: float) -> NodeReport:
+        """Return the node's report, without log entries. This is the RPC DebugNode."""
         ...
 
     async def read_state(self, *, timeout: float) -> bytes:

@@ -93,7 +93,7 @@ async def test_a_restarted_node_receives_a_snapshot_with_the_same_state(tmp_path
         # The leader still queues one message for the killed node, but not all entries.
         await cluster.until(
             "the leader noticing the loss of the node",
-            lambda states: states[leader_id]["progress"][str(stopped)]["state"] == "probe",
+            lambda states: states[leader_id]["peers"][str(stopped)]["state"] == "probe",
         )
         addresses = [cluster.addresses[i] for i in cluster.running]
         flow = list(itertools.islice(order_flow(5), 300))
@@ -114,7 +114,7 @@ async def test_a_restarted_node_receives_a_snapshot_with_the_same_state(tmp_path
         states = await cluster.states()
         restarted = states[stopped]
         assert restarted is not None
-        assert restarted["first_index"] > snapshot, (
+        assert restarted["compacted_index"] >= snapshot, (
             "the node received log entries instead of the snapshot"
         )
         checksums = {await child.call("checksum") for child in cluster.running.values()}

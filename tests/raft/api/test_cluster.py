@@ -200,7 +200,7 @@ async def test_several_nodes_join_in_one_change(tmp_path: Path) -> None:
         await first_node.raft.propose(b"x")
         await cluster.wait_until_applied()
         assert first_node.raft.get_cluster_size() == 3
-        assert not first_node.raft.inspect()["membership"]["voters_outgoing"]  # type: ignore[index]  # plain values
+        assert not first_node.raft.inspect().membership.conf_state.voters_outgoing
 
 
 async def test_a_node_that_left_rejoins_with_a_new_id(tmp_path: Path) -> None:
@@ -396,7 +396,7 @@ async def test_a_client_finds_the_leader(tmp_path: Path) -> None:
             view = await client.get_cluster_view()
             assert view.leader_id == leader.id
             debug = await client.inspect()
-            assert debug["node_id"] == follower.id
+            assert debug.node_id == follower.id
             assert await client.make_snapshot() > 0
 
 

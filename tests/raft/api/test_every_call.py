@@ -76,8 +76,10 @@ REASONS: Final = {
     "ReservedId": "a value, validated where it is used",
     "ClusterView": "a return value",
     "Membership*": "a return value; its methods find nothing for an unknown id",
-    "Metrics": "a return value",
-    "PeerMetrics": "a return value",
+    **dict.fromkeys(
+        ["*Metrics", "NodeReport", "ReportedEvent", "LatencyHistogram", "ReportedEntry"],
+        "a return value",
+    ),
     "Peers.from_membership": "called only by nodes and clients",
     "StoreIdentity": "a return value",
     "WriteBatch": "created by the node",

@@ -15,9 +15,10 @@ from raftify.raft.api.leader_tasks import LeaderTask
 from raftify.raft.api.raft import Raft
 from raftify.raft.config import Config
 from raftify.raft.node.node import RaftNode
-from raftify.raft.node.shared.state import NodeState, RunningState
+from raftify.raft.node.shared.state import NodeState
 from raftify.raft.peers import Membership
 from raftify.raft.storage.interface import StoreIdentity
+from raftify.raft.wire.report import RunningState
 from raftify.testing.simulation import SimulatedLoop
 
 

@@ -120,7 +120,7 @@ async def test_a_monitoring_client_follows_a_recovered_cluster(
         await cluster.leader()
         with pytest.raises(PeerRejected):
             await client.metrics()
-        assert (await client.metrics())["node_id"] == 2
+        assert (await client.metrics()).node_id == 2
 
 
 @virtual_time

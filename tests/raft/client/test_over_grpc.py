@@ -136,7 +136,7 @@ async def test_all_other_calls() -> None:
         view = await client.get_cluster_view()
         assert await client.get_peers() == view.membership.peers != {}
         assert (view.node_id, view.leader_id, view.cluster_id) == (1, 1, CLUSTER_ID)
-        assert (await client.inspect())["node_id"] == 2
+        assert (await client.inspect()).node_id == 2
         assert await client.make_snapshot() == 102
         assert await client.read_state() == b"state of 2"
         assert await client.initialize({2: "127.0.0.1:2"}) == cluster.membership()

@@ -19,7 +19,6 @@ from raftify.core.types import (
 from raftify.errors import (
     ConfigError,
     DeadlineExceeded,
-    MalformedMessage,
     NoLeader,
     PeerUnreachable,
     RaftifyError,
@@ -186,7 +185,7 @@ async def test_change_config_with_a_conf_change() -> None:
     async with cluster.client() as client:
         await client.change_config(change)
         await client.change_config(add=Peers({6: "10.0.0.6:1"}))
-    assert cluster.changes[0] is change
+    assert cluster.changes[0] == change
     assert decode_peers(cluster.changes[1].context) == (Peer(6, "10.0.0.6:1"),)
 
 
@@ -280,9 +279,8 @@ async def test_the_same_after_a_transfer_without_a_target() -> None:
 async def test_calls_to_one_node_are_not_sent_to_the_leader() -> None:
     cluster = FakeCluster()
     cluster.membership = replace(cluster.membership, cluster_uid="one")
-    cluster.debug_text = '{"node_id": 2, "role": "Follower"}'
     async with cluster.client(2, 3) as client:
-        assert await client.inspect() == {"node_id": 2, "role": "Follower"}
+        assert (await client.inspect()).node_id == 2
         assert await client.make_snapshot() == 77
         await client.send_message(Message(to=2), store_id="one")
     assert cluster.nodes[2].calls == ["get_peers", "inspect", "make_snapshot", "send_message"]
@@ -300,19 +298,6 @@ async def test_calls_to_one_node_are_not_retried() -> None:
         with pytest.raises(DeadlineExceeded):
             await client.make_snapshot(timeout=0.5)
     assert cluster.nodes[2].calls == ["get_peers", "inspect", "get_peers", "make_snapshot"]
-
-
-@pytest.mark.parametrize("text", ["", "nonsense", "[1, 2]"])
-def test_an_invalid_debug_state_is_rejected(text: str) -> None:
-    @virtual_time
-    async def scenario() -> None:
-        cluster = FakeCluster()
-        cluster.debug_text = text
-        async with cluster.client() as client:
-            with pytest.raises(MalformedMessage, match="JSON"):
-                await client.inspect()
-
-    scenario()
 
 
 @virtual_time

@@ -46,7 +46,7 @@ async def test_snapshots_fail_without_free_descriptors_and_the_node_continues(
             limit_files(node, free=0)
         await writer.until(500)
         before = [await node.ask("dump") for node in cluster.nodes]
-        assert max(dump["snapshot_index"] for dump in before) < 200
+        assert max(dump["snapshot"] for dump in before) < 200
         for node in cluster.nodes:
             limit_files(node, free=100)
         indexes = [await node.ask("snapshot") for node in cluster.nodes]

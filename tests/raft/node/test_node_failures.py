@@ -189,7 +189,7 @@ async def test_inspect_works_after_the_node_has_stopped(tmp_path: Path) -> None:
         node = await cluster.bootstrap()
         await node.raft.propose(b"a")
         await cluster.stop(node)
-        assert node.raft.inspect()["applied"] == 3
+        assert node.raft.inspect().applied == 3
 
 
 async def test_a_failure_in_aenter_stops_the_node(

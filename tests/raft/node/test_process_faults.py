@@ -77,7 +77,7 @@ async def test_a_snapshot_of_300_megabytes(
         watching.cancel()
         assert joined["order"] == [f"size:{size}", "after"]
         assert joined["restored"] == 1
-        assert joined["snapshot_index"] >= index
+        assert joined["snapshot"] >= index
         assert (await leader.ask("dump"))["role"] == "leader"
         assert joined["term"] == before
     assert max(growth.values()) < copies * size + 48 * MIB, growth

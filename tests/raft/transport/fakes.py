@@ -41,7 +41,9 @@ from raftify.raft.transport.interface import (
     NodeApi,
 )
 from raftify.raft.wire.records import BackupChunk, EntryStatus, SnapshotDescriptor, SnapshotSink
+from raftify.raft.wire.report import NodeReport
 from tests.support.ports import free_port
+from tests.support.reports import report
 
 T = TypeVar("T")
 
@@ -334,9 +336,9 @@ class FakeNode:
         self._called("state_digest", index, timeout=timeout)
         return b"digest"
 
-    async def inspect(self, *, timeout: float) -> str:
+    async def inspect(self, *, timeout: float) -> NodeReport:
         self._called("inspect", timeout=timeout)
-        return '{"node_id": 1}'
+        return report(1)
 
     async def send_message(self, message: Message, *, timeout: float) -> None:
         self._called("send_message", message, timeout=timeout)

@@ -51,6 +51,7 @@ from tests.raft.transport.fakes import (
     message,
 )
 from tests.support.ports import free_port
+from tests.support.reports import report
 
 pytestmark = pytest.mark.real
 
@@ -220,7 +221,7 @@ class TestArguments:
         assert await remote.make_snapshot(timeout=5) == 55
 
     async def test_inspect(self, remote: RemoteNode) -> None:
-        assert await remote.inspect(timeout=5) == '{"node_id": 1}'
+        assert await remote.inspect(timeout=5) == report(1)
 
     async def test_send_message(self, one: Running, remote: RemoteNode) -> None:
         m = message(1, 2, 3)

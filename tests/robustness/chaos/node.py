@@ -71,7 +71,7 @@ class Commands:
         return {command.__name__: command for command in commands}
 
     async def state(self) -> dict[str, object]:
-        return self._raft.inspect()
+        return self._raft.inspect().as_dict()
 
     async def vitals(self) -> dict[str, int]:
         """Return metrics that show leaks and can only be measured inside the process."""

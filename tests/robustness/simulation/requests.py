@@ -252,10 +252,10 @@ async def inspection_by_client(context: RunContext, random: Random) -> None:
     async with _connect(context, node) as client:
         view = await client.get_cluster_view()
         if view.cluster_id != context.cluster.config.cluster_id:
-            context.fail(f"get_peers returned another cluster: {view}")
+            context.fail(f"get_cluster_view returned another cluster: {view}")
         metrics, state = await client.metrics(), await client.inspect()
-        if {metrics["node_id"], state["node_id"]} - {node_id, node.id}:
-            context.fail(f"{node} returned the ids {metrics['node_id']} and {state['node_id']}")
+        if {metrics.node_id, state.node_id} - {node_id, node.id}:
+            context.fail(f"{node} returned the ids {metrics.node_id} and {state.node_id}")
         type(node.machine).decode(await client.read_state())
         await client.make_snapshot()
 

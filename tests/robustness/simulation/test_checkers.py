@@ -15,8 +15,9 @@ from raftify.raft.api.leader_tasks import LeaderTask
 from raftify.raft.api.raft import Raft
 from raftify.raft.api.wait import Wait, Watch
 from raftify.raft.node.shared.state import NodeState
-from raftify.raft.node.status.metrics import Metrics, MetricsCollector
+from raftify.raft.node.status.metrics import MetricsCollector
 from raftify.raft.storage.history.log_archive import LogArchive
+from raftify.raft.wire.report import Metrics
 from raftify.testing.fault_injection import SimulationFailed
 from raftify.testing.fault_injection.context import draw_run_config
 from raftify.testing.invariants.base import Configurations

@@ -10,8 +10,7 @@ from typing import Any
 
 from raftify.errors import ConfigError, DeadlineExceeded, RaftifyError
 from raftify.raft.api.raft import Raft
-from raftify.raft.node.shared.state import RunningState
-from raftify.raft.node.status.metrics import Metrics
+from raftify.raft.wire.report import Metrics, RunningState
 from raftify.testing.fault_injection.context import Actor, RunContext, error_name, sleep_until_end
 from raftify.testing.simulation.node import SimulatedNode
 
@@ -210,8 +209,8 @@ class WatchClient(Actor):
         except ConfigError as error:
             context.fail(f"{node} cannot be inspected", error)
             return
-        if report["node_id"] != node.id or raft.get_id() != node.id:
-            context.fail(f"{node} returned the id {report['node_id']}")
+        if report.node_id != node.id or raft.get_id() != node.id:
+            context.fail(f"{node} returned the id {report.node_id}")
         if raft.get_cluster_size() != len(peers):
             context.fail(f"{node} has {len(peers)} peers, but another cluster size")
 

@@ -12,51 +12,23 @@ from rich.console import Console
 from raftify.cli.commands.describe import show_metrics
 from raftify.cli.format import Decoders, MachineDecoder
 from raftify.cli.main import EXIT_OK
-from raftify.errors import MalformedMessage
-from raftify.raft.node.status.metrics import Metrics, PeerMetrics
-from raftify.raft.node.status.report import describe_metrics
+from raftify.raft.wire.report import Metrics, metrics_fields
 from tests.support.cli_process import CliProcess
-from tests.support.fake_cluster import FakeCluster
 from tests.support.local_cluster import LocalCluster
 from tests.support.machines import Tally
+from tests.support.reports import progress, report
 
 MACHINE = "tests.support.machines:Tally"
 
 
-def shown(metrics: dict[str, object]) -> str:
-    output = io.StringIO()
+def test_all_metrics_are_printed() -> None:
+    problem, output = {"kind": "disk", "text": "slow disk", "seconds": 1}, io.StringIO()
+    metrics = Metrics(**metrics_fields(report(1, peers=progress(2), problems=[problem])))
     show_metrics(Console(file=output, width=80, color_system=None), metrics)
-    return output.getvalue()
-
-
-@pytest.mark.real
-async def test_all_metrics_are_printed(tmp_path: Path) -> None:
-    async with LocalCluster(tmp_path) as cluster:
-        leader = await cluster.grow_to(2)
-        described = describe_metrics(leader.raft.metrics())
-        assert set(described) == {field.name for field in dataclasses.fields(Metrics)}
-        peers = described["peers"]
-        assert isinstance(peers, dict)
-        assert {"node_id", *peers["2"]} == {field.name for field in dataclasses.fields(PeerMetrics)}
-        text = shown(described)
-        for name in set(described) - {"membership", "peers"}:
-            assert name in text
-        assert "Replication progress" in text
-        assert max(map(len, text.splitlines())) <= 80
-
-
-def test_unknown_metrics_are_printed() -> None:
-    text = shown({"node_id": 3, "novelty": "\x1b[31m", "peers": {"2": {"speed": 5}}, "term": None})
-    assert "Metrics of node 3" in text
-    assert "novelty" in text
-    assert "speed" in text
-    assert "\x1b" not in text
-
-
-async def test_node_without_metrics() -> None:
-    async with FakeCluster().client() as client:
-        with pytest.raises(MalformedMessage, match="another version"):
-            await client.metrics()
+    text = output.getvalue()
+    names = {field.name for field in dataclasses.fields(Metrics)} - {"membership", "peers"}
+    assert not [word for word in (*names, "slow disk", "Replication progress") if word not in text]
+    assert max(map(len, text.splitlines())) <= 80
 
 
 @pytest.mark.real
@@ -67,6 +39,7 @@ async def test_metrics_and_state_of_a_running_node(tmp_path: Path, cli: CliProce
         metrics = await cli.run_json("describe", "metrics", leader.address)
         assert (metrics["role"], metrics["term"]) == ("leader", leader.raft.metrics().term)
         assert metrics["membership"]["voters"] == [1, 2]
+        assert list(metrics) == [field.name for field in dataclasses.fields(Metrics)]
         assert list(metrics["peers"]) == ["2"]
         code, out, err = await cli.run("describe", "metrics", leader.address)
         assert (code, err) == (EXIT_OK, "")

@@ -8,6 +8,7 @@ import pytest
 
 from raftify.cli.main import EXIT_FAILED, EXIT_OK
 from tests.support.cli_process import CliProcess
+from tests.support.reports import report
 from tests.support.service_cluster import served_cluster
 
 pytestmark = pytest.mark.real
@@ -18,7 +19,7 @@ async def test_describe_node_shows_the_given_node(cli: CliProcess) -> None:
         address = cluster.nodes[2].address
         code, out, err = await cli.run("describe", "node", address, "--raw")
         assert (code, err) == (EXIT_OK, "")
-        assert json.loads(out) == {"node_id": 2, "role": "follower", "state_machine": "größe"}
+        assert json.loads(out) == report(2, state_machine="größe").as_dict()
         code, out, err = await cli.run("describe", "node", address)
         assert (code, err) == (EXIT_OK, "")
         assert out.startswith("Node 2")

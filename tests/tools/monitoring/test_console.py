@@ -8,13 +8,13 @@ from unittest.mock import AsyncMock, Mock
 
 import pytest
 from aiohttp import ClientSession, WSMsgType, WSServerHandshakeError
-from msgspec import json
 
 from raftify import Config
 from raftify.monitoring.console import serve_console
 from raftify.raft.peers import Address
 from tests.support.ports import free_address
-from tests.tools.monitoring.test_status import event, report
+from tests.support.reports import report
+from tests.tools.monitoring.test_status import event
 
 pytestmark = pytest.mark.real
 
@@ -23,9 +23,7 @@ pytestmark = pytest.mark.real
 def node(monkeypatch: pytest.MonkeyPatch) -> AsyncMock:
     """Answers at all addresses. `closed` receives an item for each closed connection."""
     node = AsyncMock(closed=asyncio.Queue())
-    node.inspect.return_value = json.encode(
-        report(1, membership={"peers": {1: {"address": "n:1"}}})
-    )
+    node.inspect.return_value = report(1, membership={"peers": {1: {"address": "n:1"}}})
     node.close.side_effect = lambda: node.closed.put_nowait(None)
     node.connect = Mock(return_value=node)
     monkeypatch.setattr("raftify.monitoring.poller.connect", node.connect)
@@ -73,7 +71,7 @@ async def test_the_console_learns_the_members_without_a_page(
     monkeypatch.setattr("raftify.monitoring.console._IDLE_INTERVAL", 0.01)
     async with serve_console(Address(free_address()), ["n:1"], Config()):
         await node.closed.get()
-        node.inspect.return_value = json.encode(report(1))
+        node.inspect.return_value = report(1)
         while "n:3" not in [call.args[0] for call in node.connect.call_args_list]:
             await node.closed.get()
 
@@ -95,7 +93,7 @@ async def test_the_page_gets_no_exception_of_the_state_machine(
 ) -> None:
     await node.closed.get()
     problem = event("state machine", 1, "KeyError: 'secret'")
-    node.inspect.return_value = json.encode(report(1, problems=[problem]))
+    node.inspect.return_value = report(1, problems=[problem])
     async with http.ws_connect("/live") as page:
         message = await page.receive_str()
     assert "secret" not in message

@@ -46,7 +46,7 @@ from raftify.raft.transport.connection.tls import channel_credentials
 from tests.support import certificates
 from tests.support.ports import free_address
 from tests.support.quick_start import quick_start  # noqa: F401 - a fixture
-from tests.tools.monitoring.test_status import report
+from tests.support.reports import report
 
 pytestmark = pytest.mark.real
 

@@ -4,31 +4,23 @@ from __future__ import annotations
 
 import io
 import itertools
-import json
 
 import pytest
 from rich.console import Console
 
 from raftify.cli.commands.status import show_status
-from raftify.errors import MalformedMessage
+from raftify.errors import PeerUnreachable, RaftifyError
 from raftify.monitoring.cluster_status import Observations
-from raftify.monitoring.report import NodeReport, decode_report
+from raftify.raft.wire.report import NodeReport
+from tests.support.reports import MEMBERS, progress, report
 
-MEMBERS = {"index": 1, "peers": {i: {"address": f"n:{i}"} for i in (1, 2, 3)}}
-
-
-def report(node_id: int, **changes: object) -> NodeReport:
-    values = {
-        "node_id": node_id, "role": "leader" if node_id == 1 else "follower", "term": 2,
-        "leader_id": 1, "first_index": 1, "last_index": 9, "committed": 9, "applied": 9,
-        "membership": MEMBERS, "cluster_fingerprint": "a",
-    }  # fmt: skip
-    return decode_report(json.dumps(values | changes))
+JOINING = {"index": 1, "peers": {i: {"address": f"n:{i}", "is_joining": i == 3} for i in (1, 2, 3)}}
+REFUSED = PeerUnreachable("refused")
 
 
 def observe(*changed: NodeReport) -> Observations:
     observed = Observations(["frozen:1", "n:1"])
-    observed.record("frozen:1", "no response", 0)
+    observed.record("frozen:1", REFUSED, 0)
     for each in (report(1), report(2), report(3), *changed):
         observed.record(f"n:{each.node_id}", each, 0)
     return observed
@@ -42,14 +34,14 @@ def event(kind: str, seconds: float, text: str = "text") -> dict[str, object]:
     ("changed", "kind", "seconds"),
     [
         (report(2, applied=8), "behind", None),
-        (report(1, metrics={"peers": {2: {"state": "snapshot"}}}), "behind", None),
-        (report(1, joining=[3], events=[event("membership", 7)]), "joining", 7),
+        (report(1, peers=progress(2, state="snapshot")), "behind", None),
+        (report(1, membership=JOINING, events=[event("membership", 7)]), "joining", 7),
         (report(1, membership=MEMBERS | {"index": 2, "voters_outgoing": [1]}), "joint", None),
         (report(2, leader_id=0), "no contact", None),
         (report(2, running_state="starting"), "not running", None),
         (report(2, cluster_fingerprint="b"), "no answer", None),
         (report(2, problems=[event("disk", 40)]), "disk", 40),
-        (report(2, metrics={"certificate_days_left": -1}), "certificate expired", 86400),
+        (report(2, certificate_days_left=-1), "certificate expired", 86400),
         (report(1, role="follower", leader_id=0, without_leader_seconds=5), "no leader", 5),
         (report(2, term=3, leader_id=3), "no leader", None),
     ],
@@ -63,18 +55,18 @@ def test_problems_and_their_start(changed: NodeReport, kind: str, seconds: float
 @pytest.mark.parametrize(("contact", "start"), [(30, 30), (9000, None)])
 def test_a_contact_between_followers_is_not_a_start(contact: int, start: int | None) -> None:
     observed = observe(report(1, last_contact_seconds={2: contact}, events=[event("election", 60)]))
-    observed.record("n:2", "refused", 0)
+    observed.record("n:2", REFUSED, 0)
     assert observed.status(0).problems[0].seconds == start
 
 
 def test_a_silent_leader_is_one_problem() -> None:
     observed = observe()
-    observed.record("n:1", "refused", 0)
+    observed.record("n:1", REFUSED, 0)
     assert [p.text for p in observed.status(0).problems] == ["leader 1 at n:1 does not answer"]
 
 
 def test_warnings_are_healthy() -> None:
-    changed = report(2, problems=[event("event loop", 3)], metrics={"certificate_days_left": 3})
+    changed = report(2, problems=[event("event loop", 3)], certificate_days_left=3)
     status = observe(changed).status(0)
     assert (status.healthy, len(status.problems)) == (True, 2)
     assert all("node 2 at n:2" in problem.text for problem in status.problems)
@@ -100,21 +92,13 @@ def test_a_member_has_one_second_to_apply_an_entry() -> None:
 
 def test_the_table_has_no_escapes_and_cuts_no_number() -> None:
     evil, out = "\x1b[2J\nhealthy", io.StringIO()
-    changed = report(2, version=evil, role=evil, problems=[event("x", 1, evil)], last_index=10**15)
+    changed = report(2, version=evil, problems=[event("x", 1, evil)], last_index=10**15)
     observed = observe(changed)
-    observed.record("n:3", evil, 0)
+    observed.record("n:3", PeerUnreachable(evil), 0)
     show_status(Console(file=out, width=40), observed.status(0))
     assert "\x1b" not in out.getvalue()
     assert "\nhealthy" not in out.getvalue()
     assert str(10**15) in out.getvalue()
-
-
-@pytest.mark.parametrize(
-    "change", [{"term": "1"}, {"applied": 10**400}, {"events": [event("x", 1e300)]}]
-)
-def test_invalid_responses(change: dict[str, object]) -> None:
-    with pytest.raises(MalformedMessage):
-        report(1, **change)
 
 
 @pytest.mark.parametrize(("width", "tables"), [(80, 2), (140, 1)])
@@ -133,11 +117,15 @@ def test_the_table_fits_the_terminal(width: int, tables: int) -> None:
 )
 def test_most_seeds_and_then_the_first_one_select_the_cluster(seeds: str, members: int) -> None:
     other = report(1, cluster_fingerprint="b", membership={"peers": {1: {"address": "o:1"}}})
-    results: dict[str, NodeReport | str] = {"o:1": other, "n:1": report(1), "n:2": report(2)}
+    results: dict[str, NodeReport | RaftifyError] = {
+        "o:1": other,
+        "n:1": report(1),
+        "n:2": report(2),
+    }
     for order in itertools.permutations(seeds.split()):
         observed = Observations(seeds.split())
         for address in order:
-            observed.record(address, results.get(address, "refused"), 0)
+            observed.record(address, results.get(address, REFUSED), 0)
         status = observed.status(0)
         assert (len(status.members), status.problems[-1].kind) == (members, "other cluster")
 
@@ -182,13 +170,10 @@ def test_an_old_vote_is_not_shown_as_the_last_contact(contact: int, shown: int |
     alone = {"leader_id": 0, "without_leader_seconds": 4, "last_contact_seconds": {2: contact}}
     observed = observe(report(3, **alone))
     for address in ("n:1", "n:2"):
-        observed.record(address, "refused", 0)
+        observed.record(address, REFUSED, 0)
     assert observed.status(0).members[1].last_contact_seconds == shown
 
 
 @pytest.mark.parametrize(("days", "text"), [(3, "3.0 days"), (0.5, "12.0 hours"), (0.01, "14 min")])
 def test_the_lifetime_of_a_certificate_has_a_suitable_unit(days: float, text: str) -> None:
-    assert (
-        f"expires in {text}"
-        in texts(observe(report(2, metrics={"certificate_days_left": days})))[0]
-    )
+    assert f"expires in {text}" in texts(observe(report(2, certificate_days_left=days)))[0]

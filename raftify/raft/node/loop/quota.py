@@ -73,13 +73,6 @@ class StorageQuota:
     def is_enabled(self) -> bool:
         return self._check is not None
 
-    def data_bytes(self) -> int | None:
-        """Return the size of the log and the latest snapshot, or None if it is not measured."""
-        if not self.is_enabled:
-            return None
-        snapshot = SnapshotDescriptor.decode(self._context.storage.latest_snapshot().data)
-        return self._space.log_bytes + snapshot.size_bytes
-
     @property
     def needs_compaction(self) -> bool:
         """True if the log has used half of its space, and is large enough to make a difference."""

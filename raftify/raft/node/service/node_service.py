@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import json
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from typing import Final
@@ -65,6 +64,7 @@ from raftify.raft.wire.records import (
     SetFeatureLevel,
     encode_command,
 )
+from raftify.raft.wire.report import NodeReport
 
 #: Maximum length of the name of an id reservation, which every member stores.
 _MAX_IDENTITY_LENGTH: Final = 512
@@ -85,7 +85,7 @@ class NodeService:
         snapshots: SnapshotManager,
         runner: StateMachineRunner,
         answer: Callable[[str, str, str], DiscoveryAnswer],
-        report: Callable[[], dict[str, object]],
+        report: Callable[[], NodeReport],
     ) -> None:
         self._config = context.config
         self._state = context.state
@@ -449,7 +449,7 @@ class NodeService:
             leader_id=state.leader_id,
             leader_address=state.leader_address,
             membership=state.membership,
-            problems=state.problems,
+            problems=tuple(text for text, _ in state.problems.values()),
         )
 
     async def discover(
@@ -574,9 +574,9 @@ class NodeService:
 
     # -- inspection -------------------------------------------------------------------------
 
-    async def inspect(self, *, timeout: float) -> str:
+    async def inspect(self, *, timeout: float) -> NodeReport:
         self._latencies.on_debug_call()
-        return json.dumps(self._report())
+        return self._report()
 
     async def read_state(self, *, timeout: float) -> bytes:
         await self._state.check_started()

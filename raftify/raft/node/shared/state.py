@@ -6,7 +6,6 @@ import asyncio
 from collections.abc import Callable
 from contextvars import ContextVar
 from dataclasses import dataclass
-from enum import StrEnum
 from heapq import heappop, heappush
 from typing import Final, ParamSpec, Self, TypeVar
 
@@ -14,20 +13,10 @@ from raftify.core.types import INVALID_ID, Role
 from raftify.errors import ConfigError, DeadlineExceeded, NodeStopped
 from raftify.raft.peers import Membership
 from raftify.raft.storage.interface import StoreIdentity
+from raftify.raft.wire.report import RunningState
 
 P = ParamSpec("P")
 T = TypeVar("T")
-
-
-class RunningState(StrEnum):
-    """The phases of a node, from `Raft.bootstrap` to the stop. The last two are final."""
-
-    NEW = "new"
-    STARTING = "starting"
-    RUNNING = "running"
-    STOPPING = "stopping"
-    STOPPED = "stopped"
-    FAILED = "failed"
 
 
 class StateMachineCall:
@@ -112,8 +101,8 @@ class NodeState:
         self.failure: BaseException | None = None
         #: The user's state machine.
         self.state_machine: object = None
-        #: What stops this node or its cluster at the moment, see `HealthMonitor`.
-        self.problems: tuple[str, ...] = ()
+        #: From `HealthMonitor`: the text and the start time of each problem, by its kind.
+        self.problems: dict[str, tuple[str, float]] = {}
         #: Number of `leave` calls in progress. Being removed is not an error then.
         self.pending_leave_calls = 0
         #: Called at each `notify`, for observers. It must not change the state.

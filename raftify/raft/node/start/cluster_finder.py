@@ -28,7 +28,6 @@ from raftify.raft.node.loop.raft_loop import RaftLoop
 from raftify.raft.node.membership.monitor import MembershipMonitor
 from raftify.raft.node.shared.context import NodeContext
 from raftify.raft.node.shared.loop_queue import RaftLoopExecutor
-from raftify.raft.node.shared.state import RunningState
 from raftify.raft.node.start.discovery import ClusterSettings, Discovery
 from raftify.raft.node.start.first_membership import first_membership
 from raftify.raft.peers import (
@@ -40,6 +39,7 @@ from raftify.raft.peers import (
 )
 from raftify.raft.storage.log_state import BOOTSTRAP_INDEX, bootstrap_state
 from raftify.raft.wire.records import encode_peers
+from raftify.raft.wire.report import RunningState
 
 #: Seconds for which a new node listens for calls before it creates a cluster. The answers that it
 #: uses are not older. So a node that has created a cluster and was restarted as a new one, because

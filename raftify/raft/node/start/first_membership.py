@@ -14,7 +14,7 @@ from raftify.errors import (
     ConfigError,
     JoinRejected,
 )
-from raftify.raft.node.shared.state import NodeState, RunningState
+from raftify.raft.node.shared.state import NodeState
 from raftify.raft.peers import (
     MAX_FEATURE_LEVEL,
     InitialRole,
@@ -26,6 +26,7 @@ from raftify.raft.storage.log_state import (
     BOOTSTRAP_INDEX,
     bootstrap_state,
 )
+from raftify.raft.wire.report import RunningState
 
 
 def cluster_of_one(own: Peer, store_id: str) -> Membership:

@@ -10,7 +10,7 @@ from typing import Final
 from raftify.core.types import INVALID_ID
 from raftify.raft.node.apply.runner import StateMachineRunner
 from raftify.raft.node.shared.context import NodeContext
-from raftify.raft.node.shared.state import RunningState
+from raftify.raft.wire.report import RunningState
 
 #: Seconds between two checks.
 _CHECK_INTERVAL: Final = 1.0
@@ -65,22 +65,9 @@ class HealthMonitor:
         #: The last delay of the event loop in seconds, and when it ended.
         self._delay, self._delay_end = 0.0, float("-inf")
         self._reports: dict[str, _Report] = {}
-        #: The text and the start of each current problem, by its kind.
-        self._problems: dict[str, tuple[str, float]] = {}
 
-    def describe(self, now: float) -> dict[str, object]:
-        """Return the problems and the contacts with their ages, for `describe_node`."""
-        state = self._state
-        return {
-            "problems": [
-                {"kind": kind, "text": text, "seconds": now - start}
-                for kind, (text, start) in self._problems.items()
-            ],
-            "without_leader_seconds": None if state.leader_id else now - (self._last_leader or now),
-            "last_contact_seconds": {
-                str(i): self._activity.last_contact_seconds(i, now) for i in state.membership.peers
-            },
-        }
+    def without_leader_seconds(self, now: float) -> float | None:
+        return None if self._state.leader_id else now - (self._last_leader or now)
 
     def on_tick(self) -> None:
         state, now = self._state, asyncio.get_running_loop().time()
@@ -96,13 +83,8 @@ class HealthMonitor:
         self._last_tick = now
         if now >= self._next_check:
             self._next_check = now + _CHECK_INTERVAL
-            self._problems = self._find(now)
-            found = {kind: text for kind, (text, _) in self._problems.items()}
-            state.problems = tuple(found.values())
-            self._log(found, now)
-
-    def has_problem(self, kind: str) -> bool:
-        return kind in self._problems
+            state.problems = self._find(now)
+            self._log({kind: text for kind, (text, _) in state.problems.items()}, now)
 
     def _find(self, now: float) -> dict[str, tuple[str, float]]:
         """Return a description and the start of each current problem, by its kind."""
@@ -143,7 +125,7 @@ class HealthMonitor:
         return found
 
     def _first_seen(self, kind: str, now: float) -> float:
-        return self._problems[kind][1] if kind in self._problems else now
+        return self._state.problems.get(kind, ("", now))[1]
 
     def _problems_of_cluster(self, now: float) -> dict[str, tuple[str, float]]:
         state, found = self._state, dict[str, tuple[str, float]]()

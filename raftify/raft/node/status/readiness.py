@@ -3,16 +3,15 @@
 from __future__ import annotations
 
 import asyncio
-import json
 from contextlib import suppress
 from typing import Final
 
-from raftify.errors import MalformedMessage, Overloaded, RaftifyError
+from raftify.errors import Overloaded, RaftifyError
 from raftify.raft.node.leader.leader_client import LeaderClient
 from raftify.raft.node.shared.context import NodeContext
-from raftify.raft.node.shared.state import RunningState
 from raftify.raft.node.status.metrics import MetricsCollector
 from raftify.raft.transport.interface import Health, NodeApi
+from raftify.raft.wire.report import RunningState
 
 #: Election timeouts without a message after which the leader, or its quorum, counts as lost.
 _MAX_SILENCE: Final = 2
@@ -115,8 +114,4 @@ async def _commit_index(leader: NodeApi, timeout: float) -> int:
     """Return a read index, or the unconfirmed commit index of a leader with too many reads."""
     with suppress(Overloaded):  # an overload must not make all nodes unready together
         return await leader.read_index(timeout=timeout)
-    report = await leader.inspect(timeout=timeout)
-    try:
-        return int(json.loads(report)["committed"])
-    except (ValueError, LookupError, TypeError) as error:
-        raise MalformedMessage("the leader has not reported its commit index") from error
+    return (await leader.inspect(timeout=timeout)).committed

@@ -1,4 +1,4 @@
-"""The internal state of a node as plain values, for `Raft.inspect` and the DebugNode RPC.
+"""Collects the `NodeReport` of a node, for `Raft.inspect` and the DebugNode RPC.
 
 The second half converts log entries to text, with the decoder of the user's program.
 """
@@ -9,21 +9,29 @@ import asyncio
 import contextlib
 from collections import deque
 from collections.abc import Callable
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Final, TypeAlias, cast
 
-from raftify.core.raw_node import RawNode
-from raftify.core.types import ConfState, Entry, EntryType
+from raftify.core.types import ConfState, Entry
 from raftify.errors import Compacted, ConfigError, RaftifyError, Unavailable
 from raftify.errors.text import printable
 from raftify.raft.node.apply.applier import state_machine_payload
 from raftify.raft.node.loop.raft_loop import RaftLoop
 from raftify.raft.node.shared.context import NodeContext
-from raftify.raft.node.status.metrics import Metrics
-from raftify.raft.peers import Membership, fingerprint
+from raftify.raft.node.status.problems import HealthMonitor
+from raftify.raft.peers import fingerprint
 from raftify.raft.sessions import without_header
 from raftify.raft.state_machine import AbstractLogEntry
 from raftify.raft.storage.interface import StableStorage
+from raftify.raft.wire.records import SnapshotDescriptor
+from raftify.raft.wire.report import (
+    LatencyHistogram,
+    Metrics,
+    NodeReport,
+    ReportedEntry,
+    ReportedEvent,
+    metrics_fields,
+)
 from raftify.version import VERSION
 
 #: A program's class of log entries, or a function from bytes to an object with a readable `str`.
@@ -38,148 +46,68 @@ _READ_ATTEMPTS: Final = 3
 _MAX_EVENTS: Final = 20
 
 
-def describe_node(
-    context: NodeContext, loop: RaftLoop, state_machine: object, metrics: Metrics
-) -> dict[str, object]:
-    """Return the internal state of a node as values that JSON supports.
-
-    Any client may read the result, so it contains no store ids and no data of the program. Its size
-    depends only on the number of members.
-    """
-    state, raw, storage = context.state, context.raw, context.storage
-    status = raw.status()
-    snapshot = storage.latest_snapshot().metadata
-    return {
-        "node_id": state.node_id,
-        "cluster_id": state.identity.cluster_id,
-        "cluster_fingerprint": fingerprint(state.cluster_uid),
-        "version": VERSION,
-        "address": state.address,
-        "running_state": str(state.running),
-        "waiting_for": state.waiting_for,
-        "role": raw.role.name.lower(),
-        "term": raw.term,
-        "vote": raw.vote,
-        "leader_id": raw.leader_id,
-        "leader_address": state.leader_address,
-        "first_index": storage.first_index(),
-        "last_index": raw.last_index,
-        "committed": raw.committed,
-        "applied": state.applied,
-        "conf_applied_index": state.conf_applied_index,
-        "persisted": status.persisted,
-        "snapshot_index": snapshot.index,
-        "snapshot_term": snapshot.term,
-        "election_elapsed": status.election_elapsed,
-        "randomized_election_timeout": status.randomized_election_timeout,
-        "membership": describe_membership(state.membership),
-        "joining": [peer.node_id for peer in state.membership.peers.values() if peer.is_joining],
-        "has_last_snapshot_failed": state.has_last_snapshot_failed,
-        "data_bytes": loop.quota.data_bytes(),
-        "progress": _progress(raw),
-        "waiting": {
-            "proposals": len(loop.requests.proposals),
-            "reads": len(loop.requests.reads),
-            "conf_changes": len(loop.conf_changes.waiters),
+def node_report(
+    context: NodeContext,
+    loop: RaftLoop,
+    metrics: Metrics,
+    health: HealthMonitor,
+    timeline: NodeTimeline,
+) -> NodeReport:
+    """Return the report without log entries. Its size depends only on the number of members."""
+    state, status, activity = context.state, context.raw.status(), context.activity
+    now = state.loop.time() if state.loop else 0.0
+    snapshot = context.storage.latest_snapshot()
+    log_bytes, available_bytes = loop.quota.usage() if loop.quota.is_enabled else (None, None)
+    return NodeReport(
+        **metrics_fields(replace(metrics, membership=metrics.membership.redacted())),
+        cluster_fingerprint=fingerprint(state.cluster_uid),
+        version=VERSION,
+        address=state.address,
+        state_machine=type(state.state_machine).__name__,
+        waiting_for=state.waiting_for,
+        election_elapsed=status.election_elapsed,
+        randomized_election_timeout=status.randomized_election_timeout,
+        leader_address=state.leader_address,
+        leader_seconds=now - activity.leader_since if state.is_leader else None,
+        without_leader_seconds=health.without_leader_seconds(now),
+        leader_changes=state.leader_changes,
+        last_contact_seconds={
+            i: activity.last_contact_seconds(i, now) for i in state.membership.peers
         },
-        "latency": context.latencies.totals(),
-        "queue": len(context.queue),
-        "state_machine": type(state_machine).__name__,
-        "metrics": describe_metrics(metrics),
-    }
-
-
-def describe_metrics(metrics: Metrics) -> dict[str, object]:
-    """Return the metrics as values that JSON supports, with the same field names."""
-    return {
-        "node_id": metrics.node_id,
-        "cluster_id": metrics.cluster_id,
-        "running_state": str(metrics.running_state),
-        "role": metrics.role.name.lower(),
-        "term": metrics.term,
-        "vote": metrics.vote,
-        "leader_id": metrics.leader_id,
-        "last_index": metrics.last_index,
-        "committed": metrics.committed,
-        "applied": metrics.applied,
-        "snapshot": metrics.snapshot,
-        "compacted_index": metrics.compacted_index,
-        "last_quorum_contact_seconds": metrics.last_quorum_contact_seconds,
-        "failure": metrics.failure,
-        "certificate_days_left": metrics.certificate_days_left,
-        "problems": list(metrics.problems),
-        "membership": describe_membership(metrics.membership),
-        "peers": {
-            str(peer.node_id): {
-                "matched": peer.matched,
-                "next_idx": peer.next_idx,
-                "state": peer.state.name.lower(),
-                "last_contact_seconds": peer.last_contact_seconds,
-            }
-            for peer in metrics.peers.values()
+        events=timeline.events(now),
+        persisted=status.persisted,
+        committed_as_leader=state.committed_as_leader,
+        log_bytes=log_bytes,
+        available_bytes=available_bytes,
+        snapshot_term=snapshot.metadata.term,
+        snapshot_bytes=SnapshotDescriptor.decode(snapshot.data).size_bytes,
+        snapshot_age_seconds=timeline.snapshot_age(),
+        snapshot_failures=state.snapshot_failures,
+        has_last_snapshot_failed=state.has_last_snapshot_failed,
+        pending_proposals=len(loop.requests.proposals),
+        pending_reads=len(loop.requests.reads),
+        pending_conf_changes=len(loop.conf_changes.waiters),
+        queue=len(context.queue),
+        latency={
+            name: LatencyHistogram(tuple(each.counts), each.sum)
+            for name, each in context.latencies.histograms.items()
         },
-    }
+    )
 
 
-def describe_membership(membership: Membership, *, store_ids: bool = False) -> dict[str, object]:
-    """Return the membership as values that JSON supports."""
-    conf = membership.conf_state
-    return {
-        "index": membership.index,
-        "voters": list(conf.voters),
-        "learners": list(conf.learners),
-        "voters_outgoing": list(conf.voters_outgoing),
-        "learners_next": list(conf.learners_next),
-        "auto_leave": conf.auto_leave,
-        "peers": {
-            str(peer.node_id): {
-                "address": peer.address,
-                "name": peer.name,
-                **({"peer_address": peer.peer_address} if peer.peer_address else {}),
-                **({"store_id": peer.store_id} if store_ids else {}),
-            }
-            for peer in membership.peers.values()
-        },
-        "max_id": membership.max_id,
-        "feature_level": membership.feature_level,
-        "blocked_names": list(membership.blocked_names),
-    }
-
-
-def _progress(raw: RawNode) -> dict[str, object]:
-    return {
-        str(node_id): {
-            "matched": progress.matched,
-            "next_idx": progress.next_idx,
-            "state": progress.state.name.lower(),
-            "recent_active": progress.recent_active,
-            "paused": progress.paused,
-            "inflight": progress.inflight,
-            "pending_snapshot": progress.pending_snapshot,
-        }
-        for node_id, progress in raw.status().progress.items()
-    }
-
-
-def last_entries(storage: StableStorage) -> list[dict[str, object]]:
-    """Describe the last entries in the storage. The list is empty if they cannot be read."""
+def last_entries(storage: StableStorage) -> tuple[ReportedEntry, ...]:
+    """Describe the last entries in the storage. There are none if they cannot be read."""
     try:
-        entries = _read_last_entries(storage)
+        return tuple(map(_reported, _read_last_entries(storage)))
     except RaftifyError:
-        return []  # the other values help to diagnose a damaged disk
-    described: list[dict[str, object]] = []
-    for entry in entries:
-        item: dict[str, object] = {
-            "index": entry.index,
-            "term": entry.term,
-            "type": entry.entry_type.name.lower(),
-            "size": len(entry.data),
-        }
-        # Membership changes and internal commands contain store ids.
-        if state_machine_payload(entry) is not None and len(entry.data) <= _MAX_SHOWN_BYTES:
-            item |= {"data_hex": entry.data.hex(), "context_hex": entry.context.hex()}
-        described.append(item)
-    return described
+        return ()  # the other values help to diagnose a damaged disk
+
+
+def _reported(entry: Entry) -> ReportedEntry:
+    size = len(entry.data)
+    is_shown = state_machine_payload(entry) and size <= _MAX_SHOWN_BYTES
+    data_hex = entry.data.hex() if is_shown else ""
+    return ReportedEntry(entry.index, entry.term, entry.entry_type.name.lower(), size, data_hex)
 
 
 def _read_last_entries(storage: StableStorage) -> list[Entry]:
@@ -194,31 +122,21 @@ def _read_last_entries(storage: StableStorage) -> list[Entry]:
 # -- decoding log entries -------------------------------------------------------------------
 
 
-def with_decoded(report: dict[str, object], decoder: EntryDecoder) -> dict[str, object]:
+def with_decoded(report: NodeReport, decoder: EntryDecoder) -> NodeReport:
     """Return `report` with the decoded text of each proposal in `last_entries`.
 
     Raises:
         ConfigError: `decoder` is not callable.
     """
     decode = as_decoder(decoder)
-    entries = report.get("last_entries")
-    if not isinstance(entries, list):
-        return report  # from a node of another version
-    return {
-        **report,
-        "last_entries": [_decoded(i, decode) if isinstance(i, dict) else i for i in entries],
-    }
+    return replace(report, last_entries=tuple(_decoded(e, decode) for e in report.last_entries))
 
 
-def _decoded(item: dict[str, object], decode: Callable[[bytes], object]) -> dict[str, object]:
-    data_hex = item.get("data_hex")
-    is_proposal = item.get("type") == EntryType.NORMAL.name.lower() and not item.get("context_hex")
-    if not is_proposal or not isinstance(data_hex, str) or not data_hex:
-        return item
-    if (data := without_header(bytes.fromhex(data_hex))) is None:
-        return item
+def _decoded(entry: ReportedEntry, decode: Callable[[bytes], object]) -> ReportedEntry:
+    if not entry.data_hex or (data := without_header(bytes.fromhex(entry.data_hex))) is None:
+        return entry
     result = format_safely(lambda: decode(data))
-    return {**item, **({"decode_error": result.error} if result.error else {"entry": result.text})}
+    return replace(entry, text=result.text, decode_error=result.error)
 
 
 def as_decoder(decoder: EntryDecoder) -> Callable[[bytes], object]:
@@ -268,7 +186,7 @@ class NodeTimeline:
         self._context = context
         self._term = self._index = 0
         self._conf: ConfState | None = None
-        self._events: deque[tuple[float, dict[str, object]]] = deque(maxlen=_MAX_EVENTS)
+        self._events: deque[tuple[float, ReportedEvent]] = deque(maxlen=_MAX_EVENTS)
         self._snapshot_index = context.storage.latest_snapshot().metadata.index
         #: On the wall clock, because the snapshot can be older than this process.
         self._snapshot_time = context.storage.snapshot_time()
@@ -288,16 +206,14 @@ class NodeTimeline:
 
     def _add(self, kind: str, number: int, text: str) -> None:
         now = asyncio.get_running_loop().time()
-        self._events.append((now, {"kind": kind, "number": number, "text": text}))
+        self._events.append((now, ReportedEvent(kind, text, 0.0, number)))
 
-    def describe(self, now: float) -> dict[str, object]:
-        """Return values for `describe_node`. They are ages, because the reader's clock differs."""
+    def events(self, now: float) -> tuple[ReportedEvent, ...]:
+        return tuple(replace(event, seconds=round(now - at, 3)) for at, event in self._events)
+
+    def snapshot_age(self) -> float | None:
         time = self._snapshot_time
-        age = None if time is None else max(self._context.wall_clock() - time, 0)
-        return {
-            "events": [event | {"seconds": round(now - at, 3)} for at, event in self._events],
-            "snapshot_age_seconds": age,
-        }
+        return None if time is None else max(self._context.wall_clock() - time, 0)
 
 
 def _describe_change(old: ConfState, new: ConfState) -> str:

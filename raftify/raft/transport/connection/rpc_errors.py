@@ -266,9 +266,11 @@ def classify_connection_error(
     if verify := _VERIFY.search(details):
         # Old versions of gRPC do not give a reason.
         reason = verify[1].strip() or "it has expired, or another authority signed it"
-        return CertificateRejected(
+        error = CertificateRejected(
             f"the certificate of {where} is not valid for ca_cert {tls.ca_cert}: {reason}"
         )
+        error.has_expired = "certificate has expired" in reason
+        return error
     if _NAME.search(details):
         dns_name = tls.dns_name_of(name)
         wanted = f"the DNS name {dns_name!r}" if dns_name else "the host name that was used"

@@ -45,6 +45,7 @@ from raftify.raft.wire.records import (
     peer_from_wire,
     peer_to_wire,
 )
+from raftify.raft.wire.report import NodeReport, decode_report
 
 #: Limits for the response to Discover, because any caller can make a node ask its address.
 _MAX_ANSWER_BYTES: Final = 2 << 20
@@ -203,8 +204,8 @@ class RpcClient(ABC):
         request = pb.StateDigestRequest(index=index)
         return (await self._call(rpcs.STATE_DIGEST, request, timeout=timeout)).digest
 
-    async def inspect(self, *, timeout: float) -> str:
-        return (await self._call(rpcs.DEBUG_NODE, pb.Empty(), timeout=timeout)).json
+    async def inspect(self, *, timeout: float) -> NodeReport:
+        return decode_report((await self._call(rpcs.DEBUG_NODE, pb.Empty(), timeout=timeout)).json)
 
     async def read_state(self, *, timeout: float) -> bytes:
         return (await self._call(rpcs.READ_STATE, pb.Empty(), timeout=timeout)).state

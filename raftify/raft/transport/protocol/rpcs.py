@@ -17,6 +17,7 @@ are for nodes of the cluster. ProposeStream has the roles of Propose.
 
 from __future__ import annotations
 
+import json
 import math
 from collections.abc import Awaitable, Callable, Mapping
 from dataclasses import asdict, dataclass
@@ -250,7 +251,8 @@ async def _entry_status(
 
 
 async def _inspect(node: NodeApi, _request: pb.Empty, timeout: float) -> pb.DebugNodeResponse:
-    return pb.DebugNodeResponse(json=await node.inspect(timeout=timeout))
+    report = await node.inspect(timeout=timeout)
+    return pb.DebugNodeResponse(json=json.dumps(report.as_dict()))
 
 
 async def _read_state(node: NodeApi, _request: pb.Empty, timeout: float) -> pb.ReadStateResponse:

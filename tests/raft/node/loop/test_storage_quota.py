@@ -37,7 +37,7 @@ async def start(cluster: SimulatedCluster, *sizes: int) -> list[SimulatedNode]:
 
 
 def is_reported(node: SimulatedNode) -> bool:
-    return any("storage quota" in problem for problem in node.raft.metrics().problems)
+    return any(problem.kind == "storage quota" for problem in node.raft.metrics().problems)
 
 
 def unique(number: int) -> bytes:
@@ -105,7 +105,7 @@ async def test_the_messages_name_only_the_cause(cluster: SimulatedCluster, limit
     await cluster.until(lambda: is_reported(node))
     with pytest.raises(QuotaExceeded) as error:
         await node.raft.propose(ENTRY)
-    problems = str(node.raft.metrics().problems)
+    problems = " ".join(problem.text for problem in node.raft.metrics().problems)
     assert "Writes continue while a majority has space" in problems
     for text in (problems, str(error.value)):
         assert [word for word in ("disk", "map") if word in text] == [limit]

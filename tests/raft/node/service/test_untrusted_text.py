@@ -23,6 +23,7 @@ from raftify.raft.wire import raft_service_pb2 as pb
 from raftify.raft.wire.codec import error_from_wire
 from raftify.raft.wire.records import SetAddresses, SnapshotDescriptor, encode_command
 from raftify.testing.simulation import SimulatedCluster
+from tests.support.reports import report
 from tests.support.simulation import simulated
 
 FORGED = "a\x1b[2J\x9b\u202e[/bold]\r\nforged"
@@ -57,10 +58,9 @@ async def test_a_member_cannot_forge_log_lines(
 
 
 def test_the_cli_prints_no_control_characters(capsys: pytest.CaptureFixture[str]) -> None:
-    peers = {"1": {"name": FORGED, FORGED: 1}}
-    report = {"node_id": FORGED, FORGED: 1, "peers": peers, "membership": {"peers": peers}}
-    show_node(make_console(), report)
-    show_metrics(make_console(), report)
+    forged = report(1, cluster_id=FORGED, membership={"peers": {1: {"address": FORGED}}})
+    show_node(make_console(), forged)
+    show_metrics(make_console(), forged)
     entry = Entry(context=encode_command(SetAddresses((Peer(1, FORGED),))))
     _print_table(iter([entry]), 1, 1, Decoders())
     print_warning(FORGED)

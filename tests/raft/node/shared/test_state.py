@@ -7,9 +7,10 @@ import asyncio
 import pytest
 
 from raftify.errors import ConfigError, DeadlineExceeded, NodeStopped
-from raftify.raft.node.shared.state import NodeState, RunningState
+from raftify.raft.node.shared.state import NodeState
 from raftify.raft.peers import Membership
 from raftify.raft.storage.interface import StoreIdentity
+from raftify.raft.wire.report import RunningState
 from raftify.testing.simulation import virtual_time
 
 

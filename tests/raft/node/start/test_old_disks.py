@@ -8,8 +8,8 @@ import logging
 import pytest
 
 from raftify.errors import DeadlineExceeded, NodeRemoved, PeerRejected
-from raftify.raft.node.shared.state import RunningState
 from raftify.raft.storage.records.store import RecordStorage
+from raftify.raft.wire.report import RunningState
 from raftify.testing.simulation import SimulatedCluster, simulate
 from tests.support.lifecycle import (
     Journal,

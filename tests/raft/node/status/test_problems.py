@@ -48,7 +48,7 @@ async def test_a_lost_quorum_is_reported_once_and_then_rarely(
     others[0].start()
     await cluster.leader()
     await asyncio.sleep(5)
-    assert [others[1].address in problem for problem in survivor.raft.metrics().problems] == (
+    assert [others[1].address in problem.text for problem in survivor.raft.metrics().problems] == (
         [True] if survivor.leads else []
     )
 
@@ -108,5 +108,5 @@ async def test_a_blocked_event_loop_is_reported(
         time.sleep(1)  # noqa: ASYNC251 - the mistake of the program
         metrics = await node.raft.wait(10).until(lambda m: bool(m.problems))
         (problem,) = metrics.problems
-        assert re.match(r"the event loop was blocked for (0\.9|1\.\d) s", problem)
-        assert problem in caplog.text
+        assert re.match(r"the event loop was blocked for (0\.9|1\.\d) s", problem.text)
+        assert problem.text in caplog.text

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import json
 from typing import Any
 
 import pytest
@@ -112,14 +111,14 @@ def test_latencies_are_measured_by_batch_and_only_after_a_debug_call() -> None:
 
         async def write() -> Any:
             await node.raft.propose_many([b"x"] * 50)
-            text = await node.call(lambda _: node.runtime.api.inspect(timeout=1))
-            return json.loads(text)["latency"]
+            report = await node.call(lambda _: node.runtime.api.inspect(timeout=1))
+            return report.latency
 
-        assert not any(each["count"] for each in (await write()).values())
+        assert not any(sum(each.counts) for each in (await write()).values())
         measured = await write()
-        assert [measured[name]["count"] for name in ("commit", "disk_sync", "apply")] == [1] * 3
-        assert measured["apply"]["sum"] < 0.1 < measured["disk_sync"]["sum"] < 0.5
-        assert measured["commit"] == pytest.approx(measured["disk_sync"], abs=0.01)
+        assert [sum(measured[name].counts) for name in ("commit", "disk_sync", "apply")] == [1] * 3
+        assert measured["apply"].sum < 0.1 < measured["disk_sync"].sum < 0.5
+        assert measured["commit"].sum == pytest.approx(measured["disk_sync"].sum, abs=0.01)
         await asyncio.sleep(11)
         assert await write() == measured
 

@@ -30,9 +30,9 @@ class ChangingStorage:
         return [Entry(term=1, index=index) for index in range(low, high)]
 
 
-def indexes_shown(times: int, error: type[Exception]) -> list[object]:
+def indexes_shown(times: int, error: type[Exception]) -> list[int]:
     storage = cast("StableStorage", ChangingStorage(times, error))
-    return [entry["index"] for entry in last_entries(storage)]
+    return [entry.index for entry in last_entries(storage)]
 
 
 def test_reading_the_last_entries_is_repeated() -> None:

@@ -1,0 +1,351 @@
+"""What a node reports about itself: `Metrics`, `NodeReport`, and the JSON of the DebugNode RPC."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Mapping
+from dataclasses import MISSING, dataclass, field, fields, is_dataclass
+from enum import Enum, StrEnum
+from functools import cache
+from types import UnionType
+from typing import Annotated, Any, Final, Union, get_args, get_origin, get_type_hints
+
+from raftify.core.membership.progress import ProgressState
+from raftify.core.types import Role
+from raftify.errors import MalformedMessage
+from raftify.raft.peers import Membership
+
+#: Numbers with their valid ranges. A reader converts them to dates, which have limits.
+_Seconds = Annotated[float, -1, 4e9]
+_Days = Annotated[float, -4e4, 1e7]
+#: Maximum length of a mapping. A reader opens a connection to each member that a report names.
+_MAX_ITEMS: Final = 1024
+
+
+class RunningState(StrEnum):
+    """The phases of a node, from `Raft.bootstrap` to the stop. The last two are final."""
+
+    NEW = "new"
+    STARTING = "starting"
+    RUNNING = "running"
+    STOPPING = "stopping"
+    STOPPED = "stopped"
+    FAILED = "failed"
+
+
+@dataclass(frozen=True, slots=True)
+class PeerMetrics:
+    """The replication progress of one member, as the leader knows it.
+
+    Attributes:
+        matched: the last entry that the member has acknowledged.
+        next_idx: the next entry that the leader will send to it.
+        last_contact_seconds: time since its last message; None if there was none.
+        recent_active: the leader has received a message from it recently.
+        paused: the leader waits for a response before it sends more.
+        inflight: number of appends without a response.
+        pending_snapshot: index of the snapshot that it receives, or 0.
+    """
+
+    node_id: int
+    matched: int
+    next_idx: int
+    state: ProgressState
+    last_contact_seconds: _Seconds | None = field(compare=False)
+    recent_active: bool = field(default=False, compare=False)
+    paused: bool = field(default=False, compare=False)
+    inflight: int = field(default=0, compare=False)
+    pending_snapshot: int = field(default=0, compare=False)
+
+
+@dataclass(frozen=True, slots=True)
+class ReportedEvent:
+    """A problem that a node has, or a change that it has seen.
+
+    Attributes:
+        kind: of a problem "leader", "node ID", "event loop", "state machine", "disk" or
+            "storage quota"; of a change "election" or "membership".
+        text: a description for operators.
+        seconds: time since its start. It is an age, because the reader's clock may differ.
+        number: the term of an election, or the log index of a membership change.
+    """
+
+    kind: str
+    text: str
+    seconds: _Seconds
+    number: int = 0
+
+
+@dataclass(frozen=True, slots=True)
+class Metrics:
+    """The state of a node at one moment. It is cheap to read; `NodeReport` has more fields.
+
+    Comparisons ignore ages and flow control, because these change all the time. Indexes are log
+    indexes; 0 means that there is none yet. Times are in seconds.
+
+    Attributes:
+        last_index: the last log entry, durable or not.
+        applied: the last entry that the state machine has applied.
+        snapshot: the last entry that the latest snapshot covers.
+        compacted_index: the last entry that was compacted.
+        membership: from another node, it has no store ids, metadata, reservations and unique
+            cluster ids, because any client may read it.
+        peers: on the leader, the other members; empty on other nodes.
+        last_quorum_contact_seconds: on the leader, the time since it had contact with a quorum in
+            this term. None on other nodes, and before the first contact. It is for monitoring only:
+            messages need time to arrive. For a linearizable read, use `Raft.read_index`.
+        failure: the error that stopped the node, or "".
+        problems: conditions that stop this node or its cluster at the moment, such as a missing
+            leader, unreachable members or a blocked event loop.
+        certificate_days_left: days until the first certificate in the chain of this node's
+            certificate expires; negative if one has expired. None without TLS.
+    """
+
+    node_id: int
+    cluster_id: str
+    running_state: RunningState
+    term: int
+    vote: int
+    role: Role
+    leader_id: int
+    last_index: int
+    committed: int
+    applied: int
+    snapshot: int
+    compacted_index: int
+    membership: Membership
+    peers: Mapping[int, PeerMetrics]
+    last_quorum_contact_seconds: _Seconds | None = field(compare=False)
+    failure: str = ""
+    certificate_days_left: _Days | None = field(default=None, compare=False)
+    problems: tuple[ReportedEvent, ...] = field(default=(), compare=False)
+
+    @property
+    def is_leader(self) -> bool:
+        """True if the node is running and believes that it leads."""
+        return self.role is Role.LEADER and self.running_state is RunningState.RUNNING
+
+    @property
+    def has_ended(self) -> bool:
+        """True if the node has stopped. It cannot run again."""
+        return self.running_state in (RunningState.STOPPED, RunningState.FAILED)
+
+    def as_dict(self) -> dict[str, Any]:
+        """Return the fields as values that JSON supports, without store ids."""
+        return _plain_fields(self)
+
+
+@dataclass(frozen=True, slots=True)
+class LatencyHistogram:
+    """The durations of one kind of work, with one value for each batch.
+
+    Attributes:
+        counts: the number of values in each bucket of the Prometheus metrics, not accumulated.
+        sum: of all values, in seconds.
+    """
+
+    counts: tuple[int, ...]
+    sum: float
+
+
+@dataclass(frozen=True, slots=True)
+class ReportedEntry:
+    """One of the last log entries.
+
+    Attributes:
+        type: "normal", "conf_change" or "conf_change_v2".
+        size: of its data, in bytes.
+        data_hex: the data of a proposal of at most 4 KiB. It is empty for all other entries,
+            because membership changes and internal commands contain store ids.
+        text, decode_error: the result or the exception of the decoder given to `Raft.inspect`.
+    """
+
+    index: int
+    term: int
+    type: str
+    size: int
+    data_hex: str = ""
+    text: str = ""
+    decode_error: str = ""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class NodeReport(Metrics):
+    """The metrics of a node and its internal state, for operators, monitoring and tests.
+
+    Any client may read a report, so it contains no store ids. The log entries of the program are
+    only in the result of `Raft.inspect`. None stands for a value that is not known.
+
+    Attributes:
+        cluster_fingerprint: differs between clusters with the same `cluster_id`.
+        version: of raftify.
+        state_machine: the name of its class.
+        waiting_for: what a node without a leader waits for.
+        election_elapsed: ticks since the last message of a leader. The node campaigns after
+            `randomized_election_timeout` ticks.
+        leader_seconds: on the leader, the time since it was elected.
+        leader_changes: terms in which this node has seen a leader.
+        last_contact_seconds: by member, the time since its last message.
+        events: the last elections and membership changes.
+        persisted: the last entry that is on disk.
+        committed_as_leader: number of entries that this node has committed as the leader.
+        log_bytes, available_bytes: the size of the log, and the space for further entries. Only
+            the storage quota measures them.
+        queue: messages and calls that the node has not processed yet.
+        latency: for "commit", "apply", "disk_sync", "snapshot" and "send". It is measured only
+            while the node is exported or polled, because that costs time in each batch.
+    """
+
+    cluster_fingerprint: str = ""
+    version: str = ""
+    address: str = ""
+    state_machine: str = ""
+    waiting_for: str = ""
+    election_elapsed: int = 0
+    randomized_election_timeout: int = 0
+    leader_address: str = ""
+    leader_seconds: _Seconds | None = None
+    without_leader_seconds: _Seconds | None = None
+    leader_changes: int = 0
+    last_contact_seconds: Mapping[int, _Seconds | None] = field(default_factory=dict)
+    events: tuple[ReportedEvent, ...] = ()
+    persisted: int = 0
+    committed_as_leader: int = 0
+    log_bytes: int | None = None
+    available_bytes: int | None = None
+    snapshot_term: int = 0
+    snapshot_bytes: int = 0
+    snapshot_age_seconds: _Seconds | None = None
+    snapshot_failures: int = 0
+    has_last_snapshot_failed: bool = False
+    pending_proposals: int = 0
+    pending_reads: int = 0
+    pending_conf_changes: int = 0
+    queue: int = 0
+    latency: Mapping[str, LatencyHistogram] = field(default_factory=dict)
+    last_entries: tuple[ReportedEntry, ...] = ()
+
+
+def metrics_fields(metrics: Metrics) -> dict[str, Any]:
+    """Return the fields that a `NodeReport` has in common with `Metrics`."""
+    return {each.name: getattr(metrics, each.name) for each in fields(Metrics)}
+
+
+# -- to JSON --------------------------------------------------------------------------------
+
+
+def describe_membership(membership: Membership, *, store_ids: bool = False) -> dict[str, object]:
+    """Return the membership as values that JSON supports."""
+    return {
+        "index": membership.index,
+        **_plain_fields(membership.conf_state),
+        "peers": {
+            str(peer.node_id): {
+                "address": peer.address,
+                "name": peer.name,
+                **({"peer_address": peer.peer_address} if peer.peer_address else {}),
+                **({"is_joining": True} if peer.is_joining else {}),
+                **({"store_id": peer.store_id} if store_ids else {}),
+            }
+            for peer in membership.peers.values()
+        },
+        "max_id": membership.max_id,
+        "feature_level": membership.feature_level,
+        "blocked_names": list(membership.blocked_names),
+    }
+
+
+def _plain_fields(value: Any) -> dict[str, Any]:
+    return {each.name: _plain(getattr(value, each.name)) for each in fields(value)}
+
+
+def _plain(value: object) -> object:
+    if isinstance(value, Membership):
+        return describe_membership(value)
+    if isinstance(value, Enum):
+        return value.name.lower()
+    if isinstance(value, Mapping):
+        return {str(key): _plain(item) for key, item in value.items()}
+    if isinstance(value, tuple):
+        return [_plain(item) for item in value]
+    return _plain_fields(value) if is_dataclass(value) else value
+
+
+# -- from JSON ------------------------------------------------------------------------------
+
+
+def decode_report(text: str) -> NodeReport:
+    """Decode the JSON of a report from another node. Unknown keys, of newer releases, are ignored.
+
+    Raises:
+        MalformedMessage: a value is missing, has another type, or is out of range.
+    """
+    try:
+        report: NodeReport = _checked(json.loads(text), NodeReport, "report")
+    except (ValueError, RecursionError) as error:
+        raise MalformedMessage(f"the JSON of the node's report is invalid: {error}") from error
+    return report
+
+
+def _checked(value: Any, hint: Any, path: str) -> Any:
+    """Convert a JSON value to the type `hint`, or raise a ValueError that names `path`."""
+    kind, arguments = get_origin(hint) or hint, get_args(hint)
+    result: object = None
+    if kind in (Union, UnionType):
+        return None if value is None else _checked(value, arguments[0], path)
+    if kind is tuple and isinstance(value, list):
+        result = tuple(_checked(item, arguments[0], path) for item in value)
+    elif kind is Mapping and isinstance(value, dict) and len(value) <= _MAX_ITEMS:
+        key_type, item_type = arguments
+        result = {
+            _checked(key_type(key), key_type, path): _checked(item, item_type, path)
+            for key, item in value.items()
+        }
+    elif is_dataclass(kind) and isinstance(value, dict):
+        result = _checked_fields(_nested(value) if kind is Membership else value, kind, path)
+    elif not isinstance(value, list | dict):
+        result = _scalar(value, kind, arguments)
+    if result is None:
+        raise ValueError(f"{path} is missing, has another type, or is out of range")
+    return result
+
+
+def _scalar(value: Any, kind: Any, arguments: tuple[Any, ...]) -> object:
+    """Return None if `value` is not valid."""
+    if kind in (Annotated, float):
+        low, high = arguments[1:] or (0, 1e18)
+        return float(value) if type(value) in (int, float) and low <= value <= high else None
+    if issubclass(kind, Enum):
+        return kind.__members__.get(str(value).upper())
+    if type(value) is not kind or (kind is int and not 0 <= value < 1 << 64):
+        return None
+    # JSON can contain unpaired surrogates, which cannot be printed.
+    return value.encode(errors="replace").decode() if kind is str else value
+
+
+def _checked_fields(values: dict[str, Any], kind: Any, path: str) -> Any:
+    return kind(
+        **{
+            each.name: _checked(
+                values.get(each.name), _hints(kind)[each.name], f"{path}.{each.name}"
+            )
+            for each in fields(kind)
+            if each.name in values or each.default is each.default_factory is MISSING
+        }
+    )
+
+
+def _nested(described: dict[str, Any]) -> dict[str, Any]:
+    """Arrange the result of `describe_membership` like the fields of `Membership`."""
+    peers = described.get("peers", {})
+    if isinstance(peers, dict):
+        peers = {
+            key: peer | {"node_id": int(key)} if isinstance(peer, dict) else peer
+            for key, peer in peers.items()
+        }
+    return described | {"conf_state": described, "peers": peers}
+
+
+@cache
+def _hints(kind: type) -> dict[str, Any]:
+    return get_type_hints(kind, include_extras=True)
