@@ -91,7 +91,7 @@ def test_encode_names_the_method_to_write() -> None:
 
 
 def test_a_streaming_class_does_not_hide_an_inherited_encode() -> None:
-    assert type("Mixed", (Streams, OtherFormat), {})().encode() == b"value=0"
+    assert type("Mixed", (Streams, OtherFormat), {"value": 0})().encode() == b"value=0"
 
 
 async def test_a_node_can_encode_with_a_snapshot_that_waits() -> None:
