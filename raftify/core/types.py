@@ -211,6 +211,10 @@ class Message:
     heartbeat, the index is limited to the entries that the follower has acknowledged.
     `reject_hint` is the index at which the leader should continue to look for a matching entry.
     `request_snapshot` is the minimum index of a requested snapshot.
+
+    raft-rs does not have the last two fields. The driver sets them in responses (decision 25).
+    `available_bytes` is the sender's space for entries, or None if it has no limit.
+    `pause_appends` asks the leader to send no append in reply to a heartbeat response.
     """
 
     msg_type: MessageType = MessageType.HUP
@@ -228,3 +232,5 @@ class Message:
     reject_hint: int = 0
     context: bytes = b""
     priority: int = 0
+    available_bytes: int | None = None
+    pause_appends: bool = False

@@ -148,8 +148,7 @@ def handle_heartbeat_response(core: RaftCore, message: Message) -> None:
         return
     update_committed(core, progress, message.commit)
     progress.recent_active = True
-    # A follower without space for entries sets `reject` (decision 25).
-    if not message.reject:
+    if not message.pause_appends:
         _resume_appends(core, message, progress)
     if message.context and core.read_only.option is ReadOnlyOption.SAFE:
         record_read_ack(core, message.from_, message.context)

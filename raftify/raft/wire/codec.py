@@ -269,6 +269,8 @@ def add_message(batch: pb.MessageBatch, message: Message) -> pb.RawMessage:
         request_snapshot=message.request_snapshot,
         commit_term=message.commit_term,
         priority=message.priority,
+        available_bytes=message.available_bytes,
+        pause_appends=message.pause_appends,
     )
     setattr(wire, "from", message.from_)
     if message.snapshot is not None:
@@ -300,6 +302,8 @@ def message_from_wire(wire: pb.RawMessage) -> Message:
         reject_hint=wire.reject_hint,
         context=wire.context,
         priority=wire.priority,
+        available_bytes=wire.available_bytes if wire.HasField("available_bytes") else None,
+        pause_appends=wire.pause_appends,
     )
 
 

@@ -218,7 +218,7 @@ class RaftServiceServicer(object):
         raise NotImplementedError('Method not implemented!')
 
     def RaiseFeatureLevel(self, request, context):
-        """Use the features of the newest release, after all members were upgraded. Since release 0.2.0.
+        """Use the features of the newest release, after all members were upgraded.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -251,7 +251,7 @@ class RaftServiceServicer(object):
         raise NotImplementedError('Method not implemented!')
 
     def BlockMachines(self, request, context):
-        """Forbid machines to join, or allow it again. Since release 0.2.0.
+        """Forbid machines to join, or allow it again.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -284,7 +284,7 @@ class RaftServiceServicer(object):
         raise NotImplementedError('Method not implemented!')
 
     def Backup(self, request, context):
-        """The next part of a backup file of this node. Since release 0.2.0.
+        """The next part of a backup file of this node.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -305,7 +305,7 @@ class RaftServiceServicer(object):
         raise NotImplementedError('Method not implemented!')
 
     def EntryStatus(self, request, context):
-        """Members: ask whether the state machine could apply an entry. Since release 0.2.0.
+        """Members: ask whether the state machine could apply an entry.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')

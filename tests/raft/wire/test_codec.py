@@ -70,6 +70,8 @@ messages = st.builds(
     reject_hint=u64,
     context=blob,
     priority=st.integers(-(2**63), 2**63 - 1),
+    available_bytes=st.none() | u64,
+    pause_appends=st.booleans(),
 )
 
 

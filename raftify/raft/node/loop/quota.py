@@ -29,7 +29,7 @@ _WANTED_SECONDS: Final = 10.0
 _TRANSFER_SECONDS: Final = 2.0
 #: Bytes of a snapshot that are written between two measurements.
 _SNAPSHOT_STEP: Final = 1 << 20
-#: Unless they reject, these messages have the sender's available bytes plus 1 in `reject_hint`.
+#: The messages in which a node with a quota sets `available_bytes`.
 REPORTS: Final = frozenset(
     {MessageType.APPEND_RESPONSE, MessageType.HEARTBEAT_RESPONSE, MessageType.REQUEST_VOTE_RESPONSE}
 )
@@ -166,10 +166,10 @@ class StorageQuota:
             return
         self._in_flight.append((number, self._admitted))
         for message in messages:
-            if message.msg_type in REPORTS and not message.reject:
+            if message.msg_type in REPORTS:
                 takes_nothing = self._is_full or (self._is_behind and self._is_short)
-                message.reject_hint = 1 + (0 if takes_nothing else max(self._available, 0))
-                message.reject = (
+                message.available_bytes = 0 if takes_nothing else max(self._available, 0)
+                message.pause_appends = (
                     message.msg_type is MessageType.HEARTBEAT_RESPONSE
                     and self._wanted > self._available_to_follower
                     and asyncio.get_running_loop().time() < self._refused_at + _PAUSE_SECONDS
@@ -190,10 +190,9 @@ class StorageQuota:
             return
         if message.term != self._reports_term:
             self._reports, self._reports_term = {}, message.term
-        has_report = not message.reject or message.msg_type is MessageType.HEARTBEAT_RESPONSE
-        if has_report and self._raw.is_member(message.from_):
-            # Release 0.1.0 and nodes without a quota send 0.
-            self._reports[message.from_] = (message.reject_hint or UNLIMITED) - 1
+        if self._raw.is_member(message.from_):
+            space = message.available_bytes
+            self._reports[message.from_] = UNLIMITED if space is None else space
 
     def _peers_with(self, size: int) -> set[int]:
         """Return the other active nodes that have reported at least this space."""
