@@ -1,4 +1,4 @@
-"""`RawNode` is the only entry point of the core (docs/internals/architecture.md)."""
+"""The rules for `RawNode` and `RaftNode` in docs/internals/architecture.md."""
 
 from __future__ import annotations
 
@@ -42,3 +42,21 @@ def test_raw_node_is_the_only_entry_point_of_the_core() -> None:
     found = [(path, ast.unparse(node)) for path, node in syntax() if enters_the_core(node)]
     assert ("testing/simulation/instrumentation.py", "self.context.raw.raft") in found
     assert [use for use in found if not use[0].startswith(("core/", "testing/"))] == []
+
+
+def test_raft_node_creates_all_parts() -> None:
+    """A part is a class that receives the `NodeContext`, or that `RaftNode` creates."""
+    nodes = syntax("raft/node")
+    classes = {node.name: node for _, node in nodes if isinstance(node, ast.ClassDef)}
+    created = {
+        (path, name)
+        for path, node in nodes
+        if isinstance(node, ast.Call) and (name := ast.unparse(node.func)) in classes
+    }
+    parts = {name for name, node in classes.items() if "context: NodeContext" in ast.unparse(node)}
+    parts |= {name for path, name in created if path == "raft/node/node.py"}
+    parts.remove("ClusterSettings")  # a value, for which RaftNode has a default
+    assert {"RaftLoop", "Applier", "MembershipService"} <= parts
+    assert {(path, name) for path, name in created if name in parts} == {
+        ("raft/node/node.py", name) for name in parts
+    }

@@ -901,7 +901,7 @@ class Raft(MembershipChanges, Generic[Machine_co]):
     @property
     def runtime_config(self) -> RuntimeConfig:
         """The node's automatic activities: ticks, heartbeats, elections. Each can be disabled."""
-        return self._node.raft_loop.runtime_config
+        return self._node.state.runtime_config
 
     async def send_message(self, message: Message, *, timeout: float | None = None) -> None:
         """Deliver a Raft message to this node, as if the member in its `from_` had sent it.

@@ -5,10 +5,9 @@ from __future__ import annotations
 import asyncio
 import logging
 import time
-from collections.abc import Callable, Collection, Coroutine, Iterable, Sequence
+from collections.abc import Callable, Coroutine, Iterable, Sequence
 from contextlib import suppress
 from dataclasses import replace
-from functools import partial
 from random import Random
 from typing import Any, Final, Generic
 
@@ -29,30 +28,44 @@ from raftify.errors import (
 from raftify.errors.text import line_logger
 from raftify.raft.config import Config
 from raftify.raft.latency import Latencies
+from raftify.raft.node.apply.applier import Applier
+from raftify.raft.node.apply.failed_entries import FailedEntries
 from raftify.raft.node.apply.reads import ReadBatcher
 from raftify.raft.node.apply.runner import StateMachineRunner
-from raftify.raft.node.loop.log_writer import WriteBehindLog
+from raftify.raft.node.apply.state_comparison import StateComparison
+from raftify.raft.node.leader.leader_client import LeaderClient
+from raftify.raft.node.leader.leader_transfer import LeaderTransfer
+from raftify.raft.node.loop.catch_up import CatchUpPacer
+from raftify.raft.node.loop.clock import LeaderClock
+from raftify.raft.node.loop.commit_broadcaster import CommitBroadcaster
+from raftify.raft.node.loop.conf_applier import ConfChangeApplier
+from raftify.raft.node.loop.log_writer import LogWriter, WriteBehindLog
+from raftify.raft.node.loop.proposals import RequestQueue
+from raftify.raft.node.loop.quota import StorageQuota
 from raftify.raft.node.loop.raft_loop import RaftLoop
+from raftify.raft.node.membership.changes import MembershipService
 from raftify.raft.node.membership.monitor import MembershipMonitor
 from raftify.raft.node.membership.promotion import JoiningMembers
+from raftify.raft.node.membership.removal import VoterRemoval
+from raftify.raft.node.service.authentication import Authenticator
 from raftify.raft.node.service.node_service import NodeService
 from raftify.raft.node.service.peer_service import PeerServiceImpl
 from raftify.raft.node.shared.context import NodeContext, PeerAddresses
-from raftify.raft.node.shared.loop_queue import RaftLoopQueue
+from raftify.raft.node.shared.loop_queue import RaftLoopExecutor, RaftLoopQueue
 from raftify.raft.node.shared.state import NodeState, PeerActivity
+from raftify.raft.node.snapshots.backups import BackupSource
 from raftify.raft.node.snapshots.manager import SnapshotManager
+from raftify.raft.node.snapshots.turns import SnapshotTurns
 from raftify.raft.node.start.cluster_finder import ClusterFinder
-from raftify.raft.node.start.discovery import ClusterSettings
+from raftify.raft.node.start.discovery import ClusterSettings, Discovery
 from raftify.raft.node.start.open_store import can_campaign_at_start, release_storage
 from raftify.raft.node.status.metrics import MetricsCollector
 from raftify.raft.node.status.problems import HealthMonitor
 from raftify.raft.node.status.readiness import Readiness
 from raftify.raft.node.status.report import NodeTimeline, last_entries, node_report
-from raftify.raft.peers import DiscoveryAnswer
 from raftify.raft.state_machine import Machine_co
 from raftify.raft.storage.interface import StableStorage, WriteBatch
 from raftify.raft.transport.interface import RemoteNode, Transport
-from raftify.raft.wire.records import StateCommand
 from raftify.raft.wire.report import NodeReport, RunningState
 
 #: Id of the core until the node has one. It sends no messages before.
@@ -91,49 +104,17 @@ class RaftNode(Generic[Machine_co]):
         log = WriteBehindLog(storage, self._on_snapshot_missing)
         self.context = self._create_context(log, transport, executors)
         self._runner = StateMachineRunner(state_machine, self.context.executors)
-        loop = self.raft_loop = RaftLoop(
-            self.context,
-            log,
-            self._runner,
-            self._on_applied,
-            self._on_restored,
-            self._on_command,
-            self._on_failed,
-        )
-        self._snapshots = SnapshotManager(
-            self.context,
-            self._runner,
-            self.raft_loop.quota,
-            lambda is_urgent: self.api.snapshot_turns.turn(is_urgent=is_urgent),
-            self._confirm_snapshot,
-            self._on_snapshot_saved,
-        )
-        self.metrics = MetricsCollector(self.context)
-        self.api = NodeService(
-            self.context, loop, self._snapshots, self._runner, self._answer, self.report
-        )
-        self.leader = self.api.leader
-        self.reads = ReadBatcher(self.context, self.leader, self._runner)
-        self.readiness = Readiness(self.context, self.leader, self.metrics)
-        self._monitor = MembershipMonitor(self.context, self.leader)
-        self._finder = ClusterFinder(
-            self.context, cluster, self.raft_loop, self._monitor, random, self._on_rejected
-        )
-        self._joining = JoiningMembers(
-            self.context,
-            partial(
-                self.api.execute_change, timeout=self.context.config.conf_change_request_timeout
-            ),
-        )
-        self._health = HealthMonitor(
-            self.context, self._runner, loop.writer.stalled_for, loop.quota.problem
-        )
-        self._timeline = NodeTimeline(self.context)
+        self._create_loop_parts(log)
+        self._create_cluster_parts(cluster)
+        self._create_status_parts()
+        self._create_services()
         self._last_report: NodeReport | None = None
         self._rejection: RaftifyError | None = None
         self._quit_before_run = False
         self._stop, self._finished = asyncio.Event(), asyncio.Event()
         forbid_after_fork(self, NodeStopped(f"{self.state.label} is not available: {FORK_HINT}"))
+
+    # -- the parts --------------------------------------------------------------------------
 
     def _create_state(self, address: str, cluster: ClusterSettings) -> NodeState:
         identity = self.storage.identity()
@@ -148,12 +129,15 @@ class RaftNode(Generic[Machine_co]):
     ) -> NodeContext:
         config, state = self.config, self.state
         election_timeout = config.raft_config.election_tick * config.tick_interval
+        raw = self._create_raw_node(log)
+        queue = RaftLoopQueue(config.max_pending_requests, config.max_proposal_bytes)
         return NodeContext(
             config=config,
             state=state,
             storage=self.storage,
-            raw=self._create_raw_node(log),
-            queue=RaftLoopQueue(config.max_pending_requests, config.max_proposal_bytes),
+            raw=raw,
+            queue=queue,
+            loop_executor=RaftLoopExecutor(state, raw, queue),
             transport=transport,
             addresses=PeerAddresses(state, transport, config.initial_peers),
             activity=PeerActivity(state, election_timeout),
@@ -179,8 +163,98 @@ class RaftNode(Generic[Machine_co]):
             skip_bcast_commit=settings.skip_bcast_commit or self.config.commit_broadcast_delay > 0,
         )
 
-    def _answer(self, caller_address: str, cluster_uid: str, store_id: str) -> DiscoveryAnswer:
-        return self._finder.discovery.answer(caller_address, cluster_uid, store_id)
+    def _create_loop_parts(self, log: WriteBehindLog) -> None:
+        """Create the parts that an entry passes, from its proposal to the state machine."""
+        context, storage, runner, logger = self.context, self.storage, self._runner, self.logger
+        self._quota = StorageQuota(context)
+        self._clock = LeaderClock(context, runner.sessions)
+        self._broadcaster = CommitBroadcaster(context)
+        self._requests = RequestQueue(context, self._quota, self._clock, self._broadcaster)
+        self._writer = LogWriter(
+            storage, context.executors.storage, self._on_persisted, context.latencies
+        )
+        self._applier = Applier(
+            storage, runner, self._on_applied, self._on_restored, logger, context.latencies
+        )
+        self._conf_changes = ConfChangeApplier(
+            context.raw, self.state.membership, logger, self._applier.add_command
+        )
+        self._raft_loop = RaftLoop(
+            context,
+            log=log,
+            writer=self._writer,
+            applier=self._applier,
+            conf_changes=self._conf_changes,
+            requests=self._requests,
+            quota=self._quota,
+            pacer=CatchUpPacer(context),
+            broadcaster=self._broadcaster,
+        )
+
+    def _create_cluster_parts(self, cluster: ClusterSettings) -> None:
+        """Create the parts that work together with other nodes."""
+        context, runner = self.context, self._runner
+        leader = self.leader = LeaderClient(context)
+        transfer = self._transfer = LeaderTransfer(context)
+        self.reads = ReadBatcher(context, leader, runner)
+        self._comparison = StateComparison(context, runner, leader)
+        failed = self._failed = FailedEntries(context, runner, self._applier, leader, transfer)
+        self._turns = SnapshotTurns(context, runner, leader, transfer)
+        self._snapshots = SnapshotManager(context, runner, self._quota, self._turns, failed)
+        self._removal = VoterRemoval(context, transfer, leader)
+        self._membership = MembershipService(
+            context, self._conf_changes, self._quota, self._removal, failed
+        )
+        self._joining = JoiningMembers(context, self._membership)
+        self._monitor = MembershipMonitor(context, leader)
+        self._discovery = Discovery(context, cluster, self.random)
+        self._finder = ClusterFinder(
+            context, cluster, self._raft_loop, self._monitor, self._discovery, self._on_rejected
+        )
+
+    def _create_status_parts(self) -> None:
+        """Create the parts that report on this node."""
+        context = self.context
+        self.metrics = MetricsCollector(context)
+        self.readiness = Readiness(context, self.leader, self.metrics)
+        self._health = HealthMonitor(
+            context, self._runner, self._writer.stalled_for, self._quota.problem
+        )
+        self._timeline = NodeTimeline(context)
+
+    def _create_services(self) -> None:
+        """Create the parts that answer callers and peers."""
+        context, discovery = self.context, self._discovery
+        self.api = self.leader.local = NodeService(
+            context,
+            raft_loop=self._raft_loop,
+            requests=self._requests,
+            runner=self._runner,
+            membership=self._membership,
+            transfer=self._transfer,
+            snapshots=self._snapshots,
+            turns=self._turns,
+            backups=BackupSource(context, self._runner, self._snapshots, self.leader),
+            failed_entries=self._failed,
+            comparison=self._comparison,
+            discovery=discovery,
+            report=self.report,
+        )
+        self._peer_service = PeerServiceImpl(
+            context,
+            api=self.api,
+            leader=self.leader,
+            authenticator=Authenticator(context, discovery.has_leader),
+            removal=self._removal,
+            broadcaster=self._broadcaster,
+            snapshots=self._snapshots,
+            monitor=self._monitor,
+            discovery=discovery,
+            readiness=self.readiness,
+            on_rejected=self._on_rejected,
+        )
+
+    # -- calls of the program ---------------------------------------------------------------
 
     def inspect(self) -> NodeReport:
         """Return the report with the last entries. A stopped node returns its last report."""
@@ -189,7 +263,15 @@ class RaftNode(Generic[Machine_co]):
     def report(self) -> NodeReport:
         """Return the report without log entries. The storage must be open."""
         metrics = self.metrics.read()
-        return node_report(self.context, self.raft_loop, metrics, self._health, self._timeline)
+        return node_report(
+            self.context,
+            self._quota,
+            self._requests,
+            self._conf_changes,
+            metrics,
+            self._health,
+            self._timeline,
+        )
 
     def connect(
         self, address: str, config: Config, *, cluster_id: str = "", to_id: int = 0
@@ -235,8 +317,8 @@ class RaftNode(Generic[Machine_co]):
             await run_shielded(self._shut_down())
         try:
             if handover and self.state.running is RunningState.RUNNING:
-                await self.api.failed_entries.decide_before_shutdown(self.raft_loop.requests.stop)
-                await self.api.leader_transfer.transfer_before_shutdown()
+                await self._failed.decide_before_shutdown(self._requests.stop)
+                await self._transfer.transfer_before_shutdown()
         finally:
             self._stop.set()
         await self._finished.wait()
@@ -289,24 +371,15 @@ class RaftNode(Generic[Machine_co]):
         snapshot = self.storage.latest_snapshot()
         await self._runner.load(self.storage.last_index())
         if not snapshot.is_empty():
-            await self.raft_loop.applier.restore_initial_snapshot(snapshot)
+            await self._applier.restore_initial_snapshot(snapshot)
             self.state.conf_applied_index = snapshot.metadata.index
-        await self.raft_loop.quota.measure()
-        service = PeerServiceImpl(
-            self.context,
-            self.api,
-            self._snapshots,
-            self._monitor,
-            self._finder.discovery,
-            self.readiness,
-            self._on_rejected,
-        )
-        await self.context.transport.start(service)
+        await self._quota.measure()
+        await self.context.transport.start(self._peer_service)
         self.context.addresses.publish()
         if not self.state.rival_uid and can_campaign_at_start(
             self.state, self.storage, self.config
         ):
-            self.raft_loop.campaign_when_idle()
+            self._raft_loop.campaign_when_idle()
 
     async def _run_tasks(self) -> None:
         """Run the tasks of all parts until `_stop` is set or one of them fails."""
@@ -315,22 +388,22 @@ class RaftNode(Generic[Machine_co]):
             self._snapshots.on_tick,
             self._monitor.on_tick,
             self._joining.on_tick,
-            self.raft_loop.clock.on_tick,
-            self.api.state_comparison.on_tick,
+            self._clock.on_tick,
+            self._comparison.on_tick,
             self._health.on_tick,
             self.context.latencies.on_tick,
             self._timeline.on_tick,
         )
         coroutines: dict[str, Coroutine[object, object, None]] = {
-            "core": self.raft_loop.run(),
-            "storage": self.raft_loop.writer.run(),
-            "applier": self.raft_loop.applier.run(),
+            "core": self._raft_loop.run(),
+            "storage": self._writer.run(),
+            "applier": self._applier.run(self._comparison.apply, self._failed.resolve),
             "snapshots": self._snapshots.run(),
             "ticker": run_ticker(self.config.tick_interval, on_tick),
             "finder": run_ticker(_FINDER_INTERVAL, (self._finder.on_tick,)),
         }
-        if self.raft_loop.quota.is_enabled:
-            coroutines["quota"] = self.raft_loop.quota.run(self.api.leader_transfer)
+        if self._quota.is_enabled:
+            coroutines["quota"] = self._quota.run(self._transfer)
         check = self.storage.directory_check()
         if check is not None:
             coroutines["directory-check"] = watch_log_directory(
@@ -364,7 +437,7 @@ class RaftNode(Generic[Machine_co]):
     async def _finish_writes(self, storage_task: asyncio.Task[None]) -> None:
         """Wait until the storage thread has written all queued batches."""
         self.state.running = RunningState.STOPPING
-        self.raft_loop.writer.finish()
+        self._writer.finish()
         _, late = await asyncio.wait([storage_task], timeout=self.config.shutdown_timeout)
         if late:
             self.logger.warning("pending disk writes did not finish before the node stopped")
@@ -378,10 +451,10 @@ class RaftNode(Generic[Machine_co]):
         # From now on, this node must not report that it leads.
         self.state.role, self.state.leader_id = Role.FOLLOWER, INVALID_ID
         self.context.queue.close(self.state.stopped_error())
-        self.raft_loop.reject_pending(self.state.stopped_error)
-        self.api.reject_pending(self.state.stopped_error)
+        self._raft_loop.reject_pending(self.state.stopped_error)
+        self.context.loop_executor.fail_all(self.state.stopped_error)
+        self._snapshots.fail_requests(self.state.stopped_error)
         self.readiness.close()
-        self._finder.reject_pending(self.state.stopped_error)
         self.state.notify()
 
     async def _cancel(self, *tasks: asyncio.Task[Any]) -> None:
@@ -437,36 +510,25 @@ class RaftNode(Generic[Machine_co]):
 
     # -- events of the parts ----------------------------------------------------------------
 
+    def _on_persisted(self, number: int) -> None:
+        self._quota.on_persisted(number)
+        self.context.queue.put_persisted(number)
+
     def _on_applied(self, entries: Sequence[Entry], results: Sequence[bytes]) -> None:
         self.state.applied = entries[-1].index
-        self.raft_loop.requests.on_applied(entries, results)
+        self._requests.on_applied(entries, results)
         self._snapshots.on_applied(entries)
         self.state.notify()
 
-    async def _on_command(self, index: int, command: StateCommand) -> None:
-        await self.api.state_comparison.apply(index, command)
-
-    async def _on_failed(self, index: int) -> None:
-        await self.api.failed_entries.resolve(index)
-
-    async def _confirm_snapshot(self, index: int, skipped: Collection[int]) -> bool:
-        return await self.api.failed_entries.confirm_snapshot(index, skipped)
-
     def _on_restored(self, snapshot: Snapshot) -> None:
         self.state.applied = snapshot.metadata.index
-        self.api.state_comparison.on_restored()
+        self._comparison.on_restored()
         self.state.notify()
 
     def _on_snapshot_missing(self, index: int, _to: int) -> None:
         # A follower rejects a snapshot whose configuration does not contain it. So the snapshot
         # must be at least as new as the membership that contains the follower.
         self._snapshots.request_for_follower(max(index, self.state.membership.index))
-
-    def _on_snapshot_saved(self, _snapshot: Snapshot) -> None:
-        # After a heartbeat, a follower that waits for the snapshot requests it immediately.
-        if self.state.is_leader:
-            self.context.queue.put_call(self.context.raw.ping)
-        self.state.notify()
 
     def _on_rejected(self, error: RaftifyError) -> None:
         """Stop, because the cluster has rejected this node permanently."""

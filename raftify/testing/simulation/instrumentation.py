@@ -65,7 +65,7 @@ class InstrumentedNode(RaftNode[Machine_co]):
         return self.context.raw.raft
 
     def write_stalled_seconds(self) -> float:
-        return self.raft_loop.writer.stalled_for(asyncio.get_running_loop().time())
+        return self._writer.stalled_for(asyncio.get_running_loop().time())
 
     def last_contact_seconds(self, node_id: int) -> float | None:
         return self.context.activity.last_contact_seconds(

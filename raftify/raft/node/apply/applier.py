@@ -47,8 +47,7 @@ class Applier:
     heartbeats, and the memory for waiting entries is limited (decision 3).
 
     `on_applied(entries, results)` is called after each batch, `on_restored(snapshot)` after each
-    restore. `on_command(index, command)` is called when all entries up to `index` are applied.
-    `on_failed(index)` is called repeatedly while an entry blocks this node; see `FailedEntries`.
+    restore.
     """
 
     def __init__(
@@ -57,8 +56,6 @@ class Applier:
         runner: StateMachineRunner,
         on_applied: Callable[[Sequence[Entry], Sequence[bytes]], None],
         on_restored: Callable[[Snapshot], None],
-        on_command: Callable[[int, StateCommand], Awaitable[None]],
-        on_failed: Callable[[int], Awaitable[None]],
         logger: logging.Logger,
         latencies: Latencies,
     ) -> None:
@@ -67,8 +64,6 @@ class Applier:
         self._runner = runner
         self._on_applied = on_applied
         self._on_restored = on_restored
-        self._on_command = on_command
-        self._on_failed = on_failed
         self._logger = logger
         #: The last entry that may be applied.
         self._target = INVALID_INDEX
@@ -145,13 +140,22 @@ class Applier:
         finally:
             self._runner.resume(is_consistent=False)  # no effect after a successful restore
 
-    async def run(self) -> None:
+    async def run(
+        self,
+        on_command: Callable[[int, StateCommand], Awaitable[None]],
+        on_failed: Callable[[int], Awaitable[None]],
+    ) -> None:
         """Apply entries until cancelled.
+
+        Args:
+            on_command: receives an index and its command when all entries up to it are applied.
+            on_failed: is called repeatedly while an entry blocks this node; see `FailedEntries`.
 
         Raises:
             StateMachineError: the state machine raised an exception.
             StorageError: the log or a snapshot cannot be read.
         """
+        self._on_command, self._on_failed = on_command, on_failed
         try:
             await self._run()
         finally:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable, Mapping
+from collections.abc import Mapping
 from contextlib import suppress
 from typing import Final
 
@@ -18,7 +18,6 @@ from raftify.errors import (
 from raftify.raft.node.apply.runner import StateMachineRunner
 from raftify.raft.node.leader.leader_client import LeaderClient
 from raftify.raft.node.shared.context import NodeContext
-from raftify.raft.node.shared.loop_queue import RaftLoopExecutor
 from raftify.raft.wire.records import CompareStates, StateCommand, StateDifference, encode_command
 
 #: Number of comparisons for which this node remembers its digest.
@@ -40,17 +39,10 @@ class StateComparison:
     this entry, and the leader asks for it. If the digests differ, the leader appends a
     `StateDifference` with the correct one, so that members that are down at the moment learn it,
     too.
-
-    `request_snapshot` is that of `NodeService`.
     """
 
     def __init__(
-        self,
-        context: NodeContext,
-        runner: StateMachineRunner,
-        executor: RaftLoopExecutor,
-        members: LeaderClient,
-        request_snapshot: Callable[..., Awaitable[None]],
+        self, context: NodeContext, runner: StateMachineRunner, members: LeaderClient
     ) -> None:
         self._state = context.state
         self._raw = context.raw
@@ -60,8 +52,7 @@ class StateComparison:
         self._interval = context.config.state_check_interval
         self._timeout = context.config.proposal_timeout
         self._runner = runner
-        self._executor = executor
-        self._request_snapshot = request_snapshot
+        self._executor = context.loop_executor
         self._storage = context.storage
         self._storage_worker = context.executors.storage
         #: Digests by the index of the comparison. They are empty if they could not be computed.
@@ -197,7 +188,7 @@ class StateComparison:
         while self._needs_snapshot and not self._state.is_leader:
             # The request is rejected while there is no leader, or a snapshot is on its way.
             with suppress(Rejected, DeadlineExceeded):
-                await self._request_snapshot(timeout=self._timeout)
+                await self._executor.call(self._raw.request_snapshot, self._timeout)
             await asyncio.sleep(_REQUEST_INTERVAL)
 
     def on_restored(self) -> None:

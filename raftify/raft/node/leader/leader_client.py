@@ -38,8 +38,10 @@ class LeaderClient:
     the caller gets the error.
     """
 
-    def __init__(self, context: NodeContext, local: NodeApi) -> None:
-        self._local = local
+    #: The service of this node. It uses this class, so `RaftNode` sets it after creating both.
+    local: NodeApi
+
+    def __init__(self, context: NodeContext) -> None:
         self._state = context.state
         self._queue = context.queue
         self._transport = context.transport
@@ -85,7 +87,7 @@ class LeaderClient:
             try:
                 result = await send(leader, deadline - loop.time())
             except NodeStopped as error:
-                if leader is self._local:
+                if leader is self.local:
                     raise
                 if not repeatable:
                     raise _outcome_unknown(what, error) from error
@@ -95,7 +97,7 @@ class LeaderClient:
                     raise
                 last_error = error
             else:
-                if wait_for_apply and leader is not self._local:
+                if wait_for_apply and leader is not self.local:
                     await self._wait_for_apply(leader, result, deadline, what)
                 return result
             await self._wait_before_retry(deadline)
@@ -163,7 +165,7 @@ class LeaderClient:
     async def connect(self, node_id: int) -> AsyncIterator[NodeApi]:
         """Connect to any member for a rare request. Raise ConfigError for an unknown id."""
         if node_id == self._state.node_id:
-            yield self._local
+            yield self.local
             return
         peer = self._state.membership.peers.get(node_id)
         if peer is None:
@@ -196,7 +198,7 @@ class LeaderClient:
     def propose(self, data: bytes, *, timeout: float) -> asyncio.Future[bytes]:
         """See `LeaderApi.propose`."""
         if self._state.is_leader:
-            return self._local.propose(data, timeout=timeout)  # without a task for each entry
+            return self.local.propose(data, timeout=timeout)  # without a task for each entry
         task = asyncio.get_running_loop().create_task(
             self.forward(
                 lambda leader, remaining: leader.propose(data, timeout=remaining),
@@ -227,7 +229,7 @@ class LeaderClient:
                 break
             futures = self._propose_all(leader, [payloads[i] for i in pending], deadline)
             await _wait_for_all(futures)
-            if leader is self._local and not results:
+            if leader is self.local and not results:
                 with suppress(RaftifyError):  # usually, all entries were applied
                     return [future.result() for future in futures]
             positions, pending, accepted = pending, [], list[int]()
@@ -236,14 +238,14 @@ class LeaderClient:
                 if isinstance(failure, Exception) and is_retryable(failure):
                     last_error = failure
                     pending.append(i)
-                elif isinstance(failure, NodeStopped) and leader is not self._local:
+                elif isinstance(failure, NodeStopped) and leader is not self.local:
                     results[i] = _outcome_unknown("the proposal", failure)
                 elif isinstance(failure, RaftifyError):
                     results[i] = failure
                 else:
                     results[i] = future.result()
                     accepted.append(i)
-            if accepted and leader is not self._local:
+            if accepted and leader is not self.local:
                 try:
                     await self._wait_for_apply(leader, b"", deadline, "the proposal")
                 except LocalApplyPending as error:
@@ -258,7 +260,7 @@ class LeaderClient:
         self, leader: NodeApi, payloads: Sequence[bytes], deadline: float
     ) -> list[asyncio.Future[bytes]]:
         loop = asyncio.get_running_loop()
-        if leader is self._local:
+        if leader is self.local:
             return [self._queue.put_proposal(data, loop, deadline) for data in payloads]
         remaining = deadline - loop.time()
         return [leader.propose(data, timeout=remaining) for data in payloads]
@@ -281,7 +283,7 @@ class LeaderClient:
             )
         state.check_loop()
         if state.is_leader and loop.time() < deadline:
-            return self._local
+            return self.local
         with suppress(DeadlineExceeded):
             await state.wait_until(
                 self._has_leader, timeout=max(deadline - loop.time(), 0), what="an election"
@@ -290,7 +292,7 @@ class LeaderClient:
             detail = f"; the last error was: {last_error}" if last_error else ""
             raise NoLeader(f"{reason}{detail}") from last_error
         if state.is_leader:
-            return self._local
+            return self.local
         # Forwarded calls have their own connection, because clients can use up its streams.
         key = (*self._current_leader(), patience is not None)
         remote = self._remotes.get(key)

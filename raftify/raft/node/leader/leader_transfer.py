@@ -9,17 +9,16 @@ from contextlib import suppress
 from raftify.core.types import INVALID_ID
 from raftify.errors import RaftifyError, TransferRejected
 from raftify.raft.node.shared.context import NodeContext
-from raftify.raft.node.shared.loop_queue import RaftLoopExecutor
 
 
 class LeaderTransfer:
     """Transfers leadership to a given voter or to the most up-to-date one, and waits for it."""
 
-    def __init__(self, context: NodeContext, executor: RaftLoopExecutor) -> None:
+    def __init__(self, context: NodeContext) -> None:
         config = context.config
         self._state = context.state
         self._raw = context.raw
-        self._executor = executor
+        self._executor = context.loop_executor
         self._is_inactive = context.activity.is_inactive
         #: Seconds. The core aborts a transfer after one election timeout, and the next election may
         #: take another one.

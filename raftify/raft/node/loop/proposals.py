@@ -26,6 +26,7 @@ from raftify.errors import (
 )
 from raftify.raft.node.apply.applier import EMPTY_PROPOSAL
 from raftify.raft.node.loop.clock import LeaderClock
+from raftify.raft.node.loop.commit_broadcaster import CommitBroadcaster
 from raftify.raft.node.loop.quota import StorageQuota
 from raftify.raft.node.shared.context import NodeContext
 from raftify.raft.node.shared.loop_queue import Proposal
@@ -38,26 +39,21 @@ _MAX_PROPOSALS_PER_ITERATION: Final = 4096
 
 
 class RequestQueue:
-    """Passes the queued proposals and reads to the core, once in each iteration of RaftLoop.
-
-    `on_sent` is called when entries were sent to all followers. `not_leader` returns the error for
-    requests that only the leader can process.
-    """
+    """Passes the queued proposals and reads to the core, once in each iteration of RaftLoop."""
 
     def __init__(
         self,
         context: NodeContext,
         quota: StorageQuota,
         clock: LeaderClock,
-        on_sent: Callable[[], None],
-        not_leader: Callable[[], NotLeader],
+        broadcaster: CommitBroadcaster,
     ) -> None:
         self._raw = context.raw
         self._queue = context.queue
         self._quota = quota
         self._clock = clock
-        self._on_sent = on_sent
-        self._not_leader = not_leader
+        self._broadcaster = broadcaster
+        self._not_leader = context.loop_executor.not_leader
         self._max_reads = context.config.max_pending_requests
         self._max_uncommitted_bytes = context.config.raft_config.max_uncommitted_size
         self._new_reads: list[tuple[asyncio.Future[int], float]] = []
@@ -179,7 +175,7 @@ class RequestQueue:
             return
         self._quota.admit(size, len(proposals))
         self._clock.on_appended()
-        self._on_sent()
+        self._broadcaster.on_sent()
         self.proposals.add_all(term, index, futures, deadlines)
 
     def _propose_entries(

@@ -4,33 +4,28 @@ from __future__ import annotations
 
 import asyncio
 from collections import deque
-from collections.abc import Awaitable, Callable, Iterable, Sequence
-from contextlib import suppress
+from collections.abc import Callable, Iterable
 from typing import Final, NamedTuple
 
 from raftify.core.ready import Ready
-from raftify.core.types import Entry, Message, MessageType, Role, Snapshot
+from raftify.core.types import Message, MessageType, Role, Snapshot
 from raftify.errors import (
     LeadershipLost,
     MalformedMessage,
-    NodeStopped,
-    NotLeader,
     RaftifyError,
     Rejected,
 )
 from raftify.raft.node.apply.applier import Applier
-from raftify.raft.node.apply.runner import StateMachineRunner
 from raftify.raft.node.loop.catch_up import CatchUpPacer
-from raftify.raft.node.loop.clock import LeaderClock
+from raftify.raft.node.loop.commit_broadcaster import CommitBroadcaster
 from raftify.raft.node.loop.conf_applier import ConfChangeApplier
 from raftify.raft.node.loop.log_writer import LogWriter, WriteBehindLog
 from raftify.raft.node.loop.proposals import RequestQueue
 from raftify.raft.node.loop.quota import REPORTS, StorageQuota
 from raftify.raft.node.shared.context import NodeContext
-from raftify.raft.node.shared.state import RuntimeConfig
 from raftify.raft.peers import Membership
 from raftify.raft.storage.interface import WriteBatch
-from raftify.raft.wire.records import SnapshotDescriptor, StateCommand
+from raftify.raft.wire.records import SnapshotDescriptor
 
 #: Seconds that one iteration spends on messages at most, and then on Readies.
 _ITERATION_BUDGET: Final = 0.02
@@ -50,8 +45,6 @@ _FORWARDED: Final = frozenset(
 _FIRST_MESSAGES: Final = frozenset(
     {MessageType.REQUEST_VOTE, MessageType.APPEND, MessageType.HEARTBEAT}
 )
-#: See `RaftLoop.broadcast_commits`.
-_BROADCAST_SECONDS: Final = 1.0
 #: Message types in which a follower reports its commit index.
 _RESPONSES: Final = frozenset({MessageType.APPEND_RESPONSE, MessageType.HEARTBEAT_RESPONSE})
 
@@ -75,20 +68,30 @@ class RaftLoop:
     def __init__(
         self,
         context: NodeContext,
+        *,
         log: WriteBehindLog,
-        runner: StateMachineRunner,
-        on_applied: Callable[[Sequence[Entry], Sequence[bytes]], None],
-        on_restored: Callable[[Snapshot], None],
-        on_command: Callable[[int, StateCommand], Awaitable[None]],
-        on_failed: Callable[[int], Awaitable[None]],
+        writer: LogWriter,
+        applier: Applier,
+        conf_changes: ConfChangeApplier,
+        requests: RequestQueue,
+        quota: StorageQuota,
+        pacer: CatchUpPacer,
+        broadcaster: CommitBroadcaster,
     ) -> None:
-        raw, config = context.raw, context.config
-        self._raw = raw
-        self._config = config
+        self._log = log
+        self._writer = writer
+        self._applier = applier
+        self._conf_changes = conf_changes
+        self._requests = requests
+        self._quota = quota
+        self._pacer = pacer
+        self._broadcaster = broadcaster
+        self._raw = context.raw
+        self._config = context.config
         self._state = context.state
         self._storage = context.storage
-        self._log = log
         self._queue = context.queue
+        self._not_leader = context.loop_executor.not_leader
         self._transport = context.transport
         self._addresses = context.addresses
         self._activity = context.activity
@@ -96,38 +99,11 @@ class RaftLoop:
         self._leader_term = 0
         self._logger = context.logger
         self._in_flight: deque[_InFlightReady] = deque()
-        self._persisted_number = 0
         self._campaign_requested = False
-        self._commit_broadcaster = CommitBroadcaster(
-            config.commit_broadcast_delay, self._broadcast_commit
-        )
-        self._skips_broadcast = raw.skips_bcast_commit
-        self._broadcast_until = 0.0
         self._next_warning = 0.0
         #: The first log of the cluster that this new node belongs to. It is stored together with
         #: the first vote. Before that, nodes that lose their disks can create another cluster.
         self.first_log: Snapshot | None = None
-        self.runtime_config = RuntimeConfig()
-        self.applier = Applier(
-            context.storage, runner, on_applied, on_restored, on_command, on_failed, context.logger,
-            context.latencies,
-        )  # fmt: skip
-        self.conf_changes = ConfChangeApplier(
-            raw, context.state.membership, context.logger, self.applier.add_command
-        )
-        self._pacer = CatchUpPacer(context)
-        self.quota = StorageQuota(context)
-        self.clock = LeaderClock(context, runner.sessions)
-        self.requests = RequestQueue(
-            context,
-            self.quota,
-            self.clock,
-            on_sent=lambda: self._commit_broadcaster.on_sent(raw.committed),
-            not_leader=self.not_leader,
-        )
-        self.writer = LogWriter(
-            context.storage, context.executors.storage, self._on_persisted, context.latencies
-        )
 
     # -- the loop ---------------------------------------------------------------------------
 
@@ -143,7 +119,7 @@ class RaftLoop:
             self._step_messages()
         if self._queue.calls:
             self._run_calls()
-        self.requests.process()
+        self._requests.process()
         self._pacer.process()
         self._process_tick()
         self._process_readies()
@@ -168,9 +144,9 @@ class RaftLoop:
                     first, self.first_log = self.first_log, None
                     self._raw.bootstrap(first)
                 if message.msg_type is MessageType.APPEND:
-                    message = self.quota.limit_append(message)
+                    message = self._quota.limit_append(message)
                 elif message.msg_type in REPORTS:
-                    self.quota.on_report(message)
+                    self._quota.on_report(message)
                 self._raw.step(message)
                 if message.msg_type is MessageType.SNAPSHOT and not self._state.cluster_uid:
                     self._bind_to_cluster()
@@ -198,15 +174,14 @@ class RaftLoop:
             return
         self._queue.tick_due = False
         now = asyncio.get_running_loop().time()
-        self.requests.expire(now)
-        self.conf_changes.waiters.expire(now)
+        self._requests.expire(now)
+        self._conf_changes.waiters.expire(now)
         self._step_down_if_disk_stalled(now)
-        if now >= self._broadcast_until:
-            self._raw.skip_bcast_commit(skip=self._skips_broadcast)
+        self._broadcaster.on_tick(now)
         # A storage that raised LogTemporarilyUnavailable does not report when it has the entries,
         # so the core reads them again at every tick. Without such entries the call has no effect.
         self._raw.on_entries_fetched()
-        enabled = self.runtime_config
+        enabled = self._state.runtime_config
         if enabled.tick:
             elect = enabled.elect and not self._state.rival_uid
             self._raw.tick(heartbeat=enabled.heartbeat, elect=elect)
@@ -214,7 +189,7 @@ class RaftLoop:
     def _step_down_if_disk_stalled(self, now: float) -> None:
         # Heartbeats do not need the disk. Without this check, a leader with a stalled disk would
         # continue to lead, but could not commit anything (hashicorp/raft#503).
-        stalled = self.writer.stalled_for(now)
+        stalled = self._writer.stalled_for(now)
         if stalled > self._config.disk_stall_timeout and self._raw.role is Role.LEADER:
             self._logger.error("disk write stalled for %.1f s: stepping down", stalled)
             self._raw.step_down()
@@ -264,18 +239,11 @@ class RaftLoop:
         self._raw.campaign()
         self._queue.wake()
 
-    def not_leader(self) -> NotLeader:
-        """Return the error for a request that only the leader can process."""
-        leader_id = self._raw.leader_id
-        return NotLeader(
-            leader_id=leader_id, leader_address=self.conf_changes.membership.address_of(leader_id)
-        )
-
     def reject_pending(self, make_error: Callable[[], RaftifyError]) -> None:
         """Fail all pending requests. Called when the node stops."""
-        self._commit_broadcaster.close()
-        self.requests.reject_pending(make_error)
-        self.conf_changes.fail_waiters(make_error)
+        self._broadcaster.close()
+        self._requests.reject_pending(make_error)
+        self._conf_changes.fail_waiters(make_error)
 
     # -- Readies ----------------------------------------------------------------------------
 
@@ -306,13 +274,13 @@ class RaftLoop:
             self._transport.send(ready.messages)
         self._pacer.on_sent(ready.messages)
         for read_state in ready.read_states:
-            self.requests.reads.resolve(read_state.request_ctx, read_state.index)
+            self._requests.reads.resolve(read_state.request_ctx, read_state.index)
         for context in ready.dropped_reads:
-            self.requests.reads.drop(context, self.not_leader)
+            self._requests.reads.drop(context, self._not_leader)
         membership = self._begin_snapshot(ready.snapshot)
         committed = ready.committed_entries
         if committed:
-            membership = self.conf_changes.apply(committed) or membership
+            membership = self._conf_changes.apply(committed) or membership
         if membership is not None:
             self._state.membership = membership
             self._addresses.publish()
@@ -323,9 +291,9 @@ class RaftLoop:
         self._in_flight.append(
             _InFlightReady(ready.number, ready.persisted_messages, snapshot, membership)
         )
-        self.quota.on_ready(ready.number, ready.persisted_messages)
+        self._quota.on_ready(ready.number, ready.persisted_messages)
         self._log.add_in_flight(ready.number, snapshot, ready.entries)
-        self.writer.submit(
+        self._writer.submit(
             ready.number,
             WriteBatch(
                 snapshot=snapshot,
@@ -337,7 +305,7 @@ class RaftLoop:
         )
         self._raw.advance_append_async(ready)
         if committed:
-            self.applier.enqueue(committed)
+            self._applier.enqueue(committed)
             self._advance_applied(conf_applied)
 
     def _begin_snapshot(self, snapshot: Snapshot) -> Membership | None:
@@ -345,8 +313,8 @@ class RaftLoop:
         if snapshot.is_empty():
             return None
         membership = SnapshotDescriptor.decode(snapshot.data).membership
-        self.conf_changes.membership = membership
-        self.applier.pause_for_snapshot(snapshot.metadata.index)
+        self._conf_changes.membership = membership
+        self._applier.pause_for_snapshot(snapshot.metadata.index)
         return membership
 
     def _advance_applied(self, index: int) -> None:
@@ -359,16 +327,11 @@ class RaftLoop:
     def _advance_applier(self) -> None:
         # With `max_apply_unpersisted_log_limit`, entries may be committed before they are durable
         # on this node.
-        self.applier.advance_to(min(self._state.conf_applied_index, self._storage.last_index()))
-
-    def _on_persisted(self, number: int) -> None:
-        self.quota.on_persisted(number)
-        self._persisted_number = number
-        self._queue.wake()
+        self._applier.advance_to(min(self._state.conf_applied_index, self._storage.last_index()))
 
     def _process_persisted(self) -> None:
         """Complete the Readies that are durable now."""
-        number = self._persisted_number
+        number = self._queue.persisted_number
         if not self._in_flight or self._in_flight[0].number > number:
             return
         self._log.remove_in_flight(number)
@@ -378,7 +341,7 @@ class RaftLoop:
             if membership is not None:
                 self._state.durable_membership = membership
             if snapshot is not None:
-                self.applier.restore(snapshot)
+                self._applier.restore(snapshot)
                 self._advance_applied(snapshot.metadata.index)
             if messages:
                 self._transport.send(messages)
@@ -401,7 +364,7 @@ class RaftLoop:
                     self._latencies.on_committed(committed)
             state.committed = committed
             if raw.role is Role.LEADER and raw.skips_bcast_commit:
-                self._commit_broadcaster.on_commit(state.committed)
+                self._broadcaster.on_commit(state.committed)
         state.notify()
 
     def _on_soft_state(self, role: Role, leader_id: int) -> None:
@@ -433,27 +396,9 @@ class RaftLoop:
                 "entry was applied; it may still take effect"
             )
 
-        self.requests.proposals.fail_all(lost)
-        self.conf_changes.fail_waiters(lost)
-        self.requests.reads.fail_all(self.not_leader)
-
-    def broadcast_commits(self) -> None:
-        """Send the commit index to the followers without delay, also after the next commits.
-
-        Called when a follower receives the results of its proposals. It waits until it has applied
-        them, too, and should do this at the same time as this leader.
-        """
-        now = asyncio.get_running_loop().time()
-        if now >= self._broadcast_until and self._raw.skips_bcast_commit:
-            with suppress(NodeStopped):
-                self._queue.put_call(lambda: self._raw.skip_bcast_commit(skip=False))
-            self._broadcast_commit()
-        self._broadcast_until = now + _BROADCAST_SECONDS
-
-    def _broadcast_commit(self) -> None:
-        """Send heartbeats in the next iteration: they contain the commit index."""
-        with suppress(NodeStopped):
-            self._queue.put_call(self._raw.ping)
+        self._requests.proposals.fail_all(lost)
+        self._conf_changes.fail_waiters(lost)
+        self._requests.reads.fail_all(self._not_leader)
 
 
 def cap_reported_commit(max_index: int, messages: Iterable[Message]) -> None:
@@ -466,51 +411,3 @@ def cap_reported_commit(max_index: int, messages: Iterable[Message]) -> None:
     for message in messages:
         if message.msg_type in _RESPONSES and message.commit > max_index:
             message.commit = max_index
-
-
-class CommitBroadcaster:
-    """Calls `broadcast` if followers lack the latest commit index `delay` seconds after it.
-
-    Every append contains the commit index, so under load no separate message is needed.
-    """
-
-    def __init__(self, delay: float, broadcast: Callable[[], None]) -> None:
-        self._delay = delay
-        self._broadcast = broadcast
-        self._committed = 0
-        self._sent = 0
-        self._last_commit_time = 0.0
-        self._timer: asyncio.TimerHandle | None = None
-
-    def on_commit(self, index: int) -> None:
-        """Record that the entries up to `index` are committed."""
-        if self._delay <= 0:
-            return  # the core sends each new commit index immediately
-        loop = asyncio.get_running_loop()
-        self._committed = index
-        self._last_commit_time = loop.time()
-        if self._timer is None:
-            self._timer = loop.call_later(self._delay, self._on_timer)
-
-    def on_sent(self, index: int) -> None:
-        """Record that appends with this commit index were sent to all followers."""
-        self._sent = index
-
-    def close(self) -> None:
-        if self._timer is not None:
-            self._timer.cancel()
-            self._timer = None
-
-    def _on_timer(self) -> None:
-        self._timer = None
-        if self._committed <= self._sent:
-            return
-        loop = asyncio.get_running_loop()
-        remaining = self._last_commit_time + self._delay - loop.time()
-        # Timers may fire slightly early. A very short timer might not advance the clock at all, and
-        # would be started again and again.
-        if remaining > self._delay / 100:
-            self._timer = loop.call_later(remaining, self._on_timer)
-            return
-        self._sent = self._committed
-        self._broadcast()

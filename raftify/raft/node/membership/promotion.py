@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Sequence
 from typing import Final
 
 from raftify.core.types import ConfChangeSingle, ConfChangeType, ConfChangeV2
 from raftify.errors import RaftifyError
+from raftify.raft.node.membership.changes import MembershipService
 from raftify.raft.node.shared.context import NodeContext
 from raftify.raft.peers import Peer
 
@@ -22,9 +23,7 @@ class JoiningMembers:
     cluster. If the machine has lost its disk, the same change removes its old id.
     """
 
-    def __init__(
-        self, context: NodeContext, execute_change: Callable[[ConfChangeV2], Awaitable[object]]
-    ) -> None:
+    def __init__(self, context: NodeContext, membership: MembershipService) -> None:
         self._state = context.state
         self._raw = context.raw
         self._activity = context.activity
@@ -32,7 +31,8 @@ class JoiningMembers:
         self._background = context.background
         self._logger = context.logger
         self._max_lag = context.config.learner_max_lag
-        self._execute_change = execute_change
+        self._timeout = context.config.conf_change_request_timeout
+        self._membership = membership
         self._task: asyncio.Task[None] | None = None
         self._retry_at = 0.0
 
@@ -105,7 +105,7 @@ class JoiningMembers:
         """Change the membership. Return False if this leader or the next one must try again."""
         change = ConfChangeV2(changes=tuple(singles))
         try:
-            await self._execute_change(change)
+            await self._membership.execute_change(change, timeout=self._timeout)
         except RaftifyError as error:
             self._retry_at = asyncio.get_running_loop().time() + _RETRY_DELAY
             self._logger.info("the change of a joining node must be repeated: %s", error)

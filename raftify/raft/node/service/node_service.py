@@ -3,73 +3,35 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Sequence
-from contextlib import suppress
-from typing import Final
+from collections.abc import Callable
 
-from raftify.core.types import ConfChangeTransition, ConfChangeV2, Entry, Message, Snapshot
+from raftify.core.types import Message, Snapshot
 from raftify.errors import (
-    ConfChangeRejected,
     ConfigError,
     DeadlineExceeded,
-    JoinRejected,
     PeerRejected,
-    RaftifyError,
     SnapshotTemporarilyUnavailable,
-    UnsupportedFeatureLevel,
 )
 from raftify.raft.node.apply.failed_entries import FailedEntries
 from raftify.raft.node.apply.runner import StateMachineRunner
 from raftify.raft.node.apply.state_comparison import StateComparison
-from raftify.raft.node.leader.leader_client import LeaderClient
 from raftify.raft.node.leader.leader_transfer import LeaderTransfer
+from raftify.raft.node.loop.proposals import RequestQueue
 from raftify.raft.node.loop.raft_loop import RaftLoop
-from raftify.raft.node.membership.checks import (
-    check_active_quorum,
-    check_learner_caught_up,
-    check_machine_names,
-    learners_first,
-    next_feature_level,
-    normalize_conf_change,
-    silent_learners,
-    voters_after,
-)
-from raftify.raft.node.membership.removal import VoterRemoval
+from raftify.raft.node.membership.changes import MembershipService
 from raftify.raft.node.shared.context import NodeContext
-from raftify.raft.node.shared.loop_queue import RaftLoopExecutor
 from raftify.raft.node.snapshots.backups import BackupSource
 from raftify.raft.node.snapshots.manager import SnapshotManager
 from raftify.raft.node.snapshots.turns import SnapshotTurns
+from raftify.raft.node.start.discovery import Discovery
 from raftify.raft.node.start.first_membership import initialize
 from raftify.raft.peers import (
-    MAX_BLOCKED_NAMES,
-    Address,
-    ClusterJoinTicket,
     ClusterView,
     DiscoveryAnswer,
     Membership,
-    Peer,
     Peers,
-    ReservedId,
-    check_machine_name,
-    check_peer,
-)
-from raftify.raft.wire.records import (
-    BackupChunk,
-    BlockMachines,
-    EntryStatus,
-    InternalCommand,
-    ReserveId,
-    SetAddresses,
-    SetFeatureLevel,
-    encode_command,
 )
 from raftify.raft.wire.report import NodeReport
-
-#: Maximum length of the name of an id reservation, which every member stores.
-_MAX_IDENTITY_LENGTH: Final = 512
-#: Unused id reservations that need no storage quota, so that nodes can join a full cluster.
-_FREE_IDS: Final = 16
 
 
 class NodeService:
@@ -81,49 +43,46 @@ class NodeService:
     def __init__(
         self,
         context: NodeContext,
-        loop: RaftLoop,
-        snapshots: SnapshotManager,
+        *,
+        raft_loop: RaftLoop,
+        requests: RequestQueue,
         runner: StateMachineRunner,
-        answer: Callable[[str, str, str], DiscoveryAnswer],
+        membership: MembershipService,
+        transfer: LeaderTransfer,
+        snapshots: SnapshotManager,
+        turns: SnapshotTurns,
+        backups: BackupSource,
+        failed_entries: FailedEntries,
+        comparison: StateComparison,
+        discovery: Discovery,
         report: Callable[[], NodeReport],
     ) -> None:
-        self._config = context.config
         self._state = context.state
         self._raw = context.raw
         self._queue = context.queue
-        self._activity = context.activity
-        self._is_inactive = context.activity.is_inactive
-        self._raft_loop = loop
-        self._snapshots = snapshots
-        self._runner = runner
-        self._answer = answer
+        self._executor = context.loop_executor
         self._latencies = context.latencies
+        self._raft_loop = raft_loop
+        self._requests = requests
+        self._runner = runner
+        self._snapshots = snapshots
+        self._turns = turns
+        self._discovery = discovery
         self._report = report
-        self._executor = RaftLoopExecutor(
-            context.state, context.raw, context.queue, loop.not_leader
-        )
-        self.leader = LeaderClient(context, self)
-        self.leader_transfer = LeaderTransfer(context, self._executor)
-        self.voter_removal = VoterRemoval(context, self.leader_transfer, self.leader)
-        self.state_comparison = StateComparison(
-            context, runner, self._executor, self.leader, self.request_snapshot
-        )
-        self.failed_entries = FailedEntries(
-            context, runner, loop.applier, self.leader, self.leader_transfer
-        )
-        self._backups = BackupSource(context, runner, snapshots, self.leader)
-        self.snapshot_turns = SnapshotTurns(context, runner, self.leader, self.leader_transfer)
-
-    def reject_pending(self, make_error: Callable[[], RaftifyError]) -> None:
-        """Fail all pending requests. Called when the node stops."""
-        self._executor.fail_all(make_error)
-        self._snapshots.fail_requests(make_error)
+        # Other parts implement these calls completely.
+        self.change_config = membership.change_config
+        self.leave_joint = membership.leave_joint
+        self.raise_feature_level = membership.raise_feature_level
+        self.block_machines = membership.block_machines
+        self.wait_for_member = membership.wait_for_member
+        self.request_id = membership.request_id
+        self.set_peers = membership.set_peers
+        self.transfer_leader = transfer.transfer
+        self.backup = backups.read
+        self.entry_status = failed_entries.status
+        self.state_digest = comparison.digest_at
 
     # -- proposals and reads ----------------------------------------------------------------
-
-    def broadcast_commit(self) -> None:
-        """See `PeerService.broadcast_commit`."""
-        self._raft_loop.broadcast_commits()
 
     @property
     def applied_index(self) -> int:
@@ -138,7 +97,7 @@ class NodeService:
         self._state.check_loop()
         loop = asyncio.get_running_loop()
         future: asyncio.Future[int] = loop.create_future()
-        self._raft_loop.requests.read(future, loop.time() + timeout)
+        self._requests.read(future, loop.time() + timeout)
         return await future
 
     async def query(self, data: bytes, *, timeout: float, stale: bool = False) -> bytes:
@@ -153,238 +112,7 @@ class NodeService:
         except TimeoutError:
             raise DeadlineExceeded(f"no response to the query within {timeout:g} s") from None
 
-    # -- membership changes -----------------------------------------------------------------
-
-    async def change_config(
-        self, change: ConfChangeV2, *, timeout: float, force: bool = False
-    ) -> Membership:
-        """See `NodeApi.change_config`.
-
-        New voters are first added as learners, and promoted when they have caught up. Returns when
-        the change is applied and, if it removed a vote, a majority of the remaining voters has
-        persisted it (see `VoterRemoval`).
-        """
-        loop = asyncio.get_running_loop()
-        deadline = loop.time() + timeout
-        if not force and self._state.is_leader:
-            membership = self._raft_loop.conf_changes.membership
-            checked = normalize_conf_change(change, membership)
-            learners = learners_first(checked, membership) if checked is not None else None
-            if learners is not None:
-                await self.execute_change(learners, timeout=timeout, force=False)
-                ids = [single.node_id for single in learners.changes]
-                if change.transition is ConfChangeTransition.AUTO:
-                    await self._wait_for_promotion(ids, max(deadline - loop.time(), 0))
-                else:
-                    for i in ids:
-                        await self.wait_for_member(i, timeout=max(deadline - loop.time(), 0))
-        return await self.execute_change(
-            change, timeout=max(deadline - loop.time(), 0), force=force
-        )
-
-    async def _wait_for_promotion(self, ids: Sequence[int], timeout: float) -> None:
-        """Wait until `JoiningMembers` has promoted the learners `ids`."""
-        state = self._state
-        try:
-            await state.wait_until(
-                lambda: not state.is_leader or {*ids} <= {*state.membership.conf_state.voters},
-                timeout=timeout,
-                what="the promotion",
-            )
-        except DeadlineExceeded:
-            voters, address_of = state.membership.conf_state.voters, state.membership.address_of
-            names = ", ".join(f"node {i} at {address_of(i)}" for i in ids if i not in voters)
-            raise DeadlineExceeded(
-                f"the new learners did not receive the log within {timeout:.1f} s: {names}. They "
-                "become voters when they have caught up. Check that they are running and that "
-                "their addresses are correct, or remove them"
-            ) from None
-
-    async def execute_change(
-        self, change: ConfChangeV2, *, timeout: float, force: bool = False
-    ) -> Membership:
-        """Do the same as `change_config`, but add new voters immediately."""
-
-        def propose(future: asyncio.Future[Membership], deadline: float) -> None:
-            if not force:
-                self._check_conf_change(change)
-            self._propose_conf_change(change, future, deadline)
-
-        loop = asyncio.get_running_loop()
-        deadline = loop.time() + timeout
-        await self._wait_for_commit_in_term(timeout)
-        if not force and self._state.is_leader:
-            await self._wait_for_learners(change, timeout)
-            await self.failed_entries.check_removal(
-                voters_after(change, self._state.membership), deadline
-            )
-        before = self._raft_loop.conf_changes.membership
-        if self.voter_removal.removes_leader(change, before):
-            if not force:
-                self._check_conf_change(change)
-            remaining = max(deadline - loop.time(), 0)
-            await self.voter_removal.transfer_leadership(change, before, timeout=remaining)
-        after = await self._executor.submit(propose, max(deadline - loop.time(), 0))
-        remaining = max(deadline - loop.time(), 0)
-        await self.voter_removal.wait_until_quorum_persisted(
-            change, before, after, timeout=remaining, force=force
-        )
-        return after
-
-    async def _wait_for_learners(self, change: ConfChangeV2, timeout: float) -> None:
-        """Wait until the learners in `change` respond to this leader; see `_wait_briefly`."""
-
-        def all_respond() -> bool:
-            membership = self._raft_loop.conf_changes.membership
-            return not silent_learners(change, membership, self._raw, self._is_inactive)
-
-        await self._wait_briefly(all_respond, timeout, "a response of the learners")
-
-    async def _wait_briefly(
-        self,
-        condition: Callable[[], bool],
-        timeout: float,
-        what: str,
-        *,
-        election_timeouts: int = 1,
-    ) -> None:
-        """Wait for a condition for at most `election_timeouts`, while this node leads.
-
-        The first responses to a new leader, or of a new member, may still be on their way.
-        """
-        config = self._config
-        election_timeout = config.raft_config.election_tick * config.tick_interval
-        with suppress(DeadlineExceeded):
-            await self._state.wait_until(
-                lambda: not self._state.is_leader or condition(),
-                timeout=min(election_timeouts * election_timeout, timeout),
-                what=what,
-            )
-
-    async def _wait_for_commit_in_term(self, timeout: float) -> None:
-        """Wait until a new leader may change the configuration (thesis section 4.1, erratum)."""
-        state, raw = self._state, self._raw
-        await state.wait_until(
-            lambda: not state.is_leader or raw.match_term(raw.committed, raw.term),
-            timeout=timeout,
-            what="the new leader's first commit",
-        )
-
-    def _check_conf_change(self, change: ConfChangeV2) -> None:
-        """Reject a change after which the cluster could not commit, or only slowly."""
-        membership = self._raft_loop.conf_changes.membership
-        check_learner_caught_up(
-            change,
-            membership,
-            self._raw,
-            self._is_inactive,
-            max_lag=self._config.learner_max_lag,
-        )
-        check_active_quorum(change, membership, self._is_inactive)
-        check_machine_names(change, membership, self._is_inactive)
-
-    def _propose_conf_change(
-        self, change: ConfChangeV2, future: asyncio.Future[Membership], deadline: float
-    ) -> None:
-        membership = self._raft_loop.conf_changes.membership
-        normalized = normalize_conf_change(change, membership)
-        if normalized is None:
-            future.set_result(membership)
-            return
-        self._raw.propose_conf_change(b"", normalized)
-        term, index = self._raw.term, self._raw.last_index
-        self._raft_loop.conf_changes.waiters.add(
-            term=term, index=index, future=future, deadline=deadline
-        )
-
-    def _propose_command(
-        self, command: InternalCommand, future: asyncio.Future[Membership], deadline: float
-    ) -> None:
-        term, index = self._raw.propose_batch([Entry(context=encode_command(command))])
-        self._raft_loop.conf_changes.waiters.add(
-            term=term, index=index, future=future, deadline=deadline
-        )
-
-    async def leave_joint(self, *, timeout: float) -> Membership:
-        return await self.change_config(ConfChangeV2(), timeout=timeout)
-
-    async def raise_feature_level(self, *, timeout: float) -> Membership:
-        """See `MembershipChanges.raise_feature_level`."""
-        loop = asyncio.get_running_loop()
-        start = loop.time()
-
-        def all_respond() -> bool:
-            members = self._raft_loop.conf_changes.membership.member_ids()
-            others = members - {self._state.node_id}
-            return all(self._activity.has_contact_since(i, start) for i in others)
-
-        def propose(future: asyncio.Future[Membership], deadline: float) -> None:
-            membership = self._raft_loop.conf_changes.membership
-            own_id, activity = self._state.node_id, self._activity
-            level, missing = next_feature_level(membership, own_id, activity, start)
-            if level <= membership.feature_level:
-                future.set_result(membership)
-            elif missing:
-                raise UnsupportedFeatureLevel(
-                    f"the feature level cannot be raised to {level}: {', '.join(missing)}. Install "
-                    "the newest release on all members and start them, or remove absent members"
-                )
-            else:
-                self._propose_command(SetFeatureLevel(level), future, deadline)
-
-        # On a busy machine a response can be late, and the operator would have to repeat the call.
-        await self._wait_briefly(
-            all_respond, timeout, "a response of all members", election_timeouts=3
-        )
-        return await self._executor.submit(propose, max(start + timeout - loop.time(), 0))
-
-    async def block_machines(
-        self, names: Sequence[str], *, timeout: float, unblock: bool = False
-    ) -> Membership:
-        for name in names:
-            check_machine_name(name)
-
-        def propose(future: asyncio.Future[Membership], deadline: float) -> None:
-            membership = self._raft_loop.conf_changes.membership
-            if not unblock and len({*membership.blocked_names, *names}) > MAX_BLOCKED_NAMES:
-                raise ConfChangeRejected(
-                    f"at most {MAX_BLOCKED_NAMES} machines can be blocked: revoke the certificates "
-                    "of older ones, and unblock them"
-                )
-            self._propose_command(BlockMachines(tuple(names), unblock), future, deadline)
-
-        return await self._executor.submit(propose, timeout)
-
-    async def wait_for_member(self, node_id: int, *, timeout: float) -> int:
-        """Wait until member `node_id` has all entries that were committed before the call.
-
-        Returns the index of the last one.
-
-        Raises:
-            ConfChangeRejected: the node is not a member.
-            DeadlineExceeded: not within `timeout` seconds. The node may not be running.
-        """
-        state, raw = self._state, self._raw
-
-        def missing_entries() -> int | None:
-            progress = raw.progress(node_id)
-            return None if progress is None else max(target - progress.matched, 0)
-
-        def get_committed(future: asyncio.Future[int], _deadline: float) -> None:
-            future.set_result(raw.committed)
-
-        deadline = asyncio.get_running_loop().time() + timeout
-        target = await self._executor.submit(get_committed, timeout)
-        await state.wait_until(
-            lambda: not (state.is_leader and missing_entries()),
-            timeout=max(deadline - asyncio.get_running_loop().time(), 0),
-            what=f"replicating {missing_entries()} missing entries to node {node_id}",
-        )
-        if not state.is_leader:
-            raise self._raft_loop.not_leader()
-        if missing_entries() is None:
-            raise ConfChangeRejected(f"node {node_id} is not a member, so it receives no entries")
-        return target
+    # -- the first membership, and discovery ------------------------------------------------
 
     async def initialize(self, peers: Peers, *, timeout: float) -> Membership:
         async def bootstrap(first: Snapshot, timeout: float) -> None:
@@ -395,51 +123,6 @@ class NodeService:
             await self._executor.submit(start_log, timeout, leader_only=False)
 
         return await initialize(self._state, peers, bootstrap, timeout=timeout)
-
-    async def request_id(
-        self, raft_addr: str, identity: str, *, timeout: float
-    ) -> ClusterJoinTicket:
-        address = Address.parse(raft_addr)
-        identity = identity or address
-        if len(identity) > _MAX_IDENTITY_LENGTH:
-            raise JoinRejected(
-                f"identity has {len(identity)} characters; the maximum is {_MAX_IDENTITY_LENGTH}"
-            )
-        if not identity.isprintable():
-            raise JoinRejected("identity must have only printable characters")
-
-        def reserve(future: asyncio.Future[Membership], deadline: float) -> None:
-            membership = self._raft_loop.conf_changes.membership
-            if identity in membership.reserved_ids:
-                future.set_result(membership)
-                return
-            for peer in membership.peers.values():
-                # With an explicit identity, the machine may have lost its disk.
-                if peer.address == address == identity:
-                    raise JoinRejected(
-                        f"node {peer.node_id}, a member of this cluster, has the address "
-                        f"{address}. If that machine lost its disk, remove the node first"
-                    )
-            if len({*membership.reserved_ids.values()} - membership.member_ids()) >= _FREE_IDS:
-                size = len(identity.encode())
-                self._raft_loop.quota.check(size, 1)
-                self._raft_loop.quota.admit(size, 1)
-            self._propose_command(ReserveId(identity), future, deadline)
-
-        # After a stop of all nodes, the election may need the caller. If this membership is old,
-        # the id may have been removed: the leader then rejects the node when it joins.
-        state, membership = self._state, self._state.membership
-        if state.leader_id or identity not in membership.reserved_ids:
-            membership = await self._executor.submit(reserve, timeout)
-        return ClusterJoinTicket(
-            reserved_id=ReservedId(membership.reserved_ids[identity]),
-            raft_addr=address,
-            cluster_id=state.identity.cluster_id,
-            leader_id=state.leader_id,
-            leader_addr=state.address if state.is_leader else state.leader_address,
-            peers=membership.redacted().peers,
-            cluster_uid=membership.cluster_uid,
-        )
 
     async def get_peers(self, *, timeout: float) -> ClusterView:
         state = self._state
@@ -455,31 +138,9 @@ class NodeService:
     async def discover(
         self, caller_address: str, cluster_uid: str, *, timeout: float, store_id: str = ""
     ) -> DiscoveryAnswer:
-        return self._answer(caller_address, cluster_uid, store_id)
-
-    async def set_peers(self, peers: Sequence[Peer], *, timeout: float) -> None:
-        unknown = [p.node_id for p in peers if p.node_id not in self._state.membership.peers]
-        if unknown:
-            raise ConfigError(
-                f"set_peers only changes the addresses of members, and {unknown} are not members"
-            )
-        for peer in peers:
-            check_peer(peer)
-            is_renamed = peer.name != self._state.membership.peers[peer.node_id].name
-            for other in self._state.membership.peers.values():
-                if is_renamed and peer.name == other.machine_name and peer.node_id != other.node_id:
-                    raise ConfigError(
-                        f"nodes {peer.node_id} and {other.node_id} have the same name {peer.name!r}"
-                    )
-        command = SetAddresses(tuple(peers))
-        await self._executor.submit(
-            lambda future, deadline: self._propose_command(command, future, deadline), timeout
-        )
+        return self._discovery.answer(caller_address, cluster_uid, store_id)
 
     # -- snapshots and the log --------------------------------------------------------------
-
-    async def transfer_leader(self, to: int, *, timeout: float) -> int:
-        return await self.leader_transfer.transfer(to, timeout=timeout)
 
     async def make_snapshot(self, *, timeout: float) -> int:
         loop, state = asyncio.get_running_loop(), self._state
@@ -507,17 +168,8 @@ class NodeService:
         self, node_id: int, *, timeout: float, pause: float | None = None
     ) -> bool:
         if not self._state.is_leader:
-            raise self._raft_loop.not_leader()
-        return self.snapshot_turns.answer(node_id, pause)
-
-    async def backup(self, backup_id: str, *, timeout: float, stale: bool = False) -> BackupChunk:
-        return await self._backups.read(backup_id, timeout=timeout, stale=stale)
-
-    async def entry_status(self, index: int, *, timeout: float) -> EntryStatus:
-        return await self.failed_entries.status(index, timeout=timeout)
-
-    async def state_digest(self, index: int, *, timeout: float) -> bytes:
-        return await self.state_comparison.digest_at(index, timeout=timeout)
+            raise self._executor.not_leader()
+        return self._turns.answer(node_id, pause)
 
     async def purge_log(self, index: int, *, timeout: float) -> int:
         self._state.check_loop()
@@ -542,13 +194,13 @@ class NodeService:
         await self._queue.put_message(message, timeout=timeout)
 
     async def ping(self, *, timeout: float) -> None:
-        await self._run_in_core(self._raw.ping, timeout, leader_only=True)
+        await self._executor.call(self._raw.ping, timeout, leader_only=True)
 
     async def step_down(self, *, timeout: float) -> None:
-        await self._run_in_core(self._raw.step_down, timeout)
+        await self._executor.call(self._raw.step_down, timeout)
 
     async def campaign(self, *, timeout: float) -> None:
-        await self._run_in_core(self._raw.campaign, timeout)
+        await self._executor.call(self._raw.campaign, timeout)
 
     async def request_snapshot(self, *, timeout: float) -> None:
         """Request a snapshot from the leader, which replaces the state of this follower.
@@ -560,17 +212,7 @@ class NodeService:
         Raises:
             Rejected: see `RawNode.request_snapshot`. Try again later, unless this node leads.
         """
-        await self._run_in_core(self._raw.request_snapshot, timeout)
-
-    async def _run_in_core(
-        self, method: Callable[[], None], timeout: float, *, leader_only: bool = False
-    ) -> None:
-        def call(future: asyncio.Future[None], _deadline: float) -> None:
-            method()
-            future.set_result(None)
-
-        await self._state.check_started()
-        await self._executor.submit(call, timeout, leader_only=leader_only)
+        await self._executor.call(self._raw.request_snapshot, timeout)
 
     # -- inspection -------------------------------------------------------------------------
 

@@ -17,9 +17,11 @@ from raftify.errors import (
     RaftifyError,
     StoreIdMismatch,
 )
+from raftify.raft.node.leader.leader_client import LeaderClient
+from raftify.raft.node.loop.commit_broadcaster import CommitBroadcaster
 from raftify.raft.node.membership.checks import check_adds_only_itself
 from raftify.raft.node.membership.monitor import MembershipMonitor
-from raftify.raft.node.membership.removal import check_not_removed
+from raftify.raft.node.membership.removal import VoterRemoval, check_not_removed
 from raftify.raft.node.service.authentication import Authenticator
 from raftify.raft.node.service.node_service import NodeService
 from raftify.raft.node.shared.context import NodeContext
@@ -44,7 +46,12 @@ class PeerServiceImpl:
     def __init__(
         self,
         context: NodeContext,
+        *,
         api: NodeService,
+        leader: LeaderClient,
+        authenticator: Authenticator,
+        removal: VoterRemoval,
+        broadcaster: CommitBroadcaster,
         snapshots: SnapshotManager,
         monitor: MembershipMonitor,
         discovery: Discovery,
@@ -64,11 +71,13 @@ class PeerServiceImpl:
         self._rejected_by: set[int] = set()
         #: The last error of each peer, and when it was logged. It repeats about once a second.
         self._logged: dict[int, tuple[str, float]] = {}
-        self._authenticator = Authenticator(context, discovery.has_leader)
+        self._authenticator = authenticator
+        self._removal = removal
         self.api = api
-        self.leader = api.leader
+        self.leader = leader
         self.latencies = context.latencies
         self.check_health = readiness.check
+        self.broadcast_commit = broadcaster.broadcast_commits
 
     # -- handshakes -------------------------------------------------------------------------
 
@@ -127,16 +136,13 @@ class PeerServiceImpl:
             required=membership.feature_level,
         )
         try:
-            check_not_removed(handshake.from_id, self._state, self.api.voter_removal)
+            check_not_removed(handshake.from_id, self._state, self._removal)
             self._authenticator.check_sender(handshake)
         except (NodeRemoved, StoreIdMismatch) as error:
             self._authenticator.sign(error, handshake)
             raise
 
     # -- messages and reports ---------------------------------------------------------------
-
-    def broadcast_commit(self) -> None:
-        self.api.broadcast_commit()
 
     async def receive(self, messages: Sequence[Message]) -> None:
         await self._queue.put_messages(messages)

@@ -13,7 +13,7 @@ from raftify.concurrency.threads import Executors
 from raftify.core.raw_node import RawNode
 from raftify.raft.config import Config
 from raftify.raft.latency import Latencies
-from raftify.raft.node.shared.loop_queue import RaftLoopQueue
+from raftify.raft.node.shared.loop_queue import RaftLoopExecutor, RaftLoopQueue
 from raftify.raft.node.shared.state import NodeState, PeerActivity
 from raftify.raft.peers import Peer, Peers
 from raftify.raft.storage.interface import StableStorage
@@ -119,7 +119,8 @@ class PeerAddresses:
 class NodeContext:
     """Created by `RaftNode` and passed to each part of the node.
 
-    Only the task of `RaftLoop` may call methods of `raw` that change it. Other tasks use `queue`.
+    Only the task of `RaftLoop` may call methods of `raw` that change it. Other tasks use `queue`,
+    or `loop_executor` if they need the result.
     """
 
     config: Config
@@ -127,6 +128,7 @@ class NodeContext:
     storage: StableStorage
     raw: RawNode
     queue: RaftLoopQueue
+    loop_executor: RaftLoopExecutor
     transport: Transport
     addresses: PeerAddresses
     activity: PeerActivity

@@ -50,6 +50,8 @@ class RaftLoopQueue:
         self.calls: deque[Callable[[], None]] = deque()
         self.proposals: list[Proposal] = []
         self.tick_due = False
+        #: The number of the last Ready that is durable.
+        self.persisted_number = 0
 
     def __len__(self) -> int:
         return len(self.messages) + len(self.calls) + len(self.proposals)
@@ -143,6 +145,11 @@ class RaftLoopQueue:
         self.tick_due = True
         self._wake.set()
 
+    def put_persisted(self, number: int) -> None:
+        """Report that the Readies up to `number` are durable."""
+        self.persisted_number = number
+        self._wake.set()
+
     def notify_capacity(self) -> None:
         """Wake the callers of `put_messages` if the queue has capacity again."""
         if len(self.messages) < self._limit:
@@ -163,25 +170,36 @@ class RaftLoopQueue:
 class RaftLoopExecutor:
     """Runs functions on the task of `RaftLoop`, and waits for their results."""
 
-    def __init__(
-        self,
-        state: NodeState,
-        raw: RawNode,
-        queue: RaftLoopQueue,
-        not_leader: Callable[[], NotLeader],
-    ) -> None:
+    def __init__(self, state: NodeState, raw: RawNode, queue: RaftLoopQueue) -> None:
         self._state = state
         self._raw = raw
         self._queue = queue
-        self._not_leader = not_leader
         # A dict keeps the order, so that a repeated simulation run fails the calls in the same one.
         self._pending: dict[asyncio.Future[Any], None] = {}
+
+    def not_leader(self) -> NotLeader:
+        """Return the error for a request that only the leader can process."""
+        leader_id = self._raw.leader_id
+        address = self._state.membership.address_of(leader_id)
+        return NotLeader(leader_id=leader_id, leader_address=address)
 
     def fail_all(self, make_error: Callable[[], RaftifyError]) -> None:
         """Fail the pending calls, which `RaftLoop` will not process anymore."""
         for future in list(self._pending):
             if not future.done():
                 future.set_exception(make_error())
+
+    async def call(
+        self, method: Callable[[], None], timeout: float, *, leader_only: bool = False
+    ) -> None:
+        """Run `method` on the task of `RaftLoop`, and wait for its end. Raises as `submit` does."""
+
+        def run(future: asyncio.Future[None], _deadline: float) -> None:
+            method()
+            future.set_result(None)
+
+        await self._state.check_started()
+        await self.submit(run, timeout, leader_only=leader_only)
 
     async def submit(
         self,
@@ -210,7 +228,7 @@ class RaftLoopExecutor:
                 return
             try:
                 if leader_only and self._raw.role is not Role.LEADER:
-                    raise self._not_leader()
+                    raise self.not_leader()
                 function(future, deadline)
             except RaftifyError as error:
                 future.set_exception(error)

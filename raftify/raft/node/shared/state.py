@@ -84,6 +84,7 @@ class NodeState:
         #: The UID of another cluster to which this machine belongs, or of a predecessor that still
         #: runs. While it is set, the node does not lead.
         self.rival_uid = ""
+        self.runtime_config = RuntimeConfig()
         self.role = Role.FOLLOWER
         self.term = 0
         self.leader_id = INVALID_ID

@@ -80,7 +80,7 @@ class BackupSource:
         self._leader = leader
         self._transfers: dict[str, _Transfer] = {}
 
-    async def read(self, backup_id: str, *, timeout: float, stale: bool) -> BackupChunk:
+    async def read(self, backup_id: str, *, timeout: float, stale: bool = False) -> BackupChunk:
         """See `NodeApi.backup`."""
         deadline = asyncio.get_running_loop().time() + timeout
         transfer = self._transfers.get(backup_id or await self._begin(deadline, stale=stale))

@@ -6,8 +6,7 @@ import asyncio
 import contextlib
 import logging
 from collections import deque
-from collections.abc import Awaitable, Callable, Collection, Sequence
-from contextlib import AbstractAsyncContextManager
+from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import Final
 
@@ -26,9 +25,11 @@ from raftify.errors import (
     StorageIdentityMismatch,
 )
 from raftify.raft.config import Config
+from raftify.raft.node.apply.failed_entries import FailedEntries
 from raftify.raft.node.apply.runner import StateMachineRunner
 from raftify.raft.node.loop.quota import StorageQuota
 from raftify.raft.node.shared.context import NodeContext
+from raftify.raft.node.snapshots.turns import SnapshotTurns
 from raftify.raft.peers import Membership, fingerprint
 from raftify.raft.storage.history.log_archive import LogArchive
 from raftify.raft.storage.interface import StableStorage
@@ -44,7 +45,6 @@ class SnapshotManager:
     """Takes a snapshot when the policy in `Config`, the quota, a follower or a caller requires one.
 
     Only one snapshot is taken at a time, and only in this node's `turn` (see `SnapshotTurns`).
-    `confirm` is `FailedEntries.confirm_snapshot`. `on_saved` is called with each new snapshot.
     """
 
     def __init__(
@@ -52,9 +52,8 @@ class SnapshotManager:
         context: NodeContext,
         runner: StateMachineRunner,
         quota: StorageQuota,
-        take_turn: Callable[[bool], AbstractAsyncContextManager[None]],
-        confirm: Callable[[int, Collection[int]], Awaitable[bool]],
-        on_saved: Callable[[Snapshot], None],
+        turns: SnapshotTurns,
+        failed_entries: FailedEntries,
     ) -> None:
         self._config = context.config
         self._state = context.state
@@ -69,11 +68,11 @@ class SnapshotManager:
         self._reclaim_time = 0.0
         self._storage_worker = context.executors.storage
         self._writer = context.executors.writer
-        self._take_turn = take_turn
-        self._confirm = confirm
+        self._turns = turns
+        self._confirm = failed_entries.confirm_snapshot
         #: The recently skipped entries that the current snapshot lacks.
         self._skipped: set[int] = set()
-        self._on_saved = on_saved
+        self._queue = context.queue
         self._logger = context.logger
         self._archiver = Archiver(context.config, context.storage, self._writer, context.logger)
         #: The last entry that each running backup has read. Compaction treats it like a follower.
@@ -206,7 +205,7 @@ class SnapshotManager:
             self._wake.clear()
             await self._reclaim_space()
             while self._requests or self._is_due():
-                async with self._take_turn(self._is_needed_now()):
+                async with self._turns.turn(is_urgent=self._is_needed_now()):
                     is_done = await self._take_for_requests()
                 if not is_done:
                     break
@@ -347,7 +346,10 @@ class SnapshotManager:
         self._bytes_before_snapshot = self._bytes_at_snapshot
         self._last_snapshot_time = asyncio.get_running_loop().time()
         self._logger.info("node %d took a snapshot at index %d", self._state.node_id, index)
-        self._on_saved(snapshot)
+        # After a heartbeat, a follower that waits for the snapshot requests it immediately.
+        if self._state.is_leader:
+            self._queue.put_call(self._raw.ping)
+        self._state.notify()
         return snapshot
 
     async def purge(self, index: int) -> int:

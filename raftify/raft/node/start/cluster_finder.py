@@ -6,7 +6,6 @@ import asyncio
 import logging
 from collections.abc import Callable, Coroutine, Iterable, Mapping
 from dataclasses import replace
-from random import Random
 from typing import Final
 
 from raftify.core.types import (
@@ -27,7 +26,6 @@ from raftify.errors import (
 from raftify.raft.node.loop.raft_loop import RaftLoop
 from raftify.raft.node.membership.monitor import MembershipMonitor
 from raftify.raft.node.shared.context import NodeContext
-from raftify.raft.node.shared.loop_queue import RaftLoopExecutor
 from raftify.raft.node.start.discovery import ClusterSettings, Discovery
 from raftify.raft.node.start.first_membership import first_membership
 from raftify.raft.peers import (
@@ -87,7 +85,7 @@ class ClusterFinder:
         settings: ClusterSettings,
         raft_loop: RaftLoop,
         monitor: MembershipMonitor,
-        random: Random,
+        discovery: Discovery,
         on_failed: Callable[[RaftifyError], None],
     ) -> None:
         self._context = context
@@ -100,12 +98,8 @@ class ClusterFinder:
         config = context.config
         self._timeout = config.conf_change_request_timeout
         self._election_timeout = config.raft_config.election_tick * config.tick_interval
-        self._executor = RaftLoopExecutor(
-            context.state, context.raw, context.queue, raft_loop.not_leader
-        )
-        self.discovery = Discovery(
-            context, settings, random, on_answer=self._decide, plan=self._planned_uid
-        )
+        self.discovery = discovery
+        discovery.on_answer, discovery.plan = self._decide, self._planned_uid
         if settings.addresses and self._state.membership.conf_state.voters == (
             self._state.node_id,
         ):
@@ -128,10 +122,6 @@ class ClusterFinder:
             self._started_at = asyncio.get_running_loop().time()
         self.discovery.on_tick()
         self._decide()
-
-    def reject_pending(self, make_error: Callable[[], RaftifyError]) -> None:
-        """Fail all pending requests. Called when the node stops."""
-        self._executor.fail_all(make_error)
 
     # -- decisions --------------------------------------------------------------------------
 
@@ -497,7 +487,7 @@ class ClusterFinder:
                 is_leader = static is None or static[node_id].initial_role is InitialRole.LEADER
                 self._raft_loop.bootstrap(first_log, campaign=is_leader)
 
-        writing = await self._executor.submit(assign, self._timeout, leader_only=False)
+        writing = await context.loop_executor.submit(assign, self._timeout, leader_only=False)
         try:
             await writing
         except StorageError as error:

@@ -75,29 +75,20 @@ class _Received(NamedTuple):
 
 
 class Discovery:
-    """Keeps the latest answer of each address.
+    """Keeps the latest answer of each address."""
 
-    `on_answer` is called after each answer. `plan` returns the `planned_uid` for this node's own
-    answers.
-    """
+    #: Called after each answer. `ClusterFinder` sets it, and `plan`.
+    on_answer: Callable[[], None]
+    #: Returns the `planned_uid` for this node's own answers.
+    plan: Callable[[], str]
 
-    def __init__(
-        self,
-        context: NodeContext,
-        settings: ClusterSettings,
-        random: Random,
-        *,
-        on_answer: Callable[[], None],
-        plan: Callable[[], str],
-    ) -> None:
+    def __init__(self, context: NodeContext, settings: ClusterSettings, random: Random) -> None:
         self._state = context.state
         self._raw = context.raw
         self._transport = context.transport
         self._activity = context.activity
         self._background = context.background
         self._settings = settings
-        self._on_answer = on_answer
-        self._plan = plan
         tls = context.config.tls
         self._has_certified_names = tls is not None and bool(tls.node_name)
         self.process_id = f"{random.getrandbits(64):016x}"
@@ -137,7 +128,7 @@ class Discovery:
             process_id=self.process_id,
             node=node,
             is_new=self.is_new(),
-            planned_uid=self._plan(),
+            planned_uid=self.plan(),
             leader_id=state.leader_id,
             leader_address=state.leader_address,
             membership=membership,
@@ -304,7 +295,7 @@ class Discovery:
         else:
             self.rejections.pop(address, None)
             self._received[address] = _Received(answer, now)
-        self._on_answer()
+        self.on_answer()
 
     async def _call(self, address: str, name: str = "") -> DiscoveryAnswer:
         state, is_new = self._state, self.is_new()

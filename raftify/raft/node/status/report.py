@@ -16,7 +16,9 @@ from raftify.core.types import ConfState, Entry
 from raftify.errors import Compacted, ConfigError, RaftifyError, Unavailable
 from raftify.errors.text import printable
 from raftify.raft.node.apply.applier import state_machine_payload
-from raftify.raft.node.loop.raft_loop import RaftLoop
+from raftify.raft.node.loop.conf_applier import ConfChangeApplier
+from raftify.raft.node.loop.proposals import RequestQueue
+from raftify.raft.node.loop.quota import StorageQuota
 from raftify.raft.node.shared.context import NodeContext
 from raftify.raft.node.status.problems import HealthMonitor
 from raftify.raft.peers import fingerprint
@@ -48,7 +50,9 @@ _MAX_EVENTS: Final = 20
 
 def node_report(
     context: NodeContext,
-    loop: RaftLoop,
+    quota: StorageQuota,
+    requests: RequestQueue,
+    conf_changes: ConfChangeApplier,
     metrics: Metrics,
     health: HealthMonitor,
     timeline: NodeTimeline,
@@ -57,7 +61,7 @@ def node_report(
     state, status, activity = context.state, context.raw.status(), context.activity
     now = state.loop.time() if state.loop else 0.0
     snapshot = context.storage.latest_snapshot()
-    log_bytes, available_bytes = loop.quota.usage() if loop.quota.is_enabled else (None, None)
+    log_bytes, available_bytes = quota.usage() if quota.is_enabled else (None, None)
     return NodeReport(
         **metrics_fields(replace(metrics, membership=metrics.membership.redacted())),
         cluster_fingerprint=fingerprint(state.cluster_uid),
@@ -84,9 +88,9 @@ def node_report(
         snapshot_age_seconds=timeline.snapshot_age(),
         snapshot_failures=state.snapshot_failures,
         has_last_snapshot_failed=state.has_last_snapshot_failed,
-        pending_proposals=len(loop.requests.proposals),
-        pending_reads=len(loop.requests.reads),
-        pending_conf_changes=len(loop.conf_changes.waiters),
+        pending_proposals=len(requests.proposals),
+        pending_reads=len(requests.reads),
+        pending_conf_changes=len(conf_changes.waiters),
         queue=len(context.queue),
         latency={
             name: LatencyHistogram(tuple(each.counts), each.sum)

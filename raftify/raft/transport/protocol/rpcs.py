@@ -3,7 +3,7 @@
 `RaftServicer` serves the table, and `RpcClient` (remote_node.py) calls it. To add an RPC:
 
 1. Define it in raft_service.proto (see protos/) and run `make generate WHAT=protos`.
-2. Add a method to `NodeApi` (interface.py) and implement it in `NodeService` (node/api.py).
+2. Add a method to `NodeApi` (interface.py) and implement it in `NodeService` (node/service/).
 3. Add a handler and an `Rpc` to this module.
 4. Add the caller's side to `RpcClient`.
 5. Add a public method to `RaftServiceClient` or `Raft`, or a command to raftify-cli, if users need

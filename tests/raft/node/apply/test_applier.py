@@ -99,12 +99,12 @@ class RunningApplier:
             runner,
             self._on_applied,
             self._on_restored,
-            self._on_command,
-            lambda index: pytest.fail(f"entry {index} failed"),
             logging.getLogger("test"),
             Latencies(),
         )
-        self.task = asyncio.create_task(self.applier.run())
+        self.task = asyncio.create_task(
+            self.applier.run(self._on_command, lambda index: pytest.fail(f"entry {index} failed"))
+        )
 
     def _on_applied(self, entries: Sequence[Entry], results: Sequence[bytes]) -> None:
         self.results += [(e.index, r) for e, r in zip(entries, results, strict=True)]

@@ -130,4 +130,4 @@ async def test_equal_states_cause_no_report(
         node.start()
         await cluster.converge()
     assert not [r for r in caplog.records if r.levelno >= logging.ERROR and r.name == LOG.name]
-    assert (await cluster.leader()).runtime.api.state_comparison._digests
+    assert (await cluster.leader()).runtime._comparison._digests

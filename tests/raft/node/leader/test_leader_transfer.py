@@ -13,7 +13,6 @@ from raftify.errors import TransferRejected
 from raftify.raft.config import Config
 from raftify.raft.node.leader.leader_transfer import LeaderTransfer
 from raftify.raft.node.shared.context import NodeContext
-from raftify.raft.node.shared.loop_queue import RaftLoopExecutor
 
 CONFIG = Config()
 TRANSFER_TIMEOUT = 2 * CONFIG.raft_config.election_tick * CONFIG.tick_interval
@@ -43,8 +42,10 @@ def make_transfer(executor: RejectingExecutor, matched: dict[int, int] = MATCHED
     conf = SimpleNamespace(voters=(1, 2, 3, 4, 6))
     state = SimpleNamespace(is_leader=True, node_id=1, membership=SimpleNamespace(conf_state=conf))
     activity = SimpleNamespace(is_inactive=lambda node_id: node_id == 6)
-    context = SimpleNamespace(state=state, raw=raw, activity=activity, config=CONFIG)
-    return LeaderTransfer(cast("NodeContext", context), cast("RaftLoopExecutor", executor))
+    context = SimpleNamespace(
+        state=state, raw=raw, activity=activity, config=CONFIG, loop_executor=executor
+    )
+    return LeaderTransfer(cast("NodeContext", context))
 
 
 @pytest.mark.parametrize(

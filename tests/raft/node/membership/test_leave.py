@@ -27,7 +27,7 @@ def disable_leader_transfer(leader: SimulatedNode) -> None:
     async def no_transfer(*, timeout: float, among: set[int]) -> None:
         """Do nothing, as if the transfer had timed out."""
 
-    leader.runtime.api.leader_transfer.transfer_unless_recent = no_transfer  # type: ignore[method-assign]
+    leader.runtime._transfer.transfer_unless_recent = no_transfer  # type: ignore[method-assign]
 
 
 @simulated(2)

@@ -224,9 +224,9 @@ async def test_a_removed_node_does_not_confirm_removals(cluster: SimulatedCluste
     )  # fmt: skip
     for node in (leader, first):
         node.runtime.state.durable_membership = both
-    check_not_removed(second.id, first.runtime.state, first.runtime.api.voter_removal)
+    check_not_removed(second.id, first.runtime.state, first.runtime._removal)
     with pytest.raises(NodeRemoved) as refusal:
-        check_not_removed(second.id, leader.runtime.state, leader.runtime.api.voter_removal)
+        check_not_removed(second.id, leader.runtime.state, leader.runtime._removal)
     assert refusal.value.acked_by_quorum  # the leader is the only voter
     cluster.network.heal()
 
@@ -292,7 +292,7 @@ async def test_leave_joint_transfers_leadership_if_it_removes_the_leader(
     cluster: SimulatedCluster,
 ) -> None:
     leader, (other, *_) = await leader_and_followers(cluster)
-    leader_transfer = leader.runtime.api.leader_transfer
+    leader_transfer = leader.runtime._transfer
     transfer = leader_transfer.transfer_unless_recent
 
     async def no_transfer(*, timeout: float, among: set[int]) -> None:

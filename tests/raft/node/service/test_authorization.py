@@ -226,7 +226,7 @@ async def test_a_node_votes_for_a_candidate_that_its_membership_lacks(
     new = await cluster.join(leader)
     await leader.raft.propose(b"x")
     await cluster.until(lambda: new.id in membership(new).conf_state.voters)
-    third.runtime.raft_loop.runtime_config.elect = False
+    third.runtime.state.runtime_config.elect = False
     leader.crash()
     lagging.start()
     assert new.id not in membership(lagging).peers

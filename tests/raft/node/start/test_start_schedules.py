@@ -14,7 +14,6 @@ import pytest
 
 from raftify.errors import JoinRejected, NodeRemoved, PeerRejected, StorageError
 from raftify.raft.config import Config
-from raftify.raft.node.service.node_service import NodeService
 from raftify.raft.node.start.discovery import ClusterSettings, Discovery
 from raftify.raft.peers import DiscoveryAnswer, Membership
 from raftify.raft.storage.interface import StoreIdentity
@@ -506,7 +505,7 @@ def test_a_rejected_request_to_join_is_repeated_once_a_second(
     """For example, the certificate of the machine has expired. The node waits for a new one."""
     requests: list[str] = []
 
-    async def reject(_node: NodeService, raft_addr: str, identity: str, *, timeout: float) -> None:
+    async def reject(raft_addr: str, identity: str, *, timeout: float) -> None:
         requests.append(raft_addr)
         raise PeerRejected("the certificate has expired")
 
@@ -514,7 +513,8 @@ def test_a_rejected_request_to_join_is_repeated_once_a_second(
         *others, d = machines = add_machines(cluster, "ABCD", known="ABC")
         await start(*others)
         with monkeypatch.context() as patch:
-            patch.setattr(NodeService, "request_id", reject)
+            for machine in others:
+                patch.setattr(machine.runtime.api, "request_id", reject)
             d.start()
             await asyncio.sleep(20)
         assert 10 <= len(requests) <= 20

@@ -1,0 +1,87 @@
+"""CommitBroadcaster: sends the commit index to followers that receive no further appends."""
+
+from __future__ import annotations
+
+import asyncio
+from contextlib import suppress
+from typing import Final
+
+from raftify.errors import NodeStopped
+from raftify.raft.node.shared.context import NodeContext
+
+#: See `CommitBroadcaster.broadcast_commits`.
+_BROADCAST_SECONDS: Final = 1.0
+
+
+class CommitBroadcaster:
+    """Sends heartbeats if followers lack a commit index after `Config.commit_broadcast_delay`.
+
+    Every append contains the commit index, so under load no separate message is needed.
+    """
+
+    def __init__(self, context: NodeContext) -> None:
+        self._raw = context.raw
+        self._queue = context.queue
+        self._delay = context.config.commit_broadcast_delay
+        self._skips_broadcast = context.raw.skips_bcast_commit
+        self._broadcast_until = 0.0
+        self._committed = 0
+        self._sent = 0
+        self._last_commit_time = 0.0
+        self._timer: asyncio.TimerHandle | None = None
+
+    def on_commit(self, index: int) -> None:
+        """Record that the entries up to `index` are committed."""
+        if self._delay <= 0:
+            return  # the core sends each new commit index immediately
+        loop = asyncio.get_running_loop()
+        self._committed = index
+        self._last_commit_time = loop.time()
+        if self._timer is None:
+            self._timer = loop.call_later(self._delay, self._on_timer)
+
+    def on_sent(self) -> None:
+        """Record that appends with the current commit index were sent to all followers."""
+        self._sent = self._raw.committed
+
+    def on_tick(self, now: float) -> None:
+        """End the effect of `broadcast_commits` when its time has passed."""
+        if now >= self._broadcast_until:
+            self._raw.skip_bcast_commit(skip=self._skips_broadcast)
+
+    def broadcast_commits(self) -> None:
+        """Send the commit index to the followers without delay, also after the next commits.
+
+        Called when a follower receives the results of its proposals. It waits until it has applied
+        them, too, and should do this at the same time as this leader.
+        """
+        now = asyncio.get_running_loop().time()
+        if now >= self._broadcast_until and self._raw.skips_bcast_commit:
+            with suppress(NodeStopped):
+                self._queue.put_call(lambda: self._raw.skip_bcast_commit(skip=False))
+            self._broadcast()
+        self._broadcast_until = now + _BROADCAST_SECONDS
+
+    def _broadcast(self) -> None:
+        """Send heartbeats in the next iteration: they contain the commit index."""
+        with suppress(NodeStopped):
+            self._queue.put_call(self._raw.ping)
+
+    def close(self) -> None:
+        if self._timer is not None:
+            self._timer.cancel()
+            self._timer = None
+
+    def _on_timer(self) -> None:
+        self._timer = None
+        if self._committed <= self._sent:
+            return
+        loop = asyncio.get_running_loop()
+        remaining = self._last_commit_time + self._delay - loop.time()
+        # Timers may fire slightly early. A very short timer might not advance the clock at all, and
+        # would be started again and again.
+        if remaining > self._delay / 100:
+            self._timer = loop.call_later(remaining, self._on_timer)
+            return
+        self._sent = self._committed
+        self._broadcast()
