@@ -1,195 +1,49 @@
-"""The programs in README.md and docs/operations/deployment.md work as described."""
+"""The programs in README.md work as described."""
 
 from __future__ import annotations
 
-import asyncio
 import re
-import shutil
-import signal
-from contextlib import AsyncExitStack
 from pathlib import Path
 
 import pytest
 
 from examples.support.children import TOP
-from raftify.raft.config import Config
-from raftify.raft.transport import connect
-from raftify.raft.transport.interface import RemoteNode
 from tests.support.example_processes import program
-from tests.support.ports import free_ports
-
-pytestmark = pytest.mark.real
+from tests.support.ports import free_address
 
 README = (TOP / "README.md").read_text(encoding="utf-8")
-SNIPPET = re.compile(r"^```python\n(.*?)^```$", re.MULTILINE | re.DOTALL)
+MACHINE, SEATS, LOCK = re.findall(r"^```python\n(.*?)^```$", README, re.MULTILINE | re.DOTALL)
+ADDRESS = "127.0.0.1:7171"
 
 
-async def next_count(node: asyncio.subprocess.Process) -> int:
-    """Return the next number that the node prints."""
-    assert node.stdout is not None
-    async with asyncio.timeout(60):
-        while line := await node.stdout.readline():
-            if match := re.match(rb"the count is (\d+)$", line):
-                return int(match[1])
-    raise AssertionError("the node has exited")
+async def output_of(code: str, address: str, directory: Path) -> str:
+    async with program("-c", code.replace(ADDRESS, address), cwd=directory) as process:
+        output, _ = await process.communicate()
+    assert process.returncode == 0, output.decode()
+    return output.decode()
 
 
-@pytest.mark.timeout(180)
-async def test_the_first_program(tmp_path: Path) -> None:
-    (text,) = SNIPPET.findall(README)
-    commands = re.findall(r"^    python (counter\.py .*)$", README, re.MULTILINE)
-    assert len(commands) == 3
-    for port, free in zip(("7171", "7172", "7173"), free_ports(3), strict=True):
-        text = text.replace(port, str(free))
-        commands = [command.replace(port, str(free)) for command in commands]
-    (tmp_path / "counter.py").write_text(text, encoding="utf-8")
-
-    async with AsyncExitStack() as stack:
-
-        async def start(command: str) -> asyncio.subprocess.Process:
-            return await stack.enter_async_context(program(*command.split(), cwd=tmp_path))
-
-        async def stop(node: asyncio.subprocess.Process) -> None:
-            node.send_signal(signal.SIGINT)
-            output, _ = await node.communicate()
-            assert b"Traceback" not in output
-            assert node.returncode == 0
-
-        nodes = [await start(command) for command in commands]
-        counts = [await next_count(node) for node in nodes]
-        assert len(set(counts)) == 3
-        await stop(nodes[0])
-        while (count := await next_count(nodes[1])) < 10:
-            pass
-        nodes[0] = await start(commands[0])
-        assert await next_count(nodes[0]) > count
-        await asyncio.gather(*map(stop, nodes))
-        shutil.rmtree(tmp_path / "data" / commands[2].split()[1])
-        nodes = [await start(command) for command in commands]
-        assert min([await next_count(node) for node in nodes]) > count
+def test_the_state_machine_is_the_example() -> None:
+    """tests/examples/test_three_nodes.py runs it."""
+    assert (TOP / "examples/memstore/three_nodes.py").read_text(encoding="utf-8") == MACHINE
 
 
-class Counters:
-    """Runs the README's first program on three addresses, which can change."""
-
-    def __init__(self, directory: Path, stack: AsyncExitStack) -> None:
-        self.directory = directory
-        self._stack = stack
-        self.running: dict[int, asyncio.subprocess.Process] = {}
-        self._ports = ["7171", "7172", "7173"]
-        self._text = SNIPPET.findall(README)[0]
-        self.move()
-
-    def data(self, number: int) -> Path:
-        return self.directory / "data" / f"127.0.0.1:{self._ports[number]}"
-
-    def move(self) -> None:
-        """Give all nodes new addresses. They keep their data."""
-        old = [self.data(number) for number in range(3)]
-        before, self._ports = self._ports, [str(port) for port in free_ports(3)]
-        for number, port in enumerate(self._ports):
-            self._text = self._text.replace(before[number], port)
-            if old[number].exists():
-                old[number].rename(self.data(number))
-        (self.directory / "counter.py").write_text(self._text, encoding="utf-8")
-
-    async def start(self, *numbers: int) -> None:
-        for number in numbers:
-            arguments = ("counter.py", f"127.0.0.1:{self._ports[number]}")
-            node = await self._stack.enter_async_context(program(*arguments, cwd=self.directory))
-            self.running[number] = node
-
-    async def kill(self, *numbers: int) -> None:
-        for number in numbers:
-            node = self.running.pop(number)
-            node.kill()
-            await node.communicate()
-
-    async def know_each_other(self, number: int) -> None:
-        """Wait until the membership of this node contains the current addresses of all nodes."""
-        addresses = {f"127.0.0.1:{port}" for port in self._ports}
-        node = connect(f"127.0.0.1:{self._ports[number]}", Config())
-        async with asyncio.timeout(30):
-            while await self._addresses(node) != addresses:  # noqa: ASYNC110 - there is no event
-                await asyncio.sleep(0.1)
-        await node.close()
-
-    async def _addresses(self, node: RemoteNode) -> set[str]:
-        return {p.address for p in (await node.get_peers(timeout=10)).membership.peers.values()}
-
-    async def count(self) -> int:
-        """Return the highest count after each running node has printed a new one."""
-        return max([await next_count(node) for node in self.running.values()])
+@pytest.mark.real
+async def test_a_seat_is_booked_once(tmp_path: Path) -> None:
+    assert await output_of(SEATS, free_address(), tmp_path) == "True\nFalse\n"
 
 
-@pytest.mark.timeout(300)
-@pytest.mark.long
-async def test_the_first_program_survives_failures(tmp_path: Path) -> None:
-    async with AsyncExitStack() as stack:
-        nodes = Counters(tmp_path, stack)
-        await nodes.start(0, 1, 2)
-        counts = [await nodes.count()]
-
-        # A power failure of all nodes, after which one does not return.
-        await nodes.kill(0, 1, 2)
-        await nodes.start(1, 2)
-        counts.append(await nodes.count())
-
-        # One disk is lost.
-        shutil.rmtree(nodes.data(0))
-        await nodes.start(0)
-        counts.append(await nodes.count())
-
-        # All addresses change.
-        await nodes.kill(0, 1, 2)
-        nodes.move()
-        await nodes.start(0, 1, 2)
-        counts.append(await nodes.count())
-        await nodes.know_each_other(0)
-
-        # Two disks are lost. The nodes report it, and do not create a new cluster.
-        await nodes.kill(0, 1, 2)
-        shutil.rmtree(nodes.data(1))
-        shutil.rmtree(nodes.data(2))
-        await nodes.start(0, 1, 2)
-        for node in nodes.running.values():
-            assert node.stdout is not None
-            async with asyncio.timeout(60):
-                output = await node.stdout.readuntil(b"raftify-cli recover")
-            assert b"a majority that is lost" in output
-            assert b"the count is" not in output
-
-        await nodes.kill(0, 1, 2)
-        command = ("-m", "raftify.cli.main", "recover", str(nodes.data(0)), "--yes")
-        async with program(*command, cwd=tmp_path) as recover:
-            await recover.communicate()
-        assert recover.returncode == 0
-        await nodes.start(0, 1, 2)
-        counts.append(await nodes.count())
-    assert counts == sorted(set(counts))
+@pytest.mark.real
+async def test_the_lock_of_the_server(tmp_path: Path) -> None:
+    address = free_address()
+    (command,) = re.findall(r"^    raftify-cli (serve .*)$", README, re.MULTILINE)
+    async with program(
+        "-m", "raftify.cli.main", *command.replace(ADDRESS, address).split(), cwd=tmp_path
+    ):
+        output = await output_of(LOCK, address, tmp_path)
+    assert re.fullmatch(r"only one process is here; its fencing token is \d+\n", output)
 
 
-@pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM])
-@pytest.mark.parametrize("nodes", [1, 2], ids=["ready", "waiting"])
-async def test_signals_stop_the_server(tmp_path: Path, nodes: int, number: signal.Signals) -> None:
-    """With two addresses, the node waits for the other one."""
-    machine = SNIPPET.findall(
-        (TOP / "docs/state-machines/tutorial.md").read_text(encoding="utf-8")
-    )[0]
-    server = SNIPPET.findall((TOP / "docs/operations/deployment.md").read_text(encoding="utf-8"))[0]
-    cluster = [f"127.0.0.1:{port}" for port in free_ports(nodes)]
-    server = re.sub(r"cluster=\[.*\]", f"cluster={cluster}", server)
-    server = server.replace("10.0.0.1:7171", cluster[0]).replace("/var/lib/myapp", str(tmp_path))
-    (tmp_path / "server.py").write_text(machine + server, encoding="utf-8")
-    async with program("server.py", cwd=tmp_path) as node, asyncio.timeout(60):
-        assert node.stdout is not None
-        await node.stdout.readuntil(b"ready\n" if nodes == 1 else b"waits for an answer")
-        node.send_signal(number)
-        output, _ = await node.communicate()
-    assert b"Traceback" not in output
-    assert node.returncode == 0
-
-
-@pytest.mark.parametrize("target", re.findall(r"\]\(((?!https?:)[^)#]+)(?:#[^)]*)?\)", README))
-def test_links_are_valid(target: str) -> None:
-    assert (TOP / target).exists()
+def test_links_are_valid() -> None:
+    targets = re.findall(r"\]\(((?!https?:)[^)#]+)(?:#[^)]*)?\)", README)
+    assert not [target for target in targets if not (TOP / target).exists()]

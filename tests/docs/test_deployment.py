@@ -1,0 +1,153 @@
+"""Real processes start and stop as docs/operations/deployment.md describes."""
+
+from __future__ import annotations
+
+import asyncio
+import re
+import shutil
+import signal
+from contextlib import AsyncExitStack
+from pathlib import Path
+
+import pytest
+
+from examples.support.children import TOP
+from raftify.raft.config import Config
+from raftify.raft.transport import connect
+from raftify.raft.transport.interface import RemoteNode
+from tests.support.example_processes import program
+from tests.support.ports import free_ports
+
+pytestmark = pytest.mark.real
+
+COUNTER = str(Path(__file__).with_name("counter_node.py"))
+SNIPPET = re.compile(r"^```python\n(.*?)^```$", re.MULTILINE | re.DOTALL)
+
+
+async def next_count(node: asyncio.subprocess.Process) -> int:
+    """Return the next number that the node prints."""
+    assert node.stdout is not None
+    async with asyncio.timeout(60):
+        while line := await node.stdout.readline():
+            if match := re.match(rb"the count is (\d+)$", line):
+                return int(match[1])
+    raise AssertionError("the node has exited")
+
+
+class Counters:
+    """Runs counter_node.py on three addresses, which can change."""
+
+    def __init__(self, directory: Path, stack: AsyncExitStack) -> None:
+        self.directory = directory
+        self._stack = stack
+        self.running: dict[int, asyncio.subprocess.Process] = {}
+        self._ports = ["7171", "7172", "7173"]
+        self.move()
+
+    def data(self, number: int) -> Path:
+        return self.directory / "data" / f"127.0.0.1:{self._ports[number]}"
+
+    def move(self) -> None:
+        """Give all nodes new addresses. They keep their data."""
+        old = [self.data(number) for number in range(3)]
+        self._ports = [str(port) for port in free_ports(3)]
+        for number, directory in enumerate(old):
+            if directory.exists():
+                directory.rename(self.data(number))
+
+    async def start(self, *numbers: int) -> None:
+        cluster = [f"127.0.0.1:{port}" for port in self._ports]
+        for number in numbers:
+            arguments = (COUNTER, cluster[number], *cluster)
+            node = await self._stack.enter_async_context(program(*arguments, cwd=self.directory))
+            self.running[number] = node
+
+    async def kill(self, *numbers: int) -> None:
+        for number in numbers:
+            node = self.running.pop(number)
+            node.kill()
+            await node.communicate()
+
+    async def know_each_other(self, number: int) -> None:
+        """Wait until the membership of this node contains the current addresses of all nodes."""
+        addresses = {f"127.0.0.1:{port}" for port in self._ports}
+        node = connect(f"127.0.0.1:{self._ports[number]}", Config())
+        async with asyncio.timeout(30):
+            while await self._addresses(node) != addresses:  # noqa: ASYNC110 - there is no event
+                await asyncio.sleep(0.1)
+        await node.close()
+
+    async def _addresses(self, node: RemoteNode) -> set[str]:
+        return {p.address for p in (await node.get_peers(timeout=10)).membership.peers.values()}
+
+    async def count(self) -> int:
+        """Return the highest count after each running node has printed a new one."""
+        return max([await next_count(node) for node in self.running.values()])
+
+
+@pytest.mark.timeout(300)
+@pytest.mark.long
+async def test_a_cluster_survives_lost_disks_and_changed_addresses(tmp_path: Path) -> None:
+    async with AsyncExitStack() as stack:
+        nodes = Counters(tmp_path, stack)
+        await nodes.start(0, 1, 2)
+        counts = [await nodes.count()]
+
+        # A power failure of all nodes, after which one does not return.
+        await nodes.kill(0, 1, 2)
+        await nodes.start(1, 2)
+        counts.append(await nodes.count())
+
+        # One disk is lost.
+        shutil.rmtree(nodes.data(0))
+        await nodes.start(0)
+        counts.append(await nodes.count())
+
+        # All addresses change.
+        await nodes.kill(0, 1, 2)
+        nodes.move()
+        await nodes.start(0, 1, 2)
+        counts.append(await nodes.count())
+        await nodes.know_each_other(0)
+
+        # Two disks are lost. The nodes report it, and do not create a new cluster.
+        await nodes.kill(0, 1, 2)
+        shutil.rmtree(nodes.data(1))
+        shutil.rmtree(nodes.data(2))
+        await nodes.start(0, 1, 2)
+        for node in nodes.running.values():
+            assert node.stdout is not None
+            async with asyncio.timeout(60):
+                output = await node.stdout.readuntil(b"raftify-cli recover")
+            assert b"a majority that is lost" in output
+            assert b"the count is" not in output
+
+        await nodes.kill(0, 1, 2)
+        command = ("-m", "raftify.cli.main", "recover", str(nodes.data(0)), "--yes")
+        async with program(*command, cwd=tmp_path) as recover:
+            await recover.communicate()
+        assert recover.returncode == 0
+        await nodes.start(0, 1, 2)
+        counts.append(await nodes.count())
+    assert counts == sorted(set(counts))
+
+
+@pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM])
+@pytest.mark.parametrize("nodes", [1, 2], ids=["ready", "waiting"])
+async def test_signals_stop_the_server(tmp_path: Path, nodes: int, number: signal.Signals) -> None:
+    """With two addresses, the node waits for the other one."""
+    machine = SNIPPET.findall(
+        (TOP / "docs/state-machines/tutorial.md").read_text(encoding="utf-8")
+    )[0]
+    server = SNIPPET.findall((TOP / "docs/operations/deployment.md").read_text(encoding="utf-8"))[0]
+    cluster = [f"127.0.0.1:{port}" for port in free_ports(nodes)]
+    server = re.sub(r"cluster=\[.*\]", f"cluster={cluster}", server)
+    server = server.replace("10.0.0.1:7171", cluster[0]).replace("/var/lib/myapp", str(tmp_path))
+    (tmp_path / "server.py").write_text(machine + server, encoding="utf-8")
+    async with program("server.py", cwd=tmp_path) as node, asyncio.timeout(60):
+        assert node.stdout is not None
+        await node.stdout.readuntil(b"ready\n" if nodes == 1 else b"waits for an answer")
+        node.send_signal(number)
+        output, _ = await node.communicate()
+    assert b"Traceback" not in output
+    assert node.returncode == 0
