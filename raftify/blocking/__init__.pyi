@@ -342,12 +342,7 @@ class RaftServiceClient:
     def __exit__(self, *error: object) -> None: ...
 
 class Session:
-    def __init__(
-        self,
-        propose: Callable[..., Awaitable[bytes]],
-        get_view: Callable[[float], Awaitable[ClusterView]],
-        timeout: float,
-    ) -> None: ...
+    def __init__(self, propose: Callable[..., Awaitable[bytes]], timeout: float) -> None: ...
     def propose(self, data: bytes | AbstractLogEntry, *, timeout: float | None = None) -> bytes: ...
 
 class Wait:

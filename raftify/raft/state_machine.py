@@ -57,18 +57,19 @@ class AbstractStateMachine(ABC):
     diverge: it must not depend on the clock, random numbers, `hash()` of strings, the order of a
     set, files or the network. Compute such values before you propose, and store them in the entry.
 
-    A new instance must be empty. After a restart the node restores its latest snapshot and applies
-    all later entries again. A state machine that keeps its data on a disk implements
+    A new instance must be empty, because after a restart the node restores its latest snapshot and
+    applies all later entries again. A state machine that keeps its data on a disk implements
     `applied_index`, so that no entry is applied twice.
 
     A client can propose any bytes. `apply` raises RejectEntry for an invalid entry, before it
-    changes the state: only this request fails. After any other exception in `apply` or `restore`,
-    the node stops with StateMachineError, because it must not skip an entry.
+    changes the state, because the node cannot undo changes. Only this request fails. After any
+    other exception in `apply` or `restore`, the node stops with StateMachineError, because it would
+    diverge if it skipped the entry.
 
     `apply`, `query`, `snapshot` and `restore` are never called at the same time. Each of them can
     be a plain `def` or an `async def`. A plain `def` runs on a thread of the state machine, so a
-    slow call does not delay heartbeats. An `async def` runs on the event loop and must not block.
-    It costs less per entry.
+    slow call does not delay heartbeats. An `async def` runs on the event loop and must not block,
+    because that loop sends the heartbeats. It costs less per entry.
     """
 
     #: The log index of the entry that `apply` receives, or of the state that `restore` receives.
@@ -107,7 +108,8 @@ class AbstractStateMachine(ABC):
     def query(self, data: bytes) -> bytes | Awaitable[bytes]:
         """Return the response to a read request, without changing the state; see `Raft.query`.
 
-        This method is optional. If it raises, the caller gets QueryFailed and the node continues.
+        This method is optional. It runs on one node only, so a change would make that node diverge.
+        If it raises, the caller gets QueryFailed and the node continues.
         """
         raise NotImplementedError(f"{type(self).__name__} has no query method")
 
@@ -117,7 +119,8 @@ class AbstractStateMachine(ABC):
         This method is optional, for a state machine that keeps its data in a database or in files.
         The node calls it once, on a thread, when it starts. It then applies only later entries.
         `apply` must store `entry_index` in the same transaction as the effect of the entry, and
-        `restore` must store it together with the new state. Return 0 if there is no data yet.
+        `restore` must store it together with the new state, so that a crash cannot separate the
+        two. Return 0 if there is no data yet.
 
         If it returns None, the node restores its latest snapshot.
         """

@@ -55,9 +55,11 @@ class Cluster:
         """Return a lock for `with` blocks. It also excludes etcd's locks with this name.
 
         Args:
-            name: its part before the first "/" must not be `maps`, `queues` or `queue-timers`.
+            name: its part before the first "/" must not be `maps`, `queues` or `queue-timers`,
+                because maps and queues keep their keys there.
             ttl: seconds for which a holder keeps the lock after its last renewal.
-            count: the number of holders at a time. All clients must use the same one.
+            count: the number of holders at a time. All clients must use the same one, because each
+                compares its own position with it.
             wait: maximum seconds to wait for other holders; 0 for one try, None for no limit.
         """
         return Lock(self._connection, _check_name(name), ttl, count, wait)

@@ -36,8 +36,9 @@ class Lock:
     """A fair lock or semaphore; see `Cluster.lock`. Its `with` block provides a `Lease`.
 
     The lock belongs to one block, not to a process or a connection. Tasks or threads can share this
-    object, and exclude each other. It is not reentrant. A cancelled request is removed. If the
-    cluster cannot be reached, a request or a release takes until the end of the TTL to disappear.
+    object, and exclude each other. It is not reentrant, because an inner block would wait for the
+    outer one. A cancelled request is removed. If the cluster cannot be reached, a request or a
+    release takes until the end of the TTL to disappear.
 
     Raises:
         WaitTimeout: the lock was not free within `wait`.

@@ -141,6 +141,8 @@ class Map(Generic[V]):
     ) -> int:
         """Store a value of at most 1.5 MB, and return its version.
 
+        The limit lets the key and the value fit into a request of the etcd API.
+
         Args:
             ttl: seconds until the key is deleted. None also removes an earlier TTL.
             if_version: the version that the key must have; 0 if it must not exist.

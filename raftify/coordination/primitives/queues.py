@@ -62,6 +62,8 @@ class Queue(Generic[V]):
     async def put(self, item: V, /, *, key: str | None = None, delay: float = 0.0) -> bool:
         """Add an item of at most 1.5 MB. Return False if the call had no effect because of `key`.
 
+        Each member keeps all items in memory, so store large data elsewhere and pass its id.
+
         Args:
             key: the call has no effect while an item with this key is waiting or taken.
             delay: seconds until the item can be taken.
@@ -90,7 +92,8 @@ class Queue(Generic[V]):
         An exception or a cancellation in the block returns the item, and counts as an attempt.
 
         Args:
-            ttl: seconds until the item returns without an acknowledgement. It is not renewed.
+            ttl: seconds until the item returns without an acknowledgement. It is not renewed, so
+                that a hanging worker does not keep its item.
             wait: maximum seconds to wait for an item; 0 for one try, None for no limit.
 
         Raises:

@@ -78,8 +78,8 @@ class Raft(MembershipChanges, Generic[Machine_co]):
 
     Create it with `bootstrap`, and run it with `run` in a task or with `async with`. If the node
     fails, the `async with` block is cancelled, and raises the error of the node. Use the object on
-    the event loop that runs it. `Raft[MyMachine]` is a node whose `state_machine()` is a
-    `MyMachine`.
+    the event loop that runs it, because its queues and futures are not thread-safe.
+    `Raft[MyMachine]` is a node whose `state_machine()` is a `MyMachine`.
 
     Every call that waits has a deadline: its `timeout` in seconds, or a default from `Config`.
     Cancelling a call ends the waiting. A request that was already sent may still take effect.
@@ -115,7 +115,8 @@ class Raft(MembershipChanges, Generic[Machine_co]):
         `initialize`, or for a member that adds it.
 
         Args:
-            node_id: unique in the cluster, at least 1. An id is never used again.
+            node_id: unique in the cluster, at least 1. An id is never used again, because the
+                members recognize a removed node by its id.
             raft_addr: `host:port` to which the other nodes connect. If the host name cannot be
                 resolved yet, the start waits for it and logs a warning.
             log_storage: belongs to the node from now on. It is closed when the node stops, and if
@@ -195,8 +196,8 @@ class Raft(MembershipChanges, Generic[Machine_co]):
             state_machine: in its initial state.
             address: `host:port` at which the other nodes and the clients reach this node.
             cluster: the addresses of some or all nodes. To create a cluster, it must contain all,
-                also this one. A string is one address, or a DNS name with a port that has a record
-                for each node.
+                also this one, because a missing node could have the data of an existing cluster. A
+                string is one address, or a DNS name with a port that has a record for each node.
             data_dir: directory for the data of this node. It is created if needed.
             backend: the database in `data_dir`. "rocksdb" needs the extra of that name.
             initial_size: number of nodes that create the cluster. Required if `cluster` has DNS
@@ -307,7 +308,8 @@ class Raft(MembershipChanges, Generic[Machine_co]):
                 entry.
             StorageError: the disk is full, or the log is damaged.
             NodeRemoved, StoreIdMismatch: the cluster rejects this node permanently.
-            CommittedLogConflict: another member has lost committed entries. Keep this node's data.
+            CommittedLogConflict: another member has lost committed entries. Keep this node's data,
+                because it may be the only copy of them.
         """
         await self._node.run()
 
@@ -833,12 +835,15 @@ class Raft(MembershipChanges, Generic[Machine_co]):
         """Return the state machine object that was passed to `bootstrap`.
 
         It contains the entries that this node has applied. For a linearizable read, await
-        `read_index` first. Do not modify it: only `apply` may do that.
+        `read_index` first. Do not modify it, because the other replicas would not get the change.
         """
         return self._node.state_machine
 
     def storage(self) -> StableStorage:
-        """Return this node's storage, for reading. Only the node may write to it."""
+        """Return this node's storage, for reading.
+
+        Do not write to it, because the node keeps the state of its log in memory.
+        """
         return self._node.storage
 
     def services(self) -> ServiceRouter:

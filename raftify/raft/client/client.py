@@ -98,8 +98,8 @@ def create_client(
 class RaftServiceClient(MembershipChanges):
     """A client of one cluster, created by `create_client`.
 
-    Use it in one event loop at a time, so create a client for each thread. In the next event loop,
-    for example in the next call of `asyncio.run`, it connects again.
+    Its connections belong to one event loop at a time, so create a client for each thread. In the
+    next event loop, for example in the next call of `asyncio.run`, it connects again.
 
     `MembershipChanges` has the calls that change the membership. They are the same as on a node.
 
@@ -109,7 +109,8 @@ class RaftServiceClient(MembershipChanges):
         ConfigError: an argument is invalid, or another thread uses the client. Nothing was sent.
         NoLeader: no leader accepted the request before the deadline. The message says how each
             address answered.
-        OutcomeUnknown: the request was sent and may or may not take effect. It is not repeated.
+        OutcomeUnknown: the request was sent and may or may not take effect. It is not repeated,
+            because it could take effect twice.
         Rejected: the leader rejected the request.
         TransportError: the client is closed, or all addresses belong to another cluster.
 

@@ -207,7 +207,8 @@ class MembershipChanges(ABC):
     Each change raises:
 
         ConfigError: an argument is invalid. Nothing was sent.
-        PendingConfChange: another change is pending.
+        PendingConfChange: another change is pending. Two changes together could allow two separate
+            majorities.
         ConfChangeRejected: the change is impossible, or an address is missing. Or it needs `force`:
             a learner to be promoted is more than `Config.learner_max_lag` entries behind, or the
             remaining active voters could not form a quorum.
@@ -250,7 +251,8 @@ class MembershipChanges(ABC):
             await raft.change_membership({2, 3, 4})
 
         A change of more than one voter uses a joint configuration (thesis section 4.3). Add new
-        nodes as learners first, and promote them when they have caught up (see `add_learner`).
+        nodes as learners first, and promote them when they have caught up, so that commits do not
+        wait for them (see `add_learner`).
 
         Args:
             voters: the ids, or `{id: address}` for nodes that are not members yet.
@@ -472,7 +474,8 @@ class MembershipChanges(ABC):
             timeout: seconds.
 
         Raises:
-            ConfChangeRejected: more than 1,024 machines would be blocked.
+            ConfChangeRejected: more than 1,024 machines would be blocked. Each snapshot contains
+                their names.
             ConfigError, NoLeader, OutcomeUnknown: see `MembershipChanges`.
         """
         wanted = cast("list[str]", as_list("a list of machine names", names))

@@ -58,7 +58,8 @@ class Config:
         cluster_id: name of the cluster, the same on all nodes. Nodes with different names reject
             each other. Set it if several clusters run in one network.
         initial_peers: all initial members, including this node, to create a cluster without
-            joining. The value must be the same on all nodes. It is used only if the log is empty.
+            joining. The value must be the same on all nodes, because it determines the first
+            membership. It is used only if the log is empty.
         tls: certificates for all connections, including those of clients. None turns TLS off: there
             is no encryption and no authentication, so keep the port in a private network. See
             docs/operations/security.md.
@@ -79,21 +80,22 @@ class Config:
             messages. 0 broadcasts every commit immediately, as raft-rs does. Reads by `read_index`
             are not delayed.
         log_dir: log directory that `LmdbStorage.create` uses if it gets no path. Each node needs
-            its own.
+            its own, because it contains the votes of the node.
         lmdb_map_size: maximum size of the LMDB file. The file is sparse: it occupies only the
             disk space that the log needs. It can exceed the size if its free pages are scattered.
         storage_reserve_bytes: space on the disk and in the LMDB file that proposals cannot use:
             they fail with QuotaExceeded. At most an eighth of the disk and a quarter of the file
             are reserved. 0 turns the quota off: a full storage then stops the node.
         entry_cache_bytes: memory for recent log entries, so that they need not be read from disk. 0
-            turns the cache off. It holds at most 16,384 entries.
+            turns the cache off. It holds at most 16,384 entries, because more would delay writes
+            during garbage collection.
         compaction_batch_entries: number of old entries that are deleted in one transaction. New
             entries can be written between two transactions.
         archive_compacted_logs: entries that are deleted from the log are first copied to the
             archive in `compacted_log_dir`.
-        compacted_log_dir: directory of the archive. Each node needs its own. `raftify-cli describe
-            logs --archive` reads it. If it has the archive of an earlier log of this machine, the
-            new one is in a subdirectory.
+        compacted_log_dir: directory of the archive. Each node needs its own, because an archive
+            belongs to one log. `raftify-cli describe logs --archive` reads it. If it has the
+            archive of an earlier log of this machine, the new one is in a subdirectory.
         compacted_log_size_threshold: maximum size of the archive. Above it the oldest files are
             deleted. 0: no limit.
         snapshot_entries: take a snapshot after this number of applied entries. 0 disables this
@@ -119,7 +121,7 @@ class Config:
             member, from a snapshot of an old cluster (a file, or a directory that contains one).
             See docs/operations/recovery.md.
         learner_max_lag: a learner that lacks more committed entries than this cannot become a
-            voter, except by force.
+            voter, except by force, because commits could have to wait for it.
         max_proposal_bytes: maximum size of a proposal. Larger ones fail with ProposalTooLarge. To
             increase it, also increase `max_grpc_message_bytes`, on all nodes and clients.
         max_pending_requests: maximum number of proposals, reads or peer messages that wait for
@@ -130,14 +132,15 @@ class Config:
             later. A single message can have this size, or `max_grpc_message_bytes` if that is
             larger.
         max_grpc_message_bytes: maximum size of a gRPC message, in both directions. It must exceed
-            `max_proposal_bytes` by 1 MiB and should be the same on all nodes and clients. Larger
-            messages between nodes are split. Every caller that can reach the port can send messages
-            of this size, and each one blocks the event loop for about 3 ms per MiB. See
-            docs/operations/security.md.
+            `max_proposal_bytes` by 1 MiB, so that the leader can send each proposal, and should be
+            the same on all nodes and clients. Larger messages between nodes are split. Every caller
+            that can reach the port can send messages of this size, and each one blocks the event
+            loop for about 3 ms per MiB. See docs/operations/security.md.
         max_connections: maximum number of open connections, including those of peers. 0: derived
             from the limit of open files of the process.
         max_client_calls: maximum number of concurrent calls and streams of clients. Further ones
-            fail with Overloaded. Calls of members are not limited.
+            fail with Overloaded. Calls of members are not limited, so that clients cannot stop the
+            replication.
 
     Raises:
         ConfigError: settings are invalid. The message names all of them.
