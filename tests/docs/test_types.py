@@ -17,6 +17,7 @@ SNIPPET = re.compile(r"^(<!-- shape -->\n)?```python\n(.*?)^```$", re.MULTILINE 
 #: Pages whose code does not continue the first and the last snippet of tutorial.md.
 INDEPENDENT = {
     "README.md",
+    "core.md",
     "tutorial.md",
     "linearizability.md",
     "simulation.md",
