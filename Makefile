@@ -24,6 +24,10 @@ PARALLEL := -n $(WORKERS) --dist loadfile --no-loadscope-reorder
 # The tests start hundreds of interpreters. If the environment disables writing of bytecode, half of the start
 # time is spent on compiling this package. Therefore the bytecode is written to a separate folder.
 CACHED := PYTHONDONTWRITEBYTECODE= PYTHONPYCACHEPREFIX="$(CURDIR)/$(VENV)/bytecode"
+# Temporary files are kept in memory if /dev/shm has 4 GB free and allows programs, because the storage tests
+# spend most of their time in fsync otherwise. TMPDIR selects another folder. The long tests use the disk.
+SHM = $(shell grep -s ' /dev/shm ' /proc/mounts | grep -qv noexec && df -Pk /dev/shm | awk 'NR == 2 && $$4 > 4e6 {print $$6}')
+IN_MEMORY = TMPDIR="$(or $(TMPDIR),$(SHM))"
 PYTEST := $(CACHED) $(BIN)/python -m pytest
 MODULE := $(BIN)/python -m
 
@@ -42,10 +46,10 @@ demo: $(RUN) ## run three nodes, kill the leader under load, and check the resul
 	@$(MODULE) examples.demo $(ARGS)
 
 test: $(DEV) ## run all but the longest tests; ARGS="-k membership" selects some, WORKERS=0 uses one process
-	$(PYTEST) $(PARALLEL) -m "not long" $(ARGS)
+	$(IN_MEMORY) $(PYTEST) $(PARALLEL) -m "not long" $(ARGS)
 
 test-fast: $(DEV) ## run the tests of all layers that need no socket, process or real time; ARGS="tests/raft/node" selects some
-	$(PYTEST) -n auto --maxprocesses 8 --dist loadfile -m "not long and not real" $(ARGS)
+	$(IN_MEMORY) $(PYTEST) -n auto --maxprocesses 8 --dist loadfile -m "not long and not real" $(ARGS)
 
 test-long: $(DEV) ## run the tests that `make test` omits
 	$(PYTEST) -n 2 --dist loadfile -m long $(ARGS)
