@@ -2,23 +2,20 @@
 
 from __future__ import annotations
 
-import subprocess
+import runpy
 import sys
 from pathlib import Path
 
 import pytest
 
-ROOT = Path(__file__).resolve().parents[2]
 
-
-@pytest.mark.real
 @pytest.mark.parametrize(
     ("command", "message"),
     [
-        ("tests.robustness.load.__main__ --minutes 0", "above 0"),
-        ("tests.robustness.load.__main__ --minutes nan", "above 0"),
-        ("tests.robustness.load.__main__ --writes 0", "at least 1"),
-        ("tests.robustness.load.__main__ --reads x", "not an integer"),
+        ("tests.robustness.load --minutes 0", "above 0"),
+        ("tests.robustness.load --minutes nan", "above 0"),
+        ("tests.robustness.load --writes 0", "at least 1"),
+        ("tests.robustness.load --reads x", "not an integer"),
         ("tests.robustness.attacks.port --minutes 0", "above 0"),
         ("tests.robustness.attacks.port --only nonsense", "no attack"),
         ("tests.robustness.load.storage 0", "at least 1"),
@@ -37,13 +34,18 @@ ROOT = Path(__file__).resolve().parents[2]
         ("tests.robustness.chaos --sizes 3 2", "at least 3"),
     ],
 )
-def test_invalid_arguments_are_rejected(command: str, message: str, tmp_path: Path) -> None:
+@pytest.mark.filterwarnings("ignore:.* found in sys.modules:RuntimeWarning")
+def test_invalid_arguments_are_rejected(
+    command: str,
+    message: str,
+    tmp_path: Path,
+    monkeypatch: pytest.MonkeyPatch,
+    capsys: pytest.CaptureFixture[str],
+) -> None:
     arguments = [str(tmp_path / "d") if part == "DIR" else part for part in command.split()]
-    result = subprocess.run(
-        [sys.executable, "-m", *arguments],
-        cwd=ROOT, capture_output=True, text=True, check=False, timeout=50,
-    )  # fmt: skip
-    assert result.returncode == 2, result.stdout + result.stderr
-    assert message in result.stderr.splitlines()[-1]
-    assert "Traceback" not in result.stderr
+    monkeypatch.setattr(sys, "argv", arguments)
+    with pytest.raises(SystemExit) as end:
+        runpy.run_module(arguments[0], run_name="__main__", alter_sys=True)
+    assert end.value.code == 2
+    assert message in capsys.readouterr().err.splitlines()[-1]
     assert not list(tmp_path.iterdir())
