@@ -4,43 +4,55 @@ from __future__ import annotations
 
 import json
 import signal
+from collections.abc import AsyncIterator
 from pathlib import Path
 
 import pytest
+import pytest_asyncio
 
-from raftify import create_client
 from tests.examples.memstore_node import MemstoreNode, cluster_of_three
 
-pytestmark = [pytest.mark.real, pytest.mark.timeout(120)]
+pytestmark = [pytest.mark.real, pytest.mark.timeout(120), pytest.mark.asyncio(loop_scope="module")]
 
 
-async def test_every_node_accepts_writes_and_reads(tmp_path: Path) -> None:
-    async with cluster_of_three(tmp_path) as nodes:
-        assert await nodes[1].call("PUT", "/store/fruit/apple") == (200, "apple")
-        await nodes[2].put("a%2Fb", "slashes / and %25")
-        for node in nodes:
-            assert await node.get("fruit") == "apple"
-            assert await node.get("a%2Fb") == "slashes / and %25"
-            assert sorted(await node.json("GET", "/peers")) == ["1", "2", "3"]
-        assert await nodes[0].call("PUT", "/store/empty", b"") == (200, "")
-        assert await nodes[1].get("empty") == ""
+@pytest_asyncio.fixture(scope="module", loop_scope="module")
+async def cluster(tmp_path_factory: pytest.TempPathFactory) -> AsyncIterator[list[MemstoreNode]]:
+    async with cluster_of_three(tmp_path_factory.mktemp("memstore")) as running:
+        yield running
 
 
-async def test_administration_over_http(tmp_path: Path) -> None:
-    async with cluster_of_three(tmp_path) as nodes:
-        await nodes[0].put("k", "v")
-        assert (await nodes[0].json("GET", "/leader"))["is_leader"]
-        debug = await nodes[0].json("GET", "/debug")
-        assert (debug["node_id"], debug["role"], debug["leader_id"]) == (1, "leader", 1)
-        assert (await nodes[0].json("POST", "/snapshot"))["index"] == debug["applied"]
-        await nodes[0].json("POST", "/transfer_leader/2")
-        assert (await nodes[1].json("GET", "/debug"))["role"] == "leader"
-        status, text = await nodes[1].call("POST", "/campaign")
-        assert (status, json.loads(text)["error"]) == (409, "AlreadyLeader")
-        assert (await nodes[2].json("POST", "/campaign")) == {"campaigning": 3}
-        status, text = await nodes[2].call("POST", "/leave_joint")
-        assert (status, json.loads(text)["error"]) == (409, "NotJoint")
-        await nodes[2].put("k", "w")
+@pytest_asyncio.fixture(loop_scope="module")
+async def nodes(cluster: list[MemstoreNode]) -> list[MemstoreNode]:
+    """Nodes 1, 2 and 3. Node 1 leads. Each test leaves them running for the next one."""
+    await cluster[0].json("POST", "/transfer_leader/1")
+    return cluster
+
+
+async def test_every_node_accepts_writes_and_reads(nodes: list[MemstoreNode]) -> None:
+    assert await nodes[1].call("PUT", "/store/fruit/apple") == (200, "apple")
+    await nodes[2].put("a%2Fb", "slashes / and %25")
+    for node in nodes:
+        assert await node.get("fruit") == "apple"
+        assert await node.get("a%2Fb") == "slashes / and %25"
+        assert sorted(await node.json("GET", "/peers")) == ["1", "2", "3"]
+    assert await nodes[0].call("PUT", "/store/empty", b"") == (200, "")
+    assert await nodes[1].get("empty") == ""
+
+
+async def test_administration_over_http(nodes: list[MemstoreNode]) -> None:
+    await nodes[0].put("k", "v")
+    assert (await nodes[0].json("GET", "/leader"))["is_leader"]
+    debug = await nodes[0].json("GET", "/debug")
+    assert (debug["node_id"], debug["role"], debug["leader_id"]) == (1, "leader", 1)
+    assert (await nodes[0].json("POST", "/snapshot"))["index"] == debug["applied"]
+    await nodes[0].json("POST", "/transfer_leader/2")
+    assert (await nodes[1].json("GET", "/debug"))["role"] == "leader"
+    status, text = await nodes[1].call("POST", "/campaign")
+    assert (status, json.loads(text)["error"]) == (409, "AlreadyLeader")
+    assert (await nodes[2].json("POST", "/campaign")) == {"campaigning": 3}
+    status, text = await nodes[2].call("POST", "/leave_joint")
+    assert (status, json.loads(text)["error"]) == (409, "NotJoint")
+    await nodes[2].put("k", "w")
 
 
 async def test_errors_have_a_json_body_and_a_status(tmp_path: Path) -> None:
@@ -63,70 +75,62 @@ async def test_errors_have_a_json_body_and_a_status(tmp_path: Path) -> None:
         await node.put("k", "v")
 
 
-async def test_a_killed_leader_is_replaced_and_rejoins(tmp_path: Path) -> None:
+async def test_a_killed_leader_is_replaced_and_rejoins(nodes: list[MemstoreNode]) -> None:
     """No acknowledged write is lost."""
-    async with cluster_of_three(tmp_path) as nodes:
-        await nodes[1].put("before", "1")
-        assert (await nodes[0].json("GET", "/leader"))["is_leader"]
-        assert await nodes[0].stop(signal.SIGKILL) == -signal.SIGKILL
-        await nodes[2].put("during", "2")
-        await nodes[0].start()
-        assert (await nodes[0].get("before"), await nodes[0].get("during")) == ("1", "2")
-        assert await nodes[2].stop(signal.SIGKILL) == -signal.SIGKILL
-        await nodes[0].put("before", "3")
-        await nodes[2].start()
-        assert (await nodes[2].get("before"), await nodes[2].get("during")) == ("3", "2")
-        assert sorted(await nodes[2].json("GET", "/peers")) == ["1", "2", "3"]
+    await nodes[1].put("before", "1")
+    assert (await nodes[0].json("GET", "/leader"))["is_leader"]
+    assert await nodes[0].stop(signal.SIGKILL) == -signal.SIGKILL
+    await nodes[2].put("during", "2")
+    await nodes[0].start()
+    assert (await nodes[0].get("before"), await nodes[0].get("during")) == ("1", "2")
+    assert await nodes[2].stop(signal.SIGKILL) == -signal.SIGKILL
+    await nodes[0].put("before", "3")
+    await nodes[2].start()
+    assert (await nodes[2].get("before"), await nodes[2].get("during")) == ("3", "2")
+    assert sorted(await nodes[2].json("GET", "/peers")) == ["1", "2", "3"]
 
 
-async def test_a_node_that_leaves_exits(tmp_path: Path) -> None:
-    async with cluster_of_three(tmp_path) as nodes:
-        assert await nodes[0].json("POST", "/leave") == {"left": 1}
-        assert await nodes[0].wait_for_exit() == 0
-        for node in nodes[1:]:
-            await node.put("k", "v")
-            assert sorted(await node.json("GET", "/peers")) == ["2", "3"]
-
-
-@pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM], ids=lambda s: s.name)
-async def test_a_signal_stops_a_node_without_errors(tmp_path: Path, number: signal.Signals) -> None:
-    async with MemstoreNode(tmp_path) as node:
-        await node.start()
-        await node.put("k", "v")
-        assert await node.stop(number) == 0
-        assert node.errors() == ""
-        await node.start()
-        assert await node.get("k") == "v"
-
-
-async def test_a_further_node_joins(tmp_path: Path) -> None:
-    async with cluster_of_three(tmp_path) as nodes, MemstoreNode(tmp_path / "d") as fourth:
-        await nodes[0].put("k", "v")
+async def test_a_further_node_joins_and_exits_when_it_leaves(
+    nodes: list[MemstoreNode], tmp_path: Path
+) -> None:
+    async with MemstoreNode(tmp_path) as fourth:
+        await nodes[0].put("k", "before")
         fourth.cluster = nodes[0].cluster
         await fourth.start()
-        assert await fourth.get("k") == "v"
+        assert await fourth.get("k") == "before"
         assert sorted(await nodes[0].json("GET", "/peers")) == ["1", "2", "3", "4"]
+        await nodes[0].json("POST", "/transfer_leader/4")
+        assert await fourth.json("POST", "/leave") == {"left": 4}
+        assert await fourth.wait_for_exit() == 0
+    for node in nodes:
+        await node.put("k", "after")
+        assert sorted(await node.json("GET", "/peers")) == ["1", "2", "3"]
 
 
-async def test_startup_errors_are_reported_in_one_line(tmp_path: Path) -> None:
-    async with MemstoreNode(tmp_path / "a") as running, MemstoreNode(tmp_path / "b") as other:
-        await running.start()
+async def test_signals_stop_a_node_without_errors(tmp_path: Path) -> None:
+    async with MemstoreNode(tmp_path) as node:
+        await node.start()
+        for number in (signal.SIGINT, signal.SIGTERM):
+            await node.put("k", number.name)
+            assert await node.stop(number) == 0
+            assert node.errors() == ""
+            await node.start()
+            assert await node.get("k") == number.name
+
+
+async def test_a_node_that_cannot_start_reports_one_line_and_does_not_join(
+    nodes: list[MemstoreNode], tmp_path: Path
+) -> None:
+    """Otherwise each failed start would add a voter that is down, until there is no quorum."""
+    running = nodes[0]
+    async with MemstoreNode(tmp_path) as other:
+        other.cluster = running.cluster
         assert "StorageLocked" in await other.cannot_start(
             "--log-dir", str(running.directory / "log")
         )
         assert "cannot listen on" in await other.cannot_start("--web-server", running.http_addr)
+        assert "--web-server: " in await other.cannot_start("--web-server", "foo")
         assert "cannot listen on" in await other.cannot_start("--raft-addr", running.raft_addr)
         assert "ConfigError" in await other.cannot_start("--raft-addr", "nowhere")
         assert "tick_interval must be" in await other.cannot_start("--tick", "-1")
-
-
-async def test_a_node_that_cannot_start_does_not_become_a_member(tmp_path: Path) -> None:
-    """Otherwise each failed start would add a voter that is down, until there is no quorum."""
-    async with MemstoreNode(tmp_path / "a") as running, MemstoreNode(tmp_path / "b") as other:
-        await running.start()
-        other.cluster = running.raft_addr
-        assert "cannot listen on" in await other.cannot_start("--web-server", running.http_addr)
-        assert "--web-server: " in await other.cannot_start("--web-server", "foo")
-        async with create_client(running.raft_addr) as client:
-            view = await client.get_cluster_view()
-        assert sorted(view.membership.peers) == [1]
+    assert sorted(await running.json("GET", "/peers")) == ["1", "2", "3"]
