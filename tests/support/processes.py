@@ -134,15 +134,21 @@ class ProcessCluster:
 
 
 class Writer:
-    """Proposes numbered entries sequentially, and records which were acknowledged."""
+    """Proposes numbered entries sequentially, and records which were acknowledged.
 
-    def __init__(self, addresses: list[str], name: str, config: Config | None = None) -> None:
+    It waits `pause` seconds after each entry. Without a pause, the cluster uses all processors.
+    """
+
+    def __init__(
+        self, addresses: list[str], name: str, config: Config | None = None, *, pause: float = 0.0
+    ) -> None:
         self.acknowledged: list[str] = []
         self.unknown: list[str] = []
         self.progress = asyncio.Event()
         self._addresses = addresses
         self._name = name
         self._config = config
+        self._pause = pause
         self._stop = False
 
     async def run(self) -> None:
@@ -158,6 +164,7 @@ class Writer:
                 else:
                     self.acknowledged.append(entry)
                 self.progress.set()
+                await asyncio.sleep(self._pause)
 
     async def until(self, count: int) -> None:
         """Wait until `count` more entries have been acknowledged."""

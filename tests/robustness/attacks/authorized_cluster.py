@@ -125,7 +125,7 @@ class Cluster(ProcessCluster):
     async def under_load(self) -> AsyncIterator[None]:
         """Write during the block. Then check that the cluster continues and has lost nothing."""
         name = f"writer{next(self._writers)}"
-        writer = Writer([node.address for node in self.nodes], name, self.client_config)
+        writer = Writer([node.address for node in self.nodes], name, self.client_config, pause=0.05)
         writing = asyncio.create_task(writer.run())
         try:
             await writer.until(1)

@@ -55,8 +55,8 @@ from tests.robustness.load.process_metrics import descriptors_of, memory_of
 from tests.support.ports import free_address
 
 pytestmark = [pytest.mark.real, pytest.mark.asyncio(loop_scope="module")]
-with_tls = pytest.mark.parametrize("mode", ["tls"])
-without_tls = pytest.mark.parametrize("mode", ["plain"])
+with_tls = pytest.mark.parametrize("mode", ["tls"], indirect=True)
+without_tls = pytest.mark.parametrize("mode", ["plain"], indirect=True)
 
 ROUNDS = int(os.environ.get("ATTACK_ROUNDS", "1"))
 MAX_TERM = (1 << 64) - 2
@@ -70,8 +70,9 @@ UNTRUSTED: dict[str, Result] = {
 CALLS = {method.name for method in METHODS} - {"Messages", "InstallSnapshot"}
 
 
-@pytest.fixture(params=["tls", "plain"])
+@pytest.fixture(scope="module", params=["tls", "plain"])
 def mode(request: pytest.FixtureRequest) -> str:
+    """pytest runs the tests of one mode together, so only one cluster runs at a time."""
     return str(request.param)
 
 
@@ -85,10 +86,12 @@ async def clusters() -> AsyncIterator[dict[str, Cluster]]:
 
 @pytest_asyncio.fixture(loop_scope="module")
 async def idle_cluster(
-    clusters: dict[str, Cluster], mode: str, tmp_path: Path
+    clusters: dict[str, Cluster], mode: str, tmp_path_factory: pytest.TempPathFactory
 ) -> AsyncIterator[Cluster]:
     """A cluster that is stopped after the test, unless it was returned to `clusters`."""
-    cluster = clusters.pop(mode, None) or Cluster(tmp_path, has_tls=mode == "tls")
+    cluster = clusters.pop(mode, None) or Cluster(
+        tmp_path_factory.mktemp(mode), has_tls=mode == "tls"
+    )
     try:
         if not cluster.nodes:
             await cluster.start()
