@@ -69,7 +69,7 @@ fix: $(DEV) ## format the code, and fix linter errors where possible
 SIM_full := tests.robustness.simulation \
   $(if $(SEED),--seed $(SEED) --trace sim-results/$(SEED).txt --drawing sim-results/$(SEED).html,--seeds $(SEEDS))
 SIM_core := tests.robustness.simulation.core_run --seeds $(SEEDS)
-SIM_start := tests.robustness.simulation.lifecycle_run --seeds $(SEEDS)
+SIM_start := tests.raft.node.start.lifecycle_run --seeds $(SEEDS)
 SIM_mutants := scripts.mutation.run --markdown docs/internals/evidence/mutation-results.md
 
 sim: $(RUN) ## randomized fault runs in virtual time; KIND=full, core, start or mutants; SEEDS=100 runs many, SEED=7 traces one
@@ -82,10 +82,10 @@ ifeq ($(KIND),chaos)
 else
 	@: $(call choose,KIND,all,all chaos)
 	@$(MODULE) tests.robustness.simulation --seeds 1000 --first 1000 --quiet
-	@$(MODULE) tests.robustness.simulation.lifecycle_run --seeds 1000 --first 1000 --quiet
+	@$(MODULE) tests.raft.node.start.lifecycle_run --seeds 1000 --first 1000 --quiet
 	@$(MODULE) tests.robustness.simulation.core_run --seeds 10000 --first 1000 --quiet
 	@$(MODULE) benchmarks.simulation
-	@$(MODULE) tests.robustness.load.storage 20
+	@$(MODULE) tests.raft.storage.soak 20
 	@$(MODULE) tests.testing.simulation.crash_sweep --seeds 30
 	@$(MODULE) tests.robustness.attacks.port --minutes 10
 	@ATTACK_ROUNDS=200 $(MODULE) pytest -q -rP --show-capture=stdout tests/robustness/attacks/test_authorization.py -k constant_memory

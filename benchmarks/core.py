@@ -19,7 +19,7 @@ from collections.abc import Callable, Sequence
 from raftify.core.config import RaftConfig
 from raftify.core.raw_node import RawNode
 from raftify.core.types import ConfState, Entry, HardState, Message, Snapshot, SnapshotMetadata
-from tests.core.memory_storage import MemoryStorage
+from tests.support.core.memory_storage import MemoryStorage
 
 ENTRY = b"x" * 100
 #: Number of entries that remain after a compaction.

@@ -24,8 +24,8 @@ from examples.bank.v1 import Bank
 from raftify import Client, Config, TlsConfig, create_client
 from raftify.raft.transport.connection.authority import Authority
 from tests.external.operations.browser import open_page
-from tests.support.example_processes import read_until
-from tests.support.served_cluster import Servers
+from tests.support.cli_process import Servers
+from tests.support.programs import read_until
 
 IMAGES = Path(__file__).resolve().parents[2] / "docs/images"
 TERMINAL = """<pre style="display: inline-block; padding: 20px 24px; border-radius: 10px;

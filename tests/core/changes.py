@@ -11,18 +11,16 @@ from raftify.core.types import (
     ConfChangeV2,
     ConfState,
 )
-from tests.core.memory_storage import MemoryStorage
 from tests.core.network import (
     Network,
     Node,
     acknowledge_append,
-    config,
-    initial_storage,
     make_leader,
-    new_raw_node,
     persist_ready,
     take_messages,
 )
+from tests.support.core.memory_storage import MemoryStorage
+from tests.support.core.raw_nodes import config, initial_storage, new_raw_node
 
 ADD, REMOVE, LEARNER = (
     ConfChangeType.ADD_NODE,

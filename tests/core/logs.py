@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from raftify.core.log.raft_log import RaftLog
 from raftify.core.types import ConfState, Snapshot, SnapshotMetadata
-from tests.core.memory_storage import MemoryStorage
 from tests.core.network import entries
+from tests.support.core.memory_storage import MemoryStorage
 
 
 def log_of(*terms: int, written: int = 0) -> RaftLog:

@@ -10,7 +10,7 @@ from raftify.core.config import RaftConfig
 from raftify.core.raw_node import RawNode
 from raftify.core.types import ConfState, Message, MessageType, Role, Snapshot, SnapshotMetadata
 from raftify.errors import ConfChangeRejected
-from tests.core.memory_storage import MemoryStorage
+from tests.support.core.memory_storage import MemoryStorage
 
 
 def new_node(storage: MemoryStorage | None = None) -> RawNode:

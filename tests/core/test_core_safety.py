@@ -32,8 +32,9 @@ from raftify.core.types import (
     SnapshotMetadata,
 )
 from raftify.errors import Compacted, Rejected, SnapshotTemporarilyUnavailable
-from tests.core.memory_storage import MemoryStorage
-from tests.core.network import all_entries, config, initial_storage
+from tests.core.network import all_entries
+from tests.support.core.memory_storage import MemoryStorage
+from tests.support.core.raw_nodes import config, initial_storage
 
 INITIAL_MEMBERS = [1, 2, 3]
 NODE_IDS = range(1, 6)

@@ -7,13 +7,10 @@ docs/internals/evidence/invalid-input.md lists the outcomes.
 
 from __future__ import annotations
 
-from collections.abc import Iterator
-from contextlib import contextmanager
 from typing import cast
 
 import pytest
 
-from raftify.core.raw_node import RawNode
 from raftify.core.types import (
     ConfChange,
     ConfChangeV2,
@@ -36,22 +33,26 @@ from raftify.errors import (
     StepPeerNotFound,
     StoreIdMismatch,
 )
-from tests.core.changes import LEAVE, REMOVE, conf_change, conf_change_v2, ready_leader
+from tests.core.changes import LEAVE, REMOVE, conf_change, conf_change_v2
+from tests.core.invalid_input import (
+    FAR,
+    INVALID_CONF_STATES,
+    VOTERS,
+    new_follower,
+    new_leader,
+    rejects,
+    state,
+)
 from tests.core.network import (
     acknowledge_append,
     all_entries,
-    config,
     entries,
-    initial_storage,
-    new_raw_node,
     role,
-    step_append,
     take_messages,
 )
+from tests.support.core.raw_nodes import config, initial_storage, new_raw_node
 
-VOTERS = [1, 2, 3]
 NON_MEMBER = 9
-FAR = 1 << 63
 
 RESPONSES = [
     MessageType.APPEND_RESPONSE,
@@ -67,45 +68,6 @@ REQUESTS = [
     MessageType.REQUEST_VOTE,
     MessageType.REQUEST_PRE_VOTE,
 ]
-
-
-def new_leader(voters: list[int] | None = None) -> RawNode:
-    return ready_leader(voters or VOTERS)
-
-
-def new_follower() -> RawNode:
-    """Return a follower of node 2 at term 2 with the entries 2 and 3 of term 2.
-
-    Entry 2 is committed.
-    """
-    raw = new_raw_node(initial_storage(VOTERS))
-    step_append(raw, (2, 2), (3, 2), commit=2)
-    take_messages(raw)
-    return raw
-
-
-def state(raw: RawNode) -> tuple[object, ...]:
-    core = raw.raft
-    return (
-        core.hard_state(),
-        core.soft_state(),
-        core.election_elapsed,
-        [(entry.term, entry.index) for entry in all_entries(core.raft_log)],
-        core.tracker.conf,
-        {i: (p.matched, p.next_idx, p.state) for i, p in core.tracker.progress.items()},
-        core.pending_conf_index,
-        list(core.msgs),
-    )
-
-
-@contextmanager
-def rejects(raw: RawNode, error: type[RaftifyError], text: str) -> Iterator[None]:
-    """Expect `error`, and check that the state does not change."""
-    before = state(raw)
-    with pytest.raises(error, match=text):
-        yield
-    assert state(raw) == before
-    raw.tick()
 
 
 # -- messages of non-members ---------------------------------------------------------------
@@ -337,14 +299,6 @@ def test_the_response_to_an_older_snapshot_has_its_index(index: int) -> None:
 
 
 INVALID_CONFIGURATION = r"invalid configuration|removed all voters"
-INVALID_CONF_STATES = [
-    ConfState(voters=(1, 2), learners=(2,)),
-    ConfState(voters=(1, 2), voters_outgoing=(1, 3), learners=(3,)),
-    ConfState(voters=(1, 2), learners_next=(2,)),
-    ConfState(voters=(1, 2), voters_outgoing=(1, 3), learners_next=(2,)),
-    ConfState(voters=(1, 2), auto_leave=True),
-    ConfState(learners=(1,)),
-]
 
 
 @pytest.mark.parametrize("conf_state", INVALID_CONF_STATES)

@@ -10,16 +10,7 @@ import pytest
 from raftify.core.raw_node import RawNode
 from raftify.core.types import ConfState, Message, MessageType, Role, Snapshot, SnapshotMetadata
 from raftify.errors import MalformedMessage
-from tests.core.network import (
-    all_entries,
-    entries,
-    initial_storage,
-    new_raw_node,
-    role,
-    step_append,
-    take_messages,
-)
-from tests.core.test_invalid_input import (
+from tests.core.invalid_input import (
     FAR,
     INVALID_CONF_STATES,
     VOTERS,
@@ -27,6 +18,8 @@ from tests.core.test_invalid_input import (
     new_leader,
     rejects,
 )
+from tests.core.network import all_entries, entries, role, step_append, take_messages
+from tests.support.core.raw_nodes import initial_storage, new_raw_node
 
 #: The term of `new_follower`, and a higher one. The follower must not accept the higher term
 #: either.

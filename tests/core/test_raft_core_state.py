@@ -8,19 +8,18 @@ from raftify.core.membership.progress import ProgressState
 from raftify.core.raw_node import RawNode
 from raftify.core.read_only import ReadState
 from raftify.core.types import Entry, EntryType, Message, MessageType, Role
-from tests.core.memory_storage import MemoryStorage
 from tests.core.network import (
     acknowledge_append,
     all_entries,
     grant_votes,
-    initial_storage,
     make_leader,
-    new_raw_node,
     persist_ready,
     role,
     step_append,
     take_messages,
 )
+from tests.support.core.memory_storage import MemoryStorage
+from tests.support.core.raw_nodes import initial_storage, new_raw_node
 
 VOTERS = [1, 2, 3]
 

@@ -25,20 +25,18 @@ from raftify.core.types import (
     SoftState,
 )
 from raftify.errors import ConfigError, InvariantViolation
-from tests.core.memory_storage import MemoryStorage
 from tests.core.network import (
     acknowledge_append,
-    config,
     entries,
-    initial_storage,
     make_leader,
-    new_raw_node,
     open_and_write_ready,
     persist_ready,
     role,
     storage_with_log,
     take_messages,
 )
+from tests.support.core.memory_storage import MemoryStorage
+from tests.support.core.raw_nodes import config, initial_storage, new_raw_node
 
 VOTERS = [1, 2, 3]
 

@@ -16,20 +16,19 @@ from raftify.core.types import (
     SoftState,
 )
 from raftify.errors import InvariantViolation, StorageCorrupted, StoreIdMismatch
-from tests.core.memory_storage import MemoryStorage
 from tests.core.network import (
     Network,
     acknowledge_append,
     entries,
-    initial_storage,
     make_leader,
-    new_raw_node,
     persist_ready,
     step_append,
     storage_with_log,
     take_messages,
     write_ready,
 )
+from tests.support.core.memory_storage import MemoryStorage
+from tests.support.core.raw_nodes import initial_storage, new_raw_node
 
 VOTERS = [1, 2, 3]
 

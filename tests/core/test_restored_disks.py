@@ -17,13 +17,12 @@ from tests.core.network import (
     Network,
     Node,
     all_entries,
-    config,
     entries,
-    new_raw_node,
     snapshot,
     storage_with_log,
     take_messages,
 )
+from tests.support.core.raw_nodes import config, new_raw_node
 
 VOTERS = [1, 2, 3]
 

@@ -13,17 +13,16 @@ from raftify.core.types import (
     Snapshot,
     SnapshotMetadata,
 )
-from tests.core.memory_storage import MemoryStorage
 from tests.core.network import (
     Network,
     acknowledge_append,
-    initial_storage,
     make_leader,
-    new_raw_node,
     persist_ready,
     role,
     write_ready,
 )
+from tests.support.core.memory_storage import MemoryStorage
+from tests.support.core.raw_nodes import initial_storage, new_raw_node
 
 
 def single_voter_in_both_halves() -> RawNode:

@@ -15,8 +15,8 @@ from examples.support.children import TOP
 from raftify.raft.config import Config
 from raftify.raft.transport import connect
 from raftify.raft.transport.interface import RemoteNode
-from tests.support.example_processes import program
 from tests.support.ports import free_ports
+from tests.support.programs import program
 
 pytestmark = pytest.mark.real
 

@@ -13,9 +13,8 @@ import pytest
 
 from examples.support.children import TOP
 from raftify.cli.main import main as raftify_cli
-from tests.examples.matchengine.orders import wait_for_http
-from tests.support.example_processes import program
 from tests.support.ports import free_ports
+from tests.support.programs import program, read_until
 
 #: A part of the expected response to each curl command, in the order of the README.
 RESPONSES = {
@@ -79,7 +78,8 @@ async def test_the_commands_work(
             )
             for node in nodes
         ]
-        await asyncio.gather(*map(wait_for_http, running))
+        for node in running:
+            await read_until(node, "serves HTTP")
         for request, response in zip(requests, RESPONSES[example], strict=True):
             assert response in await run_curl(request)
     monkeypatch.chdir(tmp_path)

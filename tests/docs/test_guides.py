@@ -7,7 +7,6 @@ after a line `<!-- shape -->` are not executed, but must be valid Python.
 
 from __future__ import annotations
 
-import ast
 import asyncio
 import inspect
 import re
@@ -18,13 +17,11 @@ from typing import Any
 
 import pytest
 
-from examples.support.children import TOP
 from raftify import Cluster, Raft
 from raftify.errors import RaftifyError
 from tests.support.coordination import COORDINATION_PAGES, single_node
-from tests.support.ports import free_ports
+from tests.support.pages import DOCS, snippets
 
-DOCS = TOP / "docs"
 #: Pages with their own tests.
 TESTED_ELSEWHERE = {
     "simulation.md",
@@ -36,24 +33,7 @@ TESTED_ELSEWHERE = {
     "storage.md",
     "testing.md",
 }
-SNIPPET = re.compile(r"^(<!-- shape -->\n)?```python\n(.*?)^```$", re.MULTILINE | re.DOTALL)
 MAX_SHAPES = 2
-
-
-def snippets(page: Path) -> list[tuple[bool, CodeType]]:
-    """Return (is shape, code) for each snippet. Tracebacks contain the line numbers of the page."""
-    text = page.read_text(encoding="utf-8")
-    for port, free in zip(("7171", "7172", "7173"), free_ports(3), strict=True):
-        text = text.replace(f"127.0.0.1:{port}", f"127.0.0.1:{free}")
-    found = []
-    for match in SNIPPET.finditer(text):
-        padding = "\n" * text[: match.start(2)].count("\n")
-        flags = ast.PyCF_ALLOW_TOP_LEVEL_AWAIT
-        code: CodeType = compile(
-            padding + match[2], page.name, "exec", flags=flags, dont_inherit=True
-        )
-        found.append((bool(match[1]), code))
-    return found
 
 
 GUIDES = [p for p in sorted(DOCS.rglob("*.md")) if p.name not in TESTED_ELSEWHERE and snippets(p)]

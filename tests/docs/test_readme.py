@@ -8,8 +8,8 @@ from pathlib import Path
 import pytest
 
 from examples.support.children import TOP
-from tests.support.example_processes import program
 from tests.support.ports import free_address
+from tests.support.programs import program
 
 README = (TOP / "README.md").read_text(encoding="utf-8")
 MACHINE, SEATS, LOCK = re.findall(r"^```python\n(.*?)^```$", README, re.MULTILINE | re.DOTALL)

@@ -13,8 +13,8 @@ from raftify.raft.storage import StoreIdentity
 from raftify.raft.storage.backend import LocalDirectory
 from raftify.raft.storage.history.log_archive import LogArchive
 from tests.support.machines import Tally
+from tests.support.nested_pytest import run_suites
 from tests.support.ports import free_address
-from tests.testing.nested import run_suites
 
 DOCS = Path(__file__).resolve().parents[2] / "docs/extending"
 

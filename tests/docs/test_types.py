@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import re
 import sys
 from pathlib import Path
 from textwrap import indent
@@ -12,8 +11,8 @@ import pytest
 
 from examples.support.children import TOP
 from tests.support.coordination import COORDINATION_PAGES
+from tests.support.pages import SNIPPET
 
-SNIPPET = re.compile(r"^(<!-- shape -->\n)?```python\n(.*?)^```$", re.MULTILINE | re.DOTALL)
 #: Pages whose code does not continue the first and the last snippet of tutorial.md.
 INDEPENDENT = {
     "README.md",

@@ -17,8 +17,8 @@ from raftify import Client, Config, State, TlsConfig, create_client
 from raftify.errors import PermissionDenied, UnsupportedCommand
 from raftify.raft.transport.connection.authority import Authority
 from tests.support.cli_process import CliProcess
-from tests.support.example_processes import program, read_until
 from tests.support.ports import free_address
+from tests.support.programs import program, read_until
 
 V1, V2 = "examples.bank.v1:Bank", "examples.bank.v2:Bank"
 

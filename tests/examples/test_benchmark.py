@@ -19,7 +19,7 @@ from benchmarks.load import percentile, run_round
 from benchmarks.results import Results, Table
 from benchmarks.systems.catalog import SYSTEMS, Unavailable, from_checkout, prepare
 from examples.support.children import TOP
-from tests.support.example_processes import names_in, needs_proc, processes_of, program
+from tests.support.programs import names_in, needs_proc, processes_of, program
 
 
 def test_percentile() -> None:

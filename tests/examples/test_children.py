@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from examples.support.children import Child, ChildFailed, Children, free_ports
-from tests.support.example_processes import program, wait_for_exit
+from tests.support.programs import program, wait_for_exit
 
 pytestmark = pytest.mark.real
 

@@ -11,7 +11,7 @@ import pytest
 from examples.demo.__main__ import create_empty_directory, main
 from examples.demo.checks import check_writes
 from examples.demo.writers import History
-from tests.support.example_processes import (
+from tests.support.programs import (
     names_in,
     needs_proc,
     processes_of,

@@ -11,8 +11,8 @@ import aiohttp
 import pytest
 
 from examples.support.children import TOP
-from tests.support.example_processes import program, read_until
 from tests.support.ports import free_address, free_ports
+from tests.support.programs import program, read_until
 
 
 def test_the_example_has_at_most_40_lines() -> None:

@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 from examples.support.children import TOP
-from tests.support.example_processes import names_in
+from tests.support.programs import names_in
 
 SCRIPTS = sorted((TOP / "examples").glob("*/test-cluster.sh"))
 

@@ -15,7 +15,7 @@ from raftify.cli.main import main
 from raftify.errors import Overloaded, Rejected
 from raftify.raft.wire.records import BackupChunk
 from raftify.testing.simulation import SimulatedNode
-from tests.model.test_failed_entries import WEAK, Journal
+from tests.model.journal import WEAK, Journal
 from tests.support.states import Members, replicated
 
 Capture = pytest.CaptureFixture[str]

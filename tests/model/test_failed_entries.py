@@ -13,34 +13,15 @@ import pytest
 
 from raftify import CommandFailed, State, command
 from raftify.errors import DeadlineExceeded, SnapshotTemporarilyUnavailable, StateMachineError
-from raftify.testing.simulation import SimulatedNode
 from raftify.testing.simulation.cluster import SimulatedClient
+from tests.model.journal import WEAK, Journal
 from tests.support.states import Members, replicated
-
-#: The machines on which `risky` fails.
-WEAK: list[SimulatedNode[Any]] = []
 
 
 @pytest.fixture(autouse=True)
 def _no_weak_machines() -> Iterator[None]:
     yield
     WEAK.clear()
-
-
-class Journal(State):
-    lines: list[str] = field(default_factory=list)
-
-    @command
-    def add(self, line: str) -> int:
-        self.lines.append(line)
-        return len(self.lines)
-
-    @command
-    def risky(self, error: str = "OSError") -> int:
-        self.add("begin")
-        if any(node.machine.state is self for node in WEAK):
-            raise {e.__name__: e for e in (MemoryError, RecursionError, OSError)}[error]
-        return self.add("end")
 
 
 @pytest.mark.parametrize("error", ["MemoryError", "RecursionError", "OSError"])

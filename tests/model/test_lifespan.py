@@ -13,8 +13,8 @@ import pytest
 from raftify import Config, Node
 from raftify.errors import NodeStopped, RaftifyError, StorageLocked
 from raftify.model.replica.replica import Replica
-from tests.support.example_processes import program
 from tests.support.ports import free_address
+from tests.support.programs import program
 from tests.support.quick_start import quick_start  # noqa: F401 - a fixture
 from tests.support.states import Bank
 

@@ -1,4 +1,4 @@
-"""The state machines of the attacked clusters. No entry can stop them."""
+"""State machines for attacks, which no entry can stop, and the entries of chaos and load runs."""
 
 from __future__ import annotations
 
@@ -58,3 +58,18 @@ class Sequences(Tally):
 
     def __repr__(self) -> str:
         return repr(self.counts)
+
+
+class Write:
+    """Encodes writes: `put` sets a key, `cas` sets it if its value is `expected`.
+
+    `client` and `number` identify a write. Writes with an empty client are not counted.
+    """
+
+    @staticmethod
+    def put(key: str, value: str, *, client: str = "", number: int = 0) -> bytes:
+        return json.dumps(["put", client, number, key, value]).encode()
+
+    @staticmethod
+    def cas(key: str, expected: str | None, value: str, *, client: str, number: int) -> bytes:
+        return json.dumps(["cas", client, number, key, value, expected]).encode()

@@ -1,4 +1,4 @@
-"""Runs `raftify-cli` in a separate process.
+"""Runs `raftify-cli` in a separate process, and clusters of `raftify-cli serve`.
 
 gRPC supports one event loop per process, and the tests need theirs for the nodes. One process runs
 all commands of a test, because each start takes a second.
@@ -12,11 +12,15 @@ import io
 import json
 import os
 import sys
+from asyncio.subprocess import Process
+from contextlib import AsyncExitStack
 from pathlib import Path
 from types import TracebackType
 from typing import Any, Self
 
 from raftify.cli.main import EXIT_FAILED, EXIT_OK, main
+from tests.support.ports import free_address
+from tests.support.programs import program, read_until
 
 ROOT = Path(__file__).resolve().parents[2]
 
@@ -92,3 +96,37 @@ def _read_all(stream: io.TextIOWrapper) -> str:
 
 if __name__ == "__main__":
     serve()
+
+
+class Servers(AsyncExitStack):
+    """Ends all of its processes at the end of the block. `environment` applies to all of them."""
+
+    def __init__(self, directory: Path, **environment: str) -> None:
+        super().__init__()
+        self._directory, self._environment = directory, environment
+        self.addresses = [free_address() for _ in range(3)]
+        self.nodes: dict[str, Process] = {}
+
+    async def cli(self, *arguments: str) -> Process:
+        started = program("-m", "raftify.cli.main", *arguments, cwd=ROOT, **self._environment)
+        return await self.enter_async_context(started)
+
+    async def spawn(self, address: str, *options: str) -> None:
+        self.nodes[address] = await self.cli(
+            "serve", "examples.bank.v1:Bank", f"--address={address}", "--log-level=error",
+            f"--cluster={','.join(self.addresses)}", f"--data-dir={self._directory / address}",
+            *options,
+        )  # fmt: skip
+
+    async def start(self) -> None:
+        for address in self.addresses:
+            await self.spawn(address)
+        for node in self.nodes.values():
+            await read_until(node, " serves ")
+
+    async def console(self, *options: str) -> tuple[Process, str]:
+        """Start `raftify-cli console`. Returns the process and the URL."""
+        listen = free_address()
+        process = await self.cli("console", self.addresses[0], f"--listen={listen}", *options)
+        await read_until(process, listen)
+        return process, f"http://{listen}/"

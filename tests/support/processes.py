@@ -7,6 +7,7 @@ import json
 import os
 import signal
 import sys
+from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from pathlib import Path
 from typing import Any, Self
@@ -176,3 +177,33 @@ class Writer:
 
     def stop(self) -> None:
         self._stop = True
+
+
+def check_writes(dumps: list[dict[str, Any]], writers: list[Writer]) -> None:
+    """Check that all nodes have applied each acknowledged write once, and in the same order."""
+    acknowledged = {entry for writer in writers for entry in writer.acknowledged}
+    sent = acknowledged | {entry for writer in writers for entry in writer.unknown}
+    assert acknowledged
+    for dump in dumps:
+        assert acknowledged <= set(dump["order"])
+        assert set(dump["order"]) <= sent
+        assert set(dump["counts"].values()) == {1}
+        assert dump["order"] == dumps[0]["order"]
+
+
+async def write_while(
+    cluster: ProcessCluster, act: Callable[[list[Writer]], Awaitable[None]]
+) -> list[Writer]:
+    """Run four writers during `act(writers)`. Return the writers."""
+    addresses = [node.address for node in cluster.nodes]
+    writers = [Writer(addresses, f"w{i}") for i in range(4)]
+    tasks = [asyncio.create_task(writer.run()) for writer in writers]
+    try:
+        await asyncio.gather(*(writer.until(20) for writer in writers))
+        await act(writers)
+        await asyncio.gather(*(writer.until(20) for writer in writers))
+    finally:
+        for writer in writers:
+            writer.stop()
+        await asyncio.gather(*tasks)
+    return writers

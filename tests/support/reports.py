@@ -24,3 +24,7 @@ def progress(node_id: int, **changes: object) -> dict[int, object]:
     """Return the value of `peers` for a leader with this follower."""
     values = {"node_id": node_id, "matched": 9, "next_idx": 10, "state": "replicate"}
     return {node_id: values | changes}
+
+
+def event(kind: str, seconds: float, text: str = "text") -> dict[str, object]:
+    return {"kind": kind, "text": text, "seconds": seconds}

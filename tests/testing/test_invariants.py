@@ -12,9 +12,9 @@ from raftify.errors import StorageError
 from raftify.testing.invariants import ALL, AllInvariants, Invariant, QuorumOverlap
 from raftify.testing.invariants.membership import overlap
 from raftify.testing.simulation.observer import InvariantFailure, NodeView
+from tests.support.core.views import FakeNode, at
 from tests.testing.invariant_scenarios import VALID, VIOLATIONS, Scenario
 from tests.testing.invariant_scenarios.base import receive_votes
-from tests.testing.views import FakeNode, at
 
 
 @pytest.mark.parametrize(

@@ -6,9 +6,9 @@ from pathlib import Path
 
 import pytest
 
+from tests.support.nested_pytest import Results, run_suites
 from tests.testing.broken import machines
 from tests.testing.broken.machines import Words
-from tests.testing.nested import Results, run_suites
 
 FILE = Path(machines.__file__)
 

@@ -6,9 +6,9 @@ from pathlib import Path
 
 import pytest
 
+from tests.support.nested_pytest import Results, run_suites
 from tests.testing.broken import lives, suites
 from tests.testing.broken.correct import ReopenableStorage
-from tests.testing.nested import Results, run_suites
 
 FILE = Path(suites.__file__)
 CORRECT = ["TestReopenableStorage", "TestFileStorage"]

@@ -31,9 +31,9 @@ from raftify.errors import AddressInUse
 from raftify.raft.transport.connection.authority import Authority
 from raftify.raft.transport.connection.tls import channel_credentials
 from tests.coordination.etcd.blocking_client import fails, op_get, op_put, stub
+from tests.support.http import CHUNKED, read_until_closed
 from tests.support.ports import free_address
 from tests.support.quick_start import quick_start  # noqa: F401 - a fixture
-from tests.tools.monitoring.test_monitoring import CHUNKED, read_until_closed
 
 pytestmark = pytest.mark.real
 

@@ -17,8 +17,8 @@ from raftify.coordination.store import key_values as store
 from raftify.coordination.store.operations import DeleteRange
 from raftify.coordination.store.state import Coordination
 from raftify.errors import ConfigError, NodeStopped, PeerRejected, ProposalTooLarge
-from tests.support.example_processes import program, read_until
 from tests.support.ports import free_address
+from tests.support.programs import program, read_until
 from tests.support.quick_start import quick_start  # noqa: F401
 
 pytestmark = pytest.mark.real

@@ -33,8 +33,8 @@ from raftify.coordination.store.state import Coordination
 from raftify.coordination.store.watches import LocalWatch
 from raftify.errors import ConfigError, NodeStopped, Overloaded
 from raftify.testing.simulation.cluster import SimulatedClient
-from tests.docs.test_guides import DOCS, snippets
 from tests.support.coordination import start_service
+from tests.support.pages import DOCS, snippets
 from tests.support.states import Members, replicated
 
 

@@ -27,8 +27,8 @@ from raftify.coordination.store.operations import (
     in_range,
 )
 from tests.support.coordination import start_service
-from tests.support.example_processes import program
 from tests.support.ports import free_address
+from tests.support.programs import program
 from tests.support.states import Members, replicated
 
 

@@ -21,7 +21,7 @@ from raftify.core.status import describe_conf_state
 from raftify.core.types import Entry, EntryType, Message, MessageType
 from raftify.errors import ConfChangeRejected, RaftifyError
 from tests.core.describe import describe_entry, describe_message, describe_ready
-from tests.core.memory_storage import MemoryStorage
+from tests.support.core.memory_storage import MemoryStorage
 
 _ROUNDS = 100
 

@@ -26,8 +26,8 @@ from raftify.core.types import (
 from tests.core.datadriven import Directive
 from tests.core.golden.cluster import DriverSettings, GoldenCluster, Selection
 from tests.core.golden.views import VIEWS, View
-from tests.core.memory_storage import MemoryStorage
-from tests.core.network import config, initial_storage
+from tests.support.core.memory_storage import MemoryStorage
+from tests.support.core.raw_nodes import config, initial_storage
 
 _CHANGES: Final = {
     "v": ConfChangeType.ADD_NODE,

@@ -11,17 +11,16 @@ from raftify.core.raft_core import UncommittedState
 from raftify.core.raw_node import RawNode
 from raftify.core.types import NO_LIMIT, Entry, EntryType, Message, MessageType
 from raftify.errors import MalformedMessage, Overloaded
-from tests.core.memory_storage import MemoryStorage
 from tests.core.network import (
     Network,
     acknowledge_append,
     entries,
-    initial_storage,
     make_leader,
-    new_raw_node,
     persist_ready,
     take_messages,
 )
+from tests.support.core.memory_storage import MemoryStorage
+from tests.support.core.raw_nodes import initial_storage, new_raw_node
 
 VOTERS = [1, 2, 3]
 

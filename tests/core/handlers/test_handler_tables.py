@@ -8,8 +8,9 @@ from raftify.core.handlers.table import BY_ROLE, IGNORED
 from raftify.core.raw_node import is_local_msg
 from raftify.core.types import Message, MessageType, Role
 from raftify.errors import MalformedMessage, StepLocalMessage, StepPeerNotFound
-from tests.core.memory_storage import MemoryStorage
-from tests.core.network import initial_storage, make_leader, new_raw_node, role, take_messages
+from tests.core.network import make_leader, role, take_messages
+from tests.support.core.memory_storage import MemoryStorage
+from tests.support.core.raw_nodes import initial_storage, new_raw_node
 
 PAIRS = [(role, msg_type) for role in Role for msg_type in MessageType]
 

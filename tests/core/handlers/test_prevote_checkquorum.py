@@ -6,17 +6,8 @@ import pytest
 
 from raftify.core.handlers.election import CAMPAIGN_TRANSFER
 from raftify.core.types import HardState, Message, MessageType, Role
-from tests.core.network import (
-    Network,
-    Node,
-    config,
-    initial_storage,
-    make_leader,
-    new_raw_node,
-    role,
-    storage_with_log,
-    take_messages,
-)
+from tests.core.network import Network, Node, make_leader, role, storage_with_log, take_messages
+from tests.support.core.raw_nodes import config, initial_storage, new_raw_node
 
 VOTERS = [1, 2, 3]
 

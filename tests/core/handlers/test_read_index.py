@@ -14,13 +14,12 @@ from raftify.errors import MalformedMessage
 from tests.core.network import (
     Network,
     acknowledge_append,
-    initial_storage,
     make_leader,
-    new_raw_node,
     persist_ready,
     role,
     take_messages,
 )
+from tests.support.core.raw_nodes import initial_storage, new_raw_node
 
 VOTERS = [1, 2, 3]
 

@@ -13,22 +13,20 @@ from raftify.errors import (
     ProposalDropped,
     StoreIdMismatch,
 )
-from tests.core.memory_storage import MemoryStorage
 from tests.core.network import (
     Network,
     Node,
     acknowledge_append,
     all_entries,
-    config,
     entries,
-    initial_storage,
     make_leader,
-    new_raw_node,
     persist_ready,
     role,
     storage_with_log,
     take_messages,
 )
+from tests.support.core.memory_storage import MemoryStorage
+from tests.support.core.raw_nodes import config, initial_storage, new_raw_node
 
 VOTERS = [1, 2, 3]
 

@@ -22,13 +22,12 @@ from tests.core.network import (
     Network,
     acknowledge_append,
     entries,
-    initial_storage,
     make_leader,
-    new_raw_node,
     persist_ready,
     storage_with_log,
     take_messages,
 )
+from tests.support.core.raw_nodes import initial_storage, new_raw_node
 
 VOTERS = [1, 2, 3]
 

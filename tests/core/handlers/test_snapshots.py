@@ -21,21 +21,20 @@ from raftify.errors import (
     MalformedMessage,
     SnapshotTemporarilyUnavailable,
 )
-from tests.core.memory_storage import MemoryStorage
 from tests.core.network import (
     Network,
     acknowledge_append,
     all_entries,
     entries,
-    initial_storage,
     make_leader,
-    new_raw_node,
     persist_ready,
     role,
     snapshot,
     storage_with_log,
     take_messages,
 )
+from tests.support.core.memory_storage import MemoryStorage
+from tests.support.core.raw_nodes import initial_storage, new_raw_node
 
 VOTERS = [1, 2, 3]
 

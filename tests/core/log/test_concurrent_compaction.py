@@ -7,8 +7,9 @@ import pytest
 from raftify.core.log.raft_log import RaftLog
 from raftify.core.types import ConfState, HardState, Message, MessageType
 from raftify.errors import Compacted
-from tests.core.memory_storage import MemoryStorage
-from tests.core.network import entries, make_leader, new_raw_node, take_messages
+from tests.core.network import entries, make_leader, take_messages
+from tests.support.core.memory_storage import MemoryStorage
+from tests.support.core.raw_nodes import new_raw_node
 
 #: The terms of the entries from index 1 on: four terms with eight entries each.
 TERMS = (*[2] * 8, *[3] * 8, *[4] * 8, *[5] * 8)

@@ -4,17 +4,16 @@ from __future__ import annotations
 
 from raftify.core.raw_node import RawNode
 from raftify.core.types import Message, MessageType, Role
-from tests.core.memory_storage import MemoryStorage
 from tests.core.network import (
     acknowledge_append,
-    initial_storage,
     make_leader,
-    new_raw_node,
     persist_ready,
     role,
     storage_with_log,
     take_messages,
 )
+from tests.support.core.memory_storage import MemoryStorage
+from tests.support.core.raw_nodes import initial_storage, new_raw_node
 
 
 def leader_with_lagging_follower() -> tuple[RawNode, MemoryStorage]:

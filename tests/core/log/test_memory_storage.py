@@ -12,13 +12,9 @@ from raftify.errors import (
     SnapshotTemporarilyUnavailable,
     Unavailable,
 )
-from tests.core.memory_storage import MemoryStorage
-from tests.core.network import (
-    Network,
-    entries,
-    initial_storage,
-    snapshot,
-)
+from tests.core.network import Network, entries, snapshot
+from tests.support.core.memory_storage import MemoryStorage
+from tests.support.core.raw_nodes import initial_storage
 
 VOTERS = [1, 2, 3]
 

@@ -9,8 +9,8 @@ import pytest
 from raftify.core.log.raft_log import RaftLog
 from raftify.errors import Compacted, InvariantViolation, StoreIdMismatch
 from tests.core.logs import log_after_snapshot, log_of, snapshot
-from tests.core.memory_storage import MemoryStorage
 from tests.core.network import all_entries, entries
+from tests.support.core.memory_storage import MemoryStorage
 
 
 class CompactedStorage(MemoryStorage):

@@ -20,8 +20,8 @@ from raftify.errors import (
 )
 from raftify.raft.wire.codec import encode_entry
 from tests.core.logs import log_after_snapshot, log_of, snapshot
-from tests.core.memory_storage import MemoryStorage
 from tests.core.network import all_entries, entries
+from tests.support.core.memory_storage import MemoryStorage
 
 # -- reading -----------------------------------------------------------------------------
 

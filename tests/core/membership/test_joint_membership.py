@@ -23,17 +23,16 @@ from tests.core.changes import (
     ready_leader,
     start_empty_node,
 )
-from tests.core.memory_storage import MemoryStorage
 from tests.core.network import (
     Network,
     acknowledge_append,
-    initial_storage,
-    new_raw_node,
     persist_ready,
     role,
     storage_with_log,
     take_messages,
 )
+from tests.support.core.memory_storage import MemoryStorage
+from tests.support.core.raw_nodes import initial_storage, new_raw_node
 
 VOTERS = [1, 2, 3]
 

@@ -26,14 +26,8 @@ from tests.core.changes import (
     ready_leader,
     start_empty_node,
 )
-from tests.core.network import (
-    Network,
-    acknowledge_append,
-    initial_storage,
-    make_leader,
-    new_raw_node,
-    persist_ready,
-)
+from tests.core.network import Network, acknowledge_append, make_leader, persist_ready
+from tests.support.core.raw_nodes import initial_storage, new_raw_node
 
 VOTERS = [1, 2, 3]
 

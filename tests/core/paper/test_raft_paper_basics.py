@@ -11,15 +11,8 @@ from itertools import product
 import pytest
 
 from raftify.core.types import Entry, Message, MessageType, Role
-from tests.core.network import (
-    Network,
-    initial_storage,
-    make_leader,
-    new_raw_node,
-    persist_ready,
-    role,
-    take_messages,
-)
+from tests.core.network import Network, make_leader, persist_ready, role, take_messages
+from tests.support.core.raw_nodes import initial_storage, new_raw_node
 
 VOTERS = [1, 2, 3]
 FIVE = [1, 2, 3, 4, 5]

@@ -10,15 +10,13 @@ from tests.core.network import (
     Node,
     acknowledge_append,
     all_entries,
-    config,
     entries,
-    initial_storage,
     make_leader,
-    new_raw_node,
     persist_ready,
     storage_with_log,
     take_messages,
 )
+from tests.support.core.raw_nodes import config, initial_storage, new_raw_node
 
 VOTERS = [1, 2, 3]
 

@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
-
 from hypothesis import strategies as st
 
 from examples.matchengine.engine.amounts import SCALE, parse_amount
@@ -62,11 +60,3 @@ _NUMBERS = st.integers(0, 4 * 40 * len(_SYMBOLS) * 2 * len(_KINDS) * 5 * 12 - 1)
 COMMANDS: st.SearchStrategy[list[Command]] = st.lists(_NUMBERS, min_size=30, max_size=100).map(
     lambda numbers: [_command(number) for number in numbers]
 )
-
-
-async def wait_for_http(node: asyncio.subprocess.Process) -> None:
-    """Wait until the program of a node reports that it serves HTTP."""
-    assert node.stdout is not None
-    async with asyncio.timeout(60):
-        while b"serves HTTP" not in (line := await node.stdout.readline()):
-            assert line, "the node exited before it served HTTP"

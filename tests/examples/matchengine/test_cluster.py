@@ -22,8 +22,8 @@ from examples.support.children import Children
 from examples.support.process_cluster import ProcessCluster, leader_of
 from raftify.errors import NoLeader, OutcomeUnknown, RaftifyError
 from tests.examples.matchengine.orders import buy, sell
-from tests.support.example_processes import names_in, program
 from tests.support.ports import free_ports
+from tests.support.programs import names_in, program
 
 pytestmark = [pytest.mark.real, pytest.mark.timeout(180)]
 

@@ -16,9 +16,9 @@ from examples.matchengine.engine.matching import Engine
 from examples.matchengine.engine.orders import Kind, PlaceOrder, Side
 from examples.matchengine.queries import encode_query, handle_query, run_query
 from examples.matchengine.web.validation import InvalidOrder, parse_json, parse_order, parse_orders
-from tests.examples.matchengine.orders import buy, sell, wait_for_http
-from tests.support.example_processes import program
+from tests.examples.matchengine.orders import buy, sell
 from tests.support.ports import free_ports
+from tests.support.programs import program, read_until
 
 VALID = {"id": "x", "symbol": "AB", "side": "buy", "type": "limit", "price": "1", "quantity": "2"}
 
@@ -147,7 +147,7 @@ async def one_node(directory: Path) -> AsyncIterator[Node]:
         "-m", "examples.matchengine", "--raft-addr", raft_addr, "--http-addr", http_addr,
         "--cluster", raft_addr, "--log-dir", str(directory / "log"),
     ) as process:  # fmt: skip
-        await wait_for_http(process)
+        await read_until(process, "serves HTTP")
         timeout = aiohttp.ClientTimeout(total=60)
         async with aiohttp.ClientSession(timeout=timeout) as session:
             yield Node(session, http_addr)

@@ -10,7 +10,8 @@ import pytest
 from benchmarks.coordination import ETCD, GO_MODULE, INSTALL_GO, SERVERS
 from benchmarks.results import Table
 from benchmarks.systems.catalog import build
-from tests.external.etcd_clients.harness import Report, Servers, require
+from tests.external.etcd_clients.harness import Report, Servers
+from tests.external.programs import require
 
 _TIMES = Table()
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from tests.support.example_processes import program
+from tests.support.programs import program
 
 
 async def test_the_comparison_with_etcd_runs(tmp_path: Path) -> None:

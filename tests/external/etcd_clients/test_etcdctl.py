@@ -8,7 +8,8 @@ from asyncio.subprocess import Process
 
 import pytest
 
-from tests.external.etcd_clients.harness import FAULTS, Servers, require, run, started, until
+from tests.external.etcd_clients.harness import FAULTS, Servers
+from tests.external.programs import require, run, started, until
 
 
 class Etcdctl:

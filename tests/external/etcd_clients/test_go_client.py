@@ -10,7 +10,8 @@ from pathlib import Path
 import pytest
 
 from benchmarks.coordination import ETCD, GO_MODULE, INSTALL_GO
-from tests.external.etcd_clients.harness import FAULTS, Report, Servers, require, run, until
+from tests.external.etcd_clients.harness import FAULTS, Report, Servers
+from tests.external.programs import require, run, until
 
 #: Replaces the file of etcd's tests that starts a cluster.
 _MAIN = """package concurrency_test

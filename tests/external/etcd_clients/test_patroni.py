@@ -15,15 +15,8 @@ from time import monotonic
 import pytest
 
 from examples.support.children import TOP
-from tests.external.etcd_clients.harness import (
-    FAULTS,
-    Report,
-    Servers,
-    require,
-    run,
-    started,
-    until,
-)
+from tests.external.etcd_clients.harness import FAULTS, Report, Servers
+from tests.external.programs import require, run, started, until
 from tests.support.ports import free_address
 
 _PATRONI = TOP / "build" / "patroni" / "bin" / "patroni"

@@ -14,8 +14,8 @@ from playwright.async_api import Page, expect
 from examples.bank.v1 import Bank
 from raftify import Client
 from tests.external.operations.browser import open_page
+from tests.support.cli_process import Servers
 from tests.support.ports import free_address
-from tests.support.served_cluster import Servers
 
 OBSERVE = """text => { window.shown = new Promise(resolve => new MutationObserver(() => {
     if (summary.textContent.includes(text)) resolve(Date.now() / 1000)

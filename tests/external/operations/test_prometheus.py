@@ -16,10 +16,10 @@ from raftify import Config, TlsConfig, connect
 from raftify.monitoring.prometheus import METRICS
 from raftify.raft.transport.connection.authority import Authority
 from scripts.generate import dashboard
-from tests.external.etcd_clients.harness import require, run, started, until
+from tests.external.programs import require, run, started, until
+from tests.support.http import get
+from tests.support.http import until as until_response
 from tests.support.ports import free_address
-from tests.tools.monitoring.test_monitoring import get
-from tests.tools.monitoring.test_monitoring import until as until_response
 
 DIRECTORY = dashboard.FILE.parent
 RULES = DIRECTORY / "alerts.yml"

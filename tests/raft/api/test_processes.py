@@ -9,8 +9,8 @@ from pathlib import Path
 import pytest
 
 from raftify.errors import ConfigError
-from tests.support.example_processes import program
 from tests.support.local_cluster import LocalCluster
+from tests.support.programs import program
 
 pytestmark = pytest.mark.real
 

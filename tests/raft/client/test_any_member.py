@@ -20,7 +20,7 @@ from raftify.raft.transport.interface import RemoteNode
 from raftify.raft.wire import eraftpb_pb2 as epb
 from raftify.raft.wire import raft_service_pb2 as pb
 from raftify.raft.wire.raft_service_pb2_grpc import RaftServiceStub
-from tests.raft.transport.connection.test_tls_cluster import TlsCluster
+from tests.raft.tls_cluster import TlsCluster
 from tests.support.certificates import Authority
 from tests.support.local_cluster import LocalCluster, LocalNode
 from tests.support.ports import free_address

@@ -5,42 +5,13 @@ from __future__ import annotations
 import asyncio
 import json
 from pathlib import Path
-from typing import Any
 
 import pytest
 
 from tests.support.ports import free_address
-from tests.support.processes import NodeProcess, ProcessCluster, Writer
+from tests.support.processes import NodeProcess, ProcessCluster, Writer, check_writes, write_while
 
 pytestmark = [pytest.mark.real, pytest.mark.timeout(180)]
-
-
-def check(dumps: list[dict[str, Any]], writers: list[Writer]) -> None:
-    """Check that all nodes have applied each acknowledged write once, and in the same order."""
-    acknowledged = {entry for writer in writers for entry in writer.acknowledged}
-    sent = acknowledged | {entry for writer in writers for entry in writer.unknown}
-    assert acknowledged
-    for dump in dumps:
-        assert acknowledged <= set(dump["order"])
-        assert set(dump["order"]) <= sent
-        assert set(dump["counts"].values()) == {1}
-        assert dump["order"] == dumps[0]["order"]
-
-
-async def write_while(cluster: ProcessCluster, act: Any) -> list[Writer]:
-    """Run four writers during `act(writers)`. Return the writers."""
-    addresses = [node.address for node in cluster.nodes]
-    writers = [Writer(addresses, f"w{i}") for i in range(4)]
-    tasks = [asyncio.create_task(writer.run()) for writer in writers]
-    try:
-        await asyncio.gather(*(writer.until(20) for writer in writers))
-        await act(writers)
-        await asyncio.gather(*(writer.until(20) for writer in writers))
-    finally:
-        for writer in writers:
-            writer.stop()
-        await asyncio.gather(*tasks)
-    return writers
 
 
 async def test_the_leader_is_killed_under_load(tmp_path: Path) -> None:
@@ -54,7 +25,7 @@ async def test_the_leader_is_killed_under_load(tmp_path: Path) -> None:
             await leader.start()
 
         writers = await write_while(cluster, act)
-        check(await cluster.dumps(), writers)
+        check_writes(await cluster.dumps(), writers)
 
 
 async def test_a_killed_follower_receives_a_snapshot_after_its_restart(tmp_path: Path) -> None:
@@ -72,7 +43,7 @@ async def test_a_killed_follower_receives_a_snapshot_after_its_restart(tmp_path:
 
         writers = await write_while(cluster, act)
         dumps = await cluster.dumps()
-        check(dumps, writers)
+        check_writes(dumps, writers)
         assert dumps[cluster.nodes.index(killed[0])]["restored"] >= 1
 
 
@@ -92,7 +63,7 @@ async def test_all_nodes_are_killed_at_once(tmp_path: Path) -> None:
             await asyncio.gather(*(node.start() for node in cluster.nodes))
 
         writers = await write_while(cluster, act)
-        check(await cluster.dumps(), writers)
+        check_writes(await cluster.dumps(), writers)
 
 
 async def test_a_stopped_node_exits_with_code_0(tmp_path: Path) -> None:

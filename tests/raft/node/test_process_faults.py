@@ -6,11 +6,8 @@ Numbers of bugs are rows of docs/internals/evidence/known-bugs.md.
 from __future__ import annotations
 
 import asyncio
-import os
 import signal
-import subprocess
-from collections.abc import Iterator
-from contextlib import contextmanager, suppress
+from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
@@ -18,8 +15,8 @@ import pytest
 
 from raftify.errors import OutcomeUnknown
 from raftify.raft.client import create_client
-from tests.raft.node.test_kill import check, write_while
-from tests.support.processes import NodeProcess, ProcessCluster
+from tests.raft.node.small_disk import small_disk
+from tests.support.processes import NodeProcess, ProcessCluster, check_writes, write_while
 
 pytestmark = [pytest.mark.real, pytest.mark.timeout(180)]
 
@@ -103,22 +100,9 @@ async def test_a_leader_becomes_follower_after_sigstop(tmp_path: Path) -> None:
             await asyncio.gather(*(writer.until(20) for writer in writers))
 
         writers = await write_while(cluster, act)
-        check(await cluster.dumps(), writers)
+        check_writes(await cluster.dumps(), writers)
         assert acknowledged[0] <= set(seen[0]["order"])
         assert seen[0]["leader_id"] not in (0, seen[0]["node_id"])
-
-
-@contextmanager
-def small_disk(directory: Path, megabytes: int) -> Iterator[Path]:
-    """Mount a file system of this size. Skip the test if this is not permitted."""
-    directory.mkdir()
-    mount = ["mount", "-t", "tmpfs", "-o", f"size={megabytes}m", "tmpfs", str(directory)]
-    if os.geteuid() != 0 or subprocess.run(mount, capture_output=True, check=False).returncode:
-        pytest.skip("mounting a small disk needs root")
-    try:
-        yield directory
-    finally:
-        subprocess.run(["umount", str(directory)], check=True)
 
 
 @pytest.mark.parametrize("leads", [True, False])

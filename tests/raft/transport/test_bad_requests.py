@@ -20,7 +20,7 @@ from raftify.raft.transport.interface import Handshake
 from raftify.raft.transport.protocol.handshake import peer_metadata, sender_proof
 from raftify.raft.wire import eraftpb_pb2 as epb
 from raftify.raft.wire import raft_service_pb2 as pb
-from tests.robustness.attacks.target import OPTIONS, SERVICE, Target
+from tests.support.attacks.target import OPTIONS, SERVICE, Target
 from tests.support.local_cluster import make_config
 from tests.support.machines import Tally
 from tests.support.ports import free_address

@@ -31,7 +31,7 @@ from raftify.raft.transport.protocol.handshake import (
 from raftify.raft.wire import raft_service_pb2 as pb
 from raftify.raft.wire.framing import pack_batch, unpack_batch
 from tests.raft.transport.fakes import CLUSTER, Machines, RawRequest, Running, message
-from tests.robustness.attacks.checksum import with_checksum
+from tests.support.attacks.checksum import with_checksum
 
 pytestmark = pytest.mark.real
 

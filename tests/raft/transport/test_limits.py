@@ -32,7 +32,7 @@ from tests.raft.transport.fakes import (
     message,
     snapshot_message,
 )
-from tests.robustness.attacks.raw_http2 import (
+from tests.support.attacks.raw_http2 import (
     ACK,
     END_HEADERS,
     HEADERS,

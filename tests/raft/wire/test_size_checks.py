@@ -13,8 +13,8 @@ from raftify.core.types import Entry, Message, MessageType
 from raftify.errors import MalformedMessage
 from raftify.raft.wire import raft_service_pb2 as pb
 from raftify.raft.wire.framing import check_fields, check_nested_sizes, pack_batch, unpack_batch
-from tests.robustness.attacks.checksum import with_checksum
-from tests.robustness.attacks.fuzz_data import field, fuzzed_message
+from tests.support.attacks.checksum import with_checksum
+from tests.support.attacks.fuzz_data import field, fuzzed_message
 
 EMPTY = b"\x0a\x00"
 

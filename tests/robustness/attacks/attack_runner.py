@@ -26,7 +26,7 @@ from tests.robustness.attacks.memory_limits import (
     max_increase_mib,
     max_remaining_mib,
 )
-from tests.robustness.attacks.target import LEARNER_IDS, LEARNER_STORE_ID, Attack, Target, adding
+from tests.support.attacks.target import LEARNER_IDS, LEARNER_STORE_ID, Attack, Target, adding
 from tests.support.ports import free_address
 from tests.support.processes import NodeProcess, ProcessCluster
 

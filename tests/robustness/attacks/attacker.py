@@ -37,7 +37,7 @@ from raftify.raft.wire import raft_service_pb2 as pb
 from raftify.raft.wire.framing import first_chunk, pack_batch
 from raftify.raft.wire.records import SnapshotDescriptor
 from tests.robustness.attacks.malformed_requests import send_message_request
-from tests.robustness.attacks.target import CALL_SECONDS, SERVICE, Call, Target, adding, send_all
+from tests.support.attacks.target import CALL_SECONDS, SERVICE, Call, Target, adding, send_all
 
 Result = type[RaftifyError] | grpc.StatusCode
 OK = grpc.StatusCode.OK

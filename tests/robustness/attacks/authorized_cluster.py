@@ -14,7 +14,7 @@ from raftify.raft.config import Config, TlsConfig
 from raftify.raft.peers import Peer
 from raftify.raft.transport.connection.authority import Authority
 from tests.robustness.attacks.attacker import FORGED, OK, Attacker
-from tests.robustness.attacks.target import NON_MEMBER_ID, Target
+from tests.support.attacks.target import NON_MEMBER_ID, Target
 from tests.support.ports import free_address
 from tests.support.processes import NodeProcess, ProcessCluster, Writer
 

@@ -13,8 +13,8 @@ from raftify.raft.transport.protocol.handshake import caller_metadata
 from raftify.raft.wire import eraftpb_pb2 as raftpb
 from raftify.raft.wire import raft_service_pb2 as pb
 from tests.robustness.attacks.malformed_requests import FAR
-from tests.robustness.attacks.target import Target
 from tests.robustness.state_machine import FOR_ANOTHER_CLUSTER
+from tests.support.attacks.target import Target
 
 ADD, REMOVE, LEARNER = raftpb.AddNode, raftpb.RemoveNode, raftpb.AddLearnerNode
 #: Timeout in milliseconds. A rejection needs no waiting.

@@ -16,9 +16,9 @@ from raftify.raft.wire import codec
 from raftify.raft.wire import raft_service_pb2 as pb
 from raftify.raft.wire.framing import first_chunk, pack_batch
 from raftify.raft.wire.records import SnapshotDescriptor
-from tests.robustness.attacks.checksum import with_checksum
-from tests.robustness.attacks.fuzz_data import corrupted, field, fuzzed_message, nested
-from tests.robustness.attacks.target import LEARNER_IDS, LEARNER_STORE_ID, Target, send_all
+from tests.support.attacks.checksum import with_checksum
+from tests.support.attacks.fuzz_data import corrupted, field, fuzzed_message, nested
+from tests.support.attacks.target import LEARNER_IDS, LEARNER_STORE_ID, Target, send_all
 
 METHODS = pb.DESCRIPTOR.services_by_name["RaftService"].methods
 #: Calls that any client may make, such as proposals and leader transfers. Random data for them must

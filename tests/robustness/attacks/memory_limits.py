@@ -11,7 +11,7 @@ from typing import Any, Final
 
 from raftify.raft.config import Config
 from tests.robustness.attacks import resource_exhaustion
-from tests.robustness.attacks.target import Attack
+from tests.support.attacks.target import Attack
 
 MIB: Final = 1 << 20
 #: `max_client_calls` is so low that attacks which keep calls open reach it. The entry cache is so

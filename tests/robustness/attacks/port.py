@@ -27,8 +27,8 @@ from tests.robustness.attacks.resource_exhaustion import (
     RESOURCE_EXHAUSTION,
     hold_all_resources,
 )
-from tests.robustness.attacks.target import Attack
 from tests.support.arguments import positive
+from tests.support.attacks.target import Attack
 
 ATTACKS = (*MALFORMED_REQUESTS, *INVALID_REQUESTS, *RESOURCE_EXHAUSTION)
 

@@ -14,10 +14,10 @@ from raftify.raft.config import Config
 from raftify.raft.transport.connection.rpc_errors import StreamEnded, write
 from raftify.raft.transport.protocol.handshake import Metadata
 from raftify.raft.wire import raft_service_pb2 as pb
-from tests.robustness.attacks.checksum import with_checksum
-from tests.robustness.attacks.fuzz_data import field, varint
 from tests.robustness.attacks.malformed_requests import forged_snapshot
-from tests.robustness.attacks.raw_http2 import (
+from tests.support.attacks.checksum import with_checksum
+from tests.support.attacks.fuzz_data import field, varint
+from tests.support.attacks.raw_http2 import (
     CONTINUATION,
     DATA,
     HEADERS,
@@ -29,7 +29,7 @@ from tests.robustness.attacks.raw_http2 import (
     header,
     request_headers,
 )
-from tests.robustness.attacks.target import LEARNER_IDS, Call, Target
+from tests.support.attacks.target import LEARNER_IDS, Call, Target
 
 MIB = 1 << 20
 #: Message sizes just below and just above the limit, and far above it.

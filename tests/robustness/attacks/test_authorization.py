@@ -50,8 +50,8 @@ from tests.robustness.attacks.authorized_cluster import (
 from tests.robustness.attacks.invalid_requests import REMOVE, change, good_requests
 from tests.robustness.attacks.malformed_requests import METHODS
 from tests.robustness.attacks.resource_exhaustion import connections
-from tests.robustness.attacks.target import NON_MEMBER_ID, Target
-from tests.robustness.load.process_metrics import descriptors_of, memory_of
+from tests.robustness.process_metrics import descriptors_of, memory_of
+from tests.support.attacks.target import NON_MEMBER_ID, Target
 from tests.support.ports import free_address
 
 pytestmark = [pytest.mark.real, pytest.mark.asyncio(loop_scope="module")]

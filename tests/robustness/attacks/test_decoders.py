@@ -29,8 +29,8 @@ from raftify.raft.wire.records import (
     decode_peers,
     membership_from_wire,
 )
-from tests.robustness.attacks.checksum import with_checksum
-from tests.robustness.attacks.fuzz_data import fuzzed_message
+from tests.support.attacks.checksum import with_checksum
+from tests.support.attacks.fuzz_data import fuzzed_message
 
 controlled_random = st.randoms(use_true_random=False)
 

@@ -12,8 +12,8 @@ from tests.robustness.attacks.invalid_requests import INVALID_REQUESTS
 from tests.robustness.attacks.malformed_requests import MALFORMED_REQUESTS
 from tests.robustness.attacks.memory_limits import ELECTION_TIMEOUT
 from tests.robustness.attacks.resource_exhaustion import RESOURCE_EXHAUSTION
-from tests.robustness.attacks.target import Attack
 from tests.robustness.state_machine import FOR_ANOTHER_CLUSTER, Sink
+from tests.support.attacks.target import Attack
 
 
 @pytest.mark.real

@@ -21,12 +21,12 @@ from pathlib import Path
 from raftify.concurrency.event_loop import new_event_loop
 from tests.robustness.chaos.faults import FAULTS
 from tests.robustness.chaos.namespaces import NamespaceNetwork, enter
-from tests.robustness.chaos.network import Network
-from tests.robustness.chaos.proxy import ProxyNetwork
 from tests.robustness.chaos.report import as_json, as_text
 from tests.robustness.chaos.runner import ChaosRun, Findings
 from tests.robustness.chaos.volumes import Directory, best_volume
 from tests.support.arguments import count
+from tests.support.network.interface import Network
+from tests.support.network.proxy import ProxyNetwork
 
 #: Set after the program has restarted itself with GRPC_ENABLE_FORK_SUPPORT=0. It cannot check the
 #: gRPC variable itself, because a module may have set it after gRPC was loaded.

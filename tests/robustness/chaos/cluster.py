@@ -12,8 +12,8 @@ from typing import Any
 
 from examples.support.children import Child, ChildFailed, Children
 from tests.robustness.chaos.exit_codes import NOT_JOINED
-from tests.robustness.chaos.network import Network
 from tests.robustness.chaos.volumes import Directory
+from tests.support.network.interface import Network
 
 #: Maximum time for the cluster to recover after a fault has ended, in seconds.
 RECOVERY_TIMEOUT = 60.0

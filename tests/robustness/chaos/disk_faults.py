@@ -7,7 +7,7 @@ import asyncio
 from examples.support.children import ChildFailed
 from tests.robustness.chaos.cluster import Machine
 from tests.robustness.chaos.context import FAULT_SECONDS, RunContext
-from tests.robustness.chaos.state_machine import Write
+from tests.robustness.state_machine import Write
 
 #: Maximum time until a node has used all free pages of its log and needs more, in seconds.
 _FULL_TIMEOUT = 40.0

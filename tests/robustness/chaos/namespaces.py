@@ -16,7 +16,7 @@ import shutil
 import subprocess
 import sys
 
-from tests.robustness.chaos.network import Network
+from tests.support.network.interface import Network
 
 _ENTERED = "RAFTIFY_CHAOS_ENTERED"
 _BRIDGE = "chaos0"

@@ -17,9 +17,9 @@ from raftify.testing.history.diagram import save_html
 from tests.robustness.chaos.cluster import Cluster
 from tests.robustness.chaos.context import RunContext
 from tests.robustness.chaos.faults import FAULTS, KILL
-from tests.robustness.chaos.network import Network
 from tests.robustness.chaos.volumes import Directory
 from tests.robustness.chaos.workload import Workload
+from tests.support.network.interface import Network
 
 #: Number of writes that must succeed after the cluster has recovered, and the timeout for them.
 _FINAL_WRITES = 20

@@ -11,21 +11,6 @@ from raftify.raft.state_machine import AbstractStateMachine
 _MAX_COUNT = 255
 
 
-class Write:
-    """Encodes writes: `put` sets a key, `cas` sets it if its value is `expected`.
-
-    `client` and `number` identify a write. Writes with an empty client are not counted.
-    """
-
-    @staticmethod
-    def put(key: str, value: str, *, client: str = "", number: int = 0) -> bytes:
-        return json.dumps(["put", client, number, key, value]).encode()
-
-    @staticmethod
-    def cas(key: str, expected: str | None, value: str, *, client: str, number: int) -> bytes:
-        return json.dumps(["cas", client, number, key, value, expected]).encode()
-
-
 class Registers(AbstractStateMachine):
     """Values by key. `times` contains for each client how often each of its writes was applied."""
 

@@ -30,9 +30,9 @@ from tests.robustness.chaos.exit_codes import (
     NotJoined,
     exit_code,
 )
-from tests.robustness.chaos.proxy import ProxyNetwork
 from tests.robustness.chaos.volumes import Directory
 from tests.robustness.chaos.workload import Workload
+from tests.support.network.proxy import ProxyNetwork
 
 
 @pytest.mark.parametrize("error", [StorageFull(), StorageCorrupted(), NodeRemoved()])

@@ -8,7 +8,7 @@ from contextlib import asynccontextmanager
 
 import pytest
 
-from tests.robustness.chaos.proxy import ProxyNetwork
+from tests.support.network.proxy import ProxyNetwork
 
 pytestmark = pytest.mark.real
 

@@ -12,11 +12,12 @@ import pytest
 
 from raftify.testing.history import Outcome
 from tests.robustness.chaos.faults import FAULTS
-from tests.robustness.chaos.proxy import ProxyNetwork
 from tests.robustness.chaos.report import as_text
 from tests.robustness.chaos.runner import ChaosRun, Findings, Incident, compare, plan
-from tests.robustness.chaos.state_machine import Registers, Write
+from tests.robustness.chaos.state_machine import Registers
 from tests.robustness.chaos.volumes import Directory
+from tests.robustness.state_machine import Write
+from tests.support.network.proxy import ProxyNetwork
 
 ROOT = Path(__file__).resolve().parents[3]
 

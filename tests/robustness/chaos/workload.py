@@ -15,7 +15,7 @@ from raftify.errors import PeerUnreachable, RaftifyError, Rejected
 from raftify.raft.client import RaftServiceClient
 from raftify.testing.history import Call, History, KeyValue, Outcome, Recorder
 from tests.robustness.chaos.cluster import Cluster, Machine
-from tests.robustness.chaos.state_machine import Write
+from tests.robustness.state_machine import Write
 
 CLIENTS = 10
 KEYS = 5

@@ -34,12 +34,12 @@ from typing import Any
 from examples.support.children import Child, Children, free_ports
 from raftify.concurrency.event_loop import new_event_loop
 from raftify.raft.client import create_client
-from tests.robustness.load import process_metrics
+from tests.robustness import process_metrics
 from tests.robustness.load.growth import MIN_SAMPLES, Finding, judge, judge_restarts
 from tests.robustness.load.plot import draw
-from tests.robustness.load.process_metrics import Sample
 from tests.robustness.load.samples import SampleFile
 from tests.robustness.load.traffic import Traffic
+from tests.robustness.process_metrics import Sample
 from tests.support.arguments import count, positive
 
 _NODES = ("node-1", "node-2", "node-3")

@@ -15,10 +15,10 @@ from pathlib import Path
 
 from examples.support.children import Children
 from raftify.concurrency.event_loop import new_event_loop
-from tests.robustness.chaos.state_machine import Write
 from tests.robustness.load.__main__ import LoadTest
 from tests.robustness.load.growth import MIN_SAMPLES, judge
 from tests.robustness.load.samples import SampleFile
+from tests.robustness.state_machine import Write
 from tests.support.arguments import positive
 
 _SAMPLE_INTERVAL = 5.0

@@ -25,7 +25,7 @@ import statistics
 from collections.abc import Sequence
 from dataclasses import dataclass
 
-from tests.robustness.load.process_metrics import Sample
+from tests.robustness.process_metrics import Sample
 
 #: Allowed increase of each metric: the larger one of an absolute value and a fraction.
 TOLERANCE: dict[str, tuple[float, float]] = {

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from pathlib import Path
 
-from tests.robustness.load.process_metrics import Sample
+from tests.robustness.process_metrics import Sample
 
 #: Metric, title with unit, and conversion factor to this unit.
 PANELS = (

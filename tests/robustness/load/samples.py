@@ -11,7 +11,7 @@ from pathlib import Path
 from types import TracebackType
 from typing import Any, Self
 
-from tests.robustness.load.process_metrics import Sample
+from tests.robustness.process_metrics import Sample
 
 _TYPES: dict[str, type[Any]] = {"str": str, "int": int, "float": float}
 

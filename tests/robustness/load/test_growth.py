@@ -10,8 +10,8 @@ from typing import Any
 import pytest
 
 from tests.robustness.load.growth import TOLERANCE, judge, judge_restarts, regression
-from tests.robustness.load.process_metrics import Sample
 from tests.robustness.load.samples import SampleFile
+from tests.robustness.process_metrics import Sample
 
 IDLE = Sample(
     seconds=0, phase="steady", who="node-1", memory_kib=28_000, resident_kib=60_000,

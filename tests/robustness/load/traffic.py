@@ -13,8 +13,8 @@ from benchmarks.load import percentile
 from examples.support.children import Child, ChildFailed
 from raftify.errors import RaftifyError
 from raftify.raft.client import RaftServiceClient
-from tests.robustness.chaos.state_machine import Write
 from tests.robustness.load.register_checker import RegisterChecker
+from tests.robustness.state_machine import Write
 
 KEYS = 1000
 VALUE_CHARACTERS = (50, 800)

@@ -24,7 +24,7 @@ from raftify.testing.invariants.base import Configurations
 from raftify.testing.simulation import InvariantFailure
 from tests.robustness.simulation.checkers import TermBoundProposalChecker
 from tests.robustness.simulation.full_run import run_seed
-from tests.testing.views import FakeNode
+from tests.support.core.views import FakeNode
 
 Patch = Callable[[pytest.MonkeyPatch], None]
 

@@ -28,7 +28,7 @@ from tests.robustness.simulation.membership_changes import (
     change_address_while_down,
     remove_without_quorum_ack,
 )
-from tests.testing.views import FakeNode
+from tests.support.core.views import FakeNode
 
 Scenario = Callable[[RunContext], Awaitable[None]]
 

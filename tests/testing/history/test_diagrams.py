@@ -10,8 +10,14 @@ import pytest
 
 from raftify.testing.history import FifoQueue, KeyValue, check, draw, save_html
 from raftify.testing.history.diagram import Layout, lay_out
-from tests.testing.history.histories import KV, ok, random_history, unknown
-from tests.testing.history.test_linearizability import NOT_LINEARIZABLE, exponential_history
+from tests.testing.history.histories import (
+    KV,
+    NOT_LINEARIZABLE,
+    exponential_history,
+    ok,
+    random_history,
+    unknown,
+)
 
 STALE = [
     ok("alice", KV.put("x", "<old>"), None, 0, 1),

@@ -12,7 +12,6 @@ from hypothesis import strategies as st
 from raftify.testing.history import (
     CheckResult,
     FifoQueue,
-    History,
     Inconclusive,
     KeyValue,
     Model,
@@ -23,8 +22,10 @@ from raftify.testing.history import (
 )
 from tests.testing.history.histories import (
     KV,
+    NOT_LINEARIZABLE,
     QUEUE,
     brute_force,
+    exponential_history,
     failed,
     is_linearization,
     ok,
@@ -103,91 +104,6 @@ LINEARIZABLE: dict[str, list[Operation]] = {
         ok("a", QUEUE.empty("q"), True, 9, 10),
     ],
 }
-NOT_LINEARIZABLE: dict[str, list[Operation]] = {
-    "a stale read": [
-        ok("a", KV.put("x", 1), None, 0, 1),
-        ok("a", KV.put("x", 2), None, 2, 3),
-        ok("b", KV.get("x"), 1, 4, 5),
-    ],
-    "a value disappears after it was read": [
-        ok("a", KV.put("x", 1), None, 0, 9),
-        ok("b", KV.get("x"), 1, 1, 2),
-        ok("c", KV.get("x"), None, 3, 4),
-    ],
-    "a lost update: both replaced the same value": [
-        ok("a", KV.put("x", 0), None, 0, 1),
-        ok("a", KV.cas("x", 0, 1), True, 2, 4),
-        ok("b", KV.cas("x", 0, 2), True, 2, 4),
-    ],
-    "split brain: each side reads only its own write": [
-        ok("a", KV.put("x", 1), None, 0, 1),
-        ok("b", KV.put("x", 2), None, 0, 1),
-        ok("a", KV.get("x"), 1, 2, 3),
-        ok("b", KV.get("x"), 2, 2, 3),
-        ok("a", KV.get("x"), 1, 4, 5),
-    ],
-    "an item is dequeued before it is enqueued": [
-        ok("a", QUEUE.dequeue("q"), "x", 1, 2),
-        ok("b", QUEUE.enqueue("q", "x"), None, 3, 4),
-    ],
-    "an item is dequeued before it is enqueued, and the queue is empty afterwards": [
-        ok("a", QUEUE.dequeue("q"), 5, 2, 3),
-        ok("b", QUEUE.empty("q"), True, 2.5, 9),
-        ok("a", QUEUE.enqueue("q", 5), None, 5, 9),
-    ],
-    "a failed write takes effect": [
-        failed("a", KV.put("x", 1), 0, 1),
-        ok("b", KV.get("x"), 1, 2, 3),
-    ],
-    "a value that was never written": [ok("b", KV.get("x"), 1, 2, 3)],
-    "a value is read before its write is called": [
-        ok("b", KV.get("x"), 1, 0, 1),
-        unknown("a", KV.put("x", 1), 2),
-    ],
-    "a write of unknown outcome takes effect twice": [
-        unknown("a", KV.put("x", 1), 0),
-        ok("b", KV.get("x"), 1, 1, 2),
-        ok("b", KV.put("x", 2), None, 3, 4),
-        ok("b", KV.get("x"), 1, 5, 6),
-    ],
-    "an acknowledged append is lost": [
-        ok("a", KV.append("x", "p"), None, 0, 1),
-        ok("a", KV.append("x", "q"), None, 2, 3),
-        ok("b", KV.get("x"), "q", 4, 5),
-    ],
-    "an append is applied twice": [
-        ok("a", KV.append("x", "p"), None, 0, 1),
-        ok("b", KV.get("x"), "pp", 4, 5),
-    ],
-    "two concurrent deletes both return that the key existed": [
-        ok("a", KV.put("x", 1), None, 0, 1),
-        ok("a", KV.delete("x"), True, 2, 4),
-        ok("b", KV.delete("x"), True, 2, 4),
-    ],
-    # Herlihy and Wing 1990, figure 2 (b) and (d)
-    "Herlihy and Wing: H2, not first in, first out": [
-        ok("A", QUEUE.enqueue("q", "x"), None, 0, 1),
-        ok("B", QUEUE.enqueue("q", "y"), None, 2, 3),
-        ok("A", QUEUE.dequeue("q"), "y", 4, 5),
-    ],
-    "Herlihy and Wing: H4, one item is dequeued twice": [
-        ok("A", QUEUE.enqueue("q", "x"), None, 0, 2),
-        ok("B", QUEUE.enqueue("q", "y"), None, 1, 3),
-        ok("A", QUEUE.dequeue("q"), "y", 4, 6),
-        ok("C", QUEUE.dequeue("q"), "y", 5, 7),
-    ],
-    "an item is lost": [
-        ok("a", QUEUE.enqueue("q", 1), None, 0, 1),
-        ok("b", QUEUE.dequeue("q"), None, 2, 3),
-    ],
-    "a dequeue of unknown outcome removes two items": [
-        ok("a", QUEUE.enqueue("q", 1), None, 0, 1),
-        ok("a", QUEUE.enqueue("q", 2), None, 2, 3),
-        ok("a", QUEUE.enqueue("q", 3), None, 4, 5),
-        unknown("b", QUEUE.dequeue("q"), 6),
-        ok("a", QUEUE.dequeue("q"), 3, 7, 8),
-    ],
-}
 
 
 def model_of(operations: list[Operation]) -> Model[Any]:
@@ -264,12 +180,6 @@ def test_result_equals_that_of_brute_force(model: Model[Any], seed: int) -> None
         CheckResult.LINEARIZABLE if brute_force(operations, model) else CheckResult.NOT_LINEARIZABLE
     )
     assert check(operations, model).result is expected
-
-
-def exponential_history(count: int) -> History:
-    """Return a history that requires trying all orders: concurrent appends and an invalid read."""
-    writes = [ok(str(number), KV.append("x", (number,)), None, 0, 1) for number in range(count)]
-    return History([*writes, ok("r", KV.get("x"), ("never",), 2, 3)])
 
 
 def test_exceeded_step_limit_is_inconclusive() -> None:

@@ -18,7 +18,7 @@ from raftify.core.types import (
 )
 from raftify.testing.invariants import Invariant
 from raftify.testing.simulation.observer import Observer
-from tests.testing.views import FakeNode, at
+from tests.support.core.views import FakeNode, at
 
 Scenario = Callable[[Invariant], None]
 VALID: list[tuple[type[Invariant], Scenario]] = []

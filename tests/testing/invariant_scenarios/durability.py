@@ -20,8 +20,8 @@ from raftify.testing.invariants import (
     SyncBeforeApply,
     SyncBeforeSend,
 )
+from tests.support.core.views import FakeDisk, FakeNode, at, snapshot
 from tests.testing.invariant_scenarios.base import ADD, change, set_configuration, valid, violates
-from tests.testing.views import FakeDisk, FakeNode, at, snapshot
 
 
 def start_leader_and_follower(invariant: Invariant) -> FakeNode:

@@ -14,8 +14,8 @@ from raftify.testing.invariants import (
     SingleVotePerTerm,
     VoteRequiresUpToDateLog,
 )
+from tests.support.core.views import FakeNode, at
 from tests.testing.invariant_scenarios.base import receive_votes, set_configuration, valid, violates
-from tests.testing.views import FakeNode, at
 
 
 @valid(ElectionSafety)

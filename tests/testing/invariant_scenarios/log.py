@@ -17,8 +17,8 @@ from raftify.testing.invariants import (
     SnapshotKeepsMatchingLog,
     TruncateOnlyOnConflict,
 )
+from tests.support.core.views import FakeDisk, FakeNode, at, snapshot
 from tests.testing.invariant_scenarios.base import valid, violates
-from tests.testing.views import FakeDisk, FakeNode, at, snapshot
 
 
 @valid(LeaderAppendOnly)

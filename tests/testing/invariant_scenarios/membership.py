@@ -14,6 +14,7 @@ from raftify.testing.invariants import (
     QuorumOverlap,
     VoteRejectedForCause,
 )
+from tests.support.core.views import FakeNode, at
 from tests.testing.invariant_scenarios.base import (
     ADD,
     REMOVE,
@@ -22,7 +23,6 @@ from tests.testing.invariant_scenarios.base import (
     valid,
     violates,
 )
-from tests.testing.views import FakeNode, at
 
 
 def reject_vote(

@@ -8,8 +8,8 @@ from raftify.core.config import ReadOnlyOption
 from raftify.core.read_only import ReadState
 from raftify.core.types import Entry, Message, MessageType
 from raftify.testing.invariants import Invariant, LeaseEndsWithTransfer, ReadIndexHasQuorum
+from tests.support.core.views import FakeNode
 from tests.testing.invariant_scenarios.base import set_configuration, valid, violates
-from tests.testing.views import FakeNode
 
 
 @valid(LeaseEndsWithTransfer)

@@ -8,8 +8,8 @@ from raftify.testing.invariants import (
     MonotonicApplied,
     StateMachineSafety,
 )
+from tests.support.core.views import FakeNode, at
 from tests.testing.invariant_scenarios.base import valid, violates
-from tests.testing.views import FakeNode, at
 
 
 @valid(StateMachineSafety)

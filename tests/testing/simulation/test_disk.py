@@ -16,7 +16,7 @@ from raftify.testing import DurableStorageSuite
 from raftify.testing.simulation.disk.disk import SimulatedDisk
 from raftify.testing.simulation.disk.files import ProcessIsDead
 from raftify.testing.suites.crash_cases import describe, take_step
-from tests.raft.storage.making import IDENTITY, MEMBERS, make_entries, make_snapshot
+from raftify.testing.suites.log_cases import IDENTITY, MEMBERS, make_entries, make_snapshot
 
 
 class TestSimulatedDisk(DurableStorageSuite):

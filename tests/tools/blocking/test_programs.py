@@ -13,7 +13,7 @@ import pytest
 
 from examples.support.children import TOP
 from raftify.concurrency.subprocesses import subprocess_environment
-from tests.docs.test_guides import DOCS, SNIPPET
+from tests.support.pages import DOCS, SNIPPET
 from tests.support.ports import free_address
 
 pytestmark = pytest.mark.real

@@ -13,8 +13,8 @@ from raftify.cli.main import main
 from raftify.errors import CommittedLogConflict, NodeRemoved, PeerRejected, StoreIdMismatch
 from raftify.raft.storage import LogReader
 from tests.support.cli_process import CliProcess
-from tests.support.example_processes import program, read_until
 from tests.support.ports import free_address
+from tests.support.programs import program, read_until
 
 pytestmark = pytest.mark.real
 BANK = "examples.bank.v1:Bank"

@@ -13,10 +13,9 @@ from subprocess import PIPE, Popen
 import pytest
 
 import raftify
-from tests.support.cli_process import ROOT, CliProcess
-from tests.support.example_processes import read_until
+from tests.support.cli_process import ROOT, CliProcess, Servers
 from tests.support.ports import free_address
-from tests.support.served_cluster import Servers
+from tests.support.programs import read_until
 
 pytestmark = [pytest.mark.real, pytest.mark.long, pytest.mark.timeout(180)]
 

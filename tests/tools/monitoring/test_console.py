@@ -13,8 +13,7 @@ from raftify import Config
 from raftify.monitoring.console import serve_console
 from raftify.raft.peers import Address
 from tests.support.ports import free_address
-from tests.support.reports import report
-from tests.tools.monitoring.test_status import event
+from tests.support.reports import event, report
 
 pytestmark = pytest.mark.real
 

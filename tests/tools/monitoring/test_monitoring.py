@@ -6,7 +6,7 @@ import asyncio
 import re
 import sys
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import AsyncExitStack, closing, suppress
+from contextlib import AsyncExitStack, suppress
 from pathlib import Path
 from typing import Any
 
@@ -44,24 +44,12 @@ from raftify.monitoring.prometheus import METRICS
 from raftify.raft.transport.connection.authority import Authority
 from raftify.raft.transport.connection.tls import channel_credentials
 from tests.support import certificates
+from tests.support.http import CHUNKED, get, read_until_closed, until
 from tests.support.ports import free_address
 from tests.support.quick_start import quick_start  # noqa: F401 - a fixture
 from tests.support.reports import report
 
 pytestmark = pytest.mark.real
-
-
-async def get(address: str, path: str) -> tuple[int, str]:
-    async with aiohttp.request("GET", f"http://{address}{path}") as response:
-        return response.status, await response.text()
-
-
-async def until(address: str, path: str, text: str) -> None:
-    while True:
-        with suppress(aiohttp.ClientConnectionError):
-            if text in (await get(address, path))[1]:
-                return
-        await asyncio.sleep(0.05)
 
 
 async def statuses(address: str) -> list[int]:
@@ -342,16 +330,6 @@ WEBSOCKET = (
     b"GET /live HTTP/1.1\r\nHost: localhost\r\nUpgrade: websocket\r\nConnection: Upgrade\r\n"
     b"Sec-WebSocket-Key: dGhlIHNhbXBsZSBub25jZQ==\r\nSec-WebSocket-Version: 13\r\n\r\n"
 )
-CHUNKED = b"%s HTTP/1.1\r\nHost: a\r\nTransfer-Encoding: chunked\r\n\r\n"
-
-
-async def read_until_closed(address: str, request: bytes) -> bytes:
-    """Fails if the server waits for more data. aiohttp's own timeouts are 10 s or more."""
-    reader, writer = await asyncio.open_connection(*address.split(":"))
-    with closing(writer), suppress(ConnectionError):
-        writer.write(request)
-        return await asyncio.wait_for(reader.read(), 5)
-    return b""
 
 
 @pytest.mark.parametrize(

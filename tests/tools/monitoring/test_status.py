@@ -12,7 +12,7 @@ from raftify.cli.commands.status import show_status
 from raftify.errors import PeerUnreachable, RaftifyError
 from raftify.monitoring.cluster_status import Observations
 from raftify.raft.wire.report import NodeReport
-from tests.support.reports import MEMBERS, progress, report
+from tests.support.reports import MEMBERS, event, progress, report
 
 JOINING = {"index": 1, "peers": {i: {"address": f"n:{i}", "is_joining": i == 3} for i in (1, 2, 3)}}
 REFUSED = PeerUnreachable("refused")
@@ -24,10 +24,6 @@ def observe(*changed: NodeReport) -> Observations:
     for each in (report(1), report(2), report(3), *changed):
         observed.record(f"n:{each.node_id}", each, 0)
     return observed
-
-
-def event(kind: str, seconds: float, text: str = "text") -> dict[str, object]:
-    return {"kind": kind, "text": text, "seconds": seconds}
 
 
 @pytest.mark.parametrize(

@@ -14,7 +14,7 @@ from raftify.core.types import Message
 from raftify.errors import OutcomeUnknown, QuotaExceeded, StorageFull
 from raftify.raft.client import create_client
 from raftify.testing.simulation import SimulatedCluster, SimulatedNode
-from tests.raft.node.test_process_faults import small_disk
+from tests.raft.node.small_disk import small_disk
 from tests.support.machines import Tally
 from tests.support.processes import ProcessCluster
 from tests.support.simulation import simulated, tally

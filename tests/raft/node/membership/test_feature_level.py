@@ -29,7 +29,7 @@ from raftify.raft.transport.protocol.handshake import (
 )
 from raftify.raft.wire import raft_service_pb2 as pb
 from raftify.testing.simulation import SimulatedCluster
-from tests.raft.node.start.test_cluster_uid import service_of
+from tests.raft.node.rejections import service_of
 from tests.support.simulation import follower, membership, simulated
 
 OWN = Handshake("c", 1, 2)

@@ -23,7 +23,7 @@ from raftify.raft.node.membership.removal import check_not_removed
 from raftify.raft.node.service.peer_service import PeerServiceImpl
 from raftify.raft.peers import Membership
 from raftify.testing.simulation import LinkConditions, SimulatedCluster, SimulatedNode
-from tests.raft.node.start.test_cluster_uid import reject
+from tests.raft.node.rejections import reject
 from tests.support.simulation import follower, membership, one, simulated
 
 REMOVE, LEARN = ConfChangeType.REMOVE_NODE, ConfChangeType.ADD_LEARNER_NODE

@@ -26,8 +26,8 @@ from raftify.raft.transport.connection.rpc_errors import final_status, typed_err
 from raftify.raft.transport.interface import PeerService, RemoteNode, Transport
 from raftify.raft.wire import codec
 from raftify.testing.simulation import virtual_time
-from tests.robustness.attacks.fuzz_data import field
-from tests.robustness.attacks.target import SERVICE, Target
+from tests.support.attacks.fuzz_data import field
+from tests.support.attacks.target import SERVICE, Target
 from tests.support.local_cluster import LocalCluster, LocalNode
 from tests.support.ports import free_address
 

@@ -8,7 +8,7 @@ import pytest
 
 from raftify.errors import NodeRemoved
 from raftify.testing.simulation import SimulatedCluster
-from tests.raft.node.start.test_cluster_uid import reject
+from tests.raft.node.rejections import reject
 from tests.support.machines import Tally
 from tests.support.simulation import simulated
 

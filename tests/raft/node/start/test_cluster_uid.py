@@ -18,7 +18,6 @@ from raftify.errors import (
     RaftifyError,
     StoreIdMismatch,
 )
-from raftify.raft.node.service.peer_service import PeerServiceImpl
 from raftify.raft.node.start.first_membership import static_cluster_uid
 from raftify.raft.peers import InitialRole, Membership, Peer, Peers
 from raftify.raft.transport.interface import Handshake
@@ -30,6 +29,7 @@ from raftify.raft.transport.protocol.handshake import (
 )
 from raftify.raft.wire.records import decode_membership, encode_membership
 from raftify.testing.simulation import SimulatedCluster, SimulatedNode
+from tests.raft.node.rejections import reject, service_of
 from tests.support.local_cluster import LocalCluster
 from tests.support.machines import Tally
 from tests.support.ports import free_address
@@ -45,15 +45,6 @@ def cluster_uid(node: SimulatedNode) -> str:
 def second_cluster(cluster: SimulatedCluster) -> SimulatedCluster:
     """Return another cluster without nodes on the same network."""
     return SimulatedCluster(cluster.loop, 2, Tally, share_network_with=cluster)
-
-
-def service_of(node: SimulatedNode) -> PeerServiceImpl:
-    """Return the service that `node` provides to its peers."""
-    port = node.cluster.network.port(node.address)
-    assert port is not None
-    service = port.service.service
-    assert isinstance(service, PeerServiceImpl)
-    return service
 
 
 @simulated()
@@ -148,16 +139,6 @@ async def test_unknown_cluster_uids_are_not_compared(cluster: SimulatedCluster) 
     service.check_handshake(replace(handshake, cluster_uid=""))
     with pytest.raises(PeerRejected, match=SAME_NAME):
         service.check_handshake(replace(handshake, cluster_uid="theirs"))
-
-
-def reject(
-    cluster: SimulatedCluster, by: int, error: NodeRemoved | StoreIdMismatch, *, to: int = 1
-) -> None:
-    """Report `error` to node `to`, with the proof of node `by` if that is a member."""
-    service = service_of(cluster.nodes[to])
-    if by in cluster.nodes:
-        service_of(cluster.nodes[by])._authenticator.sign(error, service.handshake(by))
-    service.report_rejected(by, error)
 
 
 @simulated(5)

@@ -22,8 +22,8 @@ from raftify.raft.transport.connection.authority import Authority
 from raftify.raft.transport.outgoing.remote_node import GrpcRemoteNode
 from raftify.raft.wire.records import encode_peers
 from tests.support.cli_process import CliProcess
-from tests.support.example_processes import program, read_until
 from tests.support.ports import free_address
+from tests.support.programs import program, read_until
 
 pytestmark = [pytest.mark.real, pytest.mark.long]
 

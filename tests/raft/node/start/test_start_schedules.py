@@ -18,7 +18,7 @@ from raftify.raft.node.start.discovery import ClusterSettings, Discovery
 from raftify.raft.peers import DiscoveryAnswer, Membership
 from raftify.raft.storage.interface import StoreIdentity
 from raftify.testing.simulation import LinkConditions, SimulatedCluster, simulate
-from tests.robustness.simulation.lifecycle_run import run_seed
+from tests.raft.node.start.lifecycle_run import run_seed
 from tests.support.lifecycle import (
     Client,
     Journal,

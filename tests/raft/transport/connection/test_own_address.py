@@ -17,9 +17,9 @@ from raftify.raft.storage.memory import MemStorage
 from raftify.raft.transport import grpc_transport
 from raftify.raft.transport.grpc_transport import GrpcTransport
 from tests.raft.transport.fakes import LOGGER, FakeNode
-from tests.robustness.chaos.proxy import ProxyNetwork
 from tests.support.local_cluster import LocalCluster, make_config
 from tests.support.machines import Tally
+from tests.support.network.proxy import ProxyNetwork
 from tests.support.ports import free_port
 
 NAME = "node-1.raft"

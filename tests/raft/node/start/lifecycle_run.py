@@ -308,4 +308,4 @@ def run_seed(seed: int, *, trace: Trace | None = None) -> RunReport:
 
 
 if __name__ == "__main__":
-    sys.exit(main(run=run_seed, program="python -m tests.robustness.simulation.lifecycle_run"))
+    sys.exit(main(run=run_seed, program="python -m tests.raft.node.start.lifecycle_run"))

@@ -1,4 +1,4 @@
-"""Tests log storage with crashes and disk errors: `python -m tests.robustness.load.storage 100`.
+"""Tests log storage with crashes and disk errors: `python -m tests.raft.storage.soak 100`.
 
 For each seed, the program kills a process at system calls, simulates power failures at page writes,
 damages files in all supported ways, and runs a simulated disk with all faults. Each part runs in
@@ -35,9 +35,7 @@ def commands(directory: str, seed: int) -> Iterator[list[str]]:
 
 
 def main() -> int:
-    parser = argparse.ArgumentParser(
-        prog="python -m tests.robustness.load.storage", description=__doc__
-    )
+    parser = argparse.ArgumentParser(prog="python -m tests.raft.storage.soak", description=__doc__)
     parser.add_argument("seeds", type=count, nargs="?", default=20, help="how many")
     parser.add_argument("first", type=natural, nargs="?", default=0, help="the first seed")
     arguments = parser.parse_args()

@@ -13,7 +13,7 @@ from collections import defaultdict
 from itertools import permutations
 
 from examples.support.children import free_ports
-from tests.robustness.chaos.network import Network
+from tests.support.network.interface import Network
 
 _BLOCK = 1 << 16
 
