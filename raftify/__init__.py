@@ -49,6 +49,7 @@ from raftify.errors import (
     WaitTimeout,
 )
 from raftify.raft.api.leader_tasks import LeaderTask
+from raftify.raft.api.monitor import NodeMonitor
 from raftify.raft.api.raft import Raft
 from raftify.raft.api.wait import Wait, Watch
 from raftify.raft.client import RaftServiceClient, create_client
@@ -71,6 +72,7 @@ from raftify.raft.state_machine import (
     StreamingStateMachine,
 )
 from raftify.raft.storage import LmdbStorage, MemStorage, StableStorage
+from raftify.raft.transport.interface import Health
 from raftify.raft.wire.report import (
     LatencyHistogram,
     Metrics,
@@ -151,6 +153,7 @@ __all__ = [
     "Entry",
     "EntryType",
     "Event",
+    "Health",
     "InitialRole",
     "Item",
     "Job",
@@ -169,6 +172,7 @@ __all__ = [
     "Metrics",
     "NoLeader",
     "Node",
+    "NodeMonitor",
     "NodeReport",
     "NodeStopped",
     "OutcomeUnknown",

@@ -18,16 +18,16 @@ from raftify.model.caller import R
 
 
 def token(self: Any) -> int:
-    return int(self._target.token)
+    return int(self.__wrapped__.token)
 
 
 def lost(self: Any) -> threading.Event:
-    event: threading.Event = self._target._lost_for_threads
+    event: threading.Event = self.__wrapped__._lost_for_threads
     return event
 
 
 def enter_lock(self: Any) -> object:
-    lock, thread = self._target, threading.current_thread()
+    lock, thread = self.__wrapped__, threading.current_thread()
     block = convert(lock._new_block(thread))
     lease = block.__enter__()
     lock._blocks[thread] = block
@@ -35,7 +35,7 @@ def enter_lock(self: Any) -> object:
 
 
 def exit_lock(self: Any, *error: object) -> None:
-    self._target._pop_block(threading.current_thread()).__exit__(*error)
+    self.__wrapped__._pop_block(threading.current_thread()).__exit__(*error)
 
 
 def run(self: Any, work: Callable[[Lease], R], /, *, name: str = "") -> R:
@@ -54,7 +54,7 @@ def run(self: Any, work: Callable[[Lease], R], /, *, name: str = "") -> R:
     check_plain_function(work)
     is_valid = blocking_method(Lease._is_valid)
     while True:
-        with convert(self._target._term(name)) as lease:
+        with convert(self.__wrapped__._term(name)) as lease:
             try:
                 result = work(lease)
             except RaftifyError as error:
@@ -69,7 +69,7 @@ def update(
     self: Any, key: str, change: Callable[[V | None], V], /, *, wait: float | None = 60.0
 ) -> V:
     check_plain_function(change)
-    replace = loop_thread.run(partial(self._target._begin_update, key, wait))
+    replace = loop_thread.run(partial(self.__wrapped__._begin_update, key, wait))
     while True:
         old = self.item(key)
         value = change(old.value if old else None)

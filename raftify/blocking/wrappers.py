@@ -46,7 +46,7 @@ _PHRASES: Final = {
 class Wrapper:
     """Holds an object of the asyncio API."""
 
-    _target: Any
+    __wrapped__: Any
     _blocks: list[OpenBlock]
 
     def __class_getitem__(cls, arguments: Any) -> GenericAlias:
@@ -57,10 +57,10 @@ class ContextWrapper(Wrapper):
     """Holds an asynchronous context manager."""
 
     def __enter__(self) -> Any:
-        block = OpenBlock(self._target)
+        block = OpenBlock(self.__wrapped__)
         value = block.enter()
         self._blocks.append(block)
-        return self if value is self._target else convert(value)
+        return self if value is self.__wrapped__ else convert(value)
 
     def __exit__(self, *error: object) -> Any:
         return self._blocks.pop().exit(*error)
@@ -73,9 +73,9 @@ def blocking_class(kind: Any, **own_methods: object) -> type[Wrapper]:
     """
 
     def initialize(self: Wrapper, /, *args: object, **kwargs: object) -> None:
-        self._target, self._blocks = kind(*args, **kwargs), []
+        self.__wrapped__, self._blocks = kind(*args, **kwargs), []
         if kind is Client:
-            close_when_freed(self._target._client)
+            close_when_freed(self.__wrapped__._client)
 
     members: dict[str, object] = {
         "__module__": __package__,
@@ -106,7 +106,7 @@ def blocking_method(method: Any) -> Callable[..., Any]:
     function = blocking_function(method if is_direct else on_loop)
 
     def call(self: Wrapper, /, *args: object, **kwargs: object) -> object:
-        return function(self._target, *args, **kwargs)
+        return function(self.__wrapped__, *args, **kwargs)
 
     return _describe(call, method)
 
@@ -130,7 +130,7 @@ def convert(value: object) -> Any:
         close_when_freed(value)
     if type(value) in FORMS or isinstance(value, AbstractAsyncContextManager):
         wrapper = object.__new__(FORMS.get(type(value), ContextWrapper))
-        wrapper._target, wrapper._blocks = value, []
+        wrapper.__wrapped__, wrapper._blocks = value, []
         return wrapper
     if isinstance(value, AsyncIterator):
         return _iterate(value)

@@ -18,7 +18,7 @@ from rich.text import Text
 
 from raftify.errors.text import printable
 
-#: A description of a node, log or membership. A node of another version may leave keys out.
+#: A description of a node, log or membership.
 Json = Mapping[str, object]
 #: Seconds until the first report; between two reports on a terminal; between two lines in a file.
 _DELAY: Final = 1.0
@@ -172,7 +172,7 @@ def _roles(membership: Json) -> dict[int, str]:
 
 
 def _membership_title(membership: Json) -> str:
-    title = f"Members, last change at index {membership.get('index', '?')}"
+    title = f"Members, last change at index {membership['index']}"
     if membership.get("feature_level", 1) != 1:
         title += f", feature level {membership['feature_level']}"
     if as_list(membership.get("voters_outgoing")):

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import os
-from collections.abc import AsyncIterator, Callable, Iterable
+from collections.abc import AsyncIterator, Iterable
 from contextlib import AbstractAsyncContextManager, asynccontextmanager, nullcontext, suppress
 from functools import partial
 from types import TracebackType
@@ -19,6 +19,7 @@ from raftify.model.lifespan import on_stop_signal, run_in_background
 from raftify.model.local import LocalCaller
 from raftify.model.replica.replica import Replica
 from raftify.model.state import S
+from raftify.raft.api.monitor import NodeMonitor
 from raftify.raft.api.raft import Raft
 from raftify.raft.config import Config
 
@@ -71,18 +72,23 @@ class Node(LocalCaller[S]):
             listen_address=listen_address, peer_address=peer_address, config=self._config,
         )  # fmt: skip
         self._block: AbstractAsyncContextManager[None] | None = None
-        self._on_start: list[Callable[[], None]] = []
-        self._was_entered = False
+        self._monitor = NodeMonitor(str(address), self._config)
+
+    @property
+    def monitor(self) -> NodeMonitor:
+        """The health checks and the report of this node. Unlike `raft`, it exists at any time."""
+        return self._monitor
 
     async def __aenter__(self) -> Self:
         if self._origin._block is not None:
             raise ConfigError("this node is running already: enter its `with` block only once")
         block = self._origin._block = self._run()
-        self._origin._was_entered = True
+        self._monitor.has_failed_to_start = False
         try:
             await block.__aenter__()
         except BaseException:
             self._origin._block = None
+            self._monitor.has_failed_to_start = True
             raise
         return self
 
@@ -127,8 +133,7 @@ class Node(LocalCaller[S]):
         )
         async with opening as replica, self._open(replica) as raft:
             self._attach(raft, logger)
-            for callback in self._on_start.copy():
-                callback()
+            self._monitor.follow(raft.monitor)
             watching = asyncio.create_task(self._end_watches_at_stop())
             try:
                 yield

@@ -6,7 +6,7 @@ from contextlib import AbstractContextManager
 from typing import TYPE_CHECKING
 
 from raftify.errors.arguments import require_extra
-from raftify.monitoring.source import MonitoredNode
+from raftify.monitoring.source import monitor_of
 
 if TYPE_CHECKING:
     from prometheus_client import CollectorRegistry
@@ -30,4 +30,4 @@ def export_metrics(
     require_extra("prometheus", "prometheus_client", "the exporter")
     from raftify.monitoring.prometheus import register  # noqa: PLC0415 - optional
 
-    return register(MonitoredNode(node), registry)
+    return register(monitor_of(node), registry)

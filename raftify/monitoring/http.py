@@ -8,7 +8,7 @@ from contextlib import asynccontextmanager, suppress
 from importlib import import_module
 
 from raftify.errors.arguments import check_bool, require_extra
-from raftify.monitoring.source import MonitoredNode
+from raftify.monitoring.source import monitor_of
 from raftify.raft.peers import Address
 
 
@@ -30,7 +30,7 @@ async def serve_http(
         ConfigError: an argument is invalid, or the extra `http` is not installed.
         AddressInUse: another program uses the port.
     """
-    source, own = MonitoredNode(node), Address.parse(address)
+    source, own = monitor_of(node), Address.parse(address)
     check_bool("console", console)
     require_extra("http", "aiohttp", "the HTTP port")
     for module in ("aiohttp.web", "prometheus_client"):

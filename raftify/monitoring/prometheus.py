@@ -2,22 +2,20 @@
 
 from __future__ import annotations
 
-import asyncio
 import threading
 from collections.abc import Callable, Iterator
-from concurrent.futures import Future, wait
-from contextlib import contextmanager, suppress
+from concurrent.futures import wait
+from contextlib import contextmanager
 from itertools import accumulate
-from typing import Any, Final
+from typing import Final
 
 from prometheus_client import REGISTRY, CollectorRegistry, Metric, ProcessCollector, generate_latest
 
 from raftify.errors import ConfigError
-from raftify.monitoring.source import MonitoredNode
+from raftify.raft.api.monitor import NodeMonitor
 from raftify.raft.latency import BUCKETS
-from raftify.raft.node.node import RaftNode
 from raftify.raft.transport.interface import Health
-from raftify.raft.wire.report import NodeReport, RunningState
+from raftify.raft.wire.report import NodeReport
 
 #: The help text by name, without the prefix. The suffix determines the type.
 METRICS: Final = {
@@ -65,19 +63,19 @@ class _Collector:
     """All nodes of one registry, which accepts each metric from only one collector."""
 
     def __init__(self) -> None:
-        self.nodes: dict[str, MonitoredNode] = {}
+        self.nodes: dict[str, NodeMonitor] = {}
 
     def describe(self) -> list[Metric]:
         return [*map(_family, METRICS)]
 
     def collect(self) -> list[Metric]:
         families = {name: _family(name) for name in METRICS}
-        reads = {_start_read(node.runtime()): node for node in self.nodes.copy().values()}
+        reads = {node.read(): node for node in self.nodes.copy().values()}
         wait(reads, _TIMEOUT)
         for read, node in reads.items():
             common = {"cluster_id": node.config.cluster_id, "address": node.address}
-            is_late = read.cancel()
-            for name, suffix, labels, value in _NOT_RUNNING if is_late else read.result():
+            result = None if read.cancel() else read.result()
+            for name, suffix, labels, value in _samples(*result) if result else _NOT_RUNNING:
                 families[name].add_sample(f"raftify_{name}{suffix}", common | labels, value)
         return [family for family in families.values() if family.samples]
 
@@ -87,31 +85,23 @@ _LOCK: Final = threading.Lock()
 
 
 @contextmanager
-def register(node: MonitoredNode, registry: CollectorRegistry | None) -> Iterator[None]:
+def register(node: NodeMonitor, registry: CollectorRegistry | None) -> Iterator[None]:
     """See `export_metrics`."""
     registry = REGISTRY if registry is None else registry
     if not isinstance(registry, CollectorRegistry):
         raise ConfigError(f"registry must be a CollectorRegistry, not {registry!r:.60}")
-
-    def measure() -> None:
-        if runtime := node.runtime():
-            runtime.context.latencies.add_exporter(node)
-
     with _LOCK:
         if registry not in _COLLECTORS:
             registry.register(new := _Collector())
             _COLLECTORS[registry] = new
         nodes = _COLLECTORS[registry].nodes
-        if nodes.setdefault(node.address, node) is not node:
+        if node.address in nodes:
             raise ConfigError(f"the registry has the node {node.address} already: export it once")
-    node.on_start.append(measure)
+        nodes[node.address] = node
     try:
-        measure()
-        yield
+        with node.measure_latencies():
+            yield
     finally:
-        node.on_start.remove(measure)
-        if runtime := node.runtime():
-            runtime.context.latencies.exporters.discard(node)
         with _LOCK:
             del nodes[node.address]
             if not nodes:
@@ -119,7 +109,7 @@ def register(node: MonitoredNode, registry: CollectorRegistry | None) -> Iterato
 
 
 @contextmanager
-def own_registry(node: MonitoredNode) -> Iterator[Callable[[], bytes]]:
+def own_registry(node: NodeMonitor) -> Iterator[Callable[[], bytes]]:
     """Yield a function that returns the metrics of `node` and its process in the text format."""
     registry = CollectorRegistry()
     ProcessCollector(registry=registry)
@@ -132,32 +122,7 @@ def _family(name: str) -> Metric:
     return Metric(f"raftify_{name.removesuffix('_total')}", METRICS[name], kind)
 
 
-def _start_read(node: RaftNode[Any] | None) -> Future[list[_Sample]]:
-    """Read the samples on the node's event loop, so that they are consistent."""
-
-    async def read(node: RaftNode[Any]) -> list[_Sample]:
-        await node.readiness.check()
-        return _read(node)
-
-    own_loop, result = None, Future[list[_Sample]]()
-    with suppress(RuntimeError):
-        own_loop = asyncio.get_running_loop()
-    if node is None or node.state.loop is None or not node.state.loop.is_running():
-        result.set_result(_NOT_RUNNING)
-    elif node.state.loop is own_loop:
-        result.set_result(_read(node))
-    else:
-        return asyncio.run_coroutine_threadsafe(read(node), node.state.loop)
-    return result
-
-
-def _read(node: RaftNode[Any]) -> list[_Sample]:
-    if node.state.running is not RunningState.RUNNING:
-        return _NOT_RUNNING
-    return [*_samples(node.report(), node.readiness.read())]
-
-
-def _samples(m: NodeReport, health: Health) -> Iterator[_Sample]:
+def _samples(health: Health, m: NodeReport) -> Iterator[_Sample]:
     conf = m.membership.conf_state
     values: dict[str, float] = {
         "running": 1,

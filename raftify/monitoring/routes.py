@@ -14,16 +14,14 @@ from aiohttp.typedefs import Handler
 from raftify.errors import ConfigError
 from raftify.errors.arguments import require_extra
 from raftify.monitoring.console import add_console
-from raftify.monitoring.source import MonitoredNode
+from raftify.raft.api.monitor import NodeMonitor
 from raftify.raft.peers import Address
 from raftify.raft.transport.http_listener import serve_app
 from raftify.raft.transport.interface import Health
 
 
 @asynccontextmanager
-async def serve_port(
-    node: MonitoredNode, address: Address, *, console: bool
-) -> AsyncIterator[None]:
+async def serve_port(node: NodeMonitor, address: Address, *, console: bool) -> AsyncIterator[None]:
     async with AsyncExitStack() as stack:
         app = web.Application()
         app.router.add_get("/healthz", partial(_healthz, node))
@@ -35,24 +33,16 @@ async def serve_port(
             yield
 
 
-async def _healthz(node: MonitoredNode, _request: web.Request) -> web.Response:
-    runtime = node.runtime()
-    reason = "" if runtime else node.health_without_runtime().alive
-    if runtime and runtime.state.has_ended():
-        reason = runtime.readiness.read().alive
+async def _healthz(node: NodeMonitor, _request: web.Request) -> web.Response:
+    reason = node.failure()
     return web.Response(text=_line("alive", reason), status=503 if reason else 200)
 
 
-async def _readyz(node: MonitoredNode, request: web.Request) -> web.Response:
+async def _readyz(node: NodeMonitor, request: web.Request) -> web.Response:
     name = request.query.get("check", "caught_up")
     if name not in Health._fields:
         return web.Response(text=f"check must be one of: {', '.join(Health._fields)}\n", status=400)
-    health, runtime = node.health_without_runtime(), node.runtime()
-    if runtime and runtime.state.has_ended():
-        health = runtime.readiness.read()
-    elif runtime and (loop := runtime.state.loop):  # a blocking node has its own event loop
-        check = asyncio.run_coroutine_threadsafe(runtime.readiness.check(), loop)
-        health = await asyncio.wrap_future(check)
+    health = await asyncio.wrap_future(node.check_health())
     text = "".join(map(_line, health._fields, health))
     return web.Response(text=text, status=503 if getattr(health, name) else 200)
 
@@ -61,7 +51,7 @@ def _line(name: str, reason: str) -> str:
     return f"{name}: no, {reason}\n" if reason else f"{name}: yes\n"
 
 
-def _metrics_handler(node: MonitoredNode, stack: AsyncExitStack) -> Handler:
+def _metrics_handler(node: NodeMonitor, stack: AsyncExitStack) -> Handler:
     try:
         require_extra("prometheus", "prometheus_client", "/metrics")
     except ConfigError as error:

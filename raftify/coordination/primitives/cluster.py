@@ -11,6 +11,9 @@ from raftify.coordination.primitives.queues import Queue
 from raftify.coordination.store.state import prefix_of
 from raftify.errors import ConfigError
 from raftify.errors.arguments import text
+from raftify.model.node import Node
+from raftify.raft.api.monitor import NodeMonitor
+from raftify.raft.api.raft import Raft
 
 
 class Cluster:
@@ -27,11 +30,31 @@ class Cluster:
         NodeStopped: a call was made outside the block.
     """
 
-    def __init__(self, backend: Backend, member: object = None) -> None:
+    def __init__(self, backend: Backend, member: Node[Any] | None = None) -> None:
         self._member = member
         self._backend = backend
         self._connection = Connection()
         self._block: Any = None
+
+    @property
+    def raft(self) -> Raft[Any]:
+        """The member that `serve` runs, for metrics, membership changes and `on_leader_change`.
+
+        Raises:
+            ConfigError: this is the result of `connect`, which has no member.
+            NodeStopped: the member was not started.
+        """
+        return self._own_member().raft
+
+    @property
+    def monitor(self) -> NodeMonitor:
+        """The health checks and the report of that member. Unlike `raft`, it exists at any time."""
+        return self._own_member().monitor
+
+    def _own_member(self) -> Node[Any]:
+        if self._member is None:
+            raise ConfigError("the result of `connect` runs no node: use the result of `serve`")
+        return self._member
 
     async def __aenter__(self) -> Self:
         if self._block:

@@ -43,6 +43,7 @@ from raftify.raft.api.arguments import (
     machine_name,
 )
 from raftify.raft.api.leader_tasks import LeaderCallback, LeaderTask
+from raftify.raft.api.monitor import NodeMonitor
 from raftify.raft.api.wait import Wait, Watch
 from raftify.raft.client.membership import MembershipChanges, first_members
 from raftify.raft.client.payloads import message as checked_message
@@ -87,6 +88,7 @@ class Raft(MembershipChanges, Generic[Machine_co]):
 
     def __init__(self, node: RaftNode[Machine_co]) -> None:
         self._node = node
+        self._monitor = NodeMonitor(str(node.state.address), node.config, node)
         self._task: asyncio.Task[None] | None = None
         self._block: InterruptedBlock | None = None
 
@@ -902,6 +904,11 @@ class Raft(MembershipChanges, Generic[Machine_co]):
         """
         report = self._node.inspect()
         return report if decoder is None else with_decoded(report, decoder)
+
+    @property
+    def monitor(self) -> NodeMonitor:
+        """The health checks and the report of this node, for any thread."""
+        return self._monitor
 
     @property
     def runtime_config(self) -> RuntimeConfig:

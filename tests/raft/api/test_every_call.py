@@ -50,6 +50,7 @@ REASONS: Final = {
     "Raft": "created by its method `bootstrap`",
     "RaftServiceClient": "created by `create_client`",
     "Connect": "a type",
+    "NodeMonitor*": "created by `Raft` and `Node`",
     **dict.fromkeys(
         ["Node*", "Client*", "command", "query", "migration", "serve*", "export_metrics"],
         "tested in tests/model/test_arguments.py",
@@ -77,7 +78,7 @@ REASONS: Final = {
     "ClusterView": "a return value",
     "Membership*": "a return value; its methods find nothing for an unknown id",
     **dict.fromkeys(
-        ["*Metrics", "NodeReport", "ReportedEvent", "LatencyHistogram", "ReportedEntry"],
+        ["*Metrics", "NodeReport", "ReportedEvent", "LatencyHistogram", "ReportedEntry", "Health"],
         "a return value",
     ),
     "Peers.from_membership": "called only by nodes and clients",

@@ -46,7 +46,7 @@ def test_threads_share_a_lock(cluster: blocking.Cluster) -> None:
 
 
 def test_functions_run_in_the_calling_thread(cluster: blocking.Cluster) -> None:
-    values, node = cluster.map("t", list[int]), vars(cluster)["_target"]._connection.caller
+    values, node = cluster.map("t", list[int]), vars(cluster)["__wrapped__"]._connection.caller
 
     def work(lease: blocking.Lease) -> list[int]:
         threads = values.update("k", lambda old: [*(old or []), threading.get_ident()])

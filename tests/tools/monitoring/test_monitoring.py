@@ -28,6 +28,7 @@ from raftify import (
     Raft,
     TlsConfig,
     blocking,
+    connect,
     export_metrics,
     serve_http,
 )
@@ -241,6 +242,7 @@ def test_a_blocking_program_serves_http(tmp_path: Path) -> None:
         assert asyncio.run(statuses(http)) == [200, 503, 503]
         with cluster:
             asyncio.run(until(http, "/readyz", "caught_up: yes"))
+            assert cluster.raft.is_leader()
 
 
 async def test_mistakes_and_missing_extras_are_explained(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -251,6 +253,8 @@ async def test_mistakes_and_missing_extras_are_explained(monkeypatch: pytest.Mon
             stack.enter_context(export_metrics(raft))
         with pytest.raises(ConfigError, match="pass a Raft"):
             await enter(serve_http(http, http))
+        with pytest.raises(ConfigError, match="`connect` runs no node"):
+            await enter(serve_http(connect(http), http))
         with pytest.raises(ConfigError, match="port"):
             await enter(serve_http(raft, "9171"))
         monkeypatch.setitem(sys.modules, "prometheus_client", None)
