@@ -89,7 +89,7 @@ async def replace_leader(cluster: Cluster) -> float:
 
 async def failover(run: Run) -> None:
     config = Config()
-    timeout = config.tick_interval * config.raft_config.election_tick
+    timeout = config.election_timeout
     table = run.results.table(
         "Time from SIGKILL of the leader to the next write of a client",
         f"Kills: {run.arguments.kills}. Default configuration. Election timeout: {timeout:g} s.",

@@ -1,4 +1,4 @@
-"""Supervised background tasks, shielding and cancellation."""
+"""Deadlines, supervised background tasks, shielding and cancellation."""
 
 from __future__ import annotations
 
@@ -9,6 +9,22 @@ from typing import Any, ParamSpec, TypeVar
 
 P = ParamSpec("P")
 T = TypeVar("T")
+
+
+class Deadline:
+    """The end of a call that has several steps, `timeout` seconds from now.
+
+    The path of a single entry uses plain floats, because an object for each entry costs time.
+    """
+
+    def __init__(self, timeout: float) -> None:
+        self._now = asyncio.get_running_loop().time
+        #: The end as a time of the event loop.
+        self.at = self._now() + timeout
+
+    def remaining(self, *, minimum: float = 0.0) -> float:
+        """Return the seconds until the end, but at least `minimum`."""
+        return max(self.at - self._now(), minimum)
 
 
 class BackgroundTasks:

@@ -21,7 +21,7 @@ from random import Random
 from types import TracebackType
 from typing import Generic, Literal, Self, TypeVar, cast
 
-from raftify.concurrency.tasks import InterruptedBlock, run_shielded
+from raftify.concurrency.tasks import Deadline, InterruptedBlock, run_shielded
 from raftify.core.types import INVALID_ID, Message
 from raftify.errors import (
     ConfigError,
@@ -280,9 +280,9 @@ class Raft(MembershipChanges, Generic[Machine_co]):
                 wait, and the call can be repeated.
             NodeStopped: the node stopped. `run` or the `open` block raises the cause.
         """
-        state, loop = self._node.state, asyncio.get_running_loop()
+        state = self._node.state
         timeout = seconds(timeout, self._node.config.snapshot_timeout)
-        deadline = loop.time() + timeout
+        deadline = Deadline(timeout)
 
         def is_member() -> bool:
             peer = state.membership.peers.get(state.node_id)
@@ -290,9 +290,10 @@ class Raft(MembershipChanges, Generic[Machine_co]):
 
         try:
             while True:
-                remaining = max(deadline - loop.time(), 0)
-                await state.wait_until(is_member, timeout=remaining, what="joining the cluster")
-                await self.read_index(timeout=max(deadline - loop.time(), 0))
+                await state.wait_until(
+                    is_member, timeout=deadline.remaining(), what="joining the cluster"
+                )
+                await self.read_index(timeout=deadline.remaining())
                 if is_member():  # the membership on an old disk can be old
                     return
         except (DeadlineExceeded, NoLeader) as error:

@@ -8,6 +8,7 @@ from collections.abc import Awaitable, Callable, Generator, Iterable, Mapping, S
 from types import TracebackType
 from typing import Self, TypeVar, cast
 
+from raftify.concurrency.tasks import Deadline
 from raftify.core.types import INVALID_ID, Message
 from raftify.errors import (
     ConfigError,
@@ -261,21 +262,15 @@ class RaftServiceClient(MembershipChanges):
                 cluster.
         """
         seconds = checked_seconds(timeout, self._timeout)
-        endpoints, loop, backoff = (
-            self._endpoints,
-            asyncio.get_running_loop(),
-            Backoff(self._random),
-        )
-        started = endpoints.enter()
-        deadline = started + seconds
+        endpoints, backoff = self._endpoints, Backoff(self._random)
+        started, deadline = endpoints.enter(), Deadline(seconds)
         #: The response of a node that does not belong to a cluster yet.
         new_node: ClusterView | None = None
-        while loop.time() < deadline:
+        while deadline.remaining():
             if endpoints.leader is None:
-                await endpoints.find_leader(deadline - loop.time())
+                await endpoints.find_leader(deadline.remaining())
             for address in endpoints.addresses():
-                remaining = max(deadline - loop.time(), 0.0)
-                view = await endpoints.ask(address, min(remaining, PROBE_TIMEOUT))
+                view = await endpoints.ask(address, min(deadline.remaining(), PROBE_TIMEOUT))
                 if view is not None and view.membership.peers:
                     return view
                 new_node = view or new_node
@@ -286,7 +281,7 @@ class RaftServiceClient(MembershipChanges):
             rejection = endpoints.rejection_by_all(started)
             if rejection is not None:
                 raise rejection
-            await asyncio.sleep(max(0.0, min(backoff.next_delay(), deadline - loop.time())))
+            await asyncio.sleep(min(backoff.next_delay(), deadline.remaining()))
         raise PeerUnreachable(
             f"no node answered within {seconds:g} s: {endpoints.describe_answers(started)}"
         )

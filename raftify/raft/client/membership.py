@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
-import asyncio
 from abc import ABC, abstractmethod
 from collections.abc import Awaitable, Callable, Iterable, Mapping
+from functools import partial
 from typing import TypeVar, cast
 
+from raftify.concurrency.tasks import Deadline
 from raftify.core.types import (
     ConfChangeSingle,
     ConfChangeTransition,
@@ -264,8 +265,7 @@ class MembershipChanges(ABC):
             ConfigError, PendingConfChange, ConfChangeRejected, JoinRejected, NoLeader,
             OutcomeUnknown: see `MembershipChanges`.
         """
-        loop = asyncio.get_running_loop()
-        deadline = loop.time() + self._change_timeout(timeout)
+        deadline = Deadline(self._change_timeout(timeout))
         check_bool("retain", retain)
         check_bool("force", force)
         if isinstance(voters, str | bytes) or not isinstance(voters, Iterable):
@@ -276,8 +276,7 @@ class MembershipChanges(ABC):
         # Check the arguments before the search for a leader.
         membership_change(ConfState(), voters, retain=retain)
 
-        def remaining() -> float:
-            return max(deadline - loop.time(), 0.001)
+        remaining = partial(deadline.remaining, minimum=0.001)
 
         pending: LocalApplyPending | None = None
 
@@ -354,14 +353,13 @@ class MembershipChanges(ABC):
             OutcomeUnknown: see `MembershipChanges`.
             DeadlineExceeded: the learner was added, but did not catch up within `timeout` seconds.
         """
-        loop = asyncio.get_running_loop()
         timeout = self._change_timeout(timeout)
-        deadline = loop.time() + timeout
+        deadline = Deadline(timeout)
         check_bool("blocking", blocking)
         peer = Peer(node_id, address, metadata=metadata)
         membership = await self.change_config(conf_change(add_learners=[peer]), timeout=timeout)
         if blocking:
-            await self.wait_for_member(node_id, timeout=max(deadline - loop.time(), 0.001))
+            await self.wait_for_member(node_id, timeout=deadline.remaining(minimum=0.001))
         return membership
 
     async def wait_for_member(self, node_id: int, *, timeout: float | None = None) -> int:

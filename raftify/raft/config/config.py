@@ -205,6 +205,11 @@ class Config:
     def __post_init__(self) -> None:
         self.validate()
 
+    @property
+    def election_timeout(self) -> float:
+        """The seconds of `raft_config.election_tick` ticks."""
+        return self.raft_config.election_tick * self.tick_interval
+
     def validate(self) -> None:
         """Check all settings. The constructor does it, too; call it after you have changed some.
 

@@ -128,7 +128,6 @@ class RaftNode(Generic[Machine_co]):
         self, log: WriteBehindLog, transport: Transport, executors: Executors | None
     ) -> NodeContext:
         config, state = self.config, self.state
-        election_timeout = config.raft_config.election_tick * config.tick_interval
         raw = self._create_raw_node(log)
         queue = RaftLoopQueue(config.max_pending_requests, config.max_proposal_bytes)
         return NodeContext(
@@ -140,7 +139,7 @@ class RaftNode(Generic[Machine_co]):
             loop_executor=RaftLoopExecutor(state, raw, queue),
             transport=transport,
             addresses=PeerAddresses(state, transport, config.initial_peers),
-            activity=PeerActivity(state, election_timeout),
+            activity=PeerActivity(state, config.election_timeout),
             executors=executors or Executors.threads(),
             background=BackgroundTasks(self.logger),
             latencies=Latencies(),

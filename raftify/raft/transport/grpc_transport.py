@@ -15,7 +15,7 @@ from typing import Final
 
 import grpc
 
-from raftify.concurrency.tasks import settle
+from raftify.concurrency.tasks import Deadline, settle
 from raftify.core.types import INVALID_ID, Message, MessageType
 from raftify.errors import AddressInUse, ConfigError, NodeStopped, PeerUnreachable
 from raftify.errors.text import line_logger
@@ -181,8 +181,7 @@ class GrpcTransport(Transport):
         self._stopped = True
         if self._expiry is not None:
             self._expiry.stop()
-        loop = asyncio.get_running_loop()
-        deadline = loop.time() + grace
+        deadline = Deadline(grace)
         streams, self._streams = list(self._streams.values()), {}
         closing = [stream.close(grace=grace) for stream in streams]
         if self._snapshots is not None:
@@ -190,9 +189,9 @@ class GrpcTransport(Transport):
         closing += [remote.close() for remote in list(self._remotes)]
         await asyncio.gather(*closing)
         if self._retiring:
-            await asyncio.wait(self._retiring, timeout=max(deadline - loop.time(), 0))
+            await asyncio.wait(self._retiring, timeout=deadline.remaining())
             await settle(*self._retiring)
-        remaining = max(deadline - loop.time(), 0)
+        remaining = deadline.remaining()
         await asyncio.gather(*(listener.stop(grace=remaining) for listener in self._listeners))
 
     def _retire(self, stream: PeerStream) -> None:

@@ -371,8 +371,7 @@ class RunContext:
 
     def election_timeout(self, node: SimulatedNode) -> float:
         """Return the minimum election timeout of `node` in seconds."""
-        config = self.cluster.config_of(node)
-        return config.tick_interval * config.raft_config.election_tick
+        return self.cluster.config_of(node).election_timeout
 
     def redraw_config(self, node: SimulatedNode, random: Random) -> None:
         """Give `node` new settings for its next start if the run has `mixed_configs`."""

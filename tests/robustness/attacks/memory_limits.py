@@ -25,7 +25,7 @@ SETTINGS: Final[dict[str, Any]] = {
 }
 CONFIG: Final = Config(**SETTINGS)
 #: The maximum election timeout, in seconds.
-ELECTION_TIMEOUT: Final = 2 * CONFIG.tick_interval * CONFIG.raft_config.election_tick
+ELECTION_TIMEOUT: Final = 2 * CONFIG.election_timeout
 
 #: Maximum number of message and snapshot streams of non-members, in addition to `max_client_calls`.
 _NON_MEMBER_STREAMS: Final = 34

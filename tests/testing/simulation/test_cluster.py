@@ -132,7 +132,7 @@ def test_a_static_cluster_starts_with_the_given_leader_and_learners(first: int) 
         await cluster.start(3, learners=2, first_leader=first)
         leader = await cluster.leader()
         assert leader.id == first
-        election_timeout = cluster.config.raft_config.election_tick * cluster.config.tick_interval
+        election_timeout = cluster.config.election_timeout
         assert cluster.now < election_timeout
         conf = leader.runtime.state.membership.conf_state
         assert (conf.voters, conf.learners) == ((1, 2, 3), (4, 5))

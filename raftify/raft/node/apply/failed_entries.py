@@ -7,6 +7,7 @@ from collections.abc import Callable, Collection
 from contextlib import suppress
 from typing import Final
 
+from raftify.concurrency.tasks import Deadline
 from raftify.core.types import Entry, Role
 from raftify.errors import (
     ConfChangeRejected,
@@ -87,9 +88,9 @@ class FailedEntries:
         Raises:
             SnapshotTemporarilyUnavailable: no leader has applied the entries in time.
         """
-        state, loop = self._state, asyncio.get_running_loop()
-        deadline = loop.time() + self._context.config.proposal_timeout
-        while loop.time() < deadline:
+        state = self._state
+        deadline = Deadline(self._context.config.proposal_timeout)
+        while deadline.remaining():
             status = await self._ask(state.leader_id, index)
             if status and status.is_final and state.conf_applied_index >= status.last_skip:
                 return not self._runner.first_missed_skip(index, skipped)
@@ -133,7 +134,7 @@ class FailedEntries:
 
     # -- on the leader ----------------------------------------------------------------------
 
-    async def check_removal(self, remaining: set[int], deadline: float) -> None:
+    async def check_removal(self, remaining: set[int], deadline: Deadline) -> None:
         """Wait until one of the `remaining` voters has applied the entries that are committed.
 
         Raises:
@@ -151,7 +152,7 @@ class FailedEntries:
                 s.is_applied for s in (await self._ask_active(sorted(remaining), index)).values()
             ):
                 return
-            if asyncio.get_running_loop().time() + _INTERVAL > deadline:
+            if deadline.remaining() < _INTERVAL:
                 raise ConfChangeRejected(
                     f"none of the remaining voters has applied entry {index}: see their logs"
                 )

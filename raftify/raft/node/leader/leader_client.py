@@ -49,7 +49,7 @@ class LeaderClient:
         config = context.config
         self._retry_interval = config.tick_interval
         #: Seconds, enough for two elections.
-        self._forward_patience = 4 * config.raft_config.election_tick * config.tick_interval
+        self._forward_patience = 4 * config.election_timeout
         self._remotes: dict[tuple[int, str, bool], RemoteNode] = {}
 
     async def call(

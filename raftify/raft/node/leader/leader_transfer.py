@@ -6,6 +6,7 @@ import asyncio
 from collections.abc import Callable
 from contextlib import suppress
 
+from raftify.concurrency.tasks import Deadline
 from raftify.core.types import INVALID_ID
 from raftify.errors import RaftifyError, TransferRejected
 from raftify.raft.node.shared.context import NodeContext
@@ -22,7 +23,7 @@ class LeaderTransfer:
         self._is_inactive = context.activity.is_inactive
         #: Seconds. The core aborts a transfer after one election timeout, and the next election may
         #: take another one.
-        self._transfer_timeout = 2 * config.raft_config.election_tick * config.tick_interval
+        self._transfer_timeout = 2 * config.election_timeout
         self._min_interval = config.conf_change_request_timeout
         self._no_transfer_before = 0.0
 
@@ -105,12 +106,11 @@ class LeaderTransfer:
             self._raw.transfer_leader(to)
             future.set_result(to)
 
-        loop = asyncio.get_running_loop()
-        deadline = loop.time() + timeout
+        deadline = Deadline(timeout)
         to = await self._executor.submit(start, timeout)
         await state.wait_until(
             lambda: state.leader_id == to or not self._raw.lead_transferee,
-            timeout=max(deadline - loop.time(), 0),
+            timeout=deadline.remaining(),
             what=f"the transfer to node {to}",
         )
         if state.leader_id == state.node_id:
@@ -120,7 +120,7 @@ class LeaderTransfer:
             )
         await state.wait_until(
             lambda: state.leader_id != INVALID_ID,
-            timeout=max(deadline - loop.time(), 0),
+            timeout=deadline.remaining(),
             what="the election after the transfer",
         )
         if state.leader_id != to:

@@ -7,6 +7,7 @@ from collections.abc import Callable, Sequence
 from contextlib import suppress
 from typing import Final
 
+from raftify.concurrency.tasks import Deadline
 from raftify.core.types import ConfChangeTransition, ConfChangeV2, Entry
 from raftify.errors import (
     ConfChangeRejected,
@@ -86,8 +87,7 @@ class MembershipService:
         the change is applied and, if it removed a vote, a majority of the remaining voters has
         persisted it (see `VoterRemoval`).
         """
-        loop = asyncio.get_running_loop()
-        deadline = loop.time() + timeout
+        deadline = Deadline(timeout)
         if not force and self._state.is_leader:
             membership = self._state.membership
             checked = normalize_conf_change(change, membership)
@@ -96,13 +96,11 @@ class MembershipService:
                 await self.execute_change(learners, timeout=timeout, force=False)
                 ids = [single.node_id for single in learners.changes]
                 if change.transition is ConfChangeTransition.AUTO:
-                    await self._wait_for_promotion(ids, max(deadline - loop.time(), 0))
+                    await self._wait_for_promotion(ids, deadline.remaining())
                 else:
                     for i in ids:
-                        await self.wait_for_member(i, timeout=max(deadline - loop.time(), 0))
-        return await self.execute_change(
-            change, timeout=max(deadline - loop.time(), 0), force=force
-        )
+                        await self.wait_for_member(i, timeout=deadline.remaining())
+        return await self.execute_change(change, timeout=deadline.remaining(), force=force)
 
     async def _wait_for_promotion(self, ids: Sequence[int], timeout: float) -> None:
         """Wait until `JoiningMembers` has promoted the learners `ids`."""
@@ -132,8 +130,7 @@ class MembershipService:
                 self._check_conf_change(change)
             self._propose_conf_change(change, future, deadline)
 
-        loop = asyncio.get_running_loop()
-        deadline = loop.time() + timeout
+        deadline = Deadline(timeout)
         await self._wait_for_commit_in_term(timeout)
         if not force and self._state.is_leader:
             await self._wait_for_learners(change, timeout)
@@ -144,12 +141,10 @@ class MembershipService:
         if self._removal.removes_leader(change, before):
             if not force:
                 self._check_conf_change(change)
-            remaining = max(deadline - loop.time(), 0)
-            await self._removal.transfer_leadership(change, before, timeout=remaining)
-        after = await self._executor.submit(propose, max(deadline - loop.time(), 0))
-        remaining = max(deadline - loop.time(), 0)
+            await self._removal.transfer_leadership(change, before, timeout=deadline.remaining())
+        after = await self._executor.submit(propose, deadline.remaining())
         await self._removal.wait_until_quorum_persisted(
-            change, before, after, timeout=remaining, force=force
+            change, before, after, timeout=deadline.remaining(), force=force
         )
         return after
 
@@ -174,12 +169,10 @@ class MembershipService:
 
         The first responses to a new leader, or of a new member, may still be on their way.
         """
-        config = self._config
-        election_timeout = config.raft_config.election_tick * config.tick_interval
         with suppress(DeadlineExceeded):
             await self._state.wait_until(
                 lambda: not self._state.is_leader or condition(),
-                timeout=min(election_timeouts * election_timeout, timeout),
+                timeout=min(election_timeouts * self._config.election_timeout, timeout),
                 what=what,
             )
 
@@ -228,8 +221,7 @@ class MembershipService:
 
     async def raise_feature_level(self, *, timeout: float) -> Membership:
         """See `MembershipChanges.raise_feature_level`."""
-        loop = asyncio.get_running_loop()
-        start = loop.time()
+        start, deadline = asyncio.get_running_loop().time(), Deadline(timeout)
 
         def all_respond() -> bool:
             members = self._state.membership.member_ids()
@@ -254,7 +246,7 @@ class MembershipService:
         await self._wait_briefly(
             all_respond, timeout, "a response of all members", election_timeouts=3
         )
-        return await self._executor.submit(propose, max(start + timeout - loop.time(), 0))
+        return await self._executor.submit(propose, deadline.remaining())
 
     async def block_machines(
         self, names: Sequence[str], *, timeout: float, unblock: bool = False
@@ -291,11 +283,11 @@ class MembershipService:
         def get_committed(future: asyncio.Future[int], _deadline: float) -> None:
             future.set_result(raw.committed)
 
-        deadline = asyncio.get_running_loop().time() + timeout
+        deadline = Deadline(timeout)
         target = await self._executor.submit(get_committed, timeout)
         await state.wait_until(
             lambda: not (state.is_leader and missing_entries()),
-            timeout=max(deadline - asyncio.get_running_loop().time(), 0),
+            timeout=deadline.remaining(),
             what=f"replicating {missing_entries()} missing entries to node {node_id}",
         )
         if not state.is_leader:

@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-import asyncio
 from contextlib import suppress
 from typing import Final
 
+from raftify.concurrency.tasks import Deadline
 from raftify.core.types import ConfChangeSingle, ConfChangeType, ConfChangeV2
 from raftify.errors import DeadlineExceeded, LeadershipLost, NodeRemoved, NodeStopped, RaftifyError
 from raftify.raft.node.leader.leader_client import LeaderClient
@@ -87,8 +87,8 @@ class VoterRemoval:
             DeadlineExceeded: not persisted within `timeout` seconds. The change is applied.
             LeadershipLost: another node leads, and did not confirm it either.
         """
-        state, loop = self._state, asyncio.get_running_loop()
-        deadline = loop.time() + timeout
+        state = self._state
+        deadline = Deadline(timeout)
         await state.wait_until(
             lambda: state.durable_membership.index >= after.index,
             timeout=timeout,
@@ -101,7 +101,7 @@ class VoterRemoval:
             return self._is_confirmed(after.index, force=force) or self._has_new_leader(after)
 
         while not is_settled():
-            remaining = deadline - loop.time()
+            remaining = deadline.remaining()
             if remaining <= 0:
                 raise DeadlineExceeded(
                     "the change is applied, but a majority of the remaining voters has not "
@@ -116,8 +116,9 @@ class VoterRemoval:
                 self._queue.put_call(self._raw.ping)
         if self._has_new_leader(after):
             removed_ids = permanently_removed_ids(change, before, after)
-            remaining = max(deadline - loop.time(), 0)
-            await self._wait_through_new_leader(removed_ids, timeout=remaining, force=force)
+            await self._wait_through_new_leader(
+                removed_ids, timeout=deadline.remaining(), force=force
+            )
 
     async def _wait_through_new_leader(
         self, removed_ids: set[int], *, timeout: float, force: bool

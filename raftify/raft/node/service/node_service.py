@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable
 
+from raftify.concurrency.tasks import Deadline
 from raftify.core.types import Message, Snapshot
 from raftify.errors import (
     ConfigError,
@@ -143,8 +144,8 @@ class NodeService:
     # -- snapshots and the log --------------------------------------------------------------
 
     async def make_snapshot(self, *, timeout: float) -> int:
-        loop, state = asyncio.get_running_loop(), self._state
-        deadline = loop.time() + timeout
+        state = self._state
+        deadline = Deadline(timeout)
         await state.check_started()
         await state.wait_until(
             lambda: state.applied >= state.membership.index,
@@ -152,7 +153,7 @@ class NodeService:
             what="applying the latest membership",
         )
         try:
-            async with asyncio.timeout_at(deadline):
+            async with asyncio.timeout_at(deadline.at):
                 snapshot = await self._snapshots.request()
         except TimeoutError:
             raise DeadlineExceeded(

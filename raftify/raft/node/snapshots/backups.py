@@ -9,6 +9,7 @@ from dataclasses import replace
 from hashlib import sha256
 from typing import BinaryIO, Final
 
+from raftify.concurrency.tasks import Deadline
 from raftify.core.types import Entry, Snapshot
 from raftify.errors import (
     DeadlineExceeded,
@@ -82,14 +83,14 @@ class BackupSource:
 
     async def read(self, backup_id: str, *, timeout: float, stale: bool = False) -> BackupChunk:
         """See `NodeApi.backup`."""
-        deadline = asyncio.get_running_loop().time() + timeout
+        deadline = Deadline(timeout)
         transfer = self._transfers.get(backup_id or await self._begin(deadline, stale=stale))
         if transfer is None:
             raise Rejected(
                 f"the node has restarted, or the backup paused for {_IDLE_SECONDS:g} s: repeat it"
             )
         try:
-            async with asyncio.timeout_at(deadline):
+            async with asyncio.timeout_at(deadline.at):
                 item = await transfer.chunks.get()
         except TimeoutError:
             raise DeadlineExceeded(f"the node read no data within {timeout:.1f} s") from None
@@ -98,7 +99,7 @@ class BackupSource:
             raise item
         return item
 
-    async def _begin(self, deadline: float, *, stale: bool) -> str:
+    async def _begin(self, deadline: Deadline, *, stale: bool) -> str:
         context, state, storage = self._context, self._state, self._storage
         await state.check_started()
         if storage.latest_snapshot().is_empty():
@@ -127,13 +128,13 @@ class BackupSource:
         context.background.add(asyncio.create_task(sending), "send a backup")
         return transfer.id
 
-    async def _catch_up(self, deadline: float) -> None:
+    async def _catch_up(self, deadline: Deadline) -> None:
         """Wait until this node has applied all writes that were acknowledged before the call."""
-        state, storage, now = self._state, self._storage, asyncio.get_running_loop().time
+        state, storage = self._state, self._storage
         try:
             index = await self._leader.call(
                 lambda leader, remaining: leader.read_index(timeout=remaining),
-                timeout=max(deadline - now(), 0),
+                timeout=deadline.remaining(),
                 what="the backup",
                 repeatable=True,
             )
@@ -142,7 +143,7 @@ class BackupSource:
                     state.applied >= max(index, storage.latest_snapshot().metadata.index)
                     and self._end_of_applied() <= min(state.committed, storage.last_index())
                 ),
-                timeout=max(deadline - now(), 0),
+                timeout=deadline.remaining(),
                 what=f"applying entry {index}",
             )
         except (NoLeader, DeadlineExceeded) as error:

@@ -51,7 +51,7 @@ class SnapshotTurns:
         self._leader_transfer = leader_transfer
         self._timeout = config.request_timeout
         self._max_turn = config.snapshot_timeout
-        self._election_timeout = config.raft_config.election_tick * config.tick_interval
+        self._election_timeout = config.election_timeout
         #: The last pause that another member has reported, in seconds.
         self._reported_pause: float | None = None
         #: The member that has reported it.

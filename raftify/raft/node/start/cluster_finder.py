@@ -97,7 +97,7 @@ class ClusterFinder:
         self._logger = context.logger
         config = context.config
         self._timeout = config.conf_change_request_timeout
-        self._election_timeout = config.raft_config.election_tick * config.tick_interval
+        self._election_timeout = config.election_timeout
         self.discovery = discovery
         discovery.on_answer, discovery.plan = self._decide, self._planned_uid
         if settings.addresses and self._state.membership.conf_state.voters == (

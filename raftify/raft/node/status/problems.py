@@ -54,9 +54,8 @@ class HealthMonitor:
         self._disk_stalled_for = disk_stalled_for
         self._quota_problem = quota_problem
         self._tick_interval = config.tick_interval
-        election_timeout = config.raft_config.election_tick * config.tick_interval
-        self._limit = _ELECTION_TIMEOUTS * election_timeout
-        self._max_delay = election_timeout / 2
+        self._limit = _ELECTION_TIMEOUTS * config.election_timeout
+        self._max_delay = config.election_timeout / 2
         self._last_tick = self._next_check = 0.0
         #: When this node last had a leader, and when another node was last its leader.
         self._last_leader = self._last_other_leader = 0.0

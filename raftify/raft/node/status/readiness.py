@@ -37,7 +37,7 @@ class Readiness:
         self._state = context.state
         self._leader = leader
         self._metrics = metrics
-        self._election_timeout = config.raft_config.election_tick * config.tick_interval
+        self._election_timeout = config.election_timeout
         self._max_lag = _MAX_LAG * self._election_timeout
         #: This node has applied all entries that were committed before this time.
         self._confirmed_at = float("-inf")

@@ -14,7 +14,7 @@ from typing import Any, Final
 
 import grpc
 
-from raftify.concurrency.tasks import settle
+from raftify.concurrency.tasks import Deadline, settle
 from raftify.core.types import Message
 from raftify.errors import NodeStopped, PermissionDenied, RaftifyError
 from raftify.raft.config import Config
@@ -116,8 +116,7 @@ class RaftServicer(RaftServiceServicer):
     async def close(self, *, grace: float) -> None:
         """End the calls of peers immediately, and other calls after at most `grace` seconds."""
         self._closing = True
-        loop = asyncio.get_running_loop()
-        deadline = loop.time() + grace
+        deadline = Deadline(grace)
         for task in self._peer_calls:
             task.cancel()
         for session in self._sessions:
@@ -128,7 +127,7 @@ class RaftServicer(RaftServiceServicer):
         if calls:
             await asyncio.wait(calls, timeout=grace)
         await settle(*self._peer_calls, *self._other_calls)
-        await self._snapshots.close(grace=max(deadline - loop.time(), 0))
+        await self._snapshots.close(grace=deadline.remaining())
 
     def _own_id(self) -> int:
         return self._service.handshake().from_id

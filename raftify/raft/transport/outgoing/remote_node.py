@@ -9,6 +9,7 @@ from typing import Final
 
 import grpc
 
+from raftify.concurrency.tasks import Deadline
 from raftify.core.types import ConfChangeV2, Message
 from raftify.errors import (
     ConfigError,
@@ -300,10 +301,9 @@ class GrpcRemoteNode(RpcClient):
 
     async def _send(self, rpc: Rpc[Q, A], request: Q, timeout: float) -> A:
         self._enter_loop()
-        loop = asyncio.get_running_loop()
-        deadline = loop.time() + timeout
+        deadline = Deadline(timeout)
         stub = await self._dialer.stub(timeout=timeout)
-        remaining = max(deadline - loop.time(), 0)
+        remaining = deadline.remaining()
         failure: RaftifyError
         # The exception must not refer to the call, which would keep the connection open.
         try:

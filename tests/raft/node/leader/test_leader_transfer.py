@@ -15,7 +15,7 @@ from raftify.raft.node.leader.leader_transfer import LeaderTransfer
 from raftify.raft.node.shared.context import NodeContext
 
 CONFIG = Config()
-TRANSFER_TIMEOUT = 2 * CONFIG.raft_config.election_tick * CONFIG.tick_interval
+TRANSFER_TIMEOUT = 2 * CONFIG.election_timeout
 #: The last entry that each voter has acknowledged. Node 6 is inactive.
 MATCHED = {1: 9, 2: 7, 3: 7, 4: 5, 5: 4, 6: 8}
 
