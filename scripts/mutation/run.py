@@ -197,7 +197,7 @@ def run_seeds(folder: Path, first: int, count: int) -> dict[str, Any] | None:
     lines = run.stdout.splitlines()
     if run.returncode != 0 or not lines:
         raise InvalidFault(
-            f"simhunt exited with status {run.returncode}:\n{run.stdout}{run.stderr}"
+            f"scripts.mutation.hunt exited with status {run.returncode}:\n{run.stdout}{run.stderr}"
         )
     found: dict[str, Any] | None = json.loads(lines[-1])
     return found
@@ -220,7 +220,7 @@ def run_all(
         finally:
             folders.put(folder)
 
-    with tempfile.TemporaryDirectory(prefix="raftify-simmutants-") as temporary:
+    with tempfile.TemporaryDirectory(prefix="raftify-mutants-") as temporary:
         for number in range(jobs + 1):
             folder = Path(temporary, str(number))
             copy_to(folder)
