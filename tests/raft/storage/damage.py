@@ -30,8 +30,8 @@ EVERY_PAGE: Final = "every page"
 KINDS: Final = ("flip", "zero", "cut", "swap", "record", "snapshot", "lock files")
 #: Error messages must name the corrupted page, entry or record, or the values that do not match.
 PLACE: Final = re.compile(
-    r"page \d+|index \d+|record '|a database has \d+ records|blocks of entries"
-    r"|the entries from \d+|a key of|committed up to \d+|not written by raftify|truncated to"
+    r"page \d+|index \d+|record '|DB: walked \d+|blocks of entries"
+    r"|the entries from \d+|a key of|committed up to \d+|not written by raftify|freeDB: record"
 )
 
 

@@ -225,7 +225,7 @@ class LmdbEnvironment:
                 "write was rolled back. Increase lmdb_map_size and restart the node, or take "
                 "snapshots more often"
             )
-        if _system_error(error) in FULL_ERRORS or _is_disk_full(error, self.path):
+        if getattr(error, "code", 0) in FULL_ERRORS or _is_disk_full(error, self.path):
             return StorageFull(
                 f"cannot {action} {self.path}: {error}. The write was rolled back. Free some disk "
                 "space"
@@ -262,23 +262,12 @@ def _register_open_file(path: Path) -> Path:
     return absolute
 
 
-def _system_error(error: lmdb.Error) -> int:
-    """Return the operating system's error number for `error`, or 0 if there is none."""
-    code = getattr(error, "code", 0)
-    if code:
-        return int(code)
-    # Older versions of py-lmdb have it only as text.
-    text = str(error)
-    known = (*FULL_ERRORS, errno.EIO)
-    return next((number for number in known if os.strerror(number) in text), 0)
-
-
 def _is_disk_full(error: lmdb.Error, path: Path) -> bool:
     """Return True if `error` is an I/O error that LMDB reports when the disk is full.
 
     LMDB does this when the disk accepts only a part of a write.
     """
-    if _system_error(error) != errno.EIO:
+    if getattr(error, "code", 0) != errno.EIO:
         return False
     with contextlib.suppress(OSError):
         disk = os.statvfs(path.parent)

@@ -16,7 +16,7 @@ from raftify.raft.storage.backend import (
     sync_directory,
 )
 from raftify.raft.storage.lmdb.environment import LmdbEnvironment
-from raftify.raft.storage.lmdb.pages import TransactionOverwritten, check_meta_pages, check_pages
+from raftify.raft.storage.lmdb.pages import check_file_ends, check_pages
 from raftify.raft.storage.records import metadata as records
 from raftify.raft.storage.records.directory import (
     DATA_FILE,
@@ -30,7 +30,7 @@ from raftify.raft.storage.records.directory import (
 )
 from raftify.raft.storage.records.origin import OriginFile
 from raftify.raft.storage.records.store import RecordStorage
-from raftify.raft.storage.records.view import ConcurrentWrite, LogView, retry_on_concurrent_write
+from raftify.raft.storage.records.view import LogView, retry_on_concurrent_write
 from raftify.raft.storage.snapshot_files import SnapshotFiles
 
 
@@ -120,12 +120,12 @@ class LmdbView(LogView):
 
     def __init__(self, data_file: Path) -> None:
         """Open `data_file`. Raises the same exceptions as `LogReader.open`."""
-        retry_on_concurrent_write(lambda: check_meta_pages(data_file))
+        retry_on_concurrent_write(lambda: check_file_ends(data_file))
         can_register = _can_register_reader(data_file)
         self._environment = LmdbEnvironment(data_file, readonly=True, lock=can_register)
         self.is_registered_reader = can_register or not _reader_table(data_file).exists()
         try:
-            self._check_pages(full=False)
+            self.check_pages()
             self._environment.open_databases(create=False)
         except BaseException:
             self._environment.close()
@@ -139,18 +139,9 @@ class LmdbView(LogView):
         """Do nothing, because each transaction sees the latest writes."""
 
     def check_pages(self) -> None:
-        self._check_pages(full=True)
-
-    def _check_pages(self, *, full: bool) -> None:
-        def check() -> None:
-            # The open transaction prevents that the node reuses the pages that it can see.
-            with self._environment.reading() as txn:
-                try:
-                    check_pages(self._environment.path, txn_id=txn.id(), full=full)
-                except TransactionOverwritten as error:
-                    raise ConcurrentWrite from error
-
-        retry_on_concurrent_write(check)
+        # While this transaction is open, the node reuses no page of it or of a later one.
+        with self._environment.reading():
+            retry_on_concurrent_write(lambda: check_pages(self._environment.path))
 
     def close(self) -> None:
         self._environment.close()

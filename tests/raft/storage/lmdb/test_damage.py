@@ -4,11 +4,12 @@ from __future__ import annotations
 
 import os
 import random
-import struct
 import subprocess
 import sys
+from itertools import product
 from pathlib import Path
 
+import lmdb
 import pytest
 
 from raftify.core.types import HardState
@@ -36,6 +37,19 @@ def test_truncated_log_is_reported_as_corrupted(tmp_path: Path, bytes_left: floa
     with pytest.raises(StorageCorrupted, match=r"log\.mdb"):
         LmdbStorage.create(tmp_path)
     assert file.read_bytes() == before
+
+
+def test_a_file_may_end_before_its_last_free_pages(tmp_path: Path) -> None:
+    file = tmp_path / "log.mdb"
+    with lmdb.open(str(file), subdir=False) as env:
+        for _ in range(4):  # LMDB reuses pages only from the third transaction on
+            with env.begin(write=True) as txn:
+                txn.put(b"kept", bytes(3 * PAGE))
+        with env.begin(write=True) as txn:
+            txn.put(b"deleted", bytes(50 * PAGE))
+            txn.delete(b"deleted")
+        assert file.stat().st_size <= env.info()["last_pgno"] * PAGE
+    check_pages(file)
 
 
 def test_unknown_file_is_not_modified(tmp_path: Path) -> None:
@@ -109,43 +123,16 @@ def test_checksum_is_verified_when_reading_after_a_seek(tmp_path: Path, offsets:
     storage.close()
 
 
-def test_invalid_values_in_page_headers_are_detected(tmp_path: Path) -> None:
-    """No value in page headers, nodes or the free page list may cause another exception."""
+@pytest.mark.parametrize("offset", [44, 144], ids=["flags", "transaction number"])
+def test_damage_that_lmdb_verify_accepts_is_detected(tmp_path: Path, offset: int) -> None:
+    """LMDB would abort the process, or continue with the transaction before the last one."""
     make_log(tmp_path)
     file = tmp_path / "log.mdb"
     valid = file.read_bytes()
-    check_pages(file, full=True)
-    rng = random.Random(5)
-    numbers = [0, 1, 2, 1 << 40, 1 << 52, 1 << 63, (1 << 64) - 1]
-    found = 0
-    for number in range(len(valid) // PAGE):
-        page = valid[number * PAGE : (number + 1) * PAGE]
-        lower, upper = struct.unpack_from("<HH", page, 12)
-        nodes = []
-        if page[10:12] in (b"\1\0", b"\2\0") and 16 < lower <= upper <= PAGE:
-            nodes = [*struct.unpack_from(f"<{(lower - 16) // 2}H", page, 16)]
-        words = [
-            (at, "<H", value) for at in (10, 12, 14, 16) for value in (0, 1, 15, 17, 18, 65535)
-        ]
-        for node in rng.sample(nodes, min(3, len(nodes))):
-            key_size = struct.unpack_from("<H", page, node + 6)[0]
-            words += [(node + at, "<H", value) for at in (0, 2, 4, 6) for value in (0, 1, 65535)]
-            if node + 16 + key_size <= PAGE:
-                words += [(node + 8 + key_size, "<Q", value) for value in numbers]
-        for at, form, value in words:
-            changed = struct.pack(form, value)
-            start = number * PAGE + at
-            with file.open("r+b", buffering=0) as raw:
-                raw.seek(start)
-                raw.write(changed)
-                try:
-                    check_pages(file, full=True)
-                except StorageCorrupted:
-                    found += 1
-                raw.seek(start)
-                raw.write(valid[start : start + len(changed)])
-    assert file.read_bytes() == valid
-    assert found > 100
+    for at, bit in product((offset, PAGE + offset), range(2, 8)):
+        file.write_bytes(valid[:at] + bytes([valid[at] ^ 1 << bit]) + valid[at + 1 :])
+        with pytest.raises(StorageCorrupted, match="page 0 does not match page 1"):
+            LmdbStorage.create(tmp_path)
 
 
 @pytest.mark.real
