@@ -8,8 +8,8 @@ set=$2
 python=${PYTHON:-python3}
 
 case $set in
-  run) what='.[tls]' covers=run ;;
-  bench) what='.[bench,fast,tls]' covers='run bench' ;;
+  run) what=. covers=run ;;
+  bench) what='.[bench,fast]' covers='run bench' ;;
   dev) what='.[dev]' covers='run dev' ;;
   docs) what='.[docs]' covers=docs ;;
   *) echo "setup: unknown set $set" >&2; exit 2 ;;

@@ -29,6 +29,12 @@ def test_raftify_works_without_optional_packages(package: str) -> None:
 
 
 @pytest.mark.real
+def test_the_import_loads_no_library_that_only_some_programs_need() -> None:
+    code = "import raftify; print({'cryptography', 'msgspec', 'rich'} & sys.modules.keys())"
+    assert run_without("pytest", code).stdout == "set()\n"
+
+
+@pytest.mark.real
 @pytest.mark.parametrize(
     ("package", "name", "remedy"),
     [

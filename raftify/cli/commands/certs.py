@@ -46,7 +46,7 @@ def add_certs(commands: Commands) -> None:
 
 
 def _authority() -> type[Authority]:
-    from raftify.raft.transport.connection.authority import Authority  # noqa: PLC0415 - needs the extra `tls`
+    from raftify.raft.transport.connection.authority import Authority  # noqa: PLC0415 - loads cryptography
 
     return Authority
 

@@ -57,7 +57,7 @@ class TlsConfig:
             unencrypted private key. Nodes need both. Clients need them unless the nodes turn
             `require_client_cert` off.
         crl: certificate revocation lists of the CAs. After a change of the file, calls and open
-            streams with a revoked certificate fail within two seconds. Needs the extra `tls`.
+            streams with a revoked certificate fail within two seconds.
         require_client_cert: if True, a node rejects callers without a certificate of `ca_cert`. If
             False, everyone who can reach the port can call, and only the nodes prove their
             identity.

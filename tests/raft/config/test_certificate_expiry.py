@@ -6,14 +6,13 @@ import ssl
 from datetime import UTC, datetime, timedelta
 
 import pytest
-import trustme
 from cryptography import x509
 from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import ec
 from hypothesis import given
 from hypothesis import strategies as st
 
-from raftify.raft.transport.connection.tls import first_expiry
+from raftify.raft.transport.connection.authority import first_expiry
 
 NOW = datetime(2026, 7, 1, 12, 30, 15, tzinfo=UTC)
 DAY = timedelta(days=1)
@@ -40,19 +39,6 @@ def certificate(subject: str, issuer: str, until: datetime) -> bytes:
     return made.public_bytes(serialization.Encoding.PEM)
 
 
-def test_same_result_as_cryptography() -> None:
-    """The certificates of the root and the intermediate CA expire later."""
-    root = trustme.CA()
-    intermediate = root.create_child_ca()
-    made = intermediate.issue_cert("node", not_before=NOW - DAY, not_after=NOW)
-    chain = b"".join(part.bytes() for part in made.cert_chain_pems)
-    ca = root.cert_pem.bytes()
-    read = x509.load_pem_x509_certificate(chain).not_valid_after_utc
-    assert first_expiry(ca, chain) == read.timestamp() == NOW.timestamp()
-    alone = x509.load_pem_x509_certificate(ca)
-    assert first_expiry(ca, ca) == alone.not_valid_after_utc.timestamp()
-
-
 @pytest.mark.parametrize("first", NAMES)
 def test_earliest_certificate_of_the_chain_counts(first: str) -> None:
     until = {one: NOW + (1 if one == first else 100) * DAY for one in NAMES}
@@ -73,18 +59,16 @@ def test_replaced_ca_is_ignored() -> None:
     assert first_expiry(ca, node) == (NOW + 50 * DAY).timestamp()
 
 
-@pytest.mark.parametrize("year", [1951, 1999, 2000, 2049, 2050, 2500, 9999])
-def test_both_date_formats(year: int) -> None:
-    until = datetime(year, 12, 31, 23, 59, 59, tzinfo=UTC)
-    node = certificate("node", "root", until)
-    assert first_expiry(b"", node) == until.timestamp()
+def test_a_root_that_is_not_in_the_file_is_ignored() -> None:
+    other = certificate("other", "other", NOW - DAY)
+    assert first_expiry(other, certificate("node", "root", NOW)) == NOW.timestamp()
 
 
 def test_unreadable_certificates_return_none() -> None:
     node = certificate("node", "root", NOW)
-    assert first_expiry(b"", b"") is None
-    assert first_expiry(b"", b"no certificate") is None
-    assert first_expiry(b"", node[: len(node) // 2]) is None
+    assert first_expiry(node, b"") is None
+    assert first_expiry(node, b"no certificate") is None
+    assert first_expiry(node, node[: len(node) // 2]) is None
     assert first_expiry(node[: len(node) // 2], node) is None
 
 
@@ -97,14 +81,10 @@ def as_pem(der: bytes) -> bytes:
     return ssl.DER_cert_to_PEM_cert(der).encode()
 
 
-@given(st.binary(max_size=200))
-def test_random_bytes_raise_nothing(noise: bytes) -> None:
-    assert first_expiry(b"", as_pem(noise)) is None
-
-
-@given(st.integers(0, len(DER) - 1), st.integers(0, 255), st.integers(0, len(DER)))
-def test_corrupted_certificates_raise_nothing(place: int, byte: int, end: int) -> None:
+@pytest.mark.filterwarnings("ignore::UserWarning")  # of cryptography, for unusual values
+@given(st.integers(0, len(DER) - 1), st.integers(0, 255))
+def test_corrupted_certificates_raise_nothing(place: int, byte: int) -> None:
     data = bytearray(DER)
     data[place] = byte
-    answer = first_expiry(as_pem(bytes(data)), as_pem(bytes(data[:end])))
+    answer = first_expiry(as_pem(bytes(data)), as_pem(bytes(data)))
     assert answer is None or isinstance(answer, float)

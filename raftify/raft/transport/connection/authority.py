@@ -1,6 +1,6 @@
-"""A certificate authority for one cluster, and revocation lists. Needs the extra `tls`.
+"""A certificate authority for one cluster. Also reads certificates and revocation lists.
 
-Import this module only when it is used: without the extra, the import raises ConfigError.
+Import this module only when it is used, so that a program without TLS does not load cryptography.
 """
 
 from __future__ import annotations
@@ -15,19 +15,13 @@ from functools import lru_cache
 from pathlib import Path
 from typing import Any, Final, NamedTuple
 
+from cryptography import x509
+from cryptography.hazmat.primitives import hashes, serialization
+from cryptography.hazmat.primitives.asymmetric import ec
+from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
+
 from raftify.errors import ConfigError
 from raftify.raft.config.tls import DOMAIN, MACHINE_NAME, ROLE_DOMAINS
-
-try:
-    from cryptography import x509
-    from cryptography.hazmat.primitives import hashes, serialization
-    from cryptography.hazmat.primitives.asymmetric import ec
-    from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
-except ImportError as error:
-    raise ConfigError(
-        "creating certificates and reading revocation lists needs the package cryptography: "
-        "install raftify with the extra `tls`, or run `pip install cryptography`"
-    ) from error
 
 _PEM: Final = serialization.Encoding.PEM
 _CRL: Final = re.compile(rb"-----BEGIN X509 CRL-----.*?-----END X509 CRL-----", re.DOTALL)
@@ -47,6 +41,24 @@ class CertificateId(NamedTuple):
 
     issuer: bytes
     serial: int
+
+
+def first_expiry(ca_pem: bytes, cert_pem: bytes) -> float | None:
+    """Return the earliest expiry of the certificates that a node depends on.
+
+    These are the certificates in `cert_pem` and their root in `ca_pem`. Other roots in the file may
+    expire without effect.
+
+    Returns:
+        Seconds since 1970, or None if a certificate cannot be read.
+    """
+    try:
+        chain, roots = map(x509.load_pem_x509_certificates, (cert_pem, ca_pem))
+        ends = [certificate.not_valid_after_utc for certificate in chain]
+        root_ends = [root.not_valid_after_utc for root in roots if root.subject == chain[-1].issuer]
+    except (ValueError, TypeError, x509.InvalidVersion):
+        return None
+    return min(*ends, max(root_ends or ends)).timestamp()
 
 
 @lru_cache(maxsize=1024)

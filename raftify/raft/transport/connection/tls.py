@@ -7,9 +7,8 @@ import logging
 import ssl
 import threading
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from dataclasses import dataclass, field
-from datetime import UTC, datetime
 from functools import lru_cache
 from pathlib import Path
 from typing import Final
@@ -19,101 +18,6 @@ import grpc
 from raftify.errors import ConfigError
 from raftify.errors.text import format_days
 from raftify.raft.config import TlsConfig
-
-_BEGIN: Final = "-----BEGIN CERTIFICATE-----"
-_END: Final = "-----END CERTIFICATE-----"
-#: DER tags. The standard library cannot read the expiry date of a certificate in a file, so `_read`
-#: parses the few fields before it (RFC 5280, section 4.1).
-_VERSION: Final = 0xA0
-_UTC_TIME: Final = 0x17
-_GENERALIZED_TIME: Final = 0x18
-#: Maximum size of a DER length field in a certificate.
-_MAX_LENGTH_BYTES: Final = 4
-
-
-@dataclass(frozen=True, slots=True)
-class CertificateValidity:
-    """Issuer and subject of a certificate (encoded), and its expiry in seconds since 1970."""
-
-    issuer: bytes
-    subject: bytes
-    until: float
-
-
-def first_expiry(ca_pem: bytes, cert_pem: bytes) -> float | None:
-    """Return the earliest expiry of the certificates that a node depends on.
-
-    These are the certificates in `cert_pem` and their root in `ca_pem`. Other roots in the file may
-    expire without effect.
-
-    Returns:
-        Seconds since 1970, or None if a certificate cannot be read.
-    """
-    try:
-        chain, authorities = _certificates(cert_pem), _certificates(ca_pem)
-    except (ValueError, IndexError, StopIteration):
-        return None
-    if not chain:
-        return None
-    issuers = [
-        certificate.until for certificate in authorities if certificate.subject == chain[-1].issuer
-    ]
-    return min([certificate.until for certificate in chain] + ([max(issuers)] if issuers else []))
-
-
-def _certificates(pem: bytes) -> list[CertificateValidity]:
-    """Return the certificates in a PEM file.
-
-    Raises:
-        ValueError, IndexError, StopIteration: a certificate cannot be read.
-    """
-    found = []
-    for part in pem.decode("latin-1").split(_BEGIN)[1:]:
-        body, end, _ = part.partition(_END)
-        if not end:
-            raise ValueError("a certificate in the file is incomplete")
-        found.append(_read(ssl.PEM_cert_to_DER_cert(_BEGIN + body + _END)))
-    return found
-
-
-def _read(der: bytes) -> CertificateValidity:
-    certificate = next(_elements(der))[1]
-    fields = _elements(next(_elements(certificate))[1])
-    tag, _ = next(fields)
-    if tag == _VERSION:
-        next(fields)  # serial number
-    next(fields)  # signature algorithm
-    _, issuer = next(fields)
-    _, dates = next(fields)
-    _, subject = next(fields)
-    _, (tag, text) = _elements(dates)
-    return CertificateValidity(issuer, subject, _time(tag, text.decode("ascii")))
-
-
-def _time(tag: int, text: str) -> float:
-    if tag == _UTC_TIME:
-        # Years below 50 are in the 21st century (RFC 5280, section 4.1.2.5.1).
-        text = ("20" if int(text[:2]) < 50 else "19") + text
-    elif tag != _GENERALIZED_TIME:
-        raise ValueError(f"unknown tag of a date: {tag}")
-    return datetime.strptime(text, "%Y%m%d%H%M%SZ").replace(tzinfo=UTC).timestamp()
-
-
-def _elements(data: bytes) -> Iterator[tuple[int, bytes]]:
-    """Yield the tag and the content of each DER element in `data`."""
-    position = 0
-    while position < len(data):
-        tag, length, position = data[position], data[position + 1], position + 2
-        if length & 0x80:
-            count = length & 0x7F
-            if not 1 <= count <= _MAX_LENGTH_BYTES:
-                raise ValueError("invalid length in a certificate")
-            length, position = int.from_bytes(data[position : position + count]), position + count
-        if position + length > len(data):
-            raise ValueError("a certificate is truncated")
-        yield tag, data[position : position + length]
-        position += length
-
 
 _LOGGER: Final = logging.getLogger("raftify.tls")
 
@@ -210,6 +114,8 @@ class CertificateFiles:
         return tuple((s.st_mtime_ns, s.st_size, s.st_ino) for s in stats)
 
     def _read(self, version: int) -> Pem:
+        from raftify.raft.transport.connection.authority import first_expiry  # noqa: PLC0415 - loads cryptography
+
         tls = self._tls
         authority = Path(tls.ca_cert).read_bytes()
         cert = Path(tls.cert).read_bytes() if tls.cert else None

@@ -69,11 +69,11 @@ class Revocations:
     """The revocation lists in `TlsConfig.crl`. An invalid new file leaves the old lists in use.
 
     Raises:
-        ConfigError: the file is invalid at the first use, or the extra `tls` is not installed.
+        ConfigError: the file is invalid at the first use.
     """
 
     def __init__(self, tls: TlsConfig) -> None:
-        from raftify.raft.transport.connection import authority  # noqa: PLC0415 - needs the extra `tls`
+        from raftify.raft.transport.connection import authority  # noqa: PLC0415 - loads cryptography
 
         self._parser = authority
         self._tls = tls
