@@ -42,6 +42,7 @@ from raftify.errors import (
     Unavailable,
 )
 from raftify.raft.api.arguments import reachable_address
+from raftify.raft.node.start.open_store import open_backend
 from raftify.raft.node.start.restore import restore_backup
 from raftify.raft.peers import Address
 from raftify.raft.storage.backend import from_os_error, make_directories, sync_directory
@@ -317,7 +318,7 @@ def _restore(arguments: argparse.Namespace, _decoders: Decoders) -> None:
             backup,
             arguments.data_dir,
             address,
-            backend=arguments.backend,
+            open_storage=lambda directory: open_backend(arguments.backend, directory),
             earlier_restores=arguments.earlier_restores,
             on_progress=progress.step("restoring"),
         )

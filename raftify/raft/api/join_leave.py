@@ -20,8 +20,8 @@ from raftify.raft.client import create_client
 from raftify.raft.config import Config
 from raftify.raft.node.node import RaftNode
 from raftify.raft.node.shared.state import NodeState
+from raftify.raft.node.start.join import ask_to_join
 from raftify.raft.peers import Address, ClusterJoinTicket, Peer
-from raftify.raft.wire.records import encode_peers
 from raftify.raft.wire.report import RunningState
 
 
@@ -55,8 +55,6 @@ async def join(
     if state.cluster_uid == own.cluster_uid and all(t.reserved_id in voters for t in tickets):
         return  # The program may have to start further nodes before there can be a leader.
     state.joining_cluster_uid = own.cluster_uid
-    # This node must respond to the members before it has received the membership.
-    node.context.addresses.add_peers(own.peers)
     await _add_nodes(node, tickets, own, deadline)
     await state.wait_until(
         lambda: state.membership.is_member(state.node_id),
@@ -101,15 +99,8 @@ async def _add_nodes(
     node: RaftNode, tickets: Sequence[ClusterJoinTicket], own: ClusterJoinTicket, deadline: float
 ) -> None:
     """Ask the leader to add the nodes of all tickets."""
-    loop, state = asyncio.get_running_loop(), node.state
-    peers = [
-        Peer(state.node_id, state.address, state.identity.store_id, name=state.name)
-        if ticket.reserved_id == state.node_id
-        else Peer(ticket.reserved_id, ticket.raft_addr)
-        for ticket in tickets
-    ]
-    changes = (ConfChangeSingle(ConfChangeType.ADD_NODE, peer.node_id) for peer in peers)
-    change = ConfChangeV2(changes=tuple(changes), context=encode_peers(peers))
+    loop = asyncio.get_running_loop()
+    others = [Peer(t.reserved_id, t.raft_addr) for t in tickets if t.reserved_id != own.reserved_id]
     known = [own.leader_addr, *(peer.address for peer in own.peers.values())]
     addresses = list(dict.fromkeys(a for a in known if a and a != own.raft_addr))
     async with create_client(
@@ -121,9 +112,15 @@ async def _add_nodes(
     ) as client:
         while True:
             try:
-                await client.change_config(change, timeout=max(deadline - loop.time(), 0.001))
+                await ask_to_join(
+                    node.context,
+                    client.change_config,
+                    own.peers,
+                    others=others,
+                    wait_for_vote=True,
+                    timeout=max(deadline - loop.time(), 0.001),
+                )
             except (OutcomeUnknown, PendingConfChange):
-                # Repeating the request is safe: adding a member again has no effect.
                 if loop.time() + node.config.tick_interval >= deadline:
                     raise
                 await asyncio.sleep(node.config.tick_interval)

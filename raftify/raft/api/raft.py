@@ -52,16 +52,18 @@ from raftify.raft.client.session import Session
 from raftify.raft.config import Config
 from raftify.raft.node.node import RaftNode
 from raftify.raft.node.shared.state import RuntimeConfig
+from raftify.raft.node.start.discovery import ClusterSettings
 from raftify.raft.node.start.open_store import (
+    bootstrap_settings,
     claim_storage,
     open_backend,
-    open_or_initialize_storage,
-    open_store_of_any_node,
+    open_data_directory,
+    prepare_store,
     release_storage,
     was_member,
 )
 from raftify.raft.node.status.report import EntryDecoder, with_decoded
-from raftify.raft.peers import ClusterJoinTicket, Membership, Peers, check_node_id
+from raftify.raft.peers import Address, ClusterJoinTicket, Membership, Peers, check_node_id
 from raftify.raft.state_machine import AbstractLogEntry, Machine, Machine_co
 from raftify.raft.storage.interface import StableStorage
 from raftify.raft.storage.records.directory import set_aside_log
@@ -148,20 +150,20 @@ class Raft(MembershipChanges, Generic[Machine_co]):
             raise ConfigError(
                 "peer_address or listen_address has no effect with transport: give only one"
             )
-        name = machine_name("", config)
+        settings = bootstrap_settings(node_id, config)
+        settings = replace(settings, name=machine_name("", config), peer_address=peer_address or "")
         with _owned(log_storage):
-            settings = open_or_initialize_storage(
-                log_storage, node_id=node_id, address=address, config=config, logger=logger
-            )
-            node = RaftNode(
-                address=address,
+            check_node_id(node_id)
+            node = _create_node(
+                node_id,
+                address,
+                log_storage,
+                fsm,
                 config=config,
-                storage=log_storage,
-                state_machine=fsm,
+                settings=settings,
                 transport=transport,
-                random=random or Random(),
                 logger=logger,
-                cluster=replace(settings, name=name, peer_address=peer_address or ""),
+                random=random,
             )
         return cast("type[Raft[Machine]]", cls)(node)
 
@@ -237,7 +239,7 @@ class Raft(MembershipChanges, Generic[Machine_co]):
         if not isinstance(data_dir, str | os.PathLike) or not os.fspath(data_dir):
             raise ConfigError(f"data_dir must be the path of a directory, not {data_dir!r:.60}")
         path = Path(data_dir)
-        storage = open_store_of_any_node(
+        storage = open_data_directory(
             lambda: open_backend(backend, path, config),
             lambda: set_aside_log(path),
             config=config,
@@ -245,15 +247,15 @@ class Raft(MembershipChanges, Generic[Machine_co]):
             rejoin=rejoin,
         )
         with _owned(storage):
-            node = RaftNode(
-                address=own,
+            node = _create_node(
+                INVALID_ID,
+                own,
+                storage,
+                state_machine,
                 config=config,
-                storage=storage,
-                state_machine=state_machine,
+                settings=settings,
                 transport=transport,
-                random=Random(),
                 logger=logger,
-                cluster=replace(settings, was_member=was_member(storage)),
             )
         try:
             async with Raft(node) as raft:
@@ -934,6 +936,32 @@ class Raft(MembershipChanges, Generic[Machine_co]):
         validate_unary_message(wanted, to_id=node.state.node_id)
         timeout = seconds(timeout, node.config.request_timeout)
         await node.context.queue.put_message(wanted, timeout=timeout)
+
+
+def _create_node(
+    node_id: int,
+    address: Address,
+    storage: StableStorage,
+    state_machine: Machine,
+    *,
+    config: Config,
+    settings: ClusterSettings,
+    transport: Transport,
+    logger: logging.Logger,
+    random: Random | None = None,
+) -> RaftNode[Machine]:
+    """Prepare `storage`, and create its node. With `node_id` 0, the cluster assigns the id."""
+    prepare_store(storage, node_id=node_id, address=address, config=config, logger=logger)
+    return RaftNode(
+        address=address,
+        config=config,
+        storage=storage,
+        state_machine=state_machine,
+        transport=transport,
+        random=random or Random(),
+        logger=logger,
+        cluster=replace(settings, was_member=was_member(storage)),
+    )
 
 
 @contextmanager

@@ -59,6 +59,7 @@ from raftify.raft.node.snapshots.turns import SnapshotTurns
 from raftify.raft.node.start.cluster_finder import ClusterFinder
 from raftify.raft.node.start.discovery import ClusterSettings, Discovery
 from raftify.raft.node.start.open_store import can_campaign_at_start, release_storage
+from raftify.raft.node.start.rivals import Rivals
 from raftify.raft.node.status.metrics import MetricsCollector
 from raftify.raft.node.status.problems import HealthMonitor
 from raftify.raft.node.status.readiness import Readiness
@@ -207,8 +208,15 @@ class RaftNode(Generic[Machine_co]):
         self._joining = JoiningMembers(context, self._membership)
         self._monitor = MembershipMonitor(context, leader)
         self._discovery = Discovery(context, cluster, self.random)
+        rivals = Rivals(context, cluster, self._discovery, self._raft_loop, self._on_rejected)
         self._finder = ClusterFinder(
-            context, cluster, self._raft_loop, self._monitor, self._discovery, self._on_rejected
+            context,
+            cluster,
+            self._raft_loop,
+            self._monitor,
+            self._discovery,
+            rivals,
+            self._on_rejected,
         )
 
     def _create_status_parts(self) -> None:

@@ -20,7 +20,11 @@ from raftify.raft.api.raft import Raft
 from raftify.raft.config import Config
 from raftify.raft.node.node import RaftNode
 from raftify.raft.node.start.discovery import ClusterSettings
-from raftify.raft.node.start.open_store import open_or_initialize_storage, open_store_of_any_node
+from raftify.raft.node.start.open_store import (
+    bootstrap_settings,
+    open_data_directory,
+    prepare_store,
+)
 from raftify.raft.peers import Address, ReservedId
 from raftify.raft.state_machine import Machine_co
 from raftify.testing.simulation.disk.disk import DiskContent, SimulatedDisk
@@ -225,35 +229,31 @@ class SimulatedNode(Generic[Machine_co]):
         cluster, random = self.cluster, Random(self.random.getrandbits(64))
         config = cluster.config_of(self)
         open_store = partial(self.storage.open, config, cluster.logger)
-
-        def make_store_id() -> str:
-            return f"{random.getrandbits(128):032x}"
-
-        settings = self.settings
-        if settings is not None:
-            store = open_store_of_any_node(
+        if self.settings is None:
+            node_id = ReservedId(self.id) if is_joining else self.id
+            store, settings = open_store(), bootstrap_settings(node_id, config)
+        else:
+            node_id, settings = INVALID_ID, self.settings
+            store = open_data_directory(
                 open_store,
                 self.storage.set_aside,
                 config=config,
                 logger=cluster.logger,
                 rejoin=self.rejoin,
-                make_store_id=make_store_id,
             )
-            settings = replace(settings, was_member=self.storage.was_set_aside)
+        prepare_store(
+            store,
+            node_id=node_id,
+            address=Address.parse(self.address),
+            config=config,
+            logger=cluster.logger,
+            make_store_id=lambda: f"{random.getrandbits(128):032x}",
+        )
+        if node_id == INVALID_ID:
             identity = store.identity()
             assert identity is not None
             # A new node has no id yet. Observers need a unique one.
             self.id = identity.node_id or -int(identity.store_id, 16)
-        else:
-            store = open_store()
-            settings = open_or_initialize_storage(
-                store,
-                node_id=ReservedId(self.id) if is_joining else self.id,
-                address=Address.parse(self.address),
-                config=config,
-                logger=cluster.logger,
-                make_store_id=make_store_id,
-            )
         self.machine = cluster.make_machine()
         means = [lambda: self.disk_latency, lambda: self.apply_latency, lambda: self.disk_latency]
         self._latencies = [Latency(random_latency(random, mean)) for mean in means]
@@ -275,7 +275,7 @@ class SimulatedNode(Generic[Machine_co]):
             random=Random(random.getrandbits(64)),
             logger=cluster.logger,
             executors=Executors(*self._workers),
-            cluster=settings,
+            cluster=replace(settings, was_member=self.storage.was_set_aside),
         )
         self._runtime.state.on_change = self.on_step
         self.facade = Raft(self._runtime)

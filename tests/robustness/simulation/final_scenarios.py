@@ -9,7 +9,7 @@ from pathlib import Path
 from random import Random
 
 from raftify.errors import ConfigError, StorageError
-from raftify.raft.node.start.open_store import open_or_initialize_storage
+from raftify.raft.node.start.open_store import prepare_store
 from raftify.raft.peers import Address
 from raftify.testing.fault_injection.context import Actor, RunContext, SimulationFailed
 from raftify.testing.invariants import AllInvariants
@@ -117,7 +117,7 @@ def _crash_during_bootstrap(cluster: SimulatedCluster, node: SimulatedNode, rand
     storage = node.storage.open(config)
     node.storage.crash_after(random.randint(0, 12))
     try:
-        open_or_initialize_storage(
+        prepare_store(
             storage,
             node_id=node.id,
             address=Address.parse(node.address),

@@ -11,7 +11,7 @@ from typing import Final, ParamSpec, Self, TypeVar
 
 from raftify.core.types import INVALID_ID, Role
 from raftify.errors import ConfigError, DeadlineExceeded, NodeStopped
-from raftify.raft.peers import Membership
+from raftify.raft.peers import Membership, Peer
 from raftify.raft.storage.interface import StoreIdentity
 from raftify.raft.wire.report import RunningState
 
@@ -135,6 +135,11 @@ class NodeState:
     @property
     def leader_address(self) -> str:
         return self.membership.address_of(self.leader_id)
+
+    def own_peer(self) -> Peer:
+        """Return this node as a peer. Its id is 0 if it has none yet."""
+        store_id, port = self.identity.store_id, self.peer_address
+        return Peer(self.node_id, self.address, store_id, name=self.name, peer_address=port)
 
     def has_machine(self, name: str) -> bool:
         """Return True if the machine `name` is a member, or its removal is not on disk yet."""

@@ -10,15 +10,11 @@ from typing import Final
 
 from raftify.core.types import (
     INVALID_ID,
-    ConfChangeSingle,
-    ConfChangeType,
-    ConfChangeV2,
     Snapshot,
 )
 from raftify.errors import (
     ConfChangeRejected,
     JoinRejected,
-    PeerRejected,
     RaftifyError,
     StorageError,
     StoreIdMismatch,
@@ -26,17 +22,17 @@ from raftify.errors import (
 from raftify.raft.node.loop.raft_loop import RaftLoop
 from raftify.raft.node.membership.monitor import MembershipMonitor
 from raftify.raft.node.shared.context import NodeContext
-from raftify.raft.node.start.discovery import ClusterSettings, Discovery
+from raftify.raft.node.start.discovery import ClusterSettings, Discovery, store_of
 from raftify.raft.node.start.first_membership import first_membership
+from raftify.raft.node.start.join import ask_to_join
+from raftify.raft.node.start.rivals import Rivals
 from raftify.raft.peers import (
     DiscoveryAnswer,
     InitialRole,
     Membership,
     Peer,
-    fingerprint,
 )
 from raftify.raft.storage.log_state import BOOTSTRAP_INDEX, bootstrap_state
-from raftify.raft.wire.records import encode_peers
 from raftify.raft.wire.report import RunningState
 
 #: Seconds for which a new node listens for calls before it creates a cluster. The answers that it
@@ -46,8 +42,6 @@ _LISTEN: Final = 3.0
 #: Seconds for which the only voter of a cluster listens for calls before it leads. If the machine
 #: belongs to another cluster, its members call this address once a second.
 _LISTEN_BEFORE_LEADING: Final = 1.5
-#: Value of `NodeState.rival_uid` during this time.
-_UNKNOWN: Final = "unknown"
 #: Seconds between two requests to join.
 _JOIN_INTERVAL: Final = 1.0
 #: Seconds after which a node gives up if another machine uses its name, in addition to two election
@@ -74,7 +68,7 @@ class ClusterFinder:
     - The node is new, and so are all others: they create a cluster (`_create_or_wait`).
     - Otherwise it waits, and logs the reason.
 
-    Independently of this, `_fence` looks for predecessors and other clusters with this machine.
+    Independently of this, `Rivals` looks for predecessors and other clusters with this machine.
 
     `on_failed(error)` is called if the node must stop.
     """
@@ -86,6 +80,7 @@ class ClusterFinder:
         raft_loop: RaftLoop,
         monitor: MembershipMonitor,
         discovery: Discovery,
+        rivals: Rivals,
         on_failed: Callable[[RaftifyError], None],
     ) -> None:
         self._context = context
@@ -100,10 +95,7 @@ class ClusterFinder:
         self._election_timeout = config.election_timeout
         self.discovery = discovery
         discovery.on_answer, discovery.plan = self._decide, self._planned_uid
-        if settings.addresses and self._state.membership.conf_state.voters == (
-            self._state.node_id,
-        ):
-            self._state.rival_uid = _UNKNOWN
+        self._rivals = rivals
         #: The program has set the id of this node, or gets it from `Raft.request_id`.
         self._has_fixed_id = settings.initial_peers is not None or not settings.addresses
         self._started_at = 0.0
@@ -112,8 +104,6 @@ class ClusterFinder:
         self._join_at = 0.0
         self._conflict_since: float | None = None
         self._has_warned = False
-        #: The UIDs of other clusters that were reported, but do not stop this node from leading.
-        self._reported_clusters: set[str] = set()
         self._has_found_cluster = False
         self._task: asyncio.Task[None] | None = None
 
@@ -131,7 +121,8 @@ class ClusterFinder:
         if state.running is not RunningState.RUNNING or is_busy:
             return
         answers = self.discovery.answers()
-        self._fence(answers)
+        running_seconds = asyncio.get_running_loop().time() - self._started_at
+        self._rivals.check(answers, has_listened=running_seconds >= _LISTEN_BEFORE_LEADING)
         if self.discovery.has_leader():
             self._wait_for("")
             self._check_settings()
@@ -179,10 +170,10 @@ class ClusterFinder:
         A member that is still new may not know its id.
         """
         membership = self._state.membership
-        ids = {_store(peer): i for i, peer in membership.peers.items() if peer.store_id}
+        ids = {store_of(peer): i for i, peer in membership.peers.items() if peer.store_id}
         for answer in answers:
             is_member = answer.membership.cluster_uid == membership.cluster_uid
-            node_id = answer.node.node_id if is_member else ids.get(_store(answer.node), 0)
+            node_id = answer.node.node_id if is_member else ids.get(store_of(answer.node), 0)
             if node_id in membership.peers:
                 self._context.addresses.suggest_address(node_id, answer.node.address_for_members)
 
@@ -192,7 +183,7 @@ class ClusterFinder:
             self._find_own(answer.membership) is not None
             or answer.membership.cluster_uid == self._state.cluster_uid
             or address in self.discovery.addresses
-            or (self._settings.initial_peers is None and self._has_this_machine(answer))
+            or (self._settings.initial_peers is None and self.discovery.has_this_machine(answer))
         )
 
     def _find_leader(
@@ -244,7 +235,7 @@ class ClusterFinder:
     def _has_lost_disk(self, membership: Membership) -> bool:
         """Return True if `membership` contains this node's id with another store."""
         known = membership.peers.get(self._state.node_id)
-        return known is not None and _store(known) not in ("", _store(self.discovery.own_peer()))
+        return known is not None and store_of(known) not in ("", store_of(self._state.own_peer()))
 
     def _create_or_wait(self) -> None:
         plan, missing = self._plan()
@@ -303,8 +294,8 @@ class ClusterFinder:
 
     def _find_own(self, membership: Membership) -> Peer | None:
         """Return the member that has this node's store."""
-        own = _store(self.discovery.own_peer())
-        return next((p for p in membership.peers.values() if _store(p) == own), None)
+        own = store_of(self._state.own_peer())
+        return next((p for p in membership.peers.values() if store_of(p) == own), None)
 
     def _callers_with_data(self) -> list[str]:
         """Return the callers of existing clusters. While there are any, this node creates none.
@@ -334,7 +325,7 @@ class ClusterFinder:
         settings, discovery = self._settings, self.discovery
         answers = discovery.answers(max_age=_LISTEN)
         # Behind some routers, a node cannot reach its own address.
-        nodes = {self._state.address: discovery.own_peer()}
+        nodes = {self._state.address: self._state.own_peer()}
         nodes.update((a, discovery.with_store_id(answer.node)) for a, answer in answers.items())
         peers = {nodes[a].store_id: nodes[a] for a in discovery.addresses if a in nodes}
         # The nodes must also reach each other at the addresses that will be in the membership.
@@ -369,7 +360,7 @@ class ClusterFinder:
             unknown = [p for p in peers.values() if p.node_id not in settings.initial_peers]
             if unknown or len(peers) < len(settings.initial_peers):
                 return None, "nodes with the ids and addresses in Config.initial_peers"
-        hidden = [peer.address for peer in peers.values() if peer.store_id == _store(peer)]
+        hidden = [peer.address for peer in peers.values() if peer.store_id == store_of(peer)]
         if hidden:
             return None, f"a call of {', '.join(hidden)}; perhaps their lists of nodes differ"
         cluster_id = self._state.identity.cluster_id
@@ -393,8 +384,10 @@ class ClusterFinder:
         voters = [
             membership.peers[i] for i in membership.conf_state.voters if i in membership.peers
         ]
-        stores = {_store(a.node) for a in answers.values() if not a.is_new}
-        present = {a.node.node_id for a in answers.values() if _store(a.node) in stores} | {own_id}
+        stores = {store_of(a.node) for a in answers.values() if not a.is_new}
+        present = {a.node.node_id for a in answers.values() if store_of(a.node) in stores} | {
+            own_id
+        }
         # The last answer of a node that stopped just after the creation of the cluster was that it
         # is new, but its disk is the one in the membership.
         empty = [
@@ -402,14 +395,14 @@ class ClusterFinder:
             for peer in voters
             if peer.address in answers
             and answers[peer.address].is_new
-            and _store(answers[peer.address].node) != _store(peer)
+            and store_of(answers[peer.address].node) != store_of(peer)
             and peer.node_id not in present
         ]
         silent = [
             p.address for p in voters if p.node_id not in present and p.address not in answers
         ]
         needed = len(voters) // 2 + 1
-        if self._state.rival_uid not in ("", _UNKNOWN):
+        if self._rivals.has_rival():
             self._wait_for(
                 "an operator: it does not lead because of another cluster with the same name",
                 needs_operator=True,
@@ -501,7 +494,7 @@ class ClusterFinder:
         the membership, only the leader can send the log.
         """
         self._state.expects_proof = True
-        is_first = membership.index == BOOTSTRAP_INDEX and own.store_id != _store(own)
+        is_first = membership.index == BOOTSTRAP_INDEX and own.store_id != store_of(own)
         first_log = bootstrap_state(membership).snapshot if is_first else None
         await self._assign_id(own.node_id, membership.cluster_uid, first_log, creates=creates)
         self._context.addresses.add_peers(membership.peers)
@@ -516,21 +509,24 @@ class ClusterFinder:
     async def _join(self, leader: DiscoveryAnswer) -> None:
         """Ask the leader to add this node as a learner. The leader promotes it later."""
         state = self._state
-        peer = replace(self.discovery.own_peer(), is_joining=True)
         is_new = self.discovery.is_new()
         if is_new:
             state.joining_cluster_uid = leader.membership.cluster_uid
         remote = self._context.transport.connect(leader.leader_address)
         try:
             if is_new and not self._has_fixed_id:
-                ticket = await remote.request_id(peer.address, peer.store_id, timeout=self._timeout)
+                ticket = await remote.request_id(
+                    state.address, state.identity.store_id, timeout=self._timeout
+                )
                 state.expects_proof = True
                 await self._assign_id(ticket.reserved_id, ticket.cluster_uid)
-            self._context.addresses.add_peers(leader.membership.peers)
-            peer = replace(peer, node_id=state.node_id)
-            single = ConfChangeSingle(ConfChangeType.ADD_LEARNER_NODE, peer.node_id)
-            change = ConfChangeV2(changes=(single,), context=encode_peers([peer]))
-            await remote.change_config(change, timeout=self._timeout)
+            await ask_to_join(
+                self._context,
+                remote.change_config,
+                leader.membership.peers,
+                wait_for_vote=False,
+                timeout=self._timeout,
+            )
         except JoinRejected as error:
             # A machine that was just lost still counts as active.
             self._fail_if_repeated(error, after=_NAME_CONFLICT_TIMEOUT)
@@ -555,121 +551,6 @@ class ClusterFinder:
         if now - self._conflict_since >= after:
             self._on_failed(error)
         self._wait_for(f"the cluster to accept it: {error}", needs_operator=True)
-
-    # -- other clusters ---------------------------------------------------------------------
-
-    def _fence(self, answers: Mapping[str, DiscoveryAnswer]) -> None:
-        """Stop leading while another cluster, to which this machine belongs, has as many nodes.
-
-        This happens if a node lost its disk while all other members were down, and created a new
-        cluster, or if the old members still run after a recovery. Clients would write to both.
-        """
-        state, own_uid = self._state, self._state.cluster_uid
-        has_work = answers or state.rival_uid or self._reported_clusters
-        if not has_work or not state.membership.member_ids():
-            return
-        self._check_successor(answers, own_uid)
-        # This node can also answer itself, at another name for its address.
-        nodes = {own_uid: {self.discovery.process_id}}
-        claiming: set[str] = set()
-        stores = {_store(peer) for peer in state.membership.peers.values()}
-        predecessors = state.membership.predecessor_uids
-        for answer in answers.values():
-            uid = answer.membership.cluster_uid
-            if uid not in predecessors and _store(answer.node) in stores:
-                uid = own_uid  # a new node may belong to this cluster, and need this leader
-            nodes.setdefault(uid, set()).add(answer.process_id)
-            if uid in predecessors or (uid != own_uid and self._has_this_machine(answer)):
-                claiming.add(uid)
-        supporters = len(nodes[own_uid])
-        if state.is_leader:
-            is_inactive = self._context.activity.is_inactive
-            supporters = sum(not is_inactive(node_id) for node_id in state.membership.peers)
-        credible = sorted(claiming & self._credible_clusters(answers))
-        rival = next((uid for uid in credible if len(nodes[uid]) >= supporters), "")
-        reported, self._reported_clusters = self._reported_clusters, claiming - {rival}
-        for uid in sorted(self._reported_clusters - reported):
-            self._report(uid, answers, is_rival=False)
-        if not rival and state.rival_uid == _UNKNOWN:
-            if asyncio.get_running_loop().time() - self._started_at >= _LISTEN_BEFORE_LEADING:
-                state.rival_uid = ""
-                self._raft_loop.campaign_when_idle()
-            return
-        if rival and rival != state.rival_uid:
-            self._report(rival, answers, is_rival=True)
-        elif state.rival_uid and not rival:
-            is_alone = state.membership.conf_state.voters == (state.node_id,)
-            if is_alone and state.rival_uid not in predecessors:
-                return  # The other cluster is only down, and its clients may come back.
-            self._logger.info("cluster %s does not answer: leading is allowed", state.rival_uid)
-        state.rival_uid = rival
-        if rival and state.is_leader:
-            self._context.queue.put_call(self._context.raw.step_down)
-
-    def _report(self, uid: str, answers: Mapping[str, DiscoveryAnswer], *, is_rival: bool) -> None:
-        where = ", ".join(sorted(a for a, x in answers.items() if x.membership.cluster_uid == uid))
-        state = self._state
-        effect = f"node {state.node_id} does not lead and accepts no writes"
-        if state.leader_id and not state.is_leader:
-            effect = f"node {state.node_id} does not become leader"
-        if uid in self._state.membership.predecessor_uids:
-            text = f"this cluster was recovered, but old members still run at {where}: stop them"
-            text += f". Until then, {effect}" if is_rival else ""
-        elif is_rival:
-            text = (
-                f"this machine also belongs to another cluster with the same name ({uid}, at "
-                f"{where}): {effect}. If its data directory was missing at the last start, stop it "
-                "and start it with the old directory; or stop the nodes of the other cluster"
-            )
-        else:
-            text = (
-                f"another cluster with the same name ({uid}) also contains this machine, but fewer "
-                f"nodes answer for it at known addresses: stop its nodes at {where}"
-            )
-        self._logger.error("%s", text)
-
-    def _credible_clusters(self, answers: Mapping[str, DiscoveryAnswer]) -> set[str]:
-        """Return the UIDs of the clusters that can stop this node from leading.
-
-        Any caller can invent a cluster. Only a node that could create its cluster without asking
-        other nodes depends on callers, and only on those whose cluster contains this machine.
-        """
-        state = self._state
-        is_alone = len(state.membership.conf_state.voters) == 1
-        trusts_callers = is_alone or self._settings.addresses == (state.address,)
-        return {
-            answer.membership.cluster_uid
-            for address, answer in answers.items()
-            if self.discovery.is_listed(address)
-            or (trusts_callers and self._has_this_machine(answer))
-        }
-
-    def _has_this_machine(self, answer: DiscoveryAnswer) -> bool:
-        own, peers = self.discovery.own_peer(), answer.membership.peers.values()
-        return any(p.machine_name == own.machine_name or p.address == own.address for p in peers)
-
-    def _check_successor(self, answers: Mapping[str, DiscoveryAnswer], own_uid: str) -> None:
-        """Stop if `raftify-cli recover` has created a new cluster from this node's cluster.
-
-        Only the address of a member proves it: a copy of a data directory can be recovered on any
-        machine, and can claim any address.
-        """
-        for peer in self._state.membership.peers.values():
-            answer = answers.get(peer.address)
-            if answer is not None and own_uid in answer.membership.predecessor_uids:
-                self._on_failed(
-                    PeerRejected(
-                        f"the cluster of node {self._state.node_id} was recovered at "
-                        f"{peer.address} as a new cluster. Keep this data directory until "
-                        "you have compared the data, and join with an empty one"
-                    )
-                )
-                return
-
-
-def _store(peer: Peer) -> str:
-    """Return a value that identifies the store of `peer`. Most answers have no store ids."""
-    return fingerprint(peer.store_id)
 
 
 def _without_predecessors(members: Iterable[DiscoveryAnswer]) -> list[DiscoveryAnswer]:

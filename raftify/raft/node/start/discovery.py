@@ -116,7 +116,7 @@ class Discovery:
             self._store_ids[fingerprint(store_id)] = store_id
             if len(self._store_ids) > _MAX_STORE_IDS:
                 del self._store_ids[next(iter(self._store_ids))]
-        node, membership = self.own_peer(), state.membership
+        node, membership = self._state.own_peer(), state.membership
         # All nodes that create a cluster store the same first membership.
         needs_first_log = membership.index == BOOTSTRAP_INDEX and any(
             is_same_secret(store_id, peer.store_id) for peer in membership.peers.values()
@@ -134,16 +134,10 @@ class Discovery:
             membership=membership,
         )
 
-    def own_peer(self) -> Peer:
-        """Return this node as a peer. Its id is 0 if it has none yet."""
-        state = self._state
-        return Peer(
-            state.node_id,
-            state.address,
-            state.identity.store_id,
-            name=state.name,
-            peer_address=state.peer_address,
-        )
+    def has_this_machine(self, answer: DiscoveryAnswer) -> bool:
+        """Return True if the cluster in `answer` has a member with this name or this address."""
+        own, peers = self._state.own_peer(), answer.membership.peers.values()
+        return any(p.machine_name == own.machine_name or p.address == own.address for p in peers)
 
     def with_store_id(self, node: Peer) -> Peer:
         """Replace the fingerprint in an answer by the store id, if that node has sent it.
@@ -322,3 +316,8 @@ class Discovery:
         raise PeerRejected(
             f"the name {name!r:.60} of the machine at {address} is blocked or invalid"
         )
+
+
+def store_of(peer: Peer) -> str:
+    """Return a value that identifies the store of `peer`. Most answers have no store ids."""
+    return fingerprint(peer.store_id)

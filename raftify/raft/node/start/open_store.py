@@ -1,8 +1,4 @@
-"""How a node starts with its storage: resume, create a cluster, wait for one, or recover one.
-
-`open_or_initialize_storage` runs before the node starts. `initialize` creates a cluster from nodes
-that are running and wait for one.
-"""
+"""Prepares the storage before a node starts: it resumes, creates a cluster, or waits for one."""
 
 from __future__ import annotations
 
@@ -10,15 +6,13 @@ import logging
 import uuid
 from collections.abc import Callable
 from pathlib import Path
-from typing import Final
 from weakref import WeakSet
 
-from raftify.core.types import INVALID_ID, INVALID_INDEX, HardState, Snapshot, SnapshotMetadata
+from raftify.core.types import INVALID_ID, INVALID_INDEX, HardState
 from raftify.errors import (
     ConfigError,
     NodeRemoved,
     StorageCopied,
-    StorageError,
     StorageIdentityMismatch,
     StorageLocked,
 )
@@ -30,28 +24,18 @@ from raftify.raft.node.start.first_membership import (
     check_initial_member,
     cluster_of_one,
 )
+from raftify.raft.node.start.restore import restore_snapshot
 from raftify.raft.peers import (
     Address,
     InitialRole,
     Membership,
     Peer,
     ReservedId,
-    check_node_id,
 )
-from raftify.raft.storage.interface import StableStorage, StoreIdentity, WriteBatch
+from raftify.raft.storage.interface import StableStorage, StoreIdentity
 from raftify.raft.storage.lmdb.storage import LmdbStorage
-from raftify.raft.storage.log_state import (
-    BOOTSTRAP_INDEX,
-    BOOTSTRAP_TERM,
-    RECOVERY_TERM_STEP,
-)
 from raftify.raft.storage.records.directory import has_log_set_aside
 from raftify.raft.storage.records.store import RecordStorage
-from raftify.raft.storage.snapshot_files import FINISHED_SUFFIX
-from raftify.raft.wire.records import SnapshotDescriptor
-
-_COPY_BYTES: Final = 1 << 20
-_SNAPSHOT_DIRECTORY: Final = "snapshots"
 
 #: The storages that nodes of this process use.
 _claimed: WeakSet[StableStorage] = WeakSet()
@@ -76,7 +60,7 @@ def release_storage(storage: StableStorage) -> None:
     _claimed.discard(storage)
 
 
-def open_or_initialize_storage(
+def prepare_store(
     storage: StableStorage,
     *,
     node_id: int,
@@ -84,13 +68,12 @@ def open_or_initialize_storage(
     config: Config,
     logger: logging.Logger,
     make_store_id: Callable[[], str] = lambda: uuid.uuid4().hex,
-) -> ClusterSettings:
+) -> None:
     """Initialize a new storage for this node, or check that an existing one belongs to it.
-
-    Returns the settings for `RaftNode`.
 
     A storage with a log is resumed. A new one is initialized according to the arguments:
 
+    - `node_id` is 0: the node finds or creates its cluster when it runs (`Raft.open`).
     - `node_id` is a `ReservedId`: the node waits for a cluster.
     - `config.initial_peers`: the node creates this static cluster together with the other members,
       when all of them run and are new.
@@ -104,36 +87,46 @@ def open_or_initialize_storage(
             `bootstrap_from_snapshot` is set and the storage has a log.
         StorageError: the storage or the log archive cannot be opened.
     """
-    check_node_id(node_id)
-    identity = storage.identity()
     _check_not_copied(storage)
+    owner = storage.identity()
+    if owner is not None:
+        _check_identity(owner, node_id or owner.node_id, config)
+    store_id = make_store_id() if owner is None else owner.store_id
+    identity = StoreIdentity(config.cluster_id, node_id, store_id)
     if config.bootstrap_from_snapshot is not None:
-        store_id = make_store_id() if identity is None else identity.store_id
-        _recover(storage, node_id, address, config, logger, store_id)
-    elif identity is None:
-        store_id = make_store_id()
+        restore_snapshot(storage, identity, address, config, logger)
+    elif owner is None or (node_id == INVALID_ID and _has_no_log_and_no_vote(storage)):
+        # A node of `Raft.open` that stopped before it received a log looks for a cluster again.
         membership = _initial_membership(node_id, address, config, store_id)
         if membership.peers:
             _check_is_no_earlier_member(storage)
-        storage.initialize(StoreIdentity(config.cluster_id, node_id, store_id), membership)
+        storage.initialize(identity, membership)
         if membership.peers:
             logger.info("node %d bootstraps a cluster of one", node_id)
-        else:
+        elif node_id:
             logger.info("node %d initialized an empty log; waiting for its cluster", node_id)
+        else:
+            logger.info("the data directory is new: looking for the cluster")
     else:
-        _check_identity(identity, node_id, config)
-        logger.info("node %d resumes at index %d", node_id, storage.last_index())
+        logger.info("node %d resumes at index %d", owner.node_id, storage.last_index())
         _warn_of_unused_peers(storage.membership(), config, logger)
     if config.archive_compacted_logs:
         # Report a problem now instead of at the first compaction, possibly weeks later.
         open_archive(config, storage)
+
+
+def _has_no_log_and_no_vote(storage: StableStorage) -> bool:
+    has_no_log = storage.last_index() == INVALID_INDEX
+    return has_no_log and storage.initial_state().hard_state == HardState()
+
+
+def bootstrap_settings(node_id: int, config: Config) -> ClusterSettings:
+    """Return how a node of `Raft.bootstrap` finds its cluster: only with `initial_peers`."""
     peers = config.initial_peers
     if peers is None or isinstance(node_id, ReservedId):
         return ClusterSettings()
     addresses = tuple(peer.address for peer in peers.values())
-    return ClusterSettings(
-        addresses, can_create=True, was_member=was_member(storage), initial_peers=peers
-    )
+    return ClusterSettings(addresses, can_create=True, initial_peers=peers)
 
 
 def _warn_of_unused_peers(membership: Membership, config: Config, logger: logging.Logger) -> None:
@@ -160,16 +153,15 @@ def open_backend(name: str, path: Path, config: Config | None = None) -> RecordS
     return RocksDbStorage.create(path, config)
 
 
-def open_store_of_any_node(
+def open_data_directory(
     open_storage: Callable[[], StableStorage],
     set_aside: Callable[[], None],
     *,
     config: Config,
     logger: logging.Logger,
     rejoin: bool = False,
-    make_store_id: Callable[[], str] = lambda: uuid.uuid4().hex,
 ) -> StableStorage:
-    """Open the storage for `Raft.open`. The node resumes, or finds its cluster when it runs.
+    """Return the storage for `Raft.open`: the existing one if the node may use it, or a new one.
 
     Args:
         set_aside: keeps the data in another place, so that `open_storage` creates a new storage.
@@ -178,8 +170,7 @@ def open_store_of_any_node(
     Raises:
         ConfigError: a setting has no effect with `Raft.open`.
         NodeRemoved: the node was removed from the cluster, and `rejoin` is False.
-        StorageIdentityMismatch: the storage belongs to another cluster.
-        StorageError: the storage or the log archive cannot be opened.
+        StorageError: the storage cannot be opened.
     """
     for setting in ("initial_peers", "bootstrap_from_snapshot"):
         if getattr(config, setting) is not None:
@@ -202,7 +193,6 @@ def open_store_of_any_node(
                 "`raftify-cli recover %s`",
                 reason, storage.path,
             )  # fmt: skip
-        _prepare_store(storage, config, logger, make_store_id)
     except BaseException:
         storage.close()
         raise
@@ -225,29 +215,6 @@ def _reason_to_set_aside(storage: StableStorage, *, rejoin: bool) -> str:
             "machine again, start it with --rejoin or rejoin=True, or with an empty directory"
         )
     return f"node {identity.node_id} was removed from the cluster"
-
-
-def _prepare_store(
-    storage: StableStorage,
-    config: Config,
-    logger: logging.Logger,
-    make_store_id: Callable[[], str],
-) -> None:
-    identity = storage.identity()
-    if identity is None or (
-        storage.last_index() == INVALID_INDEX
-        and storage.initial_state().hard_state == HardState()
-        and identity.cluster_id == config.cluster_id
-    ):
-        # If the node stopped before it received a log, it looks for a cluster again.
-        store_id = make_store_id() if identity is None else identity.store_id
-        storage.initialize(StoreIdentity(config.cluster_id, INVALID_ID, store_id), Membership())
-        logger.info("the data directory is new: looking for the cluster")
-    else:
-        _check_identity(identity, identity.node_id, config)
-        logger.info("node %d resumes at index %d", identity.node_id, storage.last_index())
-    if config.archive_compacted_logs:
-        open_archive(config, storage)
 
 
 def was_member(storage: StableStorage) -> bool:
@@ -298,7 +265,7 @@ def _initial_membership(
     node_id: int, address: Address, config: Config, store_id: str
 ) -> Membership:
     """Return the first membership of a new storage. It is empty if the node waits for others."""
-    if isinstance(node_id, ReservedId):
+    if node_id == INVALID_ID or isinstance(node_id, ReservedId):
         return Membership()
     peers = config.initial_peers
     if peers is not None:
@@ -321,113 +288,3 @@ def can_campaign_at_start(state: NodeState, storage: StableStorage, config: Conf
     peers = config.initial_peers
     own = peers.get(node_id) if peers is not None else None
     return is_new and own is not None and own.initial_role is InitialRole.LEADER
-
-
-# -- recovery from a snapshot ---------------------------------------------------------------
-
-
-def _recover(
-    storage: StableStorage,
-    node_id: int,
-    address: Address,
-    config: Config,
-    logger: logging.Logger,
-    store_id: str,
-) -> None:
-    """Create a cluster of this node, whose state machine starts with an existing snapshot.
-
-    For the permanent loss of most machines or logs of a cluster. The old cluster is not involved;
-    `docs/operations/recovery.md` describes the risks. After a crash during this function, repeating
-    it is safe.
-    """
-    if isinstance(node_id, ReservedId) or config.initial_peers is not None:
-        raise ConfigError(
-            "bootstrap_from_snapshot creates a cluster of this node only, which others can join: "
-            "it cannot be combined with initial_peers or a reserved id"
-        )
-    assert config.bootstrap_from_snapshot is not None
-    identity = StoreIdentity(config.cluster_id, node_id, store_id)
-    _check_has_no_log(storage, identity)
-    file = _find_snapshot(Path(config.bootstrap_from_snapshot))
-    membership = cluster_of_one(Peer(node_id, address), store_id)
-    descriptor = _copy_snapshot(storage, file, membership)
-    if storage.identity() is None:
-        # After a crash from here on, the storage has no log, and this function starts again.
-        storage.initialize(identity, Membership())
-    metadata = SnapshotMetadata(membership.conf_state, BOOTSTRAP_INDEX, BOOTSTRAP_TERM)
-    storage.write(
-        WriteBatch(
-            snapshot=Snapshot(descriptor.encode(), metadata),
-            # The term of the old cluster is unknown, but can be in use as a fencing token.
-            hard_state=HardState(RECOVERY_TERM_STEP, 0, BOOTSTRAP_INDEX),
-            membership=membership,
-        )
-    )
-    logger.warning(
-        "node %d bootstrapped a new cluster from snapshot %s (%d bytes); writes that the old "
-        "cluster acknowledged after this snapshot are lost, and its members cannot join without a "
-        "new id",
-        node_id, file, descriptor.size_bytes,
-    )  # fmt: skip
-
-
-def _check_has_no_log(storage: StableStorage, identity: StoreIdentity) -> None:
-    owner = storage.identity()
-    if owner is None:
-        return
-    if (owner.cluster_id, owner.node_id) != (identity.cluster_id, identity.node_id):
-        raise StorageIdentityMismatch(
-            f"the storage belongs to node {owner.node_id} of cluster {owner.cluster_id!r}, not to "
-            f"node {identity.node_id} of cluster {identity.cluster_id!r}"
-        )
-    if storage.last_index() > 0 or storage.membership().member_ids():
-        raise ConfigError(
-            f"bootstrap_from_snapshot is set, but the storage of node {owner.node_id} has a log, "
-            "which would be lost: remove the setting to resume with the log, or use an empty "
-            "directory to start with the snapshot"
-        )
-
-
-def _find_snapshot(path: Path) -> Path:
-    """Return `path` if it is a file, or the only snapshot in this directory or log directory.
-
-    Raises:
-        ConfigError: there is no snapshot, or there are several.
-    """
-    if path.is_file():
-        return path
-    found = [
-        file
-        for directory in (path, path / _SNAPSHOT_DIRECTORY)
-        for file in sorted(directory.glob("*" + FINISHED_SUFFIX))
-    ]
-    if len(found) == 1:
-        return found[0]
-    if not found:
-        raise ConfigError(
-            f"bootstrap_from_snapshot: {path} is neither a file nor a directory with a file "
-            f"'*{FINISHED_SUFFIX}'"
-        )
-    raise ConfigError(
-        f"bootstrap_from_snapshot: {path} contains {len(found)} snapshots; set it to one of the "
-        f"files: {', '.join(file.name for file in found)}"
-    )
-
-
-def _copy_snapshot(
-    storage: StableStorage, file: Path, membership: Membership
-) -> SnapshotDescriptor:
-    """Copy a snapshot file to the storage, and sync it; return its descriptor."""
-    sink = storage.create_snapshot_sink()
-    try:
-        with file.open("rb") as source:
-            while data := source.read(_COPY_BYTES):
-                sink.write(data)
-        return SnapshotDescriptor(*sink.finish(), membership)
-    except OSError as error:
-        raise StorageError(f"cannot read the snapshot {file}: {error.strerror}") from error
-    finally:
-        sink.abort()
-
-
-# -- initialization of waiting nodes --------------------------------------------------------

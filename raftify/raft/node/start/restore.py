@@ -1,24 +1,35 @@
-"""Creates the data directory of a new cluster from a backup file (decision 32)."""
+"""Creates the log of a new cluster from a backup file (decision 32) or from a snapshot file."""
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Callable
 from contextlib import closing
 from dataclasses import replace
 from pathlib import Path
+from typing import Final
 from uuid import uuid4
 
 from raftify.core.types import INVALID_ID, Entry, HardState, Snapshot, SnapshotMetadata
-from raftify.errors import ConfigError, StorageCorrupted
+from raftify.errors import ConfigError, StorageCorrupted, StorageError
+from raftify.raft.config import Config
 from raftify.raft.node.loop.clock import clock_entry_of
-from raftify.raft.node.start.open_store import open_backend
-from raftify.raft.peers import Address, Membership, Peer
+from raftify.raft.node.start.first_membership import cluster_of_one
+from raftify.raft.peers import Address, Membership, Peer, ReservedId
 from raftify.raft.storage.history.backup_file import BackupHeader, VerifiedBackup, read_backup
-from raftify.raft.storage.interface import StoreIdentity, WriteBatch
-from raftify.raft.storage.log_state import MAX_RECOVERED_TERM, RECOVERY_TERM_STEP
-from raftify.raft.storage.records.directory import restored_directory
+from raftify.raft.storage.interface import StableStorage, StoreIdentity, WriteBatch
+from raftify.raft.storage.log_state import (
+    BOOTSTRAP_INDEX,
+    BOOTSTRAP_TERM,
+    MAX_RECOVERED_TERM,
+    RECOVERY_TERM_STEP,
+)
+from raftify.raft.storage.records.directory import SNAPSHOT_DIRECTORY, restored_directory
 from raftify.raft.storage.records.store import RecordStorage
+from raftify.raft.storage.snapshot_files import FINISHED_SUFFIX
 from raftify.raft.wire.records import SnapshotDescriptor
+
+_COPY_BYTES: Final = 1 << 20
 
 
 def restore_backup(
@@ -27,7 +38,7 @@ def restore_backup(
     data_dir: Path,
     address: Address,
     *,
-    backend: str,
+    open_storage: Callable[[Path], RecordStorage],
     earlier_restores: int,
     on_progress: Callable[[int, int], object],
 ) -> Membership:
@@ -52,7 +63,7 @@ def restore_backup(
     # The node adds its name when it starts. It may have another certificate than the old member.
     old = replace(old, peers={own.node_id: replace(own, name="")})
     metadata = SnapshotMetadata(old.conf_state, header.snapshot_index, header.snapshot_term)
-    with restored_directory(data_dir) as path, closing(open_backend(backend, path)) as storage:
+    with restored_directory(data_dir) as path, closing(open_storage(path)) as storage:
         storage.initialize(StoreIdentity(header.cluster_id, own.node_id, uuid4().hex), Membership())
         start = Snapshot(SnapshotDescriptor(membership=old).encode(), metadata)
         hard_state = HardState(term, INVALID_ID, metadata.index)
@@ -87,3 +98,93 @@ def _record_lost_clusters(storage: RecordStorage, header: BackupHeader, count: i
         for index, uid in enumerate(uids, header.last_index + 1)
     ]
     storage.write(WriteBatch(entries=entries))
+
+
+def restore_snapshot(
+    storage: StableStorage,
+    identity: StoreIdentity,
+    address: Address,
+    config: Config,
+    logger: logging.Logger,
+) -> None:
+    """Create a cluster of this node with the state in `Config.bootstrap_from_snapshot`.
+
+    `docs/operations/recovery.md` describes the risks. The log is written in one transaction, so
+    the call can be repeated after a crash.
+    """
+    node_id, path = identity.node_id, config.bootstrap_from_snapshot
+    assert path is not None
+    if isinstance(node_id, ReservedId) or config.initial_peers is not None:
+        raise ConfigError(
+            "bootstrap_from_snapshot creates a cluster of this node only, which others can join: "
+            "it cannot be combined with initial_peers or a reserved id"
+        )
+    is_new = storage.identity() is None
+    if not is_new and (storage.last_index() > 0 or storage.membership().member_ids()):
+        raise ConfigError(
+            f"bootstrap_from_snapshot is set, but the storage of node {node_id} has a log, "
+            "which would be lost: remove the setting to resume with the log, or use an empty "
+            "directory to start with the snapshot"
+        )
+    file = _find_snapshot(Path(path))
+    membership = cluster_of_one(Peer(node_id, address), identity.store_id)
+    descriptor = _copy_snapshot(storage, file, membership)
+    if is_new:
+        storage.initialize(identity, Membership())
+    metadata = SnapshotMetadata(membership.conf_state, BOOTSTRAP_INDEX, BOOTSTRAP_TERM)
+    storage.write(
+        WriteBatch(
+            snapshot=Snapshot(descriptor.encode(), metadata),
+            # The term of the old cluster is unknown, but can be in use as a fencing token.
+            hard_state=HardState(RECOVERY_TERM_STEP, 0, BOOTSTRAP_INDEX),
+            membership=membership,
+        )
+    )
+    logger.warning(
+        "node %d bootstrapped a new cluster from snapshot %s (%d bytes); writes that the old "
+        "cluster acknowledged after this snapshot are lost, and its members cannot join without a "
+        "new id",
+        node_id, file, descriptor.size_bytes,
+    )  # fmt: skip
+
+
+def _find_snapshot(path: Path) -> Path:
+    """Return `path` if it is a file, or the only snapshot in this directory or log directory.
+
+    Raises:
+        ConfigError: there is no snapshot, or there are several.
+    """
+    if path.is_file():
+        return path
+    found = [
+        file
+        for directory in (path, path / SNAPSHOT_DIRECTORY)
+        for file in sorted(directory.glob("*" + FINISHED_SUFFIX))
+    ]
+    if len(found) == 1:
+        return found[0]
+    if not found:
+        raise ConfigError(
+            f"bootstrap_from_snapshot: {path} is neither a file nor a directory with a file "
+            f"'*{FINISHED_SUFFIX}'"
+        )
+    raise ConfigError(
+        f"bootstrap_from_snapshot: {path} contains {len(found)} snapshots; set it to one of the "
+        f"files: {', '.join(file.name for file in found)}"
+    )
+
+
+def _copy_snapshot(
+    storage: StableStorage, file: Path, membership: Membership
+) -> SnapshotDescriptor:
+    """Copy a snapshot file to the storage, and sync it; return its descriptor."""
+    sink = storage.create_snapshot_sink()
+    try:
+        with file.open("rb") as source:
+            while data := source.read(_COPY_BYTES):
+                sink.write(data)
+        return SnapshotDescriptor(*sink.finish(), membership)
+    except OSError as error:
+        raise StorageError(f"cannot read the snapshot {file}: {error.strerror}") from error
+    finally:
+        sink.abort()

@@ -190,7 +190,7 @@ def test_a_new_node_does_not_tell_callers_its_store_id(monkeypatch: pytest.Monke
     answer = Discovery.answer
 
     def record(self: Discovery, address: str, uid: str, secret: str) -> DiscoveryAnswer:
-        if address.startswith("n1:") and self.own_peer().address.startswith("n3:"):
+        if address.startswith("n1:") and self._state.address.startswith("n3:"):
             received.append(secret)
         return answer(self, address, uid, secret)
 

@@ -11,7 +11,7 @@ import pytest
 from raftify import LmdbStorage, Peers, Raft, ReservedId
 from raftify.errors import ConfigError, RaftifyError, StateMachineError
 from raftify.raft.config import Config
-from raftify.raft.node.start.open_store import open_or_initialize_storage
+from raftify.raft.node.start.open_store import prepare_store
 from raftify.raft.peers import Address
 from raftify.raft.storage import MemStorage, StableStorage, WriteBatch
 from tests.support.local_cluster import LocalCluster
@@ -108,9 +108,7 @@ async def test_an_invalid_snapshot_stops_the_node(tmp_path: Path) -> None:
 def prepare(storage: StableStorage, path: Path, node_id: int = 7, **settings: object) -> None:
     config = Config(bootstrap_from_snapshot=path, **settings)  # type: ignore[arg-type]
     address = Address.parse("127.0.0.1:6007")
-    open_or_initialize_storage(
-        storage, node_id=node_id, address=address, config=config, logger=LOGGER
-    )
+    prepare_store(storage, node_id=node_id, address=address, config=config, logger=LOGGER)
 
 
 def test_the_snapshot_is_found_in_a_directory(tmp_path: Path) -> None:

@@ -1,0 +1,36 @@
+"""The request of a node to join a cluster, for `Raft.open` and for `Raft.join_cluster`."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable, Mapping, Sequence
+from dataclasses import replace
+
+from raftify.core.types import ConfChangeSingle, ConfChangeType, ConfChangeV2
+from raftify.raft.node.shared.context import NodeContext
+from raftify.raft.peers import Peer
+from raftify.raft.wire.records import encode_peers
+
+
+async def ask_to_join(
+    context: NodeContext,
+    change_config: Callable[..., Awaitable[object]],
+    members: Mapping[int, Peer],
+    *,
+    others: Sequence[Peer] = (),
+    wait_for_vote: bool,
+    timeout: float,
+) -> None:
+    """Ask the leader to add this node and `others`. Repeating the request has no effect.
+
+    The leader adds them as learners, and promotes them when they have caught up.
+
+    Args:
+        change_config: this method of the leader, or of a client that finds the leader.
+        members: those of the cluster. This node must respond to them before it has the membership.
+        wait_for_vote: return after the promotion, not after the addition as learners.
+    """
+    context.addresses.add_peers(members)
+    peers = [replace(p, is_joining=not wait_for_vote) for p in (context.state.own_peer(), *others)]
+    kind = ConfChangeType.ADD_NODE if wait_for_vote else ConfChangeType.ADD_LEARNER_NODE
+    changes = tuple(ConfChangeSingle(kind, peer.node_id) for peer in peers)
+    await change_config(ConfChangeV2(changes=changes, context=encode_peers(peers)), timeout=timeout)

@@ -1,0 +1,150 @@
+"""Rivals: finds other clusters with the same name, and stops this node from leading beside them."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from typing import Final
+
+from raftify.errors import PeerRejected, RaftifyError
+from raftify.raft.node.loop.raft_loop import RaftLoop
+from raftify.raft.node.shared.context import NodeContext
+from raftify.raft.node.start.discovery import ClusterSettings, Discovery, store_of
+from raftify.raft.peers import DiscoveryAnswer
+
+#: Value of `NodeState.rival_uid` while the only voter of a cluster listens for calls.
+_UNKNOWN: Final = "unknown"
+
+
+class Rivals:
+    """Sets `NodeState.rival_uid`. Calls `on_failed(error)` if the cluster has a successor."""
+
+    def __init__(
+        self,
+        context: NodeContext,
+        settings: ClusterSettings,
+        discovery: Discovery,
+        raft_loop: RaftLoop,
+        on_failed: Callable[[RaftifyError], None],
+    ) -> None:
+        self._context = context
+        self._state = state = context.state
+        self._logger = context.logger
+        self._settings = settings
+        self._discovery = discovery
+        self._raft_loop = raft_loop
+        self._on_failed = on_failed
+        #: The UIDs of other clusters that were reported, but do not stop this node from leading.
+        self._reported_clusters: set[str] = set()
+        if settings.addresses and state.membership.conf_state.voters == (state.node_id,):
+            state.rival_uid = _UNKNOWN
+
+    def has_rival(self) -> bool:
+        """Return True if this node has found a cluster that stops it from leading."""
+        return self._state.rival_uid not in ("", _UNKNOWN)
+
+    def check(self, answers: Mapping[str, DiscoveryAnswer], *, has_listened: bool) -> None:
+        """Stop leading while another cluster, to which this machine belongs, has as many nodes.
+
+        This happens if a node lost its disk while all other members were down, and created a new
+        cluster, or if the old members still run after a recovery. Clients would write to both.
+
+        Args:
+            has_listened: the node has run long enough for the members of another cluster to call.
+        """
+        state, own_uid = self._state, self._state.cluster_uid
+        has_work = answers or state.rival_uid or self._reported_clusters
+        if not has_work or not state.membership.member_ids():
+            return
+        self._check_successor(answers, own_uid)
+        # This node can also answer itself, at another name for its address.
+        nodes = {own_uid: {self._discovery.process_id}}
+        claiming: set[str] = set()
+        stores = {store_of(peer) for peer in state.membership.peers.values()}
+        predecessors = state.membership.predecessor_uids
+        for answer in answers.values():
+            uid = answer.membership.cluster_uid
+            if uid not in predecessors and store_of(answer.node) in stores:
+                uid = own_uid  # a new node may belong to this cluster, and need this leader
+            nodes.setdefault(uid, set()).add(answer.process_id)
+            if uid in predecessors or (uid != own_uid and self._discovery.has_this_machine(answer)):
+                claiming.add(uid)
+        supporters = len(nodes[own_uid])
+        if state.is_leader:
+            is_inactive = self._context.activity.is_inactive
+            supporters = sum(not is_inactive(node_id) for node_id in state.membership.peers)
+        credible = sorted(claiming & self._credible_clusters(answers))
+        rival = next((uid for uid in credible if len(nodes[uid]) >= supporters), "")
+        reported, self._reported_clusters = self._reported_clusters, claiming - {rival}
+        for uid in sorted(self._reported_clusters - reported):
+            self._report(uid, answers, is_rival=False)
+        if not rival and state.rival_uid == _UNKNOWN:
+            if has_listened:
+                state.rival_uid = ""
+                self._raft_loop.campaign_when_idle()
+            return
+        if rival and rival != state.rival_uid:
+            self._report(rival, answers, is_rival=True)
+        elif state.rival_uid and not rival:
+            is_alone = state.membership.conf_state.voters == (state.node_id,)
+            if is_alone and state.rival_uid not in predecessors:
+                return  # The other cluster is only down, and its clients may come back.
+            self._logger.info("cluster %s does not answer: leading is allowed", state.rival_uid)
+        state.rival_uid = rival
+        if rival and state.is_leader:
+            self._context.queue.put_call(self._context.raw.step_down)
+
+    def _report(self, uid: str, answers: Mapping[str, DiscoveryAnswer], *, is_rival: bool) -> None:
+        where = ", ".join(sorted(a for a, x in answers.items() if x.membership.cluster_uid == uid))
+        state = self._state
+        effect = f"node {state.node_id} does not lead and accepts no writes"
+        if state.leader_id and not state.is_leader:
+            effect = f"node {state.node_id} does not become leader"
+        if uid in self._state.membership.predecessor_uids:
+            text = f"this cluster was recovered, but old members still run at {where}: stop them"
+            text += f". Until then, {effect}" if is_rival else ""
+        elif is_rival:
+            text = (
+                f"this machine also belongs to another cluster with the same name ({uid}, at "
+                f"{where}): {effect}. If its data directory was missing at the last start, stop it "
+                "and start it with the old directory; or stop the nodes of the other cluster"
+            )
+        else:
+            text = (
+                f"another cluster with the same name ({uid}) also contains this machine, but fewer "
+                f"nodes answer for it at known addresses: stop its nodes at {where}"
+            )
+        self._logger.error("%s", text)
+
+    def _credible_clusters(self, answers: Mapping[str, DiscoveryAnswer]) -> set[str]:
+        """Return the UIDs of the clusters that can stop this node from leading.
+
+        Any caller can invent a cluster. Only a node that could create its cluster without asking
+        other nodes depends on callers, and only on those whose cluster contains this machine.
+        """
+        state = self._state
+        is_alone = len(state.membership.conf_state.voters) == 1
+        trusts_callers = is_alone or self._settings.addresses == (state.address,)
+        return {
+            answer.membership.cluster_uid
+            for address, answer in answers.items()
+            if self._discovery.is_listed(address)
+            or (trusts_callers and self._discovery.has_this_machine(answer))
+        }
+
+    def _check_successor(self, answers: Mapping[str, DiscoveryAnswer], own_uid: str) -> None:
+        """Stop if `raftify-cli recover` has created a new cluster from this node's cluster.
+
+        Only the address of a member proves it: a copy of a data directory can be recovered on any
+        machine, and can claim any address.
+        """
+        for peer in self._state.membership.peers.values():
+            answer = answers.get(peer.address)
+            if answer is not None and own_uid in answer.membership.predecessor_uids:
+                self._on_failed(
+                    PeerRejected(
+                        f"the cluster of node {self._state.node_id} was recovered at "
+                        f"{peer.address} as a new cluster. Keep this data directory until "
+                        "you have compared the data, and join with an empty one"
+                    )
+                )
+                return
