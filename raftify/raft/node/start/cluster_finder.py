@@ -23,7 +23,7 @@ from raftify.raft.node.loop.raft_loop import RaftLoop
 from raftify.raft.node.membership.monitor import MembershipMonitor
 from raftify.raft.node.shared.context import NodeContext
 from raftify.raft.node.start.discovery import ClusterSettings, Discovery, store_of
-from raftify.raft.node.start.first_membership import first_membership
+from raftify.raft.node.start.first_membership import first_membership, with_ids
 from raftify.raft.node.start.join import ask_to_join
 from raftify.raft.node.start.rivals import Rivals
 from raftify.raft.peers import (
@@ -364,7 +364,7 @@ class ClusterFinder:
         if hidden:
             return None, f"a call of {', '.join(hidden)}; perhaps their lists of nodes differ"
         cluster_id = self._state.identity.cluster_id
-        return first_membership(cluster_id, peers.values(), settings.initial_peers), ""
+        return first_membership(cluster_id, with_ids(peers.values(), settings.initial_peers)), ""
 
     def _is_ambiguous(self, members: Iterable[DiscoveryAnswer]) -> bool:
         """Return True if a new node finds two clusters that are not related by a recovery."""

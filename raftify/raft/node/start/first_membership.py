@@ -1,4 +1,4 @@
-"""The ways to form the first membership of a cluster and its UID."""
+"""The first membership of a cluster and its UID, for every way to create a cluster."""
 
 from __future__ import annotations
 
@@ -29,13 +29,6 @@ from raftify.raft.storage.log_state import (
 from raftify.raft.wire.report import RunningState
 
 
-def cluster_of_one(own: Peer, store_id: str) -> Membership:
-    """Return the first membership of a single node. Its UID does not reveal the store id."""
-    cluster_uid = sha256(f"cluster of {store_id}".encode()).hexdigest()[:32]
-    peers = {own.node_id: replace(own, store_id=store_id)}
-    return Membership.of(peers, index=BOOTSTRAP_INDEX, cluster_uid=cluster_uid)
-
-
 def check_initial_member(node_id: int, address: str, peers: Peers, name: str) -> None:
     """Raise ConfigError unless `peers` contains a voter, and this node at its address.
 
@@ -53,26 +46,19 @@ def check_initial_member(node_id: int, address: str, peers: Peers, name: str) ->
         )
 
 
-def first_membership(
-    cluster_id: str, nodes: Iterable[Peer], initial_peers: Peers | None = None
-) -> Membership:
-    """Return the first membership of a cluster of new nodes. Its UID is unique.
+def first_membership(cluster_id: str, members: Iterable[Peer]) -> Membership:
+    """Return the first membership of a cluster. Its UID is a hash of the arguments.
 
-    Without `initial_peers`, the ids are 1, 2 and so on, in the order of the machine names. The UID
-    is a hash that includes the random store ids.
+    The random store ids of `members` make the UID unique, and it does not reveal them. It then also
+    depends on the feature level, because all nodes must write the same first log.
+
+    `initialize` knows no store ids. Its UID is the same in all releases, so that a program can
+    repeat the call after an upgrade.
     """
-    if initial_peers is not None:
-        found = {peer.node_id: peer for peer in nodes}
-        peers = {
-            i: replace(p, store_id=found[i].store_id, name=found[i].name or p.name)
-            for i, p in initial_peers.items()
-        }
-    else:
-        ordered = sorted(nodes, key=lambda peer: (peer.machine_name, peer.store_id))
-        peers = {i: replace(peer, node_id=i) for i, peer in enumerate(ordered, start=1)}
+    peers = {peer.node_id: peer for peer in sorted(members, key=lambda peer: peer.node_id)}
     fields = [
         cluster_id,
-        MAX_FEATURE_LEVEL,
+        MAX_FEATURE_LEVEL if any(peer.store_id for peer in peers.values()) else None,
         *(
             (i, p.address, p.peer_address, p.name, p.store_id, p.initial_role, p.metadata.hex())
             for i, p in peers.items()
@@ -82,14 +68,19 @@ def first_membership(
     return Membership.of(peers, index=BOOTSTRAP_INDEX, cluster_uid=cluster_uid)
 
 
-def static_cluster_uid(cluster_id: str, peers: Peers) -> str:
-    """Return the UID of a static cluster. It is the same on all nodes with the same arguments."""
-    fields: list[object] = [cluster_id]
-    fields += [(i, peers[i].address, peers[i].initial_role.value) for i in peers]
-    metadata = {i: peers[i].metadata.hex() for i in peers if peers[i].metadata}
-    if metadata:
-        fields.append(metadata)
-    return sha256(json.dumps(fields).encode()).hexdigest()[:32]
+def with_ids(nodes: Iterable[Peer], initial_peers: Peers | None) -> list[Peer]:
+    """Return the members that the new `nodes` become.
+
+    Without `initial_peers`, the ids are 1, 2 and so on, in the order of the machine names.
+    """
+    if initial_peers is None:
+        ordered = sorted(nodes, key=lambda peer: (peer.machine_name, peer.store_id))
+        return [replace(peer, node_id=i) for i, peer in enumerate(ordered, start=1)]
+    found = {peer.node_id: peer for peer in nodes}
+    return [
+        replace(p, store_id=found[i].store_id, name=found[i].name or p.name)
+        for i, p in initial_peers.items()
+    ]
 
 
 async def initialize(
@@ -106,21 +97,18 @@ async def initialize(
     loop = asyncio.get_running_loop()
     deadline = loop.time() + timeout
     _check_members(state, peers)
-    cluster_uid = static_cluster_uid(state.identity.cluster_id, peers)
+    first = first_membership(state.identity.cluster_id, peers.values())
     await state.wait_until(
         lambda: state.running is RunningState.RUNNING,
         timeout=timeout,
         what="the start of the node with `run`",
     )
-    if not _is_same_cluster(state, peers, cluster_uid):
-        first = bootstrap_state(
-            Membership.of(peers, index=BOOTSTRAP_INDEX, cluster_uid=cluster_uid)
-        ).snapshot
+    if not _is_same_cluster(state, peers, first.cluster_uid):
         try:
-            await bootstrap(first, max(deadline - loop.time(), 0))
+            await bootstrap(bootstrap_state(first).snapshot, max(deadline - loop.time(), 0))
         except ConfChangeRejected:
             # A leader or a concurrent call may have created the same cluster after the check.
-            if not _is_same_cluster(state, peers, cluster_uid):
+            if not _is_same_cluster(state, peers, first.cluster_uid):
                 raise
     await state.wait_until(
         lambda: state.membership.is_member(state.node_id) and state.applied >= BOOTSTRAP_INDEX,

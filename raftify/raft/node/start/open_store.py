@@ -5,6 +5,7 @@ from __future__ import annotations
 import logging
 import uuid
 from collections.abc import Callable
+from dataclasses import replace
 from pathlib import Path
 from weakref import WeakSet
 
@@ -20,10 +21,7 @@ from raftify.raft.config import Config
 from raftify.raft.node.shared.state import NodeState
 from raftify.raft.node.snapshots.manager import open_archive
 from raftify.raft.node.start.discovery import ClusterSettings
-from raftify.raft.node.start.first_membership import (
-    check_initial_member,
-    cluster_of_one,
-)
+from raftify.raft.node.start.first_membership import check_initial_member, first_membership
 from raftify.raft.node.start.restore import restore_snapshot
 from raftify.raft.peers import (
     Address,
@@ -273,7 +271,7 @@ def _initial_membership(
         if len(peers) > 1:
             return Membership()
     own = Peer(node_id, address) if peers is None else peers[node_id]
-    return cluster_of_one(own, store_id)
+    return first_membership(config.cluster_id, [replace(own, store_id=store_id)])
 
 
 def can_campaign_at_start(state: NodeState, storage: StableStorage, config: Config) -> bool:

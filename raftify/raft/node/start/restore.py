@@ -14,15 +14,16 @@ from raftify.core.types import INVALID_ID, Entry, HardState, Snapshot, SnapshotM
 from raftify.errors import ConfigError, StorageCorrupted, StorageError
 from raftify.raft.config import Config
 from raftify.raft.node.loop.clock import clock_entry_of
-from raftify.raft.node.start.first_membership import cluster_of_one
+from raftify.raft.node.start.first_membership import first_membership
 from raftify.raft.peers import Address, Membership, Peer, ReservedId
 from raftify.raft.storage.history.backup_file import BackupHeader, VerifiedBackup, read_backup
 from raftify.raft.storage.interface import StableStorage, StoreIdentity, WriteBatch
 from raftify.raft.storage.log_state import (
-    BOOTSTRAP_INDEX,
     BOOTSTRAP_TERM,
     MAX_RECOVERED_TERM,
     RECOVERY_TERM_STEP,
+    bootstrap_state,
+    plan_recovery,
 )
 from raftify.raft.storage.records.directory import SNAPSHOT_DIRECTORY, restored_directory
 from raftify.raft.storage.records.store import RecordStorage
@@ -109,8 +110,8 @@ def restore_snapshot(
 ) -> None:
     """Create a cluster of this node with the state in `Config.bootstrap_from_snapshot`.
 
-    `docs/operations/recovery.md` describes the risks. The log is written in one transaction, so
-    the call can be repeated after a crash.
+    `docs/operations/recovery.md` describes the risks. The rules are those of `recover`, but any
+    storage works. The log is written in one transaction, so the call can be repeated after a crash.
     """
     node_id, path = identity.node_id, config.bootstrap_from_snapshot
     assert path is not None
@@ -127,19 +128,16 @@ def restore_snapshot(
             "directory to start with the snapshot"
         )
     file = _find_snapshot(Path(path))
-    membership = cluster_of_one(Peer(node_id, address), identity.store_id)
-    descriptor = _copy_snapshot(storage, file, membership)
+    own = Peer(node_id, address, identity.store_id)
+    first = first_membership(identity.cluster_id, [own])
+    descriptor = _copy_snapshot(storage, file, first)
+    # The file has neither the UID nor the term of the old cluster.
+    old = bootstrap_state(replace(first, cluster_uid=""))
+    old = replace(old, snapshot=Snapshot(descriptor.encode(), old.snapshot.metadata))
+    new = plan_recovery(old, own, first.cluster_uid, BOOTSTRAP_TERM, ()).state
     if is_new:
         storage.initialize(identity, Membership())
-    metadata = SnapshotMetadata(membership.conf_state, BOOTSTRAP_INDEX, BOOTSTRAP_TERM)
-    storage.write(
-        WriteBatch(
-            snapshot=Snapshot(descriptor.encode(), metadata),
-            # The term of the old cluster is unknown, but can be in use as a fencing token.
-            hard_state=HardState(RECOVERY_TERM_STEP, 0, BOOTSTRAP_INDEX),
-            membership=membership,
-        )
-    )
+    storage.write(WriteBatch(new.snapshot, hard_state=new.hard_state, membership=new.membership))
     logger.warning(
         "node %d bootstrapped a new cluster from snapshot %s (%d bytes); writes that the old "
         "cluster acknowledged after this snapshot are lost, and its members cannot join without a "

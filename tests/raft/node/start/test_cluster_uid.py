@@ -18,7 +18,7 @@ from raftify.errors import (
     RaftifyError,
     StoreIdMismatch,
 )
-from raftify.raft.node.start.first_membership import static_cluster_uid
+from raftify.raft.node.start.first_membership import first_membership
 from raftify.raft.peers import InitialRole, Membership, Peer, Peers
 from raftify.raft.transport.interface import Handshake
 from raftify.raft.transport.protocol.handshake import (
@@ -197,12 +197,22 @@ async def test_a_wiped_member_stops(cluster: SimulatedCluster, through: str) -> 
 
 def test_the_cluster_uid_of_a_static_cluster_is_derived_from_its_settings() -> None:
     peers = Peers({1: "a:1", 2: "b:1"})
-    assert static_cluster_uid("x", peers) == static_cluster_uid("x", Peers({2: "b:1", 1: "a:1"}))
+    assert first_membership("x", peers.values()) == first_membership("x", [peers[2], peers[1]])
     learner = Peers([Peer(1, "a:1"), Peer(2, "b:1", initial_role=InitialRole.LEARNER)])
     settings = [("x", peers), ("y", peers), ("x", Peers({1: "a:1", 2: "c:1"})), ("x", learner)]
-    uids = {static_cluster_uid(*one) for one in settings}
+    settings.append(("x", Peers([peers[1], Peer(2, "b:1", metadata=b"x")])))
+    uids = {first_membership(name, members.values()).cluster_uid for name, members in settings}
     assert len(uids) == len(settings)
     assert all(len(uid) == 32 and int(uid, 16) >= 0 for uid in uids)
+
+
+def test_only_a_uid_with_store_ids_depends_on_the_release(monkeypatch: pytest.MonkeyPatch) -> None:
+    """A program can repeat `initialize` after an upgrade."""
+    without, with_store = [Peer(1, "a:1")], [Peer(1, "a:1", "store")]
+    before = [first_membership("x", peers).cluster_uid for peers in (without, with_store)]
+    monkeypatch.setattr("raftify.raft.node.start.first_membership.MAX_FEATURE_LEVEL", 99)
+    assert first_membership("x", without).cluster_uid == before[0]
+    assert first_membership("x", with_store).cluster_uid != before[1]
 
 
 def test_membership_changes_keep_the_cluster_uid() -> None:

@@ -9,7 +9,6 @@ import pytest
 
 from raftify import InitialRole, Peer, Peers, Raft, ReservedId
 from raftify.errors import ConfChangeRejected, ConfigError, JoinRejected, NoLeader
-from raftify.raft.node.start.first_membership import static_cluster_uid
 from tests.support.local_cluster import LocalCluster, LocalNode, without_store_ids
 from tests.support.ports import free_address
 
@@ -148,10 +147,3 @@ async def test_invalid_members_are_rejected(tmp_path: Path, members: object, mes
         with pytest.raises(ConfigError, match=message):
             await node.raft.initialize(members)  # type: ignore[arg-type]
         assert node.raft.storage().last_index() == 0
-
-
-def test_the_cluster_uid_depends_on_name_and_members() -> None:
-    one = Peers({1: "127.0.0.1:1", 2: "127.0.0.1:2"})
-    two = Peers([one[1], Peer(2, "127.0.0.1:2", metadata=b"x")])
-    assert static_cluster_uid("c", one) != static_cluster_uid("c", two)
-    assert static_cluster_uid("c", one) != static_cluster_uid("d", one)
