@@ -1,16 +1,20 @@
-"""Fake nodes with predefined responses, which replace the connections of a client."""
+"""Fake nodes with predefined responses. They replace the connections of a client, or serve gRPC."""
 
 from __future__ import annotations
 
 import asyncio
+import logging
 import random
 from collections import deque
-from collections.abc import Callable, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
+from contextlib import asynccontextmanager
+from typing import BinaryIO, TypeVar
 
-from raftify.core.types import ConfChangeV2, ConfState, Message
+from raftify.core.types import ConfChangeV2, ConfState, Message, Snapshot
 from raftify.errors import DeadlineExceeded, NotLeader, PeerRejected, PeerUnreachable, RaftifyError
 from raftify.raft.client import RaftServiceClient, create_client
 from raftify.raft.config import Config
+from raftify.raft.latency import Latencies
 from raftify.raft.peers import (
     ClusterJoinTicket,
     ClusterView,
@@ -20,11 +24,13 @@ from raftify.raft.peers import (
     Peers,
     ReservedId,
 )
-from raftify.raft.transport.interface import Handshake
-from raftify.raft.wire.records import BackupChunk, EntryStatus
+from raftify.raft.transport.grpc_transport import GrpcTransport
+from raftify.raft.transport.interface import Caller, CallerRole, Handshake, Health, NodeApi
+from raftify.raft.wire.records import BackupChunk, EntryStatus, SnapshotSink
 from raftify.raft.wire.report import NodeReport
 from tests.support.reports import report
 
+T = TypeVar("T")
 Script = deque[RaftifyError | Callable[[], None]]
 
 
@@ -43,6 +49,7 @@ class FakeNode:
     def __init__(self, cluster: FakeCluster, node_id: int) -> None:
         self.cluster = cluster
         self.node_id = node_id
+        self.address = address_of(node_id)
         self.believes = 0
         self.up = True
         self.silent = False
@@ -52,6 +59,8 @@ class FakeNode:
         self.script: Script = deque()
         self.calls: list[str] = []
         self.applied: list[bytes] = []
+        self.messages: list[Message] = []
+        self.founded = Peers()
         self.timeouts: list[float] = []
         self.membership: Membership | None = None
 
@@ -60,10 +69,10 @@ class FakeNode:
         self.timeouts.append(timeout)
         await asyncio.sleep(0.001)
         if not self.up:
-            raise PeerUnreachable(f"connection to {address_of(self.node_id)} refused")
+            raise PeerUnreachable(f"connection to {self.address} refused")
         if self.vanished:
             await asyncio.sleep(min(timeout, 5.0))
-            raise PeerUnreachable(f"no route to {address_of(self.node_id)}")
+            raise PeerUnreachable(f"no route to {self.address}")
         if self.rejects_connections:
             raise PeerRejected("this is cluster 'other'")
         if self.silent:
@@ -78,7 +87,11 @@ class FakeNode:
             raise NotLeader(leader_id=self.believes, leader_address=self._leader_address())
 
     def _leader_address(self) -> str:
-        return "" if self.hides_addresses or not self.believes else address_of(self.believes)
+        return (
+            ""
+            if self.hides_addresses or not self.believes
+            else self.cluster.address_of(self.believes)
+        )
 
     def view(self) -> ClusterView:
         return ClusterView(
@@ -130,6 +143,7 @@ class FakeRemote:
 
     async def initialize(self, peers: Peers, *, timeout: float) -> Membership:
         await self.node.enter("initialize", timeout, leader_only=False)
+        self.node.founded = peers
         return self.node.cluster.membership_of(list(peers), index=1)
 
     async def read_state(self, *, timeout: float) -> bytes:
@@ -157,8 +171,15 @@ class FakeRemote:
         self, raft_addr: str, identity: str, *, timeout: float
     ) -> ClusterJoinTicket:
         await self.node.enter("request_id", timeout)
+        cluster, peers = self.node.cluster, dict(self.node.cluster.membership.peers)
+        cluster.identities.append(identity)
         return ClusterJoinTicket(
-            ReservedId(9), raft_addr, self.node.cluster.cluster_id, self.node.node_id, identity
+            ReservedId(9),
+            raft_addr,
+            cluster.cluster_id,
+            self.node.node_id,
+            self.node.address,
+            peers,
         )
 
     async def discover(
@@ -199,13 +220,75 @@ class FakeRemote:
 
     async def inspect(self, *, timeout: float) -> NodeReport:
         await self.node.enter("inspect", timeout, leader_only=False)
-        return report(self.node.node_id)
+        return report(self.node.node_id, state_machine="größe")
 
     async def send_message(self, message: Message, *, timeout: float) -> None:
         await self.node.enter("send_message", timeout, leader_only=False)
+        self.node.messages.append(message)
 
     async def close(self) -> None:
         self.closed = True
+
+
+class FakeService(FakeRemote):
+    """Lets a gRPC server call a FakeNode. Implements PeerService for clients, but not for peers."""
+
+    def __init__(self, node: FakeNode) -> None:
+        super().__init__(node)
+        self.api = self.leader = self
+        self.latencies = Latencies()
+
+    async def forward(
+        self,
+        send: Callable[[NodeApi, float], Awaitable[T]],
+        *,
+        timeout: float,
+        what: str,
+        repeatable: bool,
+    ) -> T:
+        """Do not forward the call: these nodes do not know each other."""
+        return await send(self, timeout)
+
+    async def check_health(self) -> Health:
+        return Health("", "", "")
+
+    def broadcast_commit(self) -> None: ...
+
+    def handshake(self, to_id: int = 0) -> Handshake:
+        return Handshake(
+            self.node.cluster.cluster_id,
+            self.node.node_id,
+            0,
+            sender_proof=f"store-{self.node.node_id}",
+        )
+
+    def is_member(self, node_id: int) -> bool:
+        return False
+
+    def identify(self, certified: Caller, handshake: Handshake | None) -> Caller:
+        return Caller(CallerRole.MEMBER, node_id=handshake.from_id) if handshake else certified
+
+    def check_join(self, machine_name: str, change: ConfChangeV2) -> None: ...
+
+    def check_handshake(self, handshake: Handshake) -> None:
+        raise AssertionError("not used by clients")
+
+    async def receive(self, messages: Sequence[Message]) -> None:
+        raise AssertionError("not used by clients")
+
+    def report_unreachable(self, node_id: int) -> None: ...
+
+    def report_rejected(self, node_id: int, error: RaftifyError) -> None: ...
+
+    def report_snapshot(self, node_id: int, *, success: bool) -> None: ...
+
+    def report_damaged_snapshot(self, snapshot: Snapshot, error: Exception) -> None: ...
+
+    def open_snapshot(self, snapshot: Snapshot) -> BinaryIO | None:
+        return None
+
+    def create_snapshot_sink(self, snapshot: Snapshot) -> SnapshotSink | None:
+        return None
 
 
 class FakeCluster:
@@ -218,15 +301,19 @@ class FakeCluster:
         self.remotes: list[FakeRemote] = []
         self.connections: list[tuple[str, str]] = []
         self.changes: list[ConfChangeV2] = []
+        self.identities: list[str] = []
+        self.transports: dict[int, GrpcTransport] = {}
         self.moved: list[Peer] = []
         self.elect(1)
 
-    @staticmethod
-    def membership_of(ids: Sequence[int] | dict[int, FakeNode], *, index: int) -> Membership:
+    def address_of(self, node_id: int) -> str:
+        return self.nodes[node_id].address if node_id in self.nodes else address_of(node_id)
+
+    def membership_of(self, ids: Sequence[int] | dict[int, FakeNode], *, index: int) -> Membership:
         return Membership(
             index=index,
             conf_state=ConfState(voters=tuple(ids)),
-            peers={i: Peer(i, address_of(i)) for i in ids},
+            peers={i: Peer(i, self.address_of(i)) for i in ids},
             max_id=max(ids),
         )
 
@@ -255,6 +342,22 @@ class FakeCluster:
             connect=self.connect,
             source=random.Random(1),
         )
+
+
+@asynccontextmanager
+async def served_cluster(size: int = 3) -> AsyncIterator[FakeCluster]:
+    """Serve the nodes of a FakeCluster with gRPC on free ports of the loopback interface."""
+    cluster = FakeCluster(size, cluster_id="loopback")
+    config, logger = Config(cluster_id=cluster.cluster_id), logging.getLogger(__name__)
+    try:
+        for node_id, node in cluster.nodes.items():
+            transport = cluster.transports[node_id] = GrpcTransport("127.0.0.1:0", config, logger)
+            await transport.start(FakeService(node))
+            node.address = f"127.0.0.1:{transport.port}"
+        cluster.membership = cluster.membership_of(cluster.nodes, index=1)
+        yield cluster
+    finally:
+        await asyncio.gather(*(each.stop(grace=1.0) for each in cluster.transports.values()))
 
 
 def now() -> float:

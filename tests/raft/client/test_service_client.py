@@ -248,7 +248,7 @@ async def test_other_calls_to_the_leader() -> None:
     async with cluster.client(2) as client:
         ticket = await client.request_id("10.0.0.9:60061", identity="machine-9")
         assert (ticket.reserved_id, ticket.raft_addr) == (9, "10.0.0.9:60061")
-        assert ticket.leader_addr == "machine-9"
+        assert (ticket.leader_addr, cluster.identities) == (address_of(1), ["machine-9"])
         assert await client.leave_joint() == cluster.membership
         await client.set_peers({2: "10.0.1.2:60061"})
         await client.set_peers([Peer(3, "10.0.1.3:60061")])

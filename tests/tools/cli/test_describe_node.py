@@ -8,8 +8,8 @@ import pytest
 
 from raftify.cli.main import EXIT_FAILED, EXIT_OK
 from tests.support.cli_process import CliProcess
+from tests.support.fake_cluster import served_cluster
 from tests.support.reports import report
-from tests.support.service_cluster import served_cluster
 
 pytestmark = pytest.mark.real
 

@@ -15,7 +15,7 @@ from raftify.raft.config import Config
 from raftify.raft.transport import connect
 from raftify.raft.transport.interface import RemoteNode
 from tests.raft.transport.fakes import Machines, Running, message
-from tests.support.service_cluster import served_cluster
+from tests.support.fake_cluster import served_cluster
 
 pytestmark = [
     pytest.mark.real,
