@@ -21,6 +21,7 @@ from raftify import Cluster, Raft
 from raftify.errors import RaftifyError
 from tests.support.coordination import COORDINATION_PAGES, single_node
 from tests.support.pages import DOCS, snippets
+from tests.support.quick_start import quick_start  # noqa: F401 - a fixture
 
 #: Pages with their own tests.
 TESTED_ELSEWHERE = {

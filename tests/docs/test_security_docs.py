@@ -22,6 +22,7 @@ from raftify.raft.transport.protocol.rpcs import RPCS
 from tests.support.local_cluster import make_config
 from tests.support.machines import Tally
 from tests.support.ports import free_address
+from tests.support.quick_start import quick_start  # noqa: F401 - a fixture
 
 PAGE = Path(__file__).resolve().parents[2] / "docs/operations/security.md"
 

@@ -2,10 +2,8 @@
 
 from __future__ import annotations
 
-import asyncio
 import os
 import shutil
-import sys
 from collections.abc import Sequence
 from pathlib import Path
 from tempfile import mkdtemp
@@ -18,7 +16,8 @@ from raftify.errors import StateMachineError
 from raftify.testing import StateMachineSuite
 from tests.support.local_cluster import make_config
 from tests.support.ports import free_address
-from tests.support.processes import ROOT
+from tests.support.programs import program
+from tests.support.quick_start import quick_start  # noqa: F401 - a fixture
 
 
 class TestSqliteCounters(StateMachineSuite):
@@ -84,10 +83,9 @@ async def test_the_database_of_another_log_is_rejected(tmp_path: Path) -> None:
 async def test_the_program_counts_its_starts(tmp_path: Path) -> None:
     address = free_address()
     for start in (1, 2, 3):
-        process = await asyncio.create_subprocess_exec(
-            sys.executable, "-m", "examples.sqlite_counters", str(tmp_path / "data"), address,
-            cwd=ROOT, stdout=asyncio.subprocess.PIPE,
-        )  # fmt: skip
-        output, _ = await process.communicate()
+        async with program(
+            "-m", "examples.sqlite_counters", str(tmp_path / "data"), address, stderr=None
+        ) as process:
+            output, _ = await process.communicate()
         assert output.decode() == f"{{'starts': {start}}}\n"
         assert process.returncode == 0

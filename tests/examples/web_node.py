@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import signal
-import sys
 from collections.abc import Mapping, Sequence
 from io import BytesIO
 from pathlib import Path
@@ -13,8 +12,8 @@ from typing import Self
 
 import aiohttp
 
-from examples.support.children import TOP
 from tests.support.ports import free_ports
+from tests.support.programs import end, start_python
 
 START_SECONDS = 60.0
 
@@ -46,12 +45,9 @@ class WebNode:
     async def spawn(self, *options: str) -> None:
         """Start the program. Do not wait until it serves HTTP."""
         self.output = b""
+        arguments = [*self._arguments, "--cluster", self.cluster, "--tick", "0.05", *options]
         with (self.directory / "stderr.txt").open("wb") as errors:
-            self._process = await asyncio.create_subprocess_exec(
-                sys.executable, *self._arguments, "--cluster", self.cluster, "--tick", "0.05",
-                *options,
-                stdout=asyncio.subprocess.PIPE, stderr=errors, cwd=TOP,
-            )  # fmt: skip
+            self._process = await start_python(*arguments, stderr=errors)
 
     async def start(self, *options: str) -> None:
         await self.spawn(*options)
@@ -101,7 +97,7 @@ class WebNode:
 
     async def __aexit__(self, *_exception: object) -> None:
         if self._process is not None:
-            await self.stop(signal.SIGKILL)
+            await end(self._process)
 
     async def request(
         self, method: str, path: str, body: bytes | None = None

@@ -10,19 +10,15 @@ import asyncio
 import contextlib
 import io
 import json
-import os
 import sys
 from asyncio.subprocess import Process
 from contextlib import AsyncExitStack
 from pathlib import Path
-from types import TracebackType
 from typing import Any, Self
 
 from raftify.cli.main import EXIT_FAILED, EXIT_OK, main
 from tests.support.ports import free_address
-from tests.support.programs import program, read_until
-
-ROOT = Path(__file__).resolve().parents[2]
+from tests.support.programs import end, program, read_until, start_python
 
 
 class CliProcess:
@@ -32,28 +28,12 @@ class CliProcess:
         self._process: asyncio.subprocess.Process | None = None
 
     async def __aenter__(self) -> Self:
-        self._process = await asyncio.create_subprocess_exec(
-            *(sys.executable, "-W", "error", "-m", __name__),
-            stdin=asyncio.subprocess.PIPE,
-            stdout=asyncio.subprocess.PIPE,
-            cwd=ROOT,
-            env={**os.environ, "PYTHONPATH": str(ROOT), "COLUMNS": "80"},
-        )
+        self._process = await start_python("-W", "error", "-m", __name__, stderr=None, COLUMNS="80")
         return self
 
-    async def __aexit__(
-        self,
-        kind: type[BaseException] | None,
-        error: BaseException | None,
-        traceback: TracebackType | None,
-    ) -> None:
-        process = self._process
-        assert process is not None
-        assert process.stdin is not None
-        process.stdin.close()
-        if kind is not None:
-            process.kill()
-        await process.wait()
+    async def __aexit__(self, *_: object) -> None:
+        assert self._process is not None
+        await end(self._process)
 
     async def run(self, *arguments: object) -> tuple[int, str, str]:
         """Run a command. Returns its exit code, standard output and standard error."""
@@ -108,7 +88,7 @@ class Servers(AsyncExitStack):
         self.nodes: dict[str, Process] = {}
 
     async def cli(self, *arguments: str) -> Process:
-        started = program("-m", "raftify.cli.main", *arguments, cwd=ROOT, **self._environment)
+        started = program("-m", "raftify.cli.main", *arguments, **self._environment)
         return await self.enter_async_context(started)
 
     async def spawn(self, address: str, *options: str) -> None:

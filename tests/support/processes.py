@@ -4,11 +4,8 @@ from __future__ import annotations
 
 import asyncio
 import json
-import os
 import signal
-import sys
 from collections.abc import Awaitable, Callable
-from contextlib import suppress
 from pathlib import Path
 from typing import Any, Self
 
@@ -16,8 +13,8 @@ from raftify.errors import RaftifyError
 from raftify.raft.client import create_client
 from raftify.raft.config import Config
 from tests.support.ports import free_address
+from tests.support.programs import end, start_python
 
-ROOT = Path(__file__).resolve().parents[2]
 START_SECONDS = 40
 
 
@@ -37,12 +34,10 @@ class NodeProcess:
         return self._process
 
     async def start(self) -> None:
-        self._process = await asyncio.create_subprocess_exec(
-            sys.executable, str(ROOT / "tests/support/node_program.py"),
-            "--address", self.address, "--log-dir", str(self.log_dir), *self.arguments,
-            env={**os.environ, "PYTHONPATH": str(ROOT)}, limit=1 << 26,
-            stdin=asyncio.subprocess.PIPE, stdout=asyncio.subprocess.PIPE,
-        )  # fmt: skip
+        options = ["--address", self.address, "--log-dir", str(self.log_dir), *self.arguments]
+        self._process = await start_python(
+            "-m", "tests.support.node_program", *options, stderr=None
+        )
         self.node_id = int(await self._read("ready"))
 
     async def _read(self, kind: str) -> Any:
@@ -72,10 +67,8 @@ class NodeProcess:
             return await self.process.wait()
 
     async def end(self) -> None:
-        if self._process is not None and self._process.returncode is None:
-            with suppress(ProcessLookupError):
-                self._process.kill()
-            await self._process.wait()
+        if self._process is not None:
+            await end(self._process)
 
 
 class ProcessCluster:

@@ -1,4 +1,4 @@
-"""Run programs of this repository, and find their processes."""
+"""Start Python programs, and find their processes."""
 
 from __future__ import annotations
 
@@ -7,43 +7,57 @@ import contextlib
 import os
 import signal
 import sys
+from asyncio.subprocess import PIPE, STDOUT, Process
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from pathlib import Path
+from typing import IO, Any
 
 import pytest
 
-from examples.support.children import TOP
+from examples.support.children import LINE_BYTES, TOP
 
 needs_proc = pytest.mark.skipif(not Path("/proc/self/cmdline").exists(), reason="needs /proc")
 
 
-@asynccontextmanager
-async def program(
-    *arguments: str, cwd: Path = TOP, **environment: str
-) -> AsyncIterator[asyncio.subprocess.Process]:
-    """Run `python arguments...`, and kill it at the end if it is still running.
+async def start_python(
+    *arguments: str, cwd: Path = TOP, stderr: int | IO[bytes] | None = STDOUT, **environment: str
+) -> Process:
+    """Start `python arguments...` with pipes for its input and output. The caller must end it.
 
-    Keyword arguments are added to the environment.
+    By default, the output includes the errors. With `stderr=None`, pytest captures them. Further
+    keyword arguments are added to the environment.
     """
     # If the tests run in the background, they ignore SIGINT, and a child would inherit this. With a
     # handler in the parent, the child starts with the default action.
     previous = signal.signal(signal.SIGINT, signal.default_int_handler)
     try:
-        process = await asyncio.create_subprocess_exec(
-            sys.executable, *arguments,
-            stdout=asyncio.subprocess.PIPE, stderr=asyncio.subprocess.STDOUT, cwd=cwd,
-            env={**os.environ, "COLUMNS": "120", **environment},
+        return await asyncio.create_subprocess_exec(
+            sys.executable, *arguments, stdin=PIPE, stdout=PIPE, stderr=stderr, cwd=cwd,
+            env={**os.environ, "COLUMNS": "120", **environment}, limit=LINE_BYTES,
         )  # fmt: skip
     finally:
         signal.signal(signal.SIGINT, previous)
+
+
+async def end(process: Process) -> None:
+    """Kill the process if it is still running, and close its pipes."""
+    if process.returncode is None:
+        with contextlib.suppress(ProcessLookupError):
+            process.kill()
+    assert process.stdin is not None
+    process.stdin.close()
+    await process.communicate()
+
+
+@asynccontextmanager
+async def program(*arguments: str, **options: Any) -> AsyncIterator[Process]:
+    """Run `start_python(...)` during the block."""
+    process = await start_python(*arguments, **options)
     try:
         yield process
     finally:
-        if process.returncode is None:
-            with contextlib.suppress(ProcessLookupError):
-                process.kill()
-        await process.communicate()
+        await end(process)
 
 
 def processes_of(directory: Path) -> list[int]:
@@ -80,7 +94,7 @@ async def wait_for_exit(pids: list[int], *, timeout: float) -> None:
                 os.close(descriptor)
 
 
-async def read_until(process: asyncio.subprocess.Process, text: str) -> str:
+async def read_until(process: Process, text: str) -> str:
     """Return the output of a `program` up to `text`. Fail if the program exits before."""
     assert process.stdout is not None
     try:

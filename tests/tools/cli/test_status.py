@@ -13,7 +13,8 @@ from subprocess import PIPE, Popen
 import pytest
 
 import raftify
-from tests.support.cli_process import ROOT, CliProcess, Servers
+from examples.support.children import TOP
+from tests.support.cli_process import CliProcess, Servers
 from tests.support.ports import free_address
 from tests.support.programs import read_until
 
@@ -63,7 +64,7 @@ async def test_status_during_failures(tmp_path: Path, cli: CliProcess) -> None:
 @pytest.mark.parametrize("options", [[], ["--watch"]])
 def test_a_closed_pipe_does_not_change_the_exit_code(options: list[str]) -> None:
     command = [sys.executable, "-m", "raftify.cli.main", "status", free_address(), *options]
-    with Popen(command, stdout=PIPE, cwd=ROOT) as process:
+    with Popen(command, stdout=PIPE, cwd=TOP) as process:
         assert process.stdout is not None
         process.stdout.close()
     assert process.returncode == 3
