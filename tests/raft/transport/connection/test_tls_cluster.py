@@ -2,9 +2,7 @@
 
 from __future__ import annotations
 
-import asyncio
 import json
-import sys
 from dataclasses import replace
 from pathlib import Path
 
@@ -20,7 +18,7 @@ from raftify.errors import (
 )
 from tests.raft.tls_cluster import NODE_NAME, TlsCluster
 from tests.support.certificates import HOST, Authority
-from tests.support.local_cluster import LocalNode
+from tests.support.cli_process import CliProcess
 from tests.support.ports import free_address
 
 pytestmark = pytest.mark.real
@@ -83,15 +81,17 @@ async def test_clients_and_tools_need_a_certificate(
         assert 29.9 < days_left < 30
 
         options = ("--ca-cert", authority.ca_cert, "--cert", client_tls.cert, "--key")
-        code, out, err = await describe(first_node, "--raw", *options, client_tls.key)
-        assert (code, err) == (EXIT_OK, "")
-        assert json.loads(out)["node_id"] == 1
-        code, out, err = await describe(first_node)
-        assert (code, out) == (EXIT_FAILED, "")
-        assert "if it requires TLS, set Config.tls" in err
-        code, out, err = await describe(first_node, "--ca-cert", "nowhere.pem")
-        assert (code, out) == (EXIT_USAGE, "")
-        assert "/nowhere.pem: No such file" in err
+        describe = ("describe", "node", first_node.address)
+        async with CliProcess() as cli:
+            code, out, err = await cli.run(*describe, "--raw", *options, client_tls.key)
+            assert (code, err) == (EXIT_OK, "")
+            assert json.loads(out)["node_id"] == 1
+            code, out, err = await cli.run(*describe)
+            assert (code, out) == (EXIT_FAILED, "")
+            assert "if it requires TLS, set Config.tls" in err
+            code, out, err = await cli.run(*describe, "--ca-cert", "nowhere.pem")
+            assert (code, out) == (EXIT_USAGE, "")
+            assert "/nowhere.pem: No such file" in err
 
 
 async def test_admin_names_restrict_membership_changes(
@@ -122,18 +122,6 @@ async def test_admin_names_restrict_membership_changes(
             assert (await admin.change_membership({1, 2})).conf_state.voters == (1, 2)
         await cluster.nodes[2].raft.leave()
         del cluster.nodes[2]
-
-
-async def describe(node: LocalNode, *options: object) -> tuple[int | None, str, str]:
-    """Run `raftify-cli describe node` in its own process."""
-    process = await asyncio.create_subprocess_exec(
-        *(sys.executable, "-m", "raftify.cli.main", "describe", "node", node.address),
-        *(str(option) for option in options),
-        stdout=asyncio.subprocess.PIPE,
-        stderr=asyncio.subprocess.PIPE,
-    )
-    out, err = await process.communicate()
-    return process.returncode, out.decode(), err.decode()
 
 
 async def test_joining_requires_a_certificate(
