@@ -55,6 +55,6 @@ class PlainTally(Tally):
         return self.encode()
 
     def restore(self, data: bytes) -> None:  # type: ignore[override]
-        other = self.decode(data)
-        self.counts, self.order = other.counts, other.order
+        self.order, counts = json.loads(data)
+        self.counts = Counter(counts)
         self.restored += 1
