@@ -210,15 +210,16 @@ async def _read_state(client: RaftServiceClient, decoders: Decoders) -> FormatRe
 
 
 def show_node(console: Console, report: NodeReport, state: FormatResult | None = None) -> None:
-    """Print the report of a node as tables. `state` is shown instead of the name of its class."""
+    """Print the report of a node as tables. `state` is its decoded state machine."""
     console.print(key_value_table(f"Node {report.node_id}", _identity_rows(report)))
     console.print(key_value_table("Log", _log_rows(report)))
     console.print(membership_table(describe_membership(report.membership), report.leader_id))
     _print_progress(console, report, _PROGRESS_COLUMNS)
     console.print(key_value_table("Waiting requests", _waiting_rows(report)))
-    state = state or FormatResult(text=report.state_machine)
-    text = f"cannot be shown: {state.error}" if state.error else state.text
-    console.print(key_value_table("State machine", [("", text)]))
+    rows = [("class", report.state_machine)]
+    if state is not None:
+        rows.append(("state", f"cannot be shown: {state.error}" if state.error else state.text))
+    console.print(key_value_table("State machine", rows))
 
 
 def _identity_rows(report: NodeReport) -> list[tuple[str, object]]:

@@ -95,7 +95,7 @@ Waiting requests
 
 State machine
 
-     HashStore
+  class   HashStore
 """
 
 
