@@ -15,11 +15,12 @@ from examples.kvstore.client import (
     KvUnavailable,
 )
 from tests.examples.kvstore_node import KvNode, client_of, cluster_of
+from tests.examples.web_node import LONG_TICK
 
 pytestmark = [pytest.mark.real, pytest.mark.timeout(300)]
 
 
-async def test_the_nodes_create_a_cluster(tmp_path: Path) -> None:
+async def test_the_client_writes_reads_and_changes_the_membership(tmp_path: Path) -> None:
     async with cluster_of(tmp_path, 3) as nodes, client_of(nodes) as client:
         await client.set("k", "v")
         assert await client.read("k") == "v"
@@ -31,6 +32,16 @@ async def test_the_nodes_create_a_cluster(tmp_path: Path) -> None:
             str(i): {"raft_addr": n.raft_addr, "http_addr": n.http_addr, "role": "voter"}
             for i, n in enumerate(nodes, start=1)
         }
+
+        await client.set("k", "v")
+        await client.transfer_leader(2)
+        assert await client.read("k") == "v"
+        await client.change_membership([2, 3])
+        assert sorted(await client.nodes()) == ["2", "3"]
+        # The program of a removed node exits.
+        assert await nodes[0].wait_for_exit() == 1
+        assert "kvstore: NodeRemoved: " in nodes[0].errors()
+        await client.set("k", "w")
 
 
 async def test_no_write_is_lost_or_repeated_if_the_leader_is_killed(tmp_path: Path) -> None:
@@ -52,19 +63,6 @@ async def test_no_write_is_lost_or_repeated_if_the_leader_is_killed(tmp_path: Pa
         await leader.start()
         assert await leader.call("/linearizable-read", "log") == expected
         assert await leader.call("/read", "log") == expected
-
-
-async def test_the_client_changes_the_membership(tmp_path: Path) -> None:
-    async with cluster_of(tmp_path, 3) as nodes, client_of(nodes) as client:
-        await client.set("k", "v")
-        await client.transfer_leader(2)
-        assert await client.read("k") == "v"
-        await client.change_membership([2, 3])
-        assert sorted(await client.nodes()) == ["2", "3"]
-        # The program of a removed node exits.
-        assert await nodes[0].wait_for_exit() == 1
-        assert "kvstore: NodeRemoved: " in nodes[0].errors()
-        await client.set("k", "w")
 
 
 async def test_without_a_leader_the_status_is_503_with_retry_after(tmp_path: Path) -> None:
@@ -147,7 +145,7 @@ BAD_BODIES: list[tuple[str, bytes, str]] = [
 
 
 async def test_invalid_requests_have_the_status_400(tmp_path: Path) -> None:
-    async with cluster_of(tmp_path, 1) as (node,), client_of([node]) as client:
+    async with cluster_of(tmp_path, 1, *LONG_TICK) as (node,), client_of([node]) as client:
         await client.set("k", "v")
         for path, body, message in BAD_BODIES:
             status, answer, _ = await node.post(path, body)

@@ -11,6 +11,7 @@ import pytest
 import pytest_asyncio
 
 from tests.examples.memstore_node import MemstoreNode, cluster_of_three
+from tests.examples.web_node import LONG_TICK
 
 pytestmark = [pytest.mark.real, pytest.mark.timeout(120), pytest.mark.asyncio(loop_scope="module")]
 
@@ -109,12 +110,12 @@ async def test_a_further_node_joins_and_exits_when_it_leaves(
 
 async def test_signals_stop_a_node_without_errors(tmp_path: Path) -> None:
     async with MemstoreNode(tmp_path) as node:
-        await node.start()
+        await node.start(*LONG_TICK)
         for number in (signal.SIGINT, signal.SIGTERM):
             await node.put("k", number.name)
             assert await node.stop(number) == 0
             assert node.errors() == ""
-            await node.start()
+            await node.start(*LONG_TICK)
             assert await node.get("k") == number.name
 
 
