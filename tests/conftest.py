@@ -24,6 +24,9 @@ if "RAFTIFY_CONFORMANCE" in os.environ:
 settings.register_profile("raftify", deadline=None, suppress_health_check=[HealthCheck.too_slow])
 settings.load_profile("raftify")
 
+# With the default of 700 objects, the garbage collector takes 7 % of the time of the tests.
+gc.set_threshold(20_000)
+
 
 @pytest.hookimpl(wrapper=True)
 def pytest_collection() -> Generator[None, object, object]:

@@ -9,6 +9,7 @@ from pathlib import Path
 import pytest
 
 ROOT = Path(__file__).resolve().parents[2]
+PROGRAMS = ("raftify", "examples", "benchmarks")
 MAX_FILE_LINES = 700
 #: Exceptions. The whole API of a node is in one file.
 LONGER_FILES = {"raftify/raft/api/raft.py": 1000}
@@ -25,18 +26,24 @@ def name_of(path: Path) -> str:
     return str(path.relative_to(ROOT))
 
 
-@pytest.mark.parametrize("path", sources("raftify", "examples", "benchmarks"), ids=name_of)
-def test_files_are_small(path: Path) -> None:
-    assert len(path.read_text().splitlines()) <= LONGER_FILES.get(name_of(path), MAX_FILE_LINES)
+def test_files_are_small() -> None:
+    files = {name_of(path): path.read_text() for path in sources(*PROGRAMS)}
+    lengths = {name: len(text.splitlines()) for name, text in files.items()}
+    assert not {
+        name: n for name, n in lengths.items() if n > LONGER_FILES.get(name, MAX_FILE_LINES)
+    }
 
 
-@pytest.mark.parametrize("path", sources("raftify", "examples", "benchmarks"), ids=name_of)
-def test_functions_are_small(path: Path) -> None:
-    for node in ast.walk(ast.parse(path.read_text())):
-        if isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef):
-            assert node.end_lineno is not None
-            length = node.end_lineno - node.lineno + 1 - docstring_lines(node)
-            assert length <= MAX_FUNCTION_LINES, f"{node.name} has {length} lines"
+def test_functions_are_small() -> None:
+    too_long = []
+    for path in sources(*PROGRAMS):
+        for node in ast.walk(ast.parse(path.read_text())):
+            if isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef):
+                assert node.end_lineno is not None
+                length = node.end_lineno - node.lineno + 1 - docstring_lines(node)
+                if length > MAX_FUNCTION_LINES:
+                    too_long.append(f"{name_of(path)}: {node.name} has {length} lines")
+    assert not too_long
 
 
 def docstring_lines(node: ast.FunctionDef | ast.AsyncFunctionDef) -> int:
@@ -47,18 +54,15 @@ def docstring_lines(node: ast.FunctionDef | ast.AsyncFunctionDef) -> int:
     return first.end_lineno - first.lineno + 1
 
 
-@pytest.mark.parametrize("path", sources("raftify"), ids=name_of)
-def test_every_module_has_a_docstring(path: Path) -> None:
-    text = path.read_text()
-    if text.strip():
-        assert ast.get_docstring(ast.parse(text)), f"{path} has no docstring"
+def test_every_module_has_a_docstring() -> None:
+    modules = {name_of(path): path.read_text() for path in sources("raftify")}
+    assert not [name for name, text in modules.items() if text and not text.startswith('"""')]
 
 
-@pytest.mark.parametrize("path", sources("raftify", "tests", "examples", "benchmarks"), ids=name_of)
-def test_there_are_no_todo_comments(path: Path) -> None:
+def test_there_are_no_todo_comments() -> None:
     marks = ("TO" + "DO", "FIX" + "ME", "XX" + "X")
-    for number, line in enumerate(path.read_text().splitlines(), 1):
-        assert not any(mark in line for mark in marks), f"{path}:{number}: {line.strip()}"
+    texts = {name_of(path): path.read_text() for path in sources("tests", *PROGRAMS)}
+    assert not [(name, mark) for name, text in texts.items() for mark in marks if mark in text]
 
 
 @pytest.mark.real

@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import zlib
+from contextlib import suppress
 
 import pytest
+from google.protobuf.message import DecodeError
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -60,10 +62,10 @@ class TestBatches:
         assert batch.crc32 == zlib.crc32(PACKED[:-5])
         assert batch.SerializeToString() == PACKED
 
-    @pytest.mark.parametrize("bit", range(8 * len(PACKED)))
-    def test_any_flipped_bit_is_detected(self, bit: int) -> None:
-        with pytest.raises(MalformedMessage):
-            unpack_batch(flip(PACKED, bit))
+    def test_any_flipped_bit_is_detected(self) -> None:
+        for bit in range(8 * len(PACKED)):
+            with pytest.raises(MalformedMessage):
+                unpack_batch(flip(PACKED, bit))
 
     @given(st.sets(st.integers(0, 8 * len(PACKED) - 1), min_size=1, max_size=40))
     def test_several_flipped_bits_are_detected(self, bits: set[int]) -> None:
@@ -73,10 +75,10 @@ class TestBatches:
         with pytest.raises(MalformedMessage):
             unpack_batch(damaged)
 
-    @pytest.mark.parametrize("length", range(len(PACKED)))
-    def test_a_truncated_batch_is_rejected(self, length: int) -> None:
-        with pytest.raises(MalformedMessage):
-            unpack_batch(PACKED[:length])
+    def test_a_truncated_batch_is_rejected(self) -> None:
+        for length in range(len(PACKED)):
+            with pytest.raises(MalformedMessage):
+                unpack_batch(PACKED[:length])
 
     def test_a_batch_without_a_checksum_is_rejected(self) -> None:
         with pytest.raises(MalformedMessage, match="without a checksum"):
@@ -91,20 +93,12 @@ class TestSnapshotChunks:
     def test_the_first_chunk_has_the_message(self) -> None:
         assert snapshot_message(first_chunk(SNAPSHOT)) == SNAPSHOT
 
-    @pytest.mark.parametrize("bit", range(8 * len(first_chunk(SNAPSHOT).SerializeToString())))
-    def test_any_flipped_bit_in_the_first_chunk_is_detected(self, bit: int) -> None:
+    def test_any_flipped_bit_in_the_first_chunk_is_detected(self) -> None:
         """Otherwise a wrong index or membership could be accepted."""
-        try:
-            chunk = pb.SnapshotChunk.FromString(
-                flip(first_chunk(SNAPSHOT).SerializeToString(), bit)
-            )
-        except Exception:  # noqa: BLE001 - protobuf already rejects it
-            return
-        try:
-            message = snapshot_message(chunk)
-        except MalformedMessage:
-            return
-        assert message == SNAPSHOT
+        data = first_chunk(SNAPSHOT).SerializeToString()
+        for bit in range(8 * len(data)):
+            with suppress(DecodeError, MalformedMessage):
+                assert snapshot_message(pb.SnapshotChunk.FromString(flip(data, bit))) == SNAPSHOT
 
     def test_a_first_chunk_without_a_message_is_rejected(self) -> None:
         with pytest.raises(MalformedMessage, match="without a header"):

@@ -153,9 +153,7 @@ def test_a_timeout_reports_the_condition_and_the_state_of_the_nodes() -> None:
 
     with pytest.raises(TimeoutError, match="leader with a quorum after 5 s: n1"):
         traced(leaderless)
-    with pytest.raises(
-        TimeoutError, match=r"condition not met: .*never.*test_simulation_traces.py"
-    ):
+    with pytest.raises(TimeoutError, match=r"condition not met: .*never.*test_traces.py"):
         traced(never)
 
 
