@@ -53,8 +53,9 @@ async def test_a_lease_ends_within_a_second_after_its_ttl(members: Members, sche
         lost = cluster.now
         await cluster.leader()
         without_leader = cluster.now - lost
-    await cluster.until(lambda: not node.machine.state.values)
-    assert 10 <= cluster.now - start <= 11 + without_leader
+    await asyncio.sleep(start + 10 - cluster.now)
+    assert node.machine.state.values
+    await cluster.until(lambda: not node.machine.state.values, 1 + without_leader)
     index = await cluster.converge()
     await asyncio.sleep(2)
     assert node.machine.changes.last_index <= index

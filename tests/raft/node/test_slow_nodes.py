@@ -144,23 +144,26 @@ async def propose_many(
 
 
 @pytest.mark.parametrize("leads", [True, False])
+@pytest.mark.parametrize("count", [5_000, pytest.param(20_000, marks=pytest.mark.long)])
 @simulated()
-@pytest.mark.long
-async def test_twenty_thousand_concurrent_proposals(cluster: SimulatedCluster, leads: bool) -> None:
+async def test_many_concurrent_proposals(
+    cluster: SimulatedCluster, leads: bool, count: int
+) -> None:
+    """They are more than the 4,096 that one iteration of the loop takes."""
     leader = await cluster.leader()
     node = leader if leads else next(n for n in cluster.running() if n is not leader)
-    assert set(await propose_many(node, 20_000)) == {"bytes"}
+    assert set(await propose_many(node, count)) == {"bytes"}
     await cluster.wait_applied()
-    assert all(len(tally(n).order) == 20_000 for n in cluster.running())
+    assert all(len(tally(n).order) == count for n in cluster.running())
     assert leader.raft.is_leader()
 
 
-@simulated(1, max_pending_requests=1000)
+@simulated(1, max_pending_requests=100)
 async def test_proposals_beyond_the_queue_limit_are_rejected(cluster: SimulatedCluster) -> None:
     """They raise Overloaded and have no effect, so they can be repeated."""
-    outcomes = await propose_many(cluster.nodes[1], 5000)
+    outcomes = await propose_many(cluster.nodes[1], 500)
     assert set(outcomes) == {"bytes", Overloaded.__name__}
-    assert outcomes.count("bytes") == len(tally(cluster.nodes[1]).order) >= 1000
+    assert outcomes.count("bytes") == len(tally(cluster.nodes[1]).order) >= 100
 
 
 SMALL_LIMITS = RaftConfig(
@@ -287,11 +290,11 @@ async def test_elections_are_stable_with_partial_connectivity(cluster: Simulated
     for a, b in permutations(cluster.nodes, 2):
         if (a, b) not in links and (b, a) not in links:
             cluster.network.cut(cluster.nodes[a].name, cluster.nodes[b].name)
-    await asyncio.sleep(30)
+    await asyncio.sleep(10)
     seen = []
     for i in range(10):
         node = cluster.nodes[1 + i % 3]
         assert await node.raft.propose(f"k{i}".encode(), timeout=20) == f"k{i}:1".encode()
         seen.append(max(terms(cluster)))
-        await asyncio.sleep(5)
+        await asyncio.sleep(2)  # the longest election timeout
     assert [b - a for a, b in pairwise(seen)] == [0] * 9

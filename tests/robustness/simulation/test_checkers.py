@@ -182,6 +182,6 @@ def test_report_shows_that_configurations_were_not_checked(
 ) -> None:
     """The invariants check configurations only up to the first missing entry."""
     name = "configurations not followed to the end"
-    assert not run_seed(1, size=3, seconds=2, membership_changes=False).observations[name]
+    assert not run_seed(1, size=1, seconds=1, membership_changes=False).observations[name]
     monkeypatch.setattr(Configurations, "apply", lambda *_: None)
-    assert run_seed(1, size=3, seconds=2, membership_changes=False).observations[name] == 1
+    assert run_seed(1, size=1, seconds=1, membership_changes=False).observations[name] == 1

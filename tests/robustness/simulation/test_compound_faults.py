@@ -146,12 +146,14 @@ def test_interrupted_snapshot_is_sent_again() -> None:
 
 def test_minority_follows_old_leader_during_election() -> None:
     """One of five voters stays with the leader, and the other three elect a new one."""
-    responses = []
+    runs = 0
     for seed in range(6):
         followers = OldLeaderFollowers()
         assert run_fault(leader_in_minority, seed, followers, size=5) == []
-        responses.append(max(followers.responses.values(), default=0))
-    assert sum(count >= 3 for count in responses) >= 2
+        runs += max(followers.responses.values(), default=0) >= 3
+        if runs == 2:
+            break
+    assert runs == 2
 
 
 def test_minority_receives_snapshot_that_replaces_its_entries() -> None:
@@ -159,6 +161,8 @@ def test_minority_receives_snapshot_that_replaces_its_entries() -> None:
     for seed in range(12):
         with suppress(NotPossible):
             assert run_fault(leader_in_minority, seed, counter, size=5) == []
+        if counter.snapshot_over_conflict >= 2:
+            break
     assert counter.snapshot_over_conflict >= 2
 
 
@@ -166,6 +170,8 @@ def test_paused_node_receives_messages_of_both_leaders_at_once() -> None:
     counter = MessageCounter()
     for seed in range(12):
         assert run_fault(pause_across_elections, seed, counter, size=5) == []
+        if counter.replaced_unwritten >= 3:
+            break
     assert counter.replaced_unwritten >= 3
 
 

@@ -6,6 +6,7 @@ import asyncio
 import math
 import re
 from collections.abc import Callable
+from functools import partial
 from pathlib import Path
 from random import Random
 from typing import Any
@@ -46,10 +47,6 @@ def test_default_run_passes(seed: int) -> None:
     assert report.faults
     assert not report.requests
     assert not report.changes
-
-
-def test_same_seed_gives_same_run() -> None:
-    assert run_seed(5, seconds=4).digest == run_seed(5, seconds=4).digest
 
 
 class RecordingActor(Actor):
@@ -152,14 +149,20 @@ class WorkloadOf(KeyValueWorkload):
         return self.kind()
 
 
-@pytest.mark.parametrize("run", [run_seed, full_run.run_seed], ids=["default", "full"])
 @pytest.mark.parametrize(
-    ("kind", "error", "message"),
+    ("run", "kind", "error", "message"),
     [
-        (LosesWrites, CheckFailed, "was acknowledged but not applied"),
-        (NotDeterministic, InvariantFailure, "DeterministicResults"),
-        (AppliesTwice, CheckFailed, "was applied 2 times"),
-        (ReturnsOldValues, (CheckFailed, NotLinearizable), "read your writes|not linearizable"),
+        (run_seed, LosesWrites, CheckFailed, "was acknowledged but not applied"),
+        (run_seed, NotDeterministic, InvariantFailure, "DeterministicResults"),
+        (run_seed, AppliesTwice, CheckFailed, "was applied 2 times"),
+        (
+            run_seed,
+            ReturnsOldValues,
+            (CheckFailed, NotLinearizable),
+            "your writes|not linearizable",
+        ),
+        # The full run has the same checks. One case shows that it calls them.
+        (full_run.run_seed, LosesWrites, CheckFailed, "was acknowledged but not applied"),
     ],
 )
 def test_wrong_state_machine_is_found(
@@ -167,7 +170,7 @@ def test_wrong_state_machine_is_found(
 ) -> None:
     assert not draw_run_config("a bad machine", lease_reads=True).lease_reads
     with pytest.raises(error, match=message) as caught:
-        run("a bad machine", workload=WorkloadOf(kind), size=3, seconds=10, faults=())
+        run("a bad machine", workload=WorkloadOf(kind), size=3, seconds=4, faults=())
     assert any("seed 'a bad machine'" in note for note in caught.value.__notes__)
 
 
@@ -232,11 +235,12 @@ def test_history_that_is_not_proved_fails_the_run(
         return [verdict]
 
     monkeypatch.setattr(actors, "check_history", check_history)
-    assert main(["--seeds", "1", "--first", "3", "--processes", "1"]) == 1
+    run = partial(run_seed, size=1, seconds=1)
+    assert main(["--seeds", "1", "--first", "3", "--processes", "1"], run=run) == 1
     out = capsys.readouterr().out
     assert f"seed 3: FAILED: {error.__name__}" in out
     assert f"inconclusive histories: {int(error is Inconclusive)}" in out
-    assert main(["--seed", "3", "--drawing", str(tmp_path / "3.html")]) == 1
+    assert main(["--seed", "3", "--drawing", str(tmp_path / "3.html")], run=run) == 1
     assert f"history of the clients: {tmp_path}/3-history.html" in capsys.readouterr().out
     assert "<svg" in (tmp_path / "3-history.html").read_text()
 

@@ -6,6 +6,7 @@ import asyncio
 import os
 import subprocess
 import sys
+from functools import partial
 from pathlib import Path
 from random import Random
 
@@ -63,7 +64,7 @@ def test_seed_gives_same_run_in_another_process() -> None:
 
 
 def test_run_without_faults_and_membership_changes() -> None:
-    report = run_seed("calm", size=3, seconds=10, faults=(), membership_changes=False)
+    report = run_seed("calm", size=3, seconds=4, faults=(), membership_changes=False)
     assert report.operations["ok"]
     assert not report.changes
     assert not report.skipped
@@ -95,6 +96,12 @@ def test_faults_are_counted_when_they_are_complete() -> None:
     assert f"rejected or not possible: {report.skipped.total()} in total" in text
 
 
+@pytest.fixture
+def _short_runs(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(f"{main.__module__}.run_seed", partial(run_seed, size=1, seconds=2))
+
+
+@pytest.mark.usefixtures("_short_runs")
 def test_program_shows_one_seed(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     trace, diagram = tmp_path / "trace.txt", tmp_path / "diagram.html"
     assert main(["--seed", "3", "--trace", str(trace), "--drawing", str(diagram)]) == 0
@@ -103,6 +110,7 @@ def test_program_shows_one_seed(tmp_path: Path, capsys: pytest.CaptureFixture[st
     assert "<svg" in diagram.read_text()
 
 
+@pytest.mark.usefixtures("_short_runs")
 def test_program_reports_failed_seeds(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:

@@ -31,18 +31,14 @@ class Constant(AbstractStateMachine):
 ROOT = Path(__file__).resolve().parents[3]
 
 
-def test_the_same_seed_gives_the_same_trace() -> None:
+def test_only_the_same_seed_gives_the_same_trace() -> None:
     first, second = Trace(), Trace()
     run_seed(3, first)
-    run_seed(4)
+    other = run_seed(4).trace
     run_seed(3, second)
     pairs = zip(first.events(), second.events(), strict=False)
     assert [pair for pair in pairs if pair[0] != pair[1]] == []
-    assert first.digest() == second.digest()
-
-
-def test_another_seed_gives_another_trace() -> None:
-    assert run_seed(5).trace.digest() != run_seed(6).trace.digest()
+    assert first.digest() == second.digest() != other.digest()
 
 
 def digests_in_subprocess(seeds: list[int], hash_seed: str) -> list[str]:

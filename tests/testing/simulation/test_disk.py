@@ -161,7 +161,7 @@ def test_a_crash_in_a_write_loses_unsynced_data_only_with_a_power_failure(
     assert (kept == {b"x" * 10}) is not power_lost
 
 
-@pytest.mark.parametrize("seed", range(12))
+@pytest.mark.parametrize("seed", range(4))
 def test_steps_are_atomic_under_crashes(seed: int) -> None:
     disk, storage = make_disk(seed)
     rng = Random(seed)

@@ -26,15 +26,20 @@ SEEDS = range(80)
 CONFIG = Config(entry_cache_bytes=0)
 
 
-def used_disk(seed: int) -> tuple[SimulatedDisk, list[object]]:
-    """Return a disk after some random storage operations, and its content after each of them."""
+def used_disk(seed: int, *, history: bool = False) -> tuple[SimulatedDisk, list[object]]:
+    """Return a disk after some random storage operations, and its content after the last one.
+
+    With `history`, return its content after each of them.
+    """
     disk = SimulatedDisk(Random(seed), "disk")
     storage = disk.open(CONFIG)
     storage.initialize(IDENTITY, MEMBERS)
     contents: list[object] = []
-    for step in range(seed * 100, seed * 100 + 10 + seed % 30):
+    steps = range(seed * 100, seed * 100 + 10 + seed % 30)
+    for step in steps:
         take_step(storage, step)
-        contents.append((storage.identity(), describe(storage)))
+        if history or step == steps[-1]:
+            contents.append((storage.identity(), describe(storage)))
     return disk, contents
 
 
@@ -67,7 +72,7 @@ def test_a_consistent_rollback_of_the_disk_is_not_detected() -> None:
     """A node alone cannot detect this fault, because it finds valid data of an earlier time."""
     rolled_back = 0
     for seed in SEEDS:
-        disk, contents = used_disk(seed)
+        disk, contents = used_disk(seed, history=True)
         transactions = disk.roll_back()
         found = content_of(disk)
         assert transactions > 0

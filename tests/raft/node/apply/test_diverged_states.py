@@ -13,6 +13,8 @@ from tests.support.machines import Tally
 from tests.support.simulation import simulated, tally
 
 LOG = logging.getLogger("tests.diverged")
+#: Seconds between two comparisons.
+INTERVAL = 6.0
 
 
 class Digested(Tally):
@@ -52,11 +54,11 @@ async def diverge(cluster: SimulatedCluster, *marks: str) -> list[SimulatedNode]
 
 
 async def stopped(node: SimulatedNode) -> None:
-    async with asyncio.timeout(70):
+    async with asyncio.timeout(INTERVAL + 10):
         await node.ended()
 
 
-@simulated(machine=Digested, invariants=False, logger=LOG)
+@simulated(machine=Digested, state_check_interval=INTERVAL, invariants=False, logger=LOG)
 async def test_a_member_that_differs_from_the_majority_stops(
     cluster: SimulatedCluster, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -71,7 +73,7 @@ async def test_a_member_that_differs_from_the_majority_stops(
     await write(cluster)
 
 
-@simulated(machine=Digested, invariants=False)
+@simulated(machine=Digested, state_check_interval=INTERVAL, invariants=False)
 async def test_a_member_does_not_start_again_with_a_wrong_state(cluster: SimulatedCluster) -> None:
     """It could become leader and return wrong values until the next comparison."""
     _, _, bad = await diverge(cluster, "", "", "!")
@@ -80,14 +82,14 @@ async def test_a_member_does_not_start_again_with_a_wrong_state(cluster: Simulat
         bad.start()
 
 
-@simulated(machine=Digested, invariants=False)
+@simulated(machine=Digested, state_check_interval=INTERVAL, invariants=False)
 async def test_a_wrong_leader_waits_for_the_answer_of_an_absent_voter(
     cluster: SimulatedCluster,
 ) -> None:
     """With one of three voters down, its state does not replace the other one, which is correct."""
     leader, good, absent = await diverge(cluster, "!", "", "")
     absent.crash()
-    await asyncio.sleep(130)  # two comparisons
+    await asyncio.sleep(2 * INTERVAL + 10)
     assert tally(good).order == ["0", "1", "2"]
     absent.start()
     await stopped(leader)
@@ -96,7 +98,7 @@ async def test_a_wrong_leader_waits_for_the_answer_of_an_absent_voter(
     assert absent.running
 
 
-@simulated(machine=Digested, invariants=False)
+@simulated(machine=Digested, state_check_interval=INTERVAL, invariants=False)
 async def test_a_leader_that_differs_from_the_majority_stops(cluster: SimulatedCluster) -> None:
     leader, *others = await diverge(cluster, "!", "", "")
     await stopped(leader)
@@ -105,19 +107,21 @@ async def test_a_leader_that_differs_from_the_majority_stops(cluster: SimulatedC
     assert all(node.running for node in others)
 
 
-@simulated(machine=Digested, invariants=False)
+@simulated(machine=Digested, state_check_interval=INTERVAL, invariants=False)
 async def test_without_a_majority_the_leaders_state_is_installed(cluster: SimulatedCluster) -> None:
     leader, *others = await diverge(cluster, "", "!", "?")
     expected = tally(leader).order
     assert all(tally(node).order != expected for node in others)
-    await cluster.until(lambda: all(tally(n).order == expected for n in others), timeout=90)
+    await cluster.until(
+        lambda: all(tally(n).order == expected for n in others), timeout=INTERVAL + 30
+    )
     assert all(node.running for node in (leader, *others))
     await write(cluster)
     await cluster.converge()
     assert all(tally(node).counts == tally(leader).counts for node in others)
 
 
-@simulated(machine=Digested, logger=LOG)
+@simulated(machine=Digested, state_check_interval=INTERVAL, logger=LOG)
 async def test_equal_states_cause_no_report(
     cluster: SimulatedCluster, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -126,7 +130,7 @@ async def test_equal_states_cause_no_report(
         await write(cluster)
         node = next(node for node in cluster.running() if not node.leads)
         node.crash()
-        await asyncio.sleep(70)
+        await asyncio.sleep(INTERVAL + 1)
         node.start()
         await cluster.converge()
     assert not [r for r in caplog.records if r.levelno >= logging.ERROR and r.name == LOG.name]

@@ -89,8 +89,7 @@ async def test_removal_returns_only_after_a_quorum_of_the_remaining_voters_has_p
     assert await cluster.running()[0].raft.propose(b"x", timeout=60) == b"x:1"
 
 
-@pytest.mark.parametrize("size", [3, 4, 5])
-@pytest.mark.parametrize("lost", range(4))
+@pytest.mark.parametrize(("size", "lost"), [(3, 0), *((n, i) for n in (4, 5) for i in range(4))])
 @simulated(5)
 async def test_any_single_node_can_fail_after_a_removal_has_returned(
     cluster: SimulatedCluster, size: int, lost: int

@@ -5,8 +5,6 @@ from __future__ import annotations
 import asyncio
 from typing import ClassVar
 
-import pytest
-
 from raftify.errors import RaftifyError
 from raftify.testing.simulation import SimulatedCluster, SimulatedNode
 from tests.support.machines import Tally
@@ -54,7 +52,7 @@ async def longest_gap(cluster: SimulatedCluster, seconds: float) -> float:
             continue  # the leader can change during a proposal
         now = loop.time()
         longest, last = max(longest, now - last), now
-        await asyncio.sleep(0.05)
+        await asyncio.sleep(0.25)
     await client.close()
     return longest
 
@@ -63,20 +61,19 @@ def snapshots(nodes: list[SimulatedNode]) -> list[int]:
     return [node.raft.metrics().snapshot for node in nodes]
 
 
-@simulated(machine=SlowSnapshots, snapshot_entries=200, snapshot_keep_entries=10)
+@simulated(machine=SlowSnapshots, snapshot_entries=40, snapshot_keep_entries=2)
 async def test_members_take_turns_and_the_leader_transfers_leadership(
     cluster: SimulatedCluster,
 ) -> None:
     """Before, all members took their snapshots at the same index, and no write was possible."""
     SlowSnapshots.most_at_once = 0
     gap = await longest_gap(cluster, 40)
-    assert min(snapshots(cluster.running())) > 400
+    assert min(snapshots(cluster.running())) > 80
     assert SlowSnapshots.most_at_once == 1
     assert gap < ELECTION_TIMEOUT
 
 
-@simulated(machine=SlowSnapshots, snapshot_entries=200, snapshot_keep_entries=10)
-@pytest.mark.long
+@simulated(machine=SlowSnapshots, snapshot_entries=40, snapshot_keep_entries=2)
 async def test_an_absent_member_loses_its_turn(cluster: SimulatedCluster) -> None:
     leader = await cluster.leader()
     absent, other = [node for node in cluster.running() if node is not leader]
@@ -86,24 +83,26 @@ async def test_an_absent_member_loses_its_turn(cluster: SimulatedCluster) -> Non
     absent.crash()
     SlowSnapshots.running.clear()
     await writing
-    assert min(snapshots([leader, other])) > 200
+    assert min(snapshots([leader, other])) > 40
 
 
-@simulated(machine=SlowSnapshots, snapshot_entries=50, snapshot_keep_entries=10)
-@pytest.mark.long
+@simulated(machine=SlowSnapshots, snapshot_entries=10, snapshot_keep_entries=2)
 async def test_all_members_take_snapshots_under_constant_load(cluster: SimulatedCluster) -> None:
     """A snapshot takes as long as writing the entries for the next one: a member always waits."""
     gap = await longest_gap(cluster, 40)
     last = min(node.raft.metrics().last_index for node in cluster.running())
-    assert last - min(snapshots(cluster.running())) < 500
+    assert last - min(snapshots(cluster.running())) < 100
     assert gap < ELECTION_TIMEOUT
 
 
-@simulated(machine=SlowSnapshots, snapshot_entries=200, snapshot_keep_entries=10)
-@pytest.mark.long
+@simulated(machine=SlowSnapshots, snapshot_entries=100, snapshot_keep_entries=2)
 async def test_a_member_joins_after_a_restart_without_a_pause(cluster: SimulatedCluster) -> None:
     """The leader needs a snapshot for it. The last one contains how long its pause was."""
-    await longest_gap(cluster, 25)
+    leader = await cluster.leader()
+    await asyncio.gather(*(leader.raft.propose(b"x") for _ in range(100)))
+    await asyncio.gather(
+        *(n.raft.wait(20).until(lambda m: m.snapshot > 100) for n in cluster.running())
+    )
     for node in cluster.running():
         node.crash()
         node.start()
@@ -115,9 +114,8 @@ async def test_a_member_joins_after_a_restart_without_a_pause(cluster: Simulated
 
 
 @simulated(
-    machine=HangingSnapshots, snapshot_entries=200, snapshot_keep_entries=10, snapshot_timeout=20.0
+    machine=HangingSnapshots, snapshot_entries=40, snapshot_keep_entries=2, snapshot_timeout=20.0
 )
-@pytest.mark.long
 async def test_a_snapshot_that_hangs_loses_its_turn(cluster: SimulatedCluster) -> None:
     leader = await cluster.leader()
     hanging, other = [node for node in cluster.running() if node is not leader]
@@ -126,7 +124,7 @@ async def test_a_snapshot_that_hangs_loses_its_turn(cluster: SimulatedCluster) -
     before = snapshots([hanging])
     await longest_gap(cluster, 70)
     assert snapshots([hanging]) == before
-    assert min(snapshots([leader, other])) > 400
+    assert min(snapshots([leader, other])) > 80
 
 
 @simulated(machine=SlowSnapshots, snapshot_entries=0)

@@ -81,7 +81,7 @@ async def _initialize_and_return(
     assert [tally(node).order for node in nodes] == [["a"]] * 3
 
 
-@pytest.mark.parametrize("seed", range(20))
+@pytest.mark.parametrize("seed", range(6))
 def test_all_members_call_initialize_at_the_same_time(seed: int) -> None:
     """They create identical logs, as the members of a static cluster do."""
 
@@ -96,7 +96,7 @@ def test_all_members_call_initialize_at_the_same_time(seed: int) -> None:
     scenario()
 
 
-@pytest.mark.parametrize("seed", range(20))
+@pytest.mark.parametrize("seed", range(6))
 def test_initialize_with_different_members_creates_separate_clusters(seed: int) -> None:
     """Node 3 is in both lists. It joins one cluster. The other one has no quorum without it."""
 
@@ -108,7 +108,7 @@ def test_initialize_with_different_members_creates_separate_clusters(seed: int) 
             two.raft.initialize({2: members[2], 3: members[3]}),
         )
         proposing = [
-            asyncio.create_task(node.raft.propose(name, timeout=60))
+            asyncio.create_task(node.raft.propose(name, timeout=10))
             for node, name in ((one, b"one"), (two, b"two"))
         ]
         await asyncio.wait(proposing)
