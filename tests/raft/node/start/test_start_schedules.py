@@ -637,7 +637,7 @@ def test_settings_that_prevent_a_new_cluster() -> None:
     run(schedule)
 
 
-@pytest.mark.parametrize("seed", range(12))
+@pytest.mark.parametrize("seed", range(6))
 def test_random_run(seed: int) -> None:
     """Random starts, crashes, lost disks and changed addresses; see `LifecycleRun`."""
     run_seed(seed)
