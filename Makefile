@@ -48,8 +48,8 @@ demo: $(RUN) ## run three nodes, kill the leader under load, and check the resul
 test: $(DEV) ## run all but the longest tests; ARGS="-k membership" selects some, WORKERS=0 uses one process
 	$(IN_MEMORY) $(PYTEST) $(PARALLEL) -m "not long" $(ARGS)
 
-test-fast: $(DEV) ## run the tests of all layers that need no socket, process or real time; ARGS="tests/raft/node" selects some
-	$(IN_MEMORY) $(PYTEST) -n auto --maxprocesses 8 --dist loadfile -m "not long and not real" $(ARGS)
+test-fast: $(DEV) ## run the tests of all layers without sockets, processes, real time and fault runs; ARGS="tests/raft/node" selects some
+	$(IN_MEMORY) $(PYTEST) -n auto --maxprocesses 8 --dist loadfile -m "not long and not real and not randomized" $(ARGS)
 
 test-long: $(DEV) ## run the tests that `make test` omits
 	$(PYTEST) -n 2 --dist loadfile -m long $(ARGS)

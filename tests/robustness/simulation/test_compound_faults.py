@@ -6,6 +6,8 @@ from collections import Counter
 from contextlib import suppress
 from random import Random
 
+import pytest
+
 from raftify.core.types import Message, MessageType, Role
 from raftify.raft.config import Config
 from raftify.testing.fault_injection.context import NotPossible
@@ -24,6 +26,8 @@ from tests.robustness.simulation.compound_faults import (
     restart_with_slow_disk,
 )
 from tests.robustness.simulation.helpers import context_of
+
+pytestmark = pytest.mark.randomized
 
 
 class TruncationCounter(LogInvariant):

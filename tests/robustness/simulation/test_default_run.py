@@ -41,6 +41,7 @@ ROOT = Path(__file__).resolve().parents[3]
 
 
 @pytest.mark.parametrize("seed", [1, 2, 4])
+@pytest.mark.randomized
 def test_default_run_passes(seed: int) -> None:
     report = run_seed(seed, seconds=8)
     assert report.operations["ok"]
@@ -165,6 +166,7 @@ class WorkloadOf(KeyValueWorkload):
         (full_run.run_seed, LosesWrites, CheckFailed, "was acknowledged but not applied"),
     ],
 )
+@pytest.mark.randomized
 def test_wrong_state_machine_is_found(
     run: Callable[..., RunReport], kind: type[Store], error: type[Exception], message: str
 ) -> None:

@@ -21,6 +21,8 @@ from tests.robustness.simulation.__main__ import main
 from tests.robustness.simulation.bootstrap import BootstrapMethod, draw_bootstrap
 from tests.robustness.simulation.full_run import run_seed
 
+pytestmark = pytest.mark.randomized
+
 ROOT = Path(__file__).resolve().parents[3]
 
 

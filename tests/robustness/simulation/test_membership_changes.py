@@ -23,6 +23,8 @@ from tests.robustness.simulation.membership_changes import (
     retry_while_pending,
 )
 
+pytestmark = pytest.mark.randomized
+
 
 def test_pending_change_is_repeated_for_one_second() -> None:
     async def scenario(cluster: SimulatedCluster[Store]) -> None:

@@ -22,6 +22,7 @@ def test_a_crash_at_any_await_loses_no_acknowledged_entry(
 
 @pytest.mark.parametrize("power_lost", [True, False], ids=["power lost", "kill -9"])
 @pytest.mark.parametrize("leads", [True, False], ids=["leader", "follower"])
+@pytest.mark.randomized
 def test_a_crash_in_any_disk_write_loses_no_acknowledged_entry(
     *, leads: bool, power_lost: bool
 ) -> None:

@@ -66,6 +66,7 @@ async def crash_leaders(cluster: SimulatedCluster, count: int) -> None:
 
 
 @pytest.mark.parametrize("seed", range(5))
+@pytest.mark.randomized
 def test_membership_changes_by_a_client_while_leaders_crash(seed: int) -> None:
     @simulated(0, seed=seed)
     async def scenario(cluster: SimulatedCluster) -> None:

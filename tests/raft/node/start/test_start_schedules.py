@@ -638,6 +638,7 @@ def test_settings_that_prevent_a_new_cluster() -> None:
 
 
 @pytest.mark.parametrize("seed", range(6))
+@pytest.mark.randomized
 def test_random_run(seed: int) -> None:
     """Random starts, crashes, lost disks and changed addresses; see `LifecycleRun`."""
     run_seed(seed)
