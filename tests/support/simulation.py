@@ -60,6 +60,7 @@ def simulated(
         _, *parameters = signature.parameters.values()
         run.__signature__ = signature.replace(parameters=parameters)  # type: ignore[attr-defined]
         run.__name__, run.__doc__, run.__module__ = test.__name__, test.__doc__, test.__module__
+        vars(run).update(vars(test))  # markers below the decorator
         return run
 
     return decorate
