@@ -37,6 +37,7 @@ _PHRASES: Final = {
     r"the (`with` )?block is cancelled,? and": "calls fail. The block's end",
     r"end the error of the node is raised": "end raises the error of the node",
     r"Use (it in one|the object on the) event loop[^.]*\.": "Threads can share it.",
+    r"Its connections belong to one event loop[^.]*\.": "Threads can share it.",
     r" In the next event loop,.*?connects again\.": "",
     r", or another thread uses the client": "",
     r"Call this method on the node's event loop, and.*": "Its callbacks must not block.",
