@@ -8,6 +8,7 @@ import random
 from collections import deque
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from contextlib import asynccontextmanager
+from dataclasses import replace
 from typing import BinaryIO, TypeVar
 
 from raftify.core.types import ConfChangeV2, ConfState, Message, Snapshot
@@ -309,11 +310,12 @@ class FakeCluster:
     def address_of(self, node_id: int) -> str:
         return self.nodes[node_id].address if node_id in self.nodes else address_of(node_id)
 
-    def membership_of(self, ids: Sequence[int] | dict[int, FakeNode], *, index: int) -> Membership:
+    @staticmethod
+    def membership_of(ids: Sequence[int] | dict[int, FakeNode], *, index: int) -> Membership:
         return Membership(
             index=index,
             conf_state=ConfState(voters=tuple(ids)),
-            peers={i: Peer(i, self.address_of(i)) for i in ids},
+            peers={i: Peer(i, address_of(i)) for i in ids},
             max_id=max(ids),
         )
 
@@ -354,7 +356,8 @@ async def served_cluster(size: int = 3) -> AsyncIterator[FakeCluster]:
             transport = cluster.transports[node_id] = GrpcTransport("127.0.0.1:0", config, logger)
             await transport.start(FakeService(node))
             node.address = f"127.0.0.1:{transport.port}"
-        cluster.membership = cluster.membership_of(cluster.nodes, index=1)
+        peers = {i: Peer(i, node.address) for i, node in cluster.nodes.items()}
+        cluster.membership = replace(cluster.membership, peers=peers)
         yield cluster
     finally:
         await asyncio.gather(*(each.stop(grace=1.0) for each in cluster.transports.values()))
