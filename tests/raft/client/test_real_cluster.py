@@ -101,7 +101,11 @@ def check(writers: Writers, machine: EntryList) -> None:
 
 
 async def test_no_write_is_lost_or_repeated_during_leader_transfers() -> None:
-    async with three_nodes() as nodes, create_client(nodes[1].get_peers()[1].address) as client:
+    async with (
+        three_nodes() as nodes,
+        # `await` is the form of raftify for Rust.
+        await create_client(nodes[1].get_peers()[1].address) as client,
+    ):
         await client.propose(b"first")
         writers = Writers(client, 32)
         for _ in range(3):

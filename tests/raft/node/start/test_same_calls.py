@@ -7,7 +7,7 @@ from collections.abc import Sequence
 
 import pytest
 
-from raftify.errors import NoLeader
+from raftify.errors import NodeRemoved, NoLeader, Rejected
 from raftify.testing.simulation import SimulatedCluster, SimulatedNode
 from tests.support.simulation import simulated, tally
 
@@ -61,3 +61,35 @@ async def test_a_kill_during_the_first_start(
     await start_in_order(cluster, nodes)
     await nodes[2].raft.propose(b"a")
     assert nodes[2].raft.metrics().membership.conf_state.voters == (1, 2, 3)
+
+
+@pytest.mark.parametrize("has_lost_its_disk", [False, True])
+@simulated(0, invariants=False)  # a wiped disk has lost its term
+async def test_a_removed_id_from_a_member_without_a_leader_cannot_join(
+    cluster: SimulatedCluster, has_lost_its_disk: bool
+) -> None:
+    nodes = machines(cluster, 5)
+    await start_in_order(cluster, nodes)
+    leader, *_, stale, removed = nodes
+    await stale.raft.read_index()
+    removed.crash()
+    for other in nodes[:3]:
+        cluster.network.cut(stale.name, other.name, both_ways=True)
+        cluster.network.cut(removed.name, other.name, both_ways=True)
+    await leader.raft.change_config(remove=[removed.id])
+    await cluster.until(lambda: stale.raft.get_leader_id() == 0)
+    if has_lost_its_disk:
+        removed.wipe()
+    ticket = await cluster.ticket(removed, stale)
+    assert ticket.reserved_id == 5
+    cluster.network.heal()
+    removed.start(ticket.reserved_id)
+    if has_lost_its_disk:
+        with pytest.raises(Rejected, match="removed"):
+            await removed.raft.join_cluster([ticket])
+    else:
+        await removed.raft.join_cluster([ticket])  # its own log still lists it as a voter
+        with pytest.raises(NodeRemoved):
+            await removed.outcome()
+    await leader.raft.read_index()
+    assert leader.raft.metrics().membership.member_ids() == {1, 2, 3, 4}
