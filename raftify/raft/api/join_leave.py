@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Sequence
 
+from raftify.concurrency.tasks import Deadline
 from raftify.core.types import ConfChangeSingle, ConfChangeType, ConfChangeV2
 from raftify.errors import (
     ConfigError,
@@ -41,9 +42,8 @@ async def join(
     node: RaftNode, tickets: Sequence[ClusterJoinTicket], *, timeout: float | None
 ) -> None:
     """See `Raft.join_cluster`."""
-    loop = asyncio.get_running_loop()
     timeout = seconds(timeout, node.config.conf_change_request_timeout)
-    deadline = loop.time() + timeout
+    deadline = Deadline(timeout)
     state = node.state
     own = _find_own_ticket(state, tickets)
     await state.wait_until(
@@ -58,7 +58,7 @@ async def join(
     await _add_nodes(node, tickets, own, deadline)
     await state.wait_until(
         lambda: state.membership.is_member(state.node_id),
-        timeout=max(deadline - loop.time(), 0),
+        timeout=deadline.remaining(),
         what="receiving the membership",
     )
 
@@ -96,10 +96,9 @@ def _find_own_ticket(state: NodeState, tickets: Sequence[ClusterJoinTicket]) -> 
 
 
 async def _add_nodes(
-    node: RaftNode, tickets: Sequence[ClusterJoinTicket], own: ClusterJoinTicket, deadline: float
+    node: RaftNode, tickets: Sequence[ClusterJoinTicket], own: ClusterJoinTicket, deadline: Deadline
 ) -> None:
     """Ask the leader to add the nodes of all tickets."""
-    loop = asyncio.get_running_loop()
     others = [Peer(t.reserved_id, t.raft_addr) for t in tickets if t.reserved_id != own.reserved_id]
     known = [own.leader_addr, *(peer.address for peer in own.peers.values())]
     addresses = list(dict.fromkeys(a for a in known if a and a != own.raft_addr))
@@ -118,10 +117,10 @@ async def _add_nodes(
                     own.peers,
                     others=others,
                     wait_for_vote=True,
-                    timeout=max(deadline - loop.time(), 0.001),
+                    timeout=deadline.remaining(minimum=0.001),
                 )
             except (OutcomeUnknown, PendingConfChange):
-                if loop.time() + node.config.tick_interval >= deadline:
+                if deadline.remaining() <= node.config.tick_interval:
                     raise
                 await asyncio.sleep(node.config.tick_interval)
             else:
@@ -132,7 +131,7 @@ async def leave(node: RaftNode, *, timeout: float | None, force: bool) -> None:
     """See `Raft.leave`."""
     check_bool("force", force)
     timeout = seconds(timeout, node.config.conf_change_request_timeout)
-    deadline = asyncio.get_running_loop().time() + timeout
+    deadline = Deadline(timeout)
     node.state.pending_leave_calls += 1
     try:
         await _remove_self(node, deadline, force=force)
@@ -146,8 +145,8 @@ async def leave(node: RaftNode, *, timeout: float | None, force: bool) -> None:
     await node.quit(handover=False)
 
 
-async def _remove_self(node: RaftNode, deadline: float, *, force: bool) -> None:
-    loop, node_id = asyncio.get_running_loop(), node.state.node_id
+async def _remove_self(node: RaftNode, deadline: Deadline, *, force: bool) -> None:
+    node_id = node.state.node_id
     change = ConfChangeV2(changes=(ConfChangeSingle(ConfChangeType.REMOVE_NODE, node_id),))
     while True:
         try:
@@ -155,7 +154,7 @@ async def _remove_self(node: RaftNode, deadline: float, *, force: bool) -> None:
                 lambda leader, remaining: leader.change_config(
                     change, timeout=remaining, force=force
                 ),
-                timeout=max(deadline - loop.time(), 0),
+                timeout=deadline.remaining(),
                 what=f"the removal of node {node_id}",
             )
         except (OutcomeUnknown, PendingConfChange, NoLeader):
@@ -163,7 +162,7 @@ async def _remove_self(node: RaftNode, deadline: float, *, force: bool) -> None:
                 # Do not repeat the request: a removed node may not learn of a new leader.
                 return
             # Repeating the request is safe: removing a node again has no effect.
-            if loop.time() >= deadline:
+            if not deadline.remaining():
                 raise
             await asyncio.sleep(node.config.tick_interval)
         except NodeStopped:
@@ -175,17 +174,16 @@ async def _remove_self(node: RaftNode, deadline: float, *, force: bool) -> None:
             return
 
 
-async def _wait_for_confirmation(node: RaftNode, deadline: float) -> None:
+async def _wait_for_confirmation(node: RaftNode, deadline: Deadline) -> None:
     """Wait until a majority of the remaining voters has persisted the removal.
 
     Until then they may need this node's vote: the leader that confirmed the change may fail, or may
     be this node (etcd-io/etcd#10563).
     """
-    loop = asyncio.get_running_loop()
     while not await node.confirm_removal(
-        for_seconds=min(node.config.tick_interval, deadline - loop.time())
+        for_seconds=min(node.config.tick_interval, deadline.remaining())
     ):
-        if loop.time() >= deadline:
+        if not deadline.remaining():
             raise DeadlineExceeded(
                 f"node {node.state.node_id} was removed from the cluster, but a majority of the "
                 "remaining voters has not confirmed it and may still need its vote: keep the node "

@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-import asyncio
 import json
 from collections.abc import Awaitable, Callable, Iterable
 from dataclasses import replace
 from hashlib import sha256
 
+from raftify.concurrency.tasks import Deadline
 from raftify.core.types import Snapshot
 from raftify.errors import (
     ConfChangeRejected,
@@ -94,8 +94,7 @@ async def initialize(
 
     `bootstrap(snapshot, timeout)` starts this node's log with the snapshot.
     """
-    loop = asyncio.get_running_loop()
-    deadline = loop.time() + timeout
+    deadline = Deadline(timeout)
     _check_members(state, peers)
     first = first_membership(state.identity.cluster_id, peers.values())
     await state.wait_until(
@@ -105,14 +104,14 @@ async def initialize(
     )
     if not _is_same_cluster(state, peers, first.cluster_uid):
         try:
-            await bootstrap(bootstrap_state(first).snapshot, max(deadline - loop.time(), 0))
+            await bootstrap(bootstrap_state(first).snapshot, deadline.remaining())
         except ConfChangeRejected:
             # A leader or a concurrent call may have created the same cluster after the check.
             if not _is_same_cluster(state, peers, first.cluster_uid):
                 raise
     await state.wait_until(
         lambda: state.membership.is_member(state.node_id) and state.applied >= BOOTSTRAP_INDEX,
-        timeout=max(deadline - loop.time(), 0),
+        timeout=deadline.remaining(),
         what="the write of the first membership",
     )
     return state.membership
