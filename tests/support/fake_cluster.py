@@ -112,12 +112,11 @@ class FakeRemote:
         self.closed = False
         self.applied_index = 0
         self.cluster_id = self.cluster_uid = ""
-        self.forward = True
 
     def bind(
         self, cluster_id: str, cluster_uid: str, *, forward: bool, caller: Handshake | None = None
     ) -> None:
-        self.cluster_id, self.cluster_uid, self.forward = cluster_id, cluster_uid, forward
+        self.cluster_id, self.cluster_uid = cluster_id, cluster_uid
 
     def propose(self, data: bytes, *, timeout: float) -> asyncio.Future[bytes]:
         return asyncio.ensure_future(self._propose(data, timeout))
