@@ -106,9 +106,17 @@ def test_flipped_bits_in_the_write_ahead_log_are_detected(tmp_path: Path) -> Non
     storage.close()
     [log] = (tmp_path / "killed" / "log.rocksdb").glob("*.log")
     data = log.read_bytes()
-    for place in range(5, len(data), len(data) // 40):
-        if data[place] == 1:
-            continue  # if this is the type of a record, RocksDB waits forever when it finds a 5
+    # A record has a checksum (4 bytes), a length (2), a type (1) and its data.
+    places, start = set(range(5, len(data), len(data) // 40)), 0
+    while start < len(data):
+        length = int.from_bytes(data[start + 4 : start + 6], "little")
+        places.discard(start + 6)  # RocksDB waits forever when it finds the type 5
+        for place, bit in ((start + 4, 4), (start + 5, 4 << 8)):
+            # A length that points beyond the end of the file looks like an incomplete last write.
+            if start + 7 + (length ^ bit) > len(data):
+                places.discard(place)
+        start += 7 + length
+    for place in sorted(places):
         corrupted = bytearray(data)
         corrupted[place] ^= 4
         log.write_bytes(corrupted)
