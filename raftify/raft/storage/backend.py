@@ -205,6 +205,7 @@ class OpenFile(Protocol):
     def close(self) -> None: ...
 
 
+@runtime_checkable
 class Directory(Protocol):
     """A directory that contains only files. Methods raise OSError, except `make` and `sync`."""
 

@@ -152,6 +152,7 @@ FUNCTIONS: Final[Table] = {
         "connect": "connect",
         "source": "source",
     },
+    "ArchiveReader": {"directory": "directory"},
     "Address.parse": {"text": "address"},
     "Peers": {"peers": "peers"},
     "Config.load": {"path": "file", "environment": "environment", "prefix": "prefix"},

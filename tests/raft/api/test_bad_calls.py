@@ -27,7 +27,7 @@ from raftify.core.config import RaftConfig
 from raftify.errors import ConfigError
 from raftify.raft.api.wait import Wait
 from raftify.raft.config import TlsConfig
-from raftify.raft.storage import LogReader
+from raftify.raft.storage import ArchiveReader, LogReader
 from tests.raft.api import bad_calls
 from tests.raft.api.bad_calls import (
     CLIENT,
@@ -133,6 +133,7 @@ async def test_functions_without_a_node(
     )
     functions: dict[str, Callable[..., Any]] = {
         "create_client": create_client,
+        "ArchiveReader": ArchiveReader,
         "Peers": Peers,
         "Address.parse": Address.parse,
         "Config.load": Config.load,

@@ -21,7 +21,10 @@ PACKAGES: Final = (
     "raftify.raft.storage.rocksdb",
 )
 WITHOUT_ROWS: Final = {
-    "raftify.core.*": "called only by the node; tested in tests/core/test_invalid_input.py",
+    "raftify.core": "called only by a driver; tested in tests/core/test_invalid_input.py",
+    "raftify.raft.transport": "called by the node; programs connect with `create_client`",
+    "raftify.cli.main": "tested in tests/tools/cli",
+    "raftify.monitoring.console": "tested in tests/tools/monitoring",
     "raftify.blocking": "passes its arguments to the asyncio API",
     "raftify.testing*": "used only in tests, where any exception is sufficient",
 }
@@ -64,8 +67,9 @@ REASONS: Final = {
         ["Cluster", "Election", "Event", "Item", "Job", "Lease", "Lock", "Map", "Queue"],
         "a return value",
     ),
-    "Change": "a return value",
-    "Context": "a return value",
+    **dict.fromkeys(["Change", "Context", "LeaderTask", "Wait", "Watch"], "a return value"),
+    "BinaryWriter*": "a type",
+    "ArchiveReader.entries": "tested in tests/raft/storage/test_log_archive.py",
     "Address": "created by its method `parse`; otherwise a string, validated where it is used",
     "ClusterJoinTicket": "a value, validated where it is used",
     "ConfChangeSingle": "a value, validated where it is used",

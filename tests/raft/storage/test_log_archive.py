@@ -8,7 +8,13 @@ from pathlib import Path
 
 import pytest
 
-from raftify.errors import NotALogDirectory, StorageCorrupted, StorageFull, StorageIdentityMismatch
+from raftify.errors import (
+    ConfigError,
+    NotALogDirectory,
+    StorageCorrupted,
+    StorageFull,
+    StorageIdentityMismatch,
+)
 from raftify.raft.storage import backend
 from raftify.raft.storage.backend import DiskFile, LocalDirectory
 from raftify.raft.storage.history.log_archive import ArchiveReader, LogArchive
@@ -55,6 +61,8 @@ def test_reader_continues_after_a_gap(tmp_path: Path) -> None:
     archive = open_archive(tmp_path)
     archive.append(make_entries(2, 5))
     archive.append(make_entries(50, 55))
+    with pytest.raises(ConfigError, match="high"):
+        next(ArchiveReader(tmp_path).entries(3, -1))
     found = [entry.index for entry in ArchiveReader(tmp_path).entries(3, 52)]
     assert found == [3, 4, 50, 51]
 

@@ -13,6 +13,7 @@ from __future__ import annotations
 
 import io
 import json
+import os
 import struct
 import zlib
 from collections.abc import Iterator, Sequence
@@ -23,11 +24,13 @@ from typing import BinaryIO, Final
 
 from raftify.core.types import Entry
 from raftify.errors import (
+    ConfigError,
     MalformedMessage,
     NotALogDirectory,
     StorageCorrupted,
     StorageIdentityMismatch,
 )
+from raftify.errors.arguments import check_int
 from raftify.raft.config.load import absolute_path
 from raftify.raft.storage.backend import Directory, LocalDirectory, from_os_error
 from raftify.raft.storage.interface import StoreIdentity
@@ -175,10 +178,13 @@ class ArchiveReader:
         """Open the archive in `directory`.
 
         Raises:
+            ConfigError: `directory` is not a path.
             NotALogDirectory: `directory` has no archive.
             StorageError: it cannot be read.
         """
-        if isinstance(directory, str | Path):
+        if not isinstance(directory, Directory):
+            if not isinstance(directory, str | os.PathLike) or "\x00" in str(directory):
+                raise ConfigError(f"the path of an archive is required, not {directory!r:.60}")
             directory = LocalDirectory(absolute_path(directory))
         try:
             self.segments: Sequence[Segment] = find_segments(directory)
@@ -207,8 +213,11 @@ class ArchiveReader:
         There can be gaps: a node that received a snapshot never had the entries that it covers.
 
         Raises:
+            ConfigError: `low` or `high` is not an index.
             StorageCorrupted: a file is corrupted. The entries yielded before are correct.
         """
+        check_int("low", low)
+        check_int("high", high)
         for segment in self.segments:
             if segment.last_index >= low and segment.first_index < high:
                 for entry in _read(segment):
