@@ -181,7 +181,8 @@ class AbstractStateMachine(ABC):
         except Exception as error:
             if has_default_encode(machine) or isinstance(error, ConfigError):
                 raise
-            raise _must_write(cls, "decode", "cannot `restore` the result of `encode`") from error
+            problem = f"cannot `restore` the result of `encode` ({error!r:.200})"
+            raise _must_write(cls, "decode", problem) from error
         return machine
 
 

@@ -93,7 +93,7 @@ def test_kinds_of_state_machine_decoders() -> None:
     assert result.text == str(len(data))
     result = Decoders(machine=Named).state(b"no json")
     assert result is not None
-    assert result.error.startswith("JSONDecodeError")
+    assert "JSONDecodeError" in result.error
     result = Decoders(machine=lambda: 7).state(data)  # type: ignore[arg-type]  # invalid on purpose
     assert result is not None
     assert "the function returned int" in result.error
