@@ -23,6 +23,8 @@ VARIABLES: dict[type, set[str]] = {
 EXCEPTIONS = {
     (Raft, "bootstrap"): "a simulated machine opens its own disk and creates the node itself",
     (Raft, "open"): "tests/support/lifecycle.py starts nodes in the same way",
+    (Raft, "ready"): "the random starts in tests/raft/node/start call it",
+    (Raft, "monitor"): "it reads the report of `inspect` from other threads",
     (Raft, "run"): "the simulator runs the nodes",
     (Raft, "wait_until_stopped"): "SimulatedNode.ended waits for the end of the process",
     (Raft, "quit"): "SimulatedNode.stop calls it",
@@ -33,6 +35,7 @@ EXCEPTIONS = {
     (Raft, "query_member"): "the simulated upgrades in tests/model/test_versions.py call it",
     (Raft, "session"): "the fault runs of raftify.testing.check use it",
     (RaftServiceClient, "session"): "the fault runs of raftify.testing.check use it",
+    (RaftServiceClient, "get_peers"): "it returns the peers of `get_cluster_view`",
     (RaftServiceClient, "addresses"): "only the watches of `connect` use it, over gRPC",
     (RaftServiceClient, "request_id"): "SimulatedCluster.ticket calls it",
 }
