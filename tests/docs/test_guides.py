@@ -50,7 +50,7 @@ async def run(code: CodeType, namespace: dict[str, Any]) -> None:
 @pytest.mark.timeout(180)
 @pytest.mark.parametrize("page", GUIDES, ids=lambda page: str(page.relative_to(DOCS)))
 async def test_the_snippets_run_in_order(
-    page: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    page: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     monkeypatch.chdir(tmp_path)
     first = snippets(DOCS / "state-machines/tutorial.md")[::3]
@@ -65,6 +65,7 @@ async def test_the_snippets_run_in_order(
             if not is_shape:
                 await run(code, namespace)
     assert sum(is_shape for is_shape, _ in own) <= MAX_SHAPES
+    assert page.name != "fault-runs.md" or "seed 1: ok" in capsys.readouterr().out
 
 
 async def stop_nodes(namespace: dict[str, Any]) -> None:

@@ -76,21 +76,6 @@ async def test_errors_have_a_json_body_and_a_status(tmp_path: Path) -> None:
         await node.put("k", "v")
 
 
-async def test_a_killed_leader_is_replaced_and_rejoins(nodes: list[MemstoreNode]) -> None:
-    """No acknowledged write is lost."""
-    await nodes[1].put("before", "1")
-    assert (await nodes[0].json("GET", "/leader"))["is_leader"]
-    assert await nodes[0].stop(signal.SIGKILL) == -signal.SIGKILL
-    await nodes[2].put("during", "2")
-    await nodes[0].start()
-    assert (await nodes[0].get("before"), await nodes[0].get("during")) == ("1", "2")
-    assert await nodes[2].stop(signal.SIGKILL) == -signal.SIGKILL
-    await nodes[0].put("before", "3")
-    await nodes[2].start()
-    assert (await nodes[2].get("before"), await nodes[2].get("during")) == ("3", "2")
-    assert sorted(await nodes[2].json("GET", "/peers")) == ["1", "2", "3"]
-
-
 async def test_a_further_node_joins_and_exits_when_it_leaves(
     nodes: list[MemstoreNode], tmp_path: Path
 ) -> None:

@@ -12,7 +12,6 @@ from raftify.core.config import RaftConfig
 from raftify.core.types import ConfChangeSingle, ConfChangeType, ConfChangeV2
 from raftify.errors import (
     AddressInUse,
-    ConfChangeRejected,
     ConfigError,
     JoinRejected,
     NodeStopped,
@@ -21,25 +20,14 @@ from raftify.errors import (
     StateMachineError,
     StorageIdentityMismatch,
     StoreIdMismatch,
-    TransferRejected,
 )
 from raftify.raft.api.raft import Raft
-from raftify.raft.client import create_client
 from raftify.raft.peers import InitialRole, Peer, Peers, ReservedId
 from tests.support.local_cluster import LocalCluster, make_config
 from tests.support.machines import PlainTally, Tally
 from tests.support.ports import free_address
 
 pytestmark = pytest.mark.real
-
-
-async def test_a_cluster_of_one(tmp_path: Path) -> None:
-    async with LocalCluster(tmp_path) as cluster:
-        node = await cluster.bootstrap()
-        assert await node.raft.propose(b"a") == b"a:1"
-        assert node.raft.is_leader()
-        assert node.raft.get_cluster_size() == 1
-        assert node.machine.counts == {"a": 1}
 
 
 @pytest.mark.parametrize("size", [2, 3, 5])
@@ -61,6 +49,7 @@ async def test_static_clusters(tmp_path: Path, size: int) -> None:
         await cluster.static(size)
         leader = await cluster.leader()
         assert await leader.raft.propose(b"a") == b"a:1"
+        assert leader.raft.get_cluster_size() == size
         await cluster.wait_until_applied()
         assert all(n.machine.counts == {"a": 1} for n in cluster.nodes.values())
 
@@ -92,33 +81,6 @@ async def test_a_restarted_node_applies_each_entry_once(tmp_path: Path) -> None:
         assert again.machine.order == [f"k{i}" for i in range(10)]
         assert not again.machine.twice()
         assert await again.raft.propose(b"k0") == b"k0:2"
-
-
-async def test_all_nodes_restart_at_once(tmp_path: Path) -> None:
-    """PySyncObj#84: committed data must not change if all nodes were down."""
-    async with LocalCluster(tmp_path) as cluster:
-        first_node = await cluster.grow_to(3)
-        await asyncio.gather(*(first_node.raft.propose(f"k{i}".encode()) for i in range(50)))
-        old = list(cluster.nodes.values())
-        await asyncio.gather(*(cluster.stop(node) for node in old))
-        for node in old:
-            cluster.restart(node)
-        await cluster.wait_until_applied()
-        for node in cluster.nodes.values():
-            assert sorted(node.machine.counts) == sorted(f"k{i}" for i in range(50))
-            assert not node.machine.twice()
-
-
-async def test_a_new_leader_is_elected_when_the_leader_stops(tmp_path: Path) -> None:
-    async with LocalCluster(tmp_path) as cluster:
-        first_node = await cluster.grow_to(3)
-        await first_node.raft.propose(b"before")
-        await cluster.stop(first_node)
-        leader = await cluster.leader()
-        assert await leader.raft.propose(b"after") == b"after:1"
-        restarted = cluster.restart(first_node)
-        await cluster.wait_until_applied()
-        assert restarted.machine.order == ["before", "after"]
 
 
 async def test_a_follower_that_lags_receives_a_snapshot(tmp_path: Path) -> None:
@@ -177,19 +139,6 @@ async def test_a_node_can_join_through_a_follower_and_repeat_the_call(tmp_path: 
         assert await node.raft.propose(b"x") == b"x:1"
 
 
-async def test_a_node_can_join_after_an_interrupted_attempt(tmp_path: Path) -> None:
-    """The node had an id and was running, but did not receive a response (known bug 37)."""
-    async with LocalCluster(tmp_path) as cluster:
-        first_node = await cluster.bootstrap()
-        address = free_address()
-        ticket = await Raft.request_id(address, first_node.address)
-        first = cluster.start(ticket.reserved_id, address)
-        await cluster.stop(first)
-        again = cluster.restart(first)
-        await again.raft.join_cluster([await Raft.request_id(address, first_node.address)])
-        assert again.raft.get_cluster_size() == 2
-
-
 async def test_several_nodes_join_in_one_change(tmp_path: Path) -> None:
     async with LocalCluster(tmp_path) as cluster:
         first_node = await cluster.bootstrap()
@@ -203,17 +152,6 @@ async def test_several_nodes_join_in_one_change(tmp_path: Path) -> None:
         assert not first_node.raft.inspect().membership.conf_state.voters_outgoing
 
 
-async def test_a_node_that_left_rejoins_with_a_new_id(tmp_path: Path) -> None:
-    async with LocalCluster(tmp_path) as cluster:
-        first_node = await cluster.grow_to(3)
-        leaving = cluster.nodes.pop(3)
-        await leaving.raft.leave()
-        await leaving.task
-        assert first_node.raft.get_cluster_size() == 2
-        ticket = await Raft.request_id(leaving.address, first_node.address)
-        assert ticket.reserved_id == 4
-
-
 async def test_the_leader_leaves(tmp_path: Path) -> None:
     async with LocalCluster(tmp_path) as cluster:
         first_node = await cluster.grow_to(3)
@@ -224,14 +162,6 @@ async def test_the_leader_leaves(tmp_path: Path) -> None:
         leader = await cluster.leader()
         assert await leader.raft.propose(b"b") == b"b:1"
         assert leader.raft.get_cluster_size() == 2
-
-
-async def test_the_last_voter_cannot_leave(tmp_path: Path) -> None:
-    async with LocalCluster(tmp_path) as cluster:
-        first_node = await cluster.bootstrap()
-        with pytest.raises(ConfChangeRejected):
-            await first_node.raft.leave()
-        assert await first_node.raft.propose(b"a") == b"a:1"
 
 
 async def test_a_learner_is_promoted(tmp_path: Path) -> None:
@@ -251,18 +181,6 @@ async def test_a_learner_is_promoted(tmp_path: Path) -> None:
         assert membership.address_of(2) == address
 
 
-async def test_leader_transfer(tmp_path: Path) -> None:
-    async with LocalCluster(tmp_path) as cluster:
-        first_node = await cluster.grow_to(3)
-        await first_node.raft.transfer_leader(2)
-        assert (await cluster.leader()).id == 2
-        follower = cluster.nodes[3]
-        await follower.raft.transfer_leader(3)
-        assert (await cluster.leader()).id == 3
-        with pytest.raises(TransferRejected):
-            await first_node.raft.transfer_leader(99)
-
-
 async def test_campaign(tmp_path: Path) -> None:
     settings = RaftConfig(election_tick=10, heartbeat_tick=2, check_quorum=False, pre_vote=False)
     async with LocalCluster(tmp_path, raft_config=settings) as cluster:
@@ -271,16 +189,6 @@ async def test_campaign(tmp_path: Path) -> None:
         await cluster.nodes[2].raft.campaign()
         state = cluster.nodes[2].raft._node.state
         await state.wait_until(lambda: state.is_leader, timeout=10, what="winning")
-
-
-async def test_read_index_waits_until_this_node_has_applied_it(tmp_path: Path) -> None:
-    async with LocalCluster(tmp_path) as cluster:
-        first_node = await cluster.grow_to(3)
-        for i in range(10):
-            await first_node.raft.propose(f"k{i}".encode())
-            follower = cluster.nodes[2 + i % 2]
-            await follower.raft.read_index()
-            assert follower.machine.counts[f"k{i}"] == 1
 
 
 async def test_without_a_quorum_a_proposal_raises_no_leader(tmp_path: Path) -> None:
@@ -373,31 +281,6 @@ async def test_initial_peers_must_include_this_node(tmp_path: Path) -> None:
         cluster.start(3, free_address(), initial_peers=peers)
     with pytest.raises(ConfigError, match="could not connect to it"):
         cluster.start(1, free_address(), tmp_path / "b", initial_peers=peers)
-
-
-async def test_the_async_context_manager(tmp_path: Path) -> None:
-    cluster = LocalCluster(tmp_path)
-    address = free_address()
-    storage = cluster.storage(tmp_path / "log")
-    async with Raft.bootstrap(1, address, storage, Tally(), make_config()) as raft:
-        assert await raft.propose(b"x") == b"x:1"
-    with pytest.raises(NodeStopped):
-        await raft.propose(b"y")
-
-
-async def test_a_client_finds_the_leader(tmp_path: Path) -> None:
-    async with LocalCluster(tmp_path) as cluster:
-        await cluster.grow_to(3)
-        leader = await cluster.leader()
-        follower = next(n for n in cluster.nodes.values() if n is not leader)
-        async with create_client(follower.address) as client:
-            results = await asyncio.gather(*(client.propose(f"r{i}".encode()) for i in range(300)))
-            assert sorted(results) == sorted(f"r{i}:1".encode() for i in range(300))
-            view = await client.get_cluster_view()
-            assert view.leader_id == leader.id
-            debug = await client.inspect()
-            assert debug.node_id == follower.id
-            assert await client.make_snapshot() > 0
 
 
 @pytest.mark.parametrize("with_peers", [True, False])

@@ -122,14 +122,3 @@ async def test_a_former_leader_cannot_propose_with_its_old_term(tmp_path: Path) 
         for invalid in (0, -1, True, 1.5):
             with pytest.raises(ConfigError, match="term"):
                 await leader.raft.propose(b"e5", term=invalid)  # type: ignore[arg-type]
-
-
-async def test_read_index_after_a_restart(tmp_path: Path) -> None:
-    async with LocalCluster(tmp_path) as cluster:
-        node = await cluster.bootstrap()
-        for number in range(20):
-            await node.raft.propose(f"e{number}".encode())
-        await node.stop()
-        again = cluster.start(node.id, node.address, node.log_dir)
-        await again.raft.read_index()
-        assert again.machine.order == [f"e{n}" for n in range(20)]

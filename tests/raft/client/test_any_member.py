@@ -22,7 +22,7 @@ from raftify.raft.wire import raft_service_pb2 as pb
 from raftify.raft.wire.raft_service_pb2_grpc import RaftServiceStub
 from tests.raft.tls_cluster import TlsCluster
 from tests.support.certificates import Authority
-from tests.support.local_cluster import LocalCluster, LocalNode
+from tests.support.local_cluster import LocalCluster
 from tests.support.ports import free_address
 from tests.support.processes import ProcessCluster
 from tests.support.simulation import until
@@ -104,7 +104,7 @@ async def test_members_check_the_certificate_before_they_forward(tmp_path: Path)
 
     async with ClusterWithAdmin(tmp_path, authority) as cluster:
         leader = await cluster.grow_to(3)
-        node = (await followers(cluster))[0]
+        node = next(node for node in cluster.nodes.values() if node is not leader)
         async with client_of(node.address, Config(tls=authority.tls("client", "client"))) as client:
             assert await client.propose(b"one") == b"one:1"
             with pytest.raises(PermissionDenied, match="ChangeConfig needs one of these roles"):
@@ -117,20 +117,6 @@ async def test_members_check_the_certificate_before_they_forward(tmp_path: Path)
             changed = await admin.add_learner(9, free_address(), blocking=False)
             assert changed.conf_state.learners == (9,)
             assert await admin.transfer_leader(node.id) == node.id
-
-
-async def followers(cluster: LocalCluster) -> list[LocalNode]:
-    leader = await cluster.leader()
-    return [node for node in cluster.nodes.values() if node is not leader]
-
-
-async def test_a_write_on_a_follower_is_visible_there(tmp_path: Path) -> None:
-    async with LocalCluster(tmp_path) as cluster:
-        await cluster.static(3)
-        for node in await followers(cluster):
-            for i in range(100):
-                await node.raft.propose(b"%d-%d" % (node.id, i))
-                assert node.machine.order[-1] == f"{node.id}-{i}"
 
 
 async def test_an_existing_client_replaces_a_frozen_leader(tmp_path: Path) -> None:

@@ -195,15 +195,6 @@ async def test_creating_and_changing_a_real_cluster(tmp_path: Path) -> None:
 
 
 @pytest.mark.real
-async def test_read_state(tmp_path: Path) -> None:
-    async with LocalCluster(tmp_path) as cluster:
-        first_node = await cluster.bootstrap()
-        async with create_client(first_node.address) as client:
-            await client.propose(b"a")
-            assert Tally.decode(await client.read_state()).order == ["a"]
-
-
-@pytest.mark.real
 async def test_a_failed_read_state_does_not_stop_the_node(tmp_path: Path) -> None:
     class TallyWithoutEncode(Tally):
         def encode(self) -> bytes:

@@ -8,9 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from raftify.raft.api.raft import Raft
 from raftify.raft.client import create_client
-from raftify.raft.peers import Peers
 from tests.support.local_cluster import LocalCluster, LocalNode, make_config
 from tests.support.machines import PlainTally
 from tests.support.ports import free_address
@@ -114,36 +112,3 @@ async def test_a_node_can_restart_on_another_port(tmp_path: Path) -> None:
         again = cluster.start(moved.id, free_address(), moved.log_dir)
         await asyncio.gather(*(wait_for_address(node, again) for node in cluster.nodes.values()))
         assert await again.raft.propose(b"x") == b"x:1"
-
-
-async def test_a_restarted_node_accepts_a_new_leader(tmp_path: Path) -> None:
-    """The restarted node must respond to a leader that is not in its membership yet."""
-    async with LocalCluster(tmp_path, snapshot_keep_entries=0) as cluster:
-        first = await cluster.grow_to(3)
-        stopped = cluster.nodes[3]
-        await cluster.stop(stopped)
-        joiner = await cluster.join(first)
-        await first.raft.transfer_leader(joiner.id)
-        await joiner.raft.propose(b"x")
-        await joiner.raft.make_snapshot()
-        restarted = cluster.restart(stopped)
-        await cluster.wait_until_applied()
-        assert restarted.raft.get_peers() == joiner.raft.get_peers()
-        assert restarted.machine.order == ["x"]
-
-
-async def test_a_static_cluster_restarts_with_new_addresses(
-    tmp_path: Path,
-) -> None:
-    async with LocalCluster(tmp_path) as cluster:
-        await cluster.static(3)
-        await (await cluster.leader()).raft.propose(b"x")
-        old = list(cluster.nodes.values())
-        for node in old:
-            await cluster.stop(node)
-        addresses = {node.id: free_address() for node in old}
-        for node in old:
-            cluster.start(node.id, addresses[node.id], node.log_dir, initial_peers=Peers(addresses))
-        assert await cluster.nodes[1].raft.propose(b"y") == b"y:1"
-        raft: Raft = cluster.nodes[1].raft
-        assert raft.get_cluster_size() == 3

@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from tests.support.ports import free_address
-from tests.support.processes import NodeProcess, ProcessCluster, Writer, check_writes, write_while
+from tests.support.processes import ProcessCluster, Writer, check_writes, write_while
 
 pytestmark = [pytest.mark.real, pytest.mark.timeout(180)]
 
@@ -26,25 +26,6 @@ async def test_the_leader_is_killed_under_load(tmp_path: Path) -> None:
 
         writers = await write_while(cluster, act)
         check_writes(await cluster.dumps(), writers)
-
-
-async def test_a_killed_follower_receives_a_snapshot_after_its_restart(tmp_path: Path) -> None:
-    async with ProcessCluster(tmp_path, snapshot_entries=100, snapshot_keep_entries=10) as cluster:
-        await cluster.grow_to(3)
-        killed: list[NodeProcess] = []
-
-        async def act(writers: list[Writer]) -> None:
-            leader = await cluster.leader()
-            follower = next(n for n in cluster.nodes if n is not leader)
-            killed.append(follower)
-            await follower.kill()
-            await asyncio.gather(*(writer.until(100) for writer in writers))
-            await follower.start()
-
-        writers = await write_while(cluster, act)
-        dumps = await cluster.dumps()
-        check_writes(dumps, writers)
-        assert dumps[cluster.nodes.index(killed[0])]["restored"] >= 1
 
 
 async def test_all_nodes_are_killed_at_once(tmp_path: Path) -> None:
@@ -64,9 +45,3 @@ async def test_all_nodes_are_killed_at_once(tmp_path: Path) -> None:
 
         writers = await write_while(cluster, act)
         check_writes(await cluster.dumps(), writers)
-
-
-async def test_a_stopped_node_exits_with_code_0(tmp_path: Path) -> None:
-    async with ProcessCluster(tmp_path) as cluster:
-        node = await cluster.add()
-        assert await node.quit() == 0

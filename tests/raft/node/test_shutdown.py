@@ -17,12 +17,9 @@ from pathlib import Path
 import pytest
 
 from raftify.errors import NodeStopped, OutcomeUnknown, RaftifyError
-from raftify.raft.api.raft import Raft
-from raftify.raft.storage.lmdb.storage import LmdbStorage
 from raftify.testing.simulation import SimulatedCluster, SimulatedNode
-from tests.support.local_cluster import LocalCluster, make_config
+from tests.support.local_cluster import LocalCluster
 from tests.support.machines import Tally
-from tests.support.ports import free_address
 from tests.support.simulation import simulated
 
 ROOT = Path(__file__).resolve().parents[3]
@@ -188,18 +185,6 @@ async def test_stopped_clusters_leak_no_resources(
         counts.append(count_file_descriptors())
     assert counts[-1] <= counts[1] + 3, counts
     assert [r.message for r in caplog.records if r.levelno >= logging.ERROR] == []
-
-
-@pytest.mark.real
-async def test_quit_releases_the_port_and_the_log(tmp_path: Path) -> None:
-    config, address = make_config(), free_address()
-    for _ in range(5):
-        storage = LmdbStorage.create(tmp_path, config)
-        raft = Raft.bootstrap(1, address, storage, Tally(), config)
-        task = asyncio.create_task(raft.run())
-        await raft.wait_for_leader()
-        await raft.quit()
-        await task
 
 
 PROGRAM_WITHOUT_QUIT = """

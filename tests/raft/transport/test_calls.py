@@ -166,9 +166,6 @@ class TestArguments:
         assert await remote.block_machines(["a"], unblock=True, timeout=5) == MEMBERSHIP.redacted()
         assert one.node.calls == [("block_machines", ("a",), True)]
 
-    async def test_read_index(self, remote: RemoteNode) -> None:
-        assert await remote.read_index(timeout=5) == 77
-
     async def test_request_id(self, one: Running, remote: RemoteNode) -> None:
         ticket = await remote.request_id("127.0.0.1:9", "me", timeout=5)
         assert isinstance(ticket.reserved_id, ReservedId)

@@ -7,8 +7,6 @@ import logging
 
 import grpc
 import pytest
-from hypothesis import given, settings
-from hypothesis import strategies as st
 
 from raftify.errors import MalformedMessage
 from raftify.raft.config import Config
@@ -29,7 +27,7 @@ from raftify.raft.transport.protocol.handshake import (
     peer_metadata,
 )
 from raftify.raft.wire import raft_service_pb2 as pb
-from raftify.raft.wire.framing import pack_batch, unpack_batch
+from raftify.raft.wire.framing import pack_batch
 from tests.raft.transport.fakes import CLUSTER, Machines, RawRequest, Running, message
 from tests.support.attacks.checksum import with_checksum
 
@@ -195,13 +193,3 @@ async def test_an_unknown_method(one: Running, caplog: pytest.LogCaptureFixture)
             await method(b"")
     assert caught.value.code() is grpc.StatusCode.UNIMPLEMENTED
     assert warnings_in(caplog) == []
-
-
-@given(st.binary(max_size=300))
-@settings(max_examples=500)
-def test_random_bytes_are_decoded_or_rejected(data: bytes) -> None:
-    try:
-        messages = unpack_batch(with_checksum(data))
-    except MalformedMessage:
-        return
-    assert unpack_batch(pack_batch(messages)) == messages

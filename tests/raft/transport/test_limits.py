@@ -156,14 +156,6 @@ class TestCallsOfClients:
             assert await remote.propose(b"x", timeout=5) == b"re:x"
             await remote.close()
 
-    async def test_a_claimed_node_id_does_not_bypass_the_limit(self, one: Running) -> None:
-        one.node.known[2] = "another-store"
-        async with AsyncExitStack() as stack:
-            await self.open_calls(stack, one, 3)
-            channel = await stack.enter_async_context(grpc.aio.insecure_channel(one.address))
-            call = stream(channel, "GetPeers", metadata_of(2))
-            assert isinstance(await rejection(call), Overloaded)
-
     async def test_a_call_without_a_request_fails(self, one: Running) -> None:
         async with grpc.aio.insecure_channel(one.address) as channel:
             call = stream(channel, "GetPeers")

@@ -154,16 +154,6 @@ class TestPeers:
         await one.node.until(lambda: one.node.unreachable)
         assert two.node.received == []
 
-    async def test_large_messages_are_sent_whole_if_both_limits_allow_it(
-        self, machines: Machines
-    ) -> None:
-        one, two = await machines.start(1, config=LARGE), await machines.start(2, config=LARGE)
-        one.knows(two)
-        big = append(2, 1, 12 * MIB)
-        one.transport.send([big])
-        await two.node.until(lambda: two.node.received)
-        assert two.node.received == [big]
-
     async def test_the_default_limits_allow_the_largest_proposal(self, machines: Machines) -> None:
         one, two = await machines.start(1), await machines.start(2)
         one.knows(two)

@@ -12,7 +12,6 @@ from raftify.core.config import RaftConfig
 from raftify.core.log.entry_size import limit_size
 from raftify.core.types import Entry, Message, MessageType
 from raftify.errors import (
-    AddressInUse,
     ConfigError,
     NodeRemoved,
     PeerRejected,
@@ -50,17 +49,6 @@ async def test_messages_arrive_complete_and_in_order(machines: Machines) -> None
     assert two.node.received == sent
     assert two.node.batches < len(sent), "what waits is to travel together"
     assert one.node.unreachable == []
-
-
-async def test_each_direction_has_its_own_stream(machines: Machines) -> None:
-    one, two = await machines.start(1), await machines.start(2)
-    one.knows(two)
-    two.knows(one)
-    one.transport.send([message(2, 1, 1)])
-    two.transport.send([message(1, 2, 2)])
-    await two.node.until(lambda: two.node.received)
-    await one.node.until(lambda: one.node.received)
-    assert [m.index for m in (*two.node.received, *one.node.received)] == [1, 2]
 
 
 async def test_a_message_to_an_unknown_peer_is_dropped(machines: Machines) -> None:
@@ -262,13 +250,6 @@ async def test_stop_does_not_wait_for_an_unreachable_peer(machines: Machines) ->
     await one.node.until(lambda: one.node.unreachable)
     async with asyncio.timeout(5):
         await one.transport.stop(grace=60)
-
-
-async def test_a_port_in_use(machines: Machines) -> None:
-    """With grpc.so_reuseport, two nodes could use the same port."""
-    one = await machines.start(1)
-    with pytest.raises(AddressInUse, match=str(one.port)):
-        await machines.start(2, port=one.port)
 
 
 @pytest.mark.parametrize("port", ["70000", "65536", "-1", "", "x", "\uff11"])

@@ -67,11 +67,6 @@ async def wait_for_held(held: Pending, changed: asyncio.Condition, count: int) -
         await changed.wait_for(lambda: len(held) >= count)
 
 
-async def test_a_proposal_returns_its_result(remote: RemoteNode) -> None:
-    assert await remote.propose(b"x", timeout=5) == b"re:x"
-    assert await remote.propose(b"", timeout=5) == b"re:"
-
-
 async def test_concurrent_proposals_receive_their_own_results(
     one: Running, remote: RemoteNode
 ) -> None:

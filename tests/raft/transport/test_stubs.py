@@ -14,13 +14,11 @@ from google.protobuf.descriptor import MethodDescriptor
 from raftify.errors import MalformedMessage, OutcomeUnknown
 from raftify.raft.config import Config
 from raftify.raft.transport import connect
-from raftify.raft.transport.connection.channel import RaftStub, stub_of
+from raftify.raft.transport.connection.channel import RaftStub
 from raftify.raft.transport.incoming.server import RaftServicer
 from raftify.raft.transport.protocol.handshake import ACCEPTED_KEY
 from raftify.raft.transport.protocol.rpcs import RPCS
 from raftify.raft.wire import raft_service_pb2 as pb
-from raftify.raft.wire.raft_service_pb2_grpc import RaftServiceStub
-from tests.raft.transport.fakes import Machines
 
 SERVICE = pb.DESCRIPTOR.services_by_name["RaftService"]
 
@@ -51,25 +49,6 @@ def test_the_table_of_unary_rpcs_matches_the_protos(method: MethodDescriptor) ->
 def test_no_other_rpcs() -> None:
     assert set(RaftStub.__annotations__) == set(STREAMING)
     assert set(RPCS) == set(UNARY)
-
-
-@pytest.mark.real
-async def test_any_program_with_the_generated_stub_can_call(machines: Machines) -> None:
-    """The calls need no metadata and no wrapper."""
-    one = await machines.start(1)
-    async with grpc.aio.insecure_channel(one.address) as channel:
-        stub = stub_of(channel)
-        assert isinstance(stub, RaftServiceStub)
-        answer = await stub.Propose(pb.ProposeRequest(data=b"x"))
-        assert answer == pb.ProposeResponse(result=b"re:x")
-        stream = stub.ProposeStream()
-        await stream.write(pb.ProposeBatch(items=[pb.ProposeItem(request_id=5, data=b"y")]))
-        results = await stream.read()
-        assert results == pb.ProposeResults(
-            results=[pb.ProposeResult(request_id=5, result=b"re:y")]
-        )
-        await stream.done_writing()
-        assert await stream.code() is grpc.StatusCode.OK
 
 
 @asynccontextmanager

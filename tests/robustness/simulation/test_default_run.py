@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import math
-import re
 from collections.abc import Callable
 from functools import partial
 from pathlib import Path
@@ -266,14 +265,3 @@ def _correct_history() -> History:
 
 def test_summary_without_reports() -> None:
     assert "failed seeds: none" in summary([])
-
-
-@pytest.mark.long
-def test_examples_in_documentation(capsys: pytest.CaptureFixture[str]) -> None:
-    text = (ROOT / "docs" / "testing" / "fault-runs.md").read_text(encoding="utf-8")
-    examples = re.findall(r"^```python\n(.*?)^```$", text, re.MULTILINE | re.DOTALL)
-    assert len(examples) == 2
-    namespace: dict[str, Any] = {"__name__": "page"}
-    for example in examples:
-        exec(compile(example, "fault-runs.md", "exec"), namespace)
-    assert capsys.readouterr().out.startswith("seed 1: ok")

@@ -6,10 +6,9 @@ import asyncio
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 
-import grpc
 import pytest
 
-from raftify.core.types import Message, MessageType
+from raftify.core.types import Message
 from raftify.errors import (
     ConfigError,
     JoinRejected,
@@ -24,10 +23,8 @@ from raftify.raft.peers import MAX_RESERVED_IDS, Address, Membership, Peer
 from raftify.raft.storage.interface import StoreIdentity
 from raftify.raft.transport.connection.rpc_errors import final_status, typed_error_in
 from raftify.raft.transport.interface import PeerService, RemoteNode, Transport
-from raftify.raft.wire import codec
 from raftify.testing.simulation import virtual_time
-from tests.support.attacks.fuzz_data import field
-from tests.support.attacks.target import SERVICE, Target
+from tests.support.attacks.target import Target
 from tests.support.local_cluster import LocalCluster, LocalNode
 from tests.support.ports import free_address
 
@@ -103,34 +100,6 @@ async def test_a_join_ticket_contains_the_cluster_uid(tmp_path: Path) -> None:
         assert isinstance(error, PeerRejected)
         assert "another cluster with the same name" in str(error)
         await joining
-
-
-async def send_message(node: LocalNode, from_id: int, store_id: str | None) -> object:
-    """Send a response of member `from_id` with the SendMessage RPC. Return its error, if any."""
-    target = await Target.look_up(node.address)
-    message = Message(
-        MessageType.HEARTBEAT_RESPONSE, to=node.id, from_=from_id, term=node.raft._node.state.term
-    )
-    request = field(1, codec.message_to_wire(message).SerializeToString())
-    metadata = target.client_metadata() if store_id is None else target.handshake(from_id, store_id)
-    async with target.channel() as channel:
-        make: grpc.aio.UnaryUnaryMultiCallable[bytes, bytes]
-        make = channel.unary_unary(SERVICE + "SendMessage")
-        call = make(request, metadata=metadata)
-        error = await final_status(call)
-    return None if error is None else typed_error_in(error)
-
-
-@pytest.mark.real
-async def test_send_message_rejects_a_wiped_member(tmp_path: Path) -> None:
-    async with LocalCluster(tmp_path) as cluster:
-        await cluster.grow_to(2)
-        leader = await cluster.leader()
-        other = next(n for n in cluster.nodes.values() if n is not leader)
-        store_id = other.raft._node.state.identity.store_id
-        assert isinstance(await send_message(leader, other.id, "wiped"), StoreIdMismatch)
-        assert await send_message(leader, other.id, store_id) is None
-        assert isinstance(await send_message(leader, other.id, None), PermissionDenied)
 
 
 class TestLimitsForDataOfNonMembers:

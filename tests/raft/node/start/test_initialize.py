@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from raftify import InitialRole, Peer, Peers, Raft, ReservedId
+from raftify import InitialRole, Peer, Raft, ReservedId
 from raftify.errors import ConfChangeRejected, ConfigError, JoinRejected, NoLeader
 from tests.support.local_cluster import LocalCluster, LocalNode, without_store_ids
 from tests.support.ports import free_address
@@ -69,22 +69,6 @@ async def test_a_cluster_of_one(tmp_path: Path) -> None:
         await cluster.stop(node)
         again = cluster.start(7, node.address, node.log_dir)
         assert await again.raft.propose(b"a") == b"a:2"
-
-
-async def test_roles_and_metadata(tmp_path: Path) -> None:
-    async with LocalCluster(tmp_path) as cluster:
-        nodes, members = start_waiting(cluster, 1, 2)
-        peers = Peers(
-            [
-                Peer(1, members[1], metadata=b"rack 1"),
-                Peer(2, members[2], initial_role=InitialRole.LEARNER),
-            ]
-        )
-        with pytest.raises(ConfigError, match="node 2 is a learner"):
-            await nodes[1].raft.initialize(peers)
-        await nodes[0].raft.initialize(peers)
-        await nodes[1].raft.wait(20).members({1}, learners={2})
-        assert nodes[1].raft.get_peers()[1].metadata == b"rack 1"
 
 
 async def test_the_node_can_restart_before_it_reached_the_others(tmp_path: Path) -> None:

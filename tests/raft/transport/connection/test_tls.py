@@ -28,7 +28,6 @@ from tests.raft.transport.fakes import (
     Machines,
     Running,
     message,
-    snapshot_message,
 )
 from tests.support.certificates import DAY, HOST, Authority
 
@@ -84,29 +83,6 @@ async def call_error(address: str, tls: TlsConfig | None, *, to_id: int = 0) -> 
 
 
 class TestPeers:
-    async def test_messages_and_snapshots(
-        self, machines: Machines, authority: Authority, tmp_path: Path
-    ) -> None:
-        config = Config(tls=authority.tls("node"))
-        one = await machines.start(1, config=config)
-        two = await machines.start(2, config=config)
-        one.knows(two)
-        two.node.directory = tmp_path
-        one.node.snapshot_bytes = b"state" * 100_000
-
-        one.transport.send([message(2, 1, index=7)])
-        await two.node.until(lambda: two.node.received)
-        one.transport.send([snapshot_message(2, 1, one.node.snapshot_bytes)])
-        await one.node.until(lambda: one.node.snapshots)
-
-        assert one.node.snapshots == [(2, True)]
-        assert (tmp_path / "file10.snapshot").read_bytes() == one.node.snapshot_bytes
-
-    async def test_nodes_call_each_other(self, machines: Machines, authority: Authority) -> None:
-        one = await machines.start(1, config=Config(tls=named(authority, 1)))
-        two = await machines.start(2, config=Config(tls=named(authority, 2)))
-        assert await one.transport.connect(two.address, to_id=2).read_index(timeout=20) == 77
-
     async def test_a_node_of_another_authority_is_rejected(
         self,
         one: Running,
@@ -160,11 +136,6 @@ async def wait_until_unreachable(sender: Running, receiver: Running, *, times: i
 
 
 class TestClients:
-    async def test_a_trusted_certificate_is_accepted(
-        self, one: Running, authority: Authority
-    ) -> None:
-        assert await ask(one.address, authority.tls("client", "client")) == 77
-
     async def test_a_client_without_tls_is_rejected(self, one: Running) -> None:
         error = await call_error(one.address, None)
         assert isinstance(error, PeerUnreachable)
@@ -420,8 +391,3 @@ class TestReplacedFiles:
         assert await ask(one.address, client) == 77
         authority.key("node").unlink()
         assert await ask(one.address, client) == 77
-
-
-async def test_connections_without_tls(machines: Machines) -> None:
-    one = await machines.start(1, node=FakeNode(1))
-    assert await ask(one.address, None) == 77

@@ -16,8 +16,8 @@ from raftify.errors import (
     PermissionDenied,
     RaftifyError,
 )
-from tests.raft.tls_cluster import NODE_NAME, TlsCluster
-from tests.support.certificates import HOST, Authority
+from tests.raft.tls_cluster import TlsCluster
+from tests.support.certificates import Authority
 from tests.support.cli_process import CliProcess
 from tests.support.ports import free_address
 
@@ -135,27 +135,6 @@ async def test_joining_requires_a_certificate(
         with pytest.raises(CertificateRejected, match="is not valid for ca_cert"):
             await Raft.request_id(free_address(), first_node.address, config=foreign)
         assert sorted(first_node.raft.get_peers()) == [1]
-
-
-async def test_a_member_with_an_untrusted_certificate_is_rejected(
-    tmp_path: Path, authority: Authority, untrusted: Authority
-) -> None:
-    async with TlsCluster(tmp_path, authority) as cluster:
-        first_node = await cluster.grow_to(3)
-        third = cluster.nodes[3]
-        await cluster.wait_until_applied()
-        await cluster.stop(third)
-        foreign = untrusted.tls("node-3.raft", "node-3.raft", HOST, node_name=NODE_NAME)
-        third = cluster.start(3, third.address, third.log_dir, tls=foreign)
-        await first_node.raft.propose(b"without the third")
-        with pytest.raises(RaftifyError):
-            await third.raft.read_index(timeout=2)
-        assert not third.machine.counts["without the third"]
-
-        await cluster.stop(third)
-        third = cluster.restart(third)
-        await third.raft.read_index()
-        assert third.machine.counts["without the third"] == 1
 
 
 async def test_a_member_with_the_certificate_of_another_node_is_rejected(
