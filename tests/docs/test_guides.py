@@ -17,6 +17,7 @@ from typing import Any
 
 import pytest
 
+from examples.support.children import TOP
 from raftify import Cluster, Raft
 from raftify.errors import RaftifyError
 from tests.support.coordination import COORDINATION_PAGES, single_node
@@ -79,7 +80,7 @@ async def stop_nodes(namespace: dict[str, Any]) -> None:
 
 
 @pytest.mark.parametrize(
-    "page", sorted(DOCS.rglob("*.md")), ids=lambda page: str(page.relative_to(DOCS))
+    "page", [TOP / "README.md", *sorted(DOCS.rglob("*.md"))], ids=lambda p: str(p.relative_to(TOP))
 )
 def test_links_are_valid(page: Path) -> None:
     text = page.read_text(encoding="utf-8")

@@ -16,13 +16,13 @@ NAME = re.compile(r"(?:[A-Za-z_]\w*\.)*([A-Za-z_]\w*)")
 def test_the_architecture_page_names_existing_files_and_functions() -> None:
     terms = CODE.findall((ROOT / "docs/internals/architecture.md").read_text())
     package = ROOT / "raftify"
-    source = "\n".join(p.read_text() for p in package.rglob("*.py"))
+    words = {word for p in package.rglob("*.py") for word in re.findall(r"\w+", p.read_text())}
     paths = [term for term in terms if PATH.fullmatch(term)]
     names = [match[1] for term in terms if (match := NAME.fullmatch(term))]
     assert len(paths) > 20
     assert len(names) > 20
     assert not [p for p in paths if not (package / p.removeprefix("raftify/")).exists()]
-    assert not [name for name in names if not re.search(rf"\b{name}\b", source)]
+    assert not set(names) - words
 
 
 def test_the_threat_model_names_existing_tests() -> None:

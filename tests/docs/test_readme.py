@@ -42,8 +42,3 @@ async def test_the_lock_of_the_server(tmp_path: Path) -> None:
     ):
         output = await output_of(LOCK, address, tmp_path)
     assert re.fullmatch(r"only one process is here; its fencing token is \d+\n", output)
-
-
-def test_links_are_valid() -> None:
-    targets = re.findall(r"\]\(((?!https?:)[^)#]+)(?:#[^)]*)?\)", README)
-    assert not [target for target in targets if not (TOP / target).exists()]

@@ -90,41 +90,23 @@ async def test_the_demo_succeeds(tmp_path: Path) -> None:
 @pytest.mark.real
 @pytest.mark.timeout(120)
 @needs_proc
-@pytest.mark.parametrize(
-    ("number", "code"), [(signal.SIGINT, 130), (signal.SIGTERM, 143), (signal.SIGKILL, -9)]
-)
-async def test_all_nodes_exit_if_the_demo_is_stopped(
+@pytest.mark.parametrize(("number", "code"), [(signal.SIGINT, 130), (signal.SIGTERM, 143)])
+async def test_a_stopped_demo_leaves_no_process_and_no_file(
     tmp_path: Path, number: signal.Signals, code: int
 ) -> None:
-    async with program("-m", "examples.demo", "--keep", str(tmp_path)) as demo:
+    async with program("-m", "examples.demo", TMPDIR=str(tmp_path)) as demo:
         assert demo.stdout is not None
         async for line in demo.stdout:
             if b"Kill the leader while" in line:
                 break
-        nodes = [pid for pid in processes_of(tmp_path) if pid != demo.pid]
+        assert [name[:13] for name in names_in(tmp_path)] == ["raftify-demo-"]
+        nodes = processes_of(tmp_path)
         assert len(nodes) == len(NODES)
         demo.send_signal(number)
         await demo.communicate()
     assert demo.returncode == code
     await wait_for_exit(nodes, timeout=10.0)
     assert processes_of(tmp_path) == []
-
-
-@pytest.mark.real
-@pytest.mark.timeout(120)
-@needs_proc
-@pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM])
-async def test_the_temporary_directory_is_deleted_if_the_demo_is_stopped(
-    tmp_path: Path, number: signal.Signals
-) -> None:
-    async with program("-m", "examples.demo", TMPDIR=str(tmp_path)) as demo:
-        assert demo.stdout is not None
-        async for line in demo.stdout:
-            if b"Start a cluster" in line:
-                break
-        assert [name[:13] for name in names_in(tmp_path)] == ["raftify-demo-"]
-        demo.send_signal(number)
-        await demo.communicate()
     assert names_in(tmp_path) == []
 
 

@@ -128,6 +128,12 @@ class LocalCluster:
             self.start(node_id, address, initial_peers=Peers(addresses))
         await self.leader()
 
+    async def leader_and_follower(self) -> tuple[LocalNode, LocalNode]:
+        """Start a static cluster of three nodes. Return its leader and one follower."""
+        await self.static(3)
+        leader = await self.leader()
+        return leader, next(node for node in self.nodes.values() if node is not leader)
+
     async def stop(self, node: LocalNode) -> None:
         await node.stop()
         del self.nodes[node.id]

@@ -45,9 +45,7 @@ class Recorder:
 
 async def test_the_callbacks_follow_leadership(tmp_path: Path) -> None:
     async with LocalCluster(tmp_path) as cluster:
-        await cluster.static(3)
-        leader = await cluster.leader()
-        other = next(n for n in cluster.nodes.values() if n is not leader)
+        leader, other = await cluster.leader_and_follower()
         first, second = Recorder(leader), Recorder(other)
         tasks = [r.node.raft.on_leader_change(r.start, r.stop) for r in (first, second)]
         term = leader.raft.metrics().term
@@ -104,11 +102,9 @@ async def test_a_callback_is_called_again_after_an_exception(
 async def test_a_former_leader_cannot_propose_with_its_old_term(tmp_path: Path) -> None:
     """Its proposals must not be forwarded to the next leader (known bug 63)."""
     async with LocalCluster(tmp_path) as cluster:
-        await cluster.static(3)
-        leader = await cluster.leader()
+        leader, other = await cluster.leader_and_follower()
         term = leader.raft.metrics().term
         assert await leader.raft.propose(b"e1", term=term) == b"e1:1"
-        other = next(n for n in cluster.nodes.values() if n is not leader)
         with pytest.raises(NotLeader):
             await other.raft.propose(b"e2", term=term)
         await leader.raft.transfer_leader(other.id)

@@ -8,21 +8,15 @@ from pathlib import Path
 import pytest
 
 from raftify.errors import ConfigError, NodeStopped, NoLeader, ProposalTooLarge
-from tests.support.local_cluster import LocalCluster, LocalNode
+from tests.support.local_cluster import LocalCluster
 
 pytestmark = pytest.mark.real
-
-
-async def leader_and_follower(cluster: LocalCluster) -> tuple[LocalNode, LocalNode]:
-    await cluster.static(3)
-    leader = await cluster.leader()
-    return leader, next(n for n in cluster.nodes.values() if n is not leader)
 
 
 @pytest.mark.parametrize("on_leader", [True, False])
 async def test_each_proposal_has_its_own_result(tmp_path: Path, on_leader: bool) -> None:
     async with LocalCluster(tmp_path, max_proposal_bytes=1000) as cluster:
-        leader, follower = await leader_and_follower(cluster)
+        leader, follower = await cluster.leader_and_follower()
         node = leader if on_leader else follower
         data = [f"e{n}".encode() for n in range(200)]
         data[100] = b"x" * 1001
@@ -45,7 +39,7 @@ async def test_nothing_is_proposed_if_one_argument_is_invalid(tmp_path: Path) ->
 
 async def test_without_a_leader_each_result_is_no_leader(tmp_path: Path) -> None:
     async with LocalCluster(tmp_path) as cluster:
-        _, follower = await leader_and_follower(cluster)
+        _, follower = await cluster.leader_and_follower()
         for node in list(cluster.nodes.values()):
             if node is not follower:
                 await node.stop()
@@ -68,7 +62,7 @@ async def test_propose_nowait(tmp_path: Path) -> None:
 
 async def test_a_proposal_fails_when_the_node_stops(tmp_path: Path) -> None:
     async with LocalCluster(tmp_path) as cluster:
-        leader, follower = await leader_and_follower(cluster)
+        leader, follower = await cluster.leader_and_follower()
         # Without a leader transfer, there is no leader for the proposal.
         await leader.raft.quit(handover=False)
         await leader.task

@@ -8,7 +8,7 @@ import pytest
 
 from raftify import Message, MessageType, create_client
 from raftify.errors import ConfigError, DeadlineExceeded, NotLeader, QueryFailed, RaftifyError
-from tests.support.local_cluster import LocalCluster, LocalNode
+from tests.support.local_cluster import LocalCluster
 from tests.support.machines import PlainTally, Tally
 
 pytestmark = pytest.mark.real
@@ -28,16 +28,10 @@ class TallyWithPlainQuery(PlainTally):
         return str(self.counts[data.decode()]).encode()
 
 
-async def leader_and_follower(cluster: LocalCluster) -> tuple[LocalNode, LocalNode]:
-    await cluster.static(3)
-    leader = await cluster.leader()
-    return leader, next(n for n in cluster.nodes.values() if n is not leader)
-
-
 @pytest.mark.parametrize("machine", [TallyWithAsyncQuery, TallyWithPlainQuery])
 async def test_queries_are_linearizable_on_every_node(tmp_path: Path, machine: type[Tally]) -> None:
     async with LocalCluster(tmp_path, machine) as cluster:
-        leader, follower = await leader_and_follower(cluster)
+        leader, follower = await cluster.leader_and_follower()
         async with create_client(follower.address) as client:
             for number in range(1, 6):
                 await leader.raft.propose(b"e")
@@ -73,7 +67,7 @@ async def test_a_failed_query_does_not_stop_the_node(tmp_path: Path) -> None:
 
 async def test_only_a_stale_query_works_without_a_leader(tmp_path: Path) -> None:
     async with LocalCluster(tmp_path, TallyWithAsyncQuery) as cluster:
-        leader, follower = await leader_and_follower(cluster)
+        leader, follower = await cluster.leader_and_follower()
         await leader.raft.propose(b"e")
         await follower.raft.read_index()
         for node in list(cluster.nodes.values()):
@@ -107,7 +101,7 @@ async def test_the_log_is_compacted_up_to_the_snapshot(tmp_path: Path) -> None:
 
 async def test_disabled_elections(tmp_path: Path) -> None:
     async with LocalCluster(tmp_path) as cluster:
-        leader, follower = await leader_and_follower(cluster)
+        leader, follower = await cluster.leader_and_follower()
         others = [n for n in cluster.nodes.values() if n is not leader]
         for node in others:
             node.raft.runtime_config.elect = False
@@ -124,7 +118,7 @@ async def test_disabled_elections(tmp_path: Path) -> None:
 
 async def test_disabled_heartbeats_cause_an_election(tmp_path: Path) -> None:
     async with LocalCluster(tmp_path) as cluster:
-        leader, follower = await leader_and_follower(cluster)
+        leader, follower = await cluster.leader_and_follower()
         term = leader.raft.metrics().term
         leader.raft.runtime_config.heartbeat = False
         await follower.raft.wait(20).until(lambda m: m.term > term, "another election")
@@ -132,7 +126,7 @@ async def test_disabled_heartbeats_cause_an_election(tmp_path: Path) -> None:
 
 async def test_disabled_ticks(tmp_path: Path) -> None:
     async with LocalCluster(tmp_path) as cluster:
-        leader, follower = await leader_and_follower(cluster)
+        leader, follower = await cluster.leader_and_follower()
         term = leader.raft.metrics().term
         for node in cluster.nodes.values():
             node.raft.runtime_config.tick = False
@@ -144,7 +138,7 @@ async def test_disabled_ticks(tmp_path: Path) -> None:
 
 async def test_step_down(tmp_path: Path) -> None:
     async with LocalCluster(tmp_path) as cluster:
-        leader, follower = await leader_and_follower(cluster)
+        leader, follower = await cluster.leader_and_follower()
         term = leader.raft.metrics().term
         await follower.raft.step_down()
         assert leader.raft.is_leader()
@@ -158,7 +152,7 @@ async def test_step_down(tmp_path: Path) -> None:
 
 async def test_ping_works_only_on_the_leader(tmp_path: Path) -> None:
     async with LocalCluster(tmp_path) as cluster:
-        leader, follower = await leader_and_follower(cluster)
+        leader, follower = await cluster.leader_and_follower()
         await leader.raft.ping()
         with pytest.raises(NotLeader):
             await follower.raft.ping()
@@ -166,7 +160,7 @@ async def test_ping_works_only_on_the_leader(tmp_path: Path) -> None:
 
 async def test_send_message(tmp_path: Path) -> None:
     async with LocalCluster(tmp_path) as cluster:
-        leader, follower = await leader_and_follower(cluster)
+        leader, follower = await cluster.leader_and_follower()
         term = follower.raft.metrics().term
         message = Message(
             msg_type=MessageType.TIMEOUT_NOW, to=follower.id, from_=leader.id, term=term

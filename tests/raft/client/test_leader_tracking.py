@@ -35,16 +35,13 @@ from tests.support.fake_cluster import FakeCluster, address_of, now
 
 
 @pytest.mark.parametrize("seed", [1, 2, 3])
-def test_any_member_can_be_the_seed(seed: int) -> None:
-    @virtual_time
-    async def scenario() -> None:
-        cluster = FakeCluster()
-        async with cluster.client(seed) as client:
-            assert await client.propose(b"x") == b"applied x"
-        assert cluster.nodes[1].applied == [b"x"]
-        assert cluster.calls("propose") == [1, 0, 0]
-
-    scenario()
+@virtual_time
+async def test_any_member_can_be_the_seed(seed: int) -> None:
+    cluster = FakeCluster()
+    async with cluster.client(seed) as client:
+        assert await client.propose(b"x") == b"applied x"
+    assert cluster.nodes[1].applied == [b"x"]
+    assert cluster.calls("propose") == [1, 0, 0]
 
 
 @virtual_time
@@ -233,19 +230,16 @@ async def test_all_attempts_share_one_deadline() -> None:
     ids=lambda error: type(error).__name__,
 )
 @pytest.mark.parametrize("known", [False, True], ids=["leader unknown", "leader known"])
-def test_a_rejected_call_is_retried(*, rejection: RaftifyError, known: bool) -> None:
-    @virtual_time
-    async def scenario() -> None:
-        cluster = FakeCluster()
-        async with cluster.client() as client:
-            if known:
-                await client.propose(b"before")
-            cluster.nodes[1].script.append(rejection)
-            assert await client.propose(b"x") == b"applied x"
-        assert cluster.nodes[1].applied[-1:] == [b"x"]
-        assert cluster.calls("propose") == [2 + known, 0, 0]
-
-    scenario()
+@virtual_time
+async def test_a_rejected_call_is_retried(*, rejection: RaftifyError, known: bool) -> None:
+    cluster = FakeCluster()
+    async with cluster.client() as client:
+        if known:
+            await client.propose(b"before")
+        cluster.nodes[1].script.append(rejection)
+        assert await client.propose(b"x") == b"applied x"
+    assert cluster.nodes[1].applied[-1:] == [b"x"]
+    assert cluster.calls("propose") == [2 + known, 0, 0]
 
 
 MUTATIONS: dict[str, Callable[[RaftServiceClient], object]] = {
@@ -268,22 +262,19 @@ MUTATIONS: dict[str, Callable[[RaftServiceClient], object]] = {
     ],
     ids=lambda error: type(error).__name__,
 )
-def test_a_mutation_with_unknown_outcome_is_not_retried(
+@virtual_time
+async def test_a_mutation_with_unknown_outcome_is_not_retried(
     operation: str, error: RaftifyError
 ) -> None:
-    @virtual_time
-    async def scenario() -> None:
-        cluster = FakeCluster()
-        async with cluster.client() as client:
-            for known in (False, True):
-                cluster.nodes[1].script.append(error)
-                with pytest.raises(OutcomeUnknown) as caught:
-                    await MUTATIONS[operation](client)  # type: ignore[misc]  # all values are coroutines
-                if isinstance(error, OutcomeUnknown):
-                    assert caught.value is error
-                assert cluster.calls(operation) == [1 + known, 0, 0]
-
-    scenario()
+    cluster = FakeCluster()
+    async with cluster.client() as client:
+        for known in (False, True):
+            cluster.nodes[1].script.append(error)
+            with pytest.raises(OutcomeUnknown) as caught:
+                await MUTATIONS[operation](client)  # type: ignore[misc]  # all values are coroutines
+            if isinstance(error, OutcomeUnknown):
+                assert caught.value is error
+            assert cluster.calls(operation) == [1 + known, 0, 0]
 
 
 @virtual_time
@@ -331,17 +322,14 @@ async def test_a_restarted_leader_is_used_again() -> None:
     [OutcomeUnknown("?"), LeadershipLost("lost"), DeadlineExceeded("late"), NodeStopped("bye")],
     ids=lambda error: type(error).__name__,
 )
-def test_reads_and_id_requests_are_always_retried(error: RaftifyError) -> None:
-    @virtual_time
-    async def scenario() -> None:
-        cluster = FakeCluster()
-        async with cluster.client() as client:
-            cluster.nodes[1].script.append(error)
-            assert await client.read_index() == 0
-            cluster.nodes[1].script.append(error)
-            assert (await client.request_id("10.0.0.9:1")).reserved_id == 9
-
-    scenario()
+@virtual_time
+async def test_reads_and_id_requests_are_always_retried(error: RaftifyError) -> None:
+    cluster = FakeCluster()
+    async with cluster.client() as client:
+        cluster.nodes[1].script.append(error)
+        assert await client.read_index() == 0
+        cluster.nodes[1].script.append(error)
+        assert (await client.request_id("10.0.0.9:1")).reserved_id == 9
 
 
 @virtual_time
@@ -376,34 +364,28 @@ async def test_a_read_without_a_response_raises_deadline_exceeded() -> None:
     ],
     ids=lambda error: type(error).__name__,
 )
-def test_a_permanent_error_is_raised_immediately(error: RaftifyError) -> None:
-    @virtual_time
-    async def scenario() -> None:
-        cluster = FakeCluster()
-        async with cluster.client() as client:
-            cluster.nodes[1].script.append(error)
-            with pytest.raises(type(error)) as caught:
-                await client.propose(b"x")
-            assert caught.value is error
-            assert cluster.calls("propose") == [1, 0, 0]
-
-    scenario()
+@virtual_time
+async def test_a_permanent_error_is_raised_immediately(error: RaftifyError) -> None:
+    cluster = FakeCluster()
+    async with cluster.client() as client:
+        cluster.nodes[1].script.append(error)
+        with pytest.raises(type(error)) as caught:
+            await client.propose(b"x")
+        assert caught.value is error
+        assert cluster.calls("propose") == [1, 0, 0]
 
 
 @pytest.mark.parametrize("kind", [Overloaded, LeaderTransferring])
-def test_a_lasting_overload_is_raised_with_its_own_type(kind: type[RaftifyError]) -> None:
-    @virtual_time
-    async def scenario() -> None:
-        cluster = FakeCluster()
-        cluster.nodes[1].script.extend(kind("not now") for _ in range(1000))
-        async with cluster.client(timeout=3.0) as client:
-            with pytest.raises(kind, match=r"not now.*3 s"):
-                await client.propose(b"x")
-        assert now() == pytest.approx(3.0, abs=0.01)
-        assert sum(cluster.calls("propose")) < 20
-        assert cluster.nodes[1].applied == []
-
-    scenario()
+@virtual_time
+async def test_a_lasting_overload_is_raised_with_its_own_type(kind: type[RaftifyError]) -> None:
+    cluster = FakeCluster()
+    cluster.nodes[1].script.extend(kind("not now") for _ in range(1000))
+    async with cluster.client(timeout=3.0) as client:
+        with pytest.raises(kind, match=r"not now.*3 s"):
+            await client.propose(b"x")
+    assert now() == pytest.approx(3.0, abs=0.01)
+    assert sum(cluster.calls("propose")) < 20
+    assert cluster.nodes[1].applied == []
 
 
 @virtual_time

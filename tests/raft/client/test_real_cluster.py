@@ -3,60 +3,16 @@
 from __future__ import annotations
 
 import asyncio
-import logging
-from collections import Counter
-from collections.abc import AsyncIterator
-from contextlib import AsyncExitStack, asynccontextmanager
+from pathlib import Path
 
 import pytest
 
 from raftify.errors import OutcomeUnknown
-from raftify.raft.api.raft import Raft
 from raftify.raft.client import RaftServiceClient, create_client
-from raftify.raft.config import Config
-from raftify.raft.peers import Peers
-from raftify.raft.state_machine import AbstractStateMachine
-from raftify.raft.storage import MemStorage
-from tests.support.ports import free_ports
+from tests.support.local_cluster import LocalCluster
+from tests.support.machines import Tally
 
 pytestmark = pytest.mark.real
-
-
-class EntryList(AbstractStateMachine):
-    """Records all entries in the order in which they were applied."""
-
-    def __init__(self) -> None:
-        self.entries: list[bytes] = []
-
-    async def apply(self, data: bytes) -> bytes:
-        self.entries.append(data)
-        return data
-
-    async def snapshot(self) -> bytes:
-        return b"\n".join(self.entries)
-
-    async def restore(self, data: bytes) -> None:
-        self.entries = data.split(b"\n") if data else []
-
-
-@asynccontextmanager
-async def three_nodes() -> AsyncIterator[dict[int, Raft[EntryList]]]:
-    peers = Peers({i: f"127.0.0.1:{port}" for i, port in enumerate(free_ports(3), start=1)})
-    async with AsyncExitStack() as stack:
-        nodes = {}
-        for node_id, peer in peers.items():
-            config = Config(initial_peers=peers, tick_interval=0.05)
-            nodes[node_id] = Raft.bootstrap(
-                node_id,
-                peer.address,
-                MemStorage.create(),
-                EntryList(),
-                config,
-                logging.getLogger("tests.raft.client"),
-            )
-        for node in nodes.values():
-            await stack.enter_async_context(node)
-        yield nodes
 
 
 class Writers:
@@ -76,7 +32,7 @@ class Writers:
             entry = b"%d/%d" % (writer, sequence)
             sequence += 1
             try:
-                assert await self._client.propose(entry, timeout=20) == entry
+                assert await self._client.propose(entry, timeout=20) == entry + b":1"
                 self.acknowledged.append(entry)
             except OutcomeUnknown:
                 self.unknown.append(entry)
@@ -94,40 +50,35 @@ class Writers:
         await asyncio.gather(*self._tasks)
 
 
-def check(writers: Writers, machine: EntryList) -> None:
-    applied = Counter(machine.entries)
-    assert {entry: applied[entry] for entry in writers.acknowledged if applied[entry] != 1} == {}
-    assert {entry: applied[entry] for entry in writers.unknown if applied[entry] > 1} == {}
+def check(writers: Writers, machine: Tally) -> None:
+    assert {entry.decode() for entry in writers.acknowledged} <= set(machine.order)
+    assert machine.twice() == []
 
 
-async def test_no_write_is_lost_or_repeated_during_leader_transfers() -> None:
-    async with (
-        three_nodes() as nodes,
+async def test_no_write_is_lost_or_repeated_during_leader_transfers(tmp_path: Path) -> None:
+    async with LocalCluster(tmp_path) as cluster:
+        node, _ = await cluster.leader_and_follower()
         # `await` is the form of raftify for Rust.
-        await create_client(nodes[1].get_peers()[1].address) as client,
-    ):
-        await client.propose(b"first")
-        writers = Writers(client, 32)
-        for _ in range(3):
+        async with await create_client(node.address) as client:
+            writers = Writers(client, 32)
+            for _transfer in range(3):
+                await writers.wait_for(200)
+                await client.transfer_leader(await node.raft.wait_for_leader() % 3 + 1)
             await writers.wait_for(200)
-            leader_id = await nodes[1].wait_for_leader()
-            await client.transfer_leader(leader_id % 3 + 1)
-        await writers.wait_for(200)
-        await writers.stop()
-        await nodes[1].read_index()
-        check(writers, nodes[1].state_machine())
+            await writers.stop()
+        await node.raft.read_index()
+        check(writers, node.machine)
 
 
-async def test_no_write_is_lost_or_repeated_when_the_leader_leaves() -> None:
-    async with three_nodes() as nodes, create_client(nodes[1].get_peers()[1].address) as client:
-        await client.propose(b"first")
-        writers = Writers(client, 32)
-        await writers.wait_for(200)
-        leader_id = await nodes[1].wait_for_leader()
-        await nodes[leader_id].quit()
-        await writers.wait_for(200)
-        await writers.stop()
-        survivor = nodes[leader_id % 3 + 1]
-        await survivor.read_index()
-        check(writers, survivor.state_machine())
+async def test_no_write_is_lost_or_repeated_when_the_leader_leaves(tmp_path: Path) -> None:
+    async with LocalCluster(tmp_path) as cluster:
+        leader, survivor = await cluster.leader_and_follower()
+        async with create_client(leader.address) as client:
+            writers = Writers(client, 32)
+            await writers.wait_for(200)
+            await cluster.stop(leader)
+            await writers.wait_for(200)
+            await writers.stop()
+        await survivor.raft.read_index()
+        check(writers, survivor.machine)
         assert len(writers.unknown) <= 32

@@ -54,14 +54,11 @@ async def test_valid_types_of_proposals() -> None:
 
 
 @pytest.mark.parametrize("data", ["text", 5, None, ["x"]])
-def test_invalid_types_of_proposals_are_rejected(data: object) -> None:
-    @virtual_time
-    async def scenario() -> None:
-        async with FakeCluster().client() as client:
-            with pytest.raises(ConfigError, match=f"not {type(data).__name__}: encode it first"):
-                await client.propose(data)  # type: ignore[arg-type]
-
-    scenario()
+@virtual_time
+async def test_invalid_types_of_proposals_are_rejected(data: object) -> None:
+    async with FakeCluster().client() as client:
+        with pytest.raises(ConfigError, match=f"not {type(data).__name__}: encode it first"):
+            await client.propose(data)  # type: ignore[arg-type]
 
 
 @pytest.mark.parametrize("timeout", [0, -1, float("nan"), float("inf"), True, "5"])

@@ -5,7 +5,7 @@ from collections.abc import AsyncIterator, Iterator
 
 import pytest
 
-from tests.raft.transport.fakes import Machines
+from tests.raft.transport.fakes import Machines, Running
 
 
 @pytest.fixture
@@ -13,6 +13,11 @@ async def machines() -> AsyncIterator[Machines]:
     running = Machines()
     yield running
     await running.stop()
+
+
+@pytest.fixture
+async def one(machines: Machines) -> Running:
+    return await machines.start(1)
 
 
 @pytest.fixture

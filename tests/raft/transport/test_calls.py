@@ -106,11 +106,6 @@ def _kinds() -> list[type[RaftifyError]]:
 
 
 @pytest.fixture
-async def one(machines: Machines) -> Running:
-    return await machines.start(1)
-
-
-@pytest.fixture
 async def remote(one: Running) -> AsyncIterator[RemoteNode]:
     node = connect(one.address, Config(), cluster_id=CLUSTER, to_id=1)
     node.bind(CLUSTER, "", forward=False, caller=replace(handshake_of(2), to_id=1))

@@ -43,11 +43,6 @@ def warnings_in(caplog: pytest.LogCaptureFixture) -> list[logging.LogRecord]:
     return [r for r in caplog.records if r.levelno >= logging.WARNING]
 
 
-@pytest.fixture
-async def one(machines: Machines) -> Running:
-    return await machines.start(1)
-
-
 async def check_node_works(one: Running, machines: Machines) -> None:
     three = await machines.start(3)
     three.knows(one)

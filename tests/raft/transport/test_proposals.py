@@ -31,11 +31,6 @@ Pending = list[tuple[bytes, "asyncio.Future[bytes]"]]
 
 
 @pytest.fixture
-async def one(machines: Machines) -> Running:
-    return await machines.start(1)
-
-
-@pytest.fixture
 async def remote(one: Running) -> AsyncIterator[RemoteNode]:
     node = connect(one.address, Config())
     yield node

@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 from rich.cells import cell_len
 
-from raftify.cli.main import EXIT_FAILED, EXIT_OK, EXIT_USAGE, main
+from raftify.cli.main import EXIT_OK, EXIT_USAGE, main
 from tests.tools.cli.log_directories import create_long_log, create_sample_log, create_store
 from tests.tools.cli.writer import writing
 
@@ -286,22 +286,6 @@ def test_help(capsys: Capture) -> None:
     code, lines, _ = run(capsys, "describe", "node", "--help")
     assert code == EXIT_OK
     assert "exit codes:" in lines
-
-
-def test_invalid_address(capsys: Capture) -> None:
-    code, _, err = run(capsys, "describe", "node", "nowhere")
-    assert code == EXIT_USAGE
-    assert "nowhere" in err
-
-
-@pytest.mark.real
-def test_unreachable_node(capsys: Capture, free_port: int) -> None:
-    address = f"127.0.0.1:{free_port}"
-    code, lines, err = run(capsys, "describe", "node", address, "--timeout", "2")
-    assert (code, lines) == (EXIT_FAILED, [])
-    assert err.startswith("raftify-cli: error: ")
-    assert address in err
-    assert err.count("\n") == 1
 
 
 # -- in a separate process --------------------------------------------------------------------

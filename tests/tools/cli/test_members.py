@@ -135,6 +135,7 @@ async def test_rejected_commands_change_nothing(tmp_path: Path, cli: CliProcess)
         (("init", "a:1", "1=a:1", "2=a:1"), "have the same address"),
         (("init", "a:1,b:1", "1=a:1"), "address 'a:1,b:1'"),
         (("transfer", "a:1", "0"), "node ids start at 1"),
+        (("describe", "node", "nowhere"), "nowhere"),
         (("snapshot",), "required: ADDR"),
         (("snapshot", "a:1", "--timeout", "nan"), "not a number of seconds"),
     ],
@@ -159,9 +160,11 @@ def test_unreachable_node(capsys: pytest.CaptureFixture[str], free_port: int) ->
         ("snapshot", address),
         ("init", address, f"1={address}"),
         ("describe", "metrics", address),
+        ("describe", "node", address),
     ):
         assert main([*command, "--timeout", "0.5"]) == EXIT_FAILED
         captured = capsys.readouterr()
         assert (captured.out, captured.err.count("\n")) == ("", 1)
+        assert captured.err.startswith("raftify-cli: error: ")
         assert address in captured.err
         assert "may still take effect" not in captured.err

@@ -2,9 +2,8 @@
 
 from __future__ import annotations
 
-import asyncio
-import logging
 from collections.abc import AsyncIterator
+from pathlib import Path
 
 import pytest
 
@@ -14,43 +13,24 @@ from raftify.raft.api.raft import Raft
 from raftify.raft.client import create_client
 from raftify.raft.config import Config
 from raftify.raft.peers import Peer
-from raftify.raft.state_machine import AbstractStateMachine
-from raftify.raft.storage import MemStorage
 from raftify.raft.transport import connect
 from raftify.raft.transport.interface import RemoteNode
-from tests.support.ports import free_address, free_port
+from tests.support.local_cluster import LocalCluster
+from tests.support.ports import free_address
 
 pytestmark = pytest.mark.real
 
 PATIENCE = 20.0
 
 
-class Nothing(AbstractStateMachine):
-    def apply(self, data: bytes) -> bytes:
-        return data
-
-    def snapshot(self) -> bytes:
-        return b""
-
-    def restore(self, data: bytes) -> None:
-        """There is nothing to restore."""
-
-
 @pytest.fixture
-async def leader() -> AsyncIterator[tuple[Raft, RemoteNode]]:
+async def leader(tmp_path: Path) -> AsyncIterator[tuple[Raft, RemoteNode]]:
     """Run a cluster with one node; return it and a client of its RPCs."""
-    address = f"127.0.0.1:{free_port()}"
-    config = Config(cluster_id="mine")
-    raft = Raft.bootstrap(
-        1, address, MemStorage.create(), Nothing(), config, logging.getLogger("tests.node")
-    )
-    running = asyncio.create_task(raft.run())
-    await raft.propose(b"x", timeout=PATIENCE)
-    remote = connect(address, Config())
-    yield raft, remote
-    await remote.close()
-    await raft.quit()
-    await running
+    async with LocalCluster(tmp_path) as cluster:
+        node = await cluster.bootstrap()
+        remote = connect(node.address, Config())
+        yield node.raft, remote
+        await remote.close()
 
 
 def heartbeat(*, from_: int, to: int = 1) -> Message:

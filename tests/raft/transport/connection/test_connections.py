@@ -34,11 +34,6 @@ def _no_collection() -> Iterator[None]:
     gc.enable()
 
 
-@pytest.fixture
-async def one(machines: Machines) -> Running:
-    return await machines.start(1)
-
-
 def connections() -> int:
     """Return the number of established TCP connections of this process within this machine."""
     lines = (line.split() for name in ("tcp", "tcp6") for line in _lines(name))

@@ -90,9 +90,12 @@ class TestPeers:
         untrusted: Authority,
         caplog: pytest.LogCaptureFixture,
     ) -> None:
+        """Repeated attempts are logged only once per minute."""
         two = await machines.start(2, config=Config(tls=untrusted.tls("node")))
-        with caplog.at_level(logging.WARNING, LOGGER.name):
-            await wait_until_unreachable(two, one)
+        with caplog.at_level(logging.INFO, LOGGER.name):
+            await wait_until_unreachable(two, one, times=4)
+        (complaint,) = [r for r in caplog.records if "TLS connection" in r.getMessage()]
+        assert complaint.levelno >= logging.WARNING
         assert "TLS connection to node 1" in caplog.text
         assert "is not valid for ca_cert" in caplog.text
         assert one.node.received == []
@@ -113,19 +116,6 @@ class TestPeers:
         assert "TLS connection to node 1" in caplog.text
         assert "the node may have rejected the certificate" in caplog.text
         assert one.node.received == []
-
-    async def test_tls_errors_are_logged_once_per_minute(
-        self,
-        one: Running,
-        machines: Machines,
-        untrusted: Authority,
-        caplog: pytest.LogCaptureFixture,
-    ) -> None:
-        two = await machines.start(2, config=Config(tls=untrusted.tls("node")))
-        with caplog.at_level(logging.INFO, LOGGER.name):
-            await wait_until_unreachable(two, one, times=4)
-        complaints = [r for r in caplog.records if "TLS connection" in r.getMessage()]
-        assert len(complaints) == 1
 
 
 async def wait_until_unreachable(sender: Running, receiver: Running, *, times: int = 1) -> None:
