@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import gc
 from collections.abc import Callable, Coroutine
 from dataclasses import replace
 from typing import Self
@@ -125,6 +126,8 @@ def test_a_client_works_after_an_event_loop_that_did_not_cancel_its_tasks() -> N
     cluster.nodes[1].silent = False
     assert propose(5) == b"applied x"
     asyncio.run(client.close())
+    # asyncio logs an error for each abandoned task. This must not happen during a later test.
+    gc.collect()
 
 
 def test_a_client_cannot_be_used_in_two_threads() -> None:
