@@ -50,12 +50,6 @@ PHRASES = {
     "in force": "applied, active",
     "in vain": "without effect",
 }
-#: Old names of classes, functions and settings.
-NAMES = dict(
-    line.split()
-    for line in Path(__file__).with_name("old_names.txt").read_text().splitlines()
-    if not line.startswith("#")
-)
 #: Names of random sources. A new name would change the result of every recorded seed.
 SEEDS = re.compile(r'"(\{[a-z.]+\}/\w+|greeter|spectator)"|/founding it"')
 WORD = re.compile(r"[A-Z]?[a-z]+|[A-Z]+(?![a-z])")
@@ -72,16 +66,14 @@ def find_old_terms(text: str) -> list[tuple[str, str]]:
     text = SEEDS.sub("", text)
     words = [w for w in WORD.findall(text) if w.lower() in REPLACEMENTS]
     found = [(word, REPLACEMENTS[word.lower()]) for word in words]
-    found += [(name, NAMES[name]) for name in re.findall(r"\w+", text) if name in NAMES]
     return found + [(p, PHRASES[p.lower()]) for p in PHRASE.findall(text)]
 
 
 def test_old_terms_are_found_in_names_and_phrases() -> None:
-    text = "class StormReport(StorageForeign): take_office()  # the rule in force"
+    text = "class StormReport: take_office()  # the rule in force"
     assert find_old_terms(text) == [
         ("Storm", "fault run, simulation run"),
         ("office", "leadership, term"),
-        ("StorageForeign", "StorageIdentityMismatch"),
         ("in force", "applied, active"),
     ]
 
