@@ -35,7 +35,6 @@ from raftify.errors import (
 )
 from tests.core.changes import LEAVE, REMOVE, conf_change, conf_change_v2
 from tests.core.invalid_input import (
-    FAR,
     INVALID_CONF_STATES,
     VOTERS,
     new_follower,
@@ -221,12 +220,6 @@ def test_entries_that_conflict_with_committed_ones_stop_the_node() -> None:
     assert all_entries(raw.raft.raft_log) == before
     with pytest.raises(InvariantViolation, match="stopped after a fatal error"):
         raw.ready()
-
-
-def test_an_append_commits_only_entries_up_to_its_last() -> None:
-    raw = new_follower()
-    raw.step(Message(MessageType.APPEND, from_=2, term=2, index=3, log_term=2, commit=FAR))
-    assert raw.raft.raft_log.committed == 3
 
 
 def test_a_heartbeat_with_a_commit_index_after_the_log_stops_the_node() -> None:

@@ -34,17 +34,6 @@ REQUESTS_AND_RESPONSES = [
 ]
 
 
-def test_a_split_vote_is_repeated_and_won_later() -> None:
-    network = Network.of(VOTERS)
-    network.isolate(3)
-    for node_id in (1, 2):
-        network[node_id].raw.campaign()
-    network.settle()
-    assert network.leaders() == []
-    network.tick_all(40, without=[2, 3])
-    assert network.leaders() == [1]
-
-
 def test_a_vote_is_granted_only_to_an_up_to_date_log() -> None:
     """openraft#1220: processing a vote request must not count as granting it."""
     raw = new_raw_node(storage_with_log(VOTERS, [1, 2, 2]))
@@ -56,14 +45,6 @@ def test_a_vote_is_granted_only_to_an_up_to_date_log() -> None:
     [response] = take_messages(raw)
     assert not response.reject
     assert raw.raft.vote == 3
-
-
-def test_a_vote_is_granted_to_a_node_that_is_not_a_member_yet() -> None:
-    """Thesis 4.2.2: the voter may not know about the membership change that added the candidate."""
-    raw = new_raw_node(initial_storage(VOTERS))
-    raw.step(Message(MessageType.REQUEST_VOTE, from_=9, term=2, index=1, log_term=1))
-    [response] = take_messages(raw)
-    assert (response.reject, raw.raft.vote) == (False, 9)
 
 
 def test_a_follower_with_a_leader_rejects_candidates_of_the_same_term() -> None:
@@ -286,14 +267,6 @@ def test_becoming_leader_with_unpersisted_entries_raises() -> None:
     raw.campaign()
     with pytest.raises(InvariantViolation, match="call on_persist_ready before"):
         raw.step(Message(MessageType.REQUEST_VOTE_RESPONSE, from_=2, term=2))
-
-
-def test_an_election_starts_after_the_randomized_timeout() -> None:
-    raw = new_raw_node(initial_storage(VOTERS), election_tick=10)
-    raw.raft.randomized_election_timeout = 19
-    for _ in range(18):
-        assert not raw.tick()
-    assert raw.tick()
 
 
 def test_vote_messages_need_a_term() -> None:

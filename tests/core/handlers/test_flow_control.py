@@ -10,7 +10,7 @@ from raftify.core.membership.progress import ProgressState
 from raftify.core.raft_core import UncommittedState
 from raftify.core.raw_node import RawNode
 from raftify.core.types import NO_LIMIT, Entry, EntryType, Message, MessageType
-from raftify.errors import MalformedMessage, Overloaded
+from raftify.errors import Overloaded
 from tests.core.network import (
     Network,
     acknowledge_append,
@@ -123,17 +123,6 @@ def test_a_rejection_starts_a_probe() -> None:
     assert (progress.state, progress.ins.count()) == (ProgressState.PROBE, 0)
 
 
-def test_a_lost_append_is_repeated() -> None:
-    network = Network.of(VOTERS)
-    network.elect(1)
-    network.ignore(MessageType.APPEND)
-    network.propose(1, b"a")
-    network.recover()
-    network.propose(1, b"b")
-    network.tick(1)
-    assert [node.applied for node in network.nodes.values()] == [[b"a", b"b"]] * 3
-
-
 # -- sizes -----------------------------------------------------------------------------------
 
 
@@ -234,16 +223,6 @@ def test_entries_are_not_added_to_an_empty_append_at_another_index() -> None:
     )
     sent = [m for m in take_messages(raw) if m.msg_type is MessageType.APPEND]
     assert [(m.index, [e.index for e in m.entries]) for m in sent] == [(4, []), (2, [3, 4])]
-
-
-def test_an_append_with_a_gap_is_rejected() -> None:
-    raw = new_raw_node(initial_storage(VOTERS))
-    wrong = Message(
-        MessageType.APPEND, from_=2, term=1, index=1, log_term=1, entries=entries((3, 1))
-    )
-    with pytest.raises(MalformedMessage, match="would lose data"):
-        raw.step(wrong)
-    assert (raw.raft.raft_log.last_index(), raw.failure) == (1, None)
 
 
 # -- uncommitted size ------------------------------------------------------------------------

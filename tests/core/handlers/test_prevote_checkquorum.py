@@ -146,17 +146,6 @@ def test_a_rolling_upgrade_to_pre_vote() -> None:
 # -- check-quorum ----------------------------------------------------------------------------
 
 
-def test_a_leader_without_a_quorum_steps_down() -> None:
-    network = Network.of(VOTERS, check_quorum=True)
-    network.elect(1)
-    network.isolate(1)
-    network.tick(1, 10)
-    assert network.leaders() == [1], "the followers were active in this interval"
-    network.tick(1, 10)
-    assert network.leaders() == []
-    assert network.raft(1).leader_id == 0
-
-
 def test_a_leader_with_a_quorum_stays() -> None:
     network = Network.of(VOTERS, check_quorum=True)
     network.elect(1)

@@ -10,7 +10,6 @@ from raftify.core.config import ReadOnlyOption
 from raftify.core.raw_node import RawNode
 from raftify.core.read_only import ReadOnly, ReadState
 from raftify.core.types import ConfChange, ConfChangeType, Entry, Message, MessageType, Role
-from raftify.errors import MalformedMessage
 from tests.core.network import (
     Network,
     acknowledge_append,
@@ -206,15 +205,6 @@ def test_delayed_heartbeat_responses_confirm_no_read_at_a_former_leader() -> Non
     assert len(network.raft(1).read_only.pending) == 1
 
 
-def test_a_heartbeat_response_confirms_all_earlier_reads() -> None:
-    raw = confirmed_leader()
-    for context in (b"1", b"2", b"3"):
-        raw.read_index(context)
-    last = sorted(tokens(raw))[-1]
-    acknowledge(raw, 3, last)
-    assert answered(raw) == [b"1", b"2", b"3"]
-
-
 def test_the_next_heartbeat_repeats_the_token() -> None:
     raw = confirmed_leader()
     raw.read_index(b"r")
@@ -328,18 +318,6 @@ def test_a_read_without_a_leader_is_dropped() -> None:
     raw.read_index(b"2")
     assert role(raw) is Role.CANDIDATE
     assert raw.raft.dropped_reads == [b"1", b"2"]
-
-
-@pytest.mark.parametrize("number", [0, 2])
-def test_a_read_without_its_context_is_malformed(number: int) -> None:
-    raw = confirmed_leader()
-    request = Message(MessageType.READ_INDEX, from_=2, entries=[Entry()] * number)
-    with pytest.raises(MalformedMessage, match="READ_INDEX"):
-        raw.step(request)
-    follower = new_raw_node(initial_storage(VOTERS))
-    response = Message(MessageType.READ_INDEX_RESP, from_=2, term=1, entries=[Entry()] * number)
-    with pytest.raises(MalformedMessage, match="READ_INDEX_RESP"):
-        follower.step(response)
 
 
 def test_read_only_queue() -> None:

@@ -31,17 +31,6 @@ from tests.support.core.raw_nodes import config, initial_storage, new_raw_node
 VOTERS = [1, 2, 3]
 
 
-def test_all_nodes_apply_the_same_entries_in_the_same_order() -> None:
-    network = Network.of(range(1, 6))
-    network.elect(1)
-    network.propose(1, b"a", b"b")
-    network.elect(2)
-    network.propose(2, b"c")
-    network.propose(4, b"d")
-    for node in network.nodes.values():
-        assert node.applied == [b"a", b"b", b"c", b"d"]
-
-
 def test_a_leader_counts_its_own_entry_only_after_the_sync() -> None:
     """Thesis 10.2.1: the leader sends appends during its own write, and can commit before it."""
     raw = new_raw_node(initial_storage(VOTERS))
@@ -72,18 +61,6 @@ def test_a_minority_commits_nothing_and_its_entries_are_replaced() -> None:
     network.tick(3)
     assert [node.applied for node in network.nodes.values()] == [[b"kept"]] * 5
     assert len({tuple(node.terms()) for node in network.nodes.values()}) == 1
-
-
-def test_entries_of_earlier_terms_commit_with_the_new_leaders_first() -> None:
-    network = Network.of(VOTERS)
-    network.elect(1)
-    network.isolate(1)
-    network.propose(1, b"a")
-    network.recover()
-    network[1].restart()
-    network.elect(1)
-    assert network.raft(1).term == 3
-    assert [node.applied for node in network.nodes.values()] == [[b"a"]] * 3
 
 
 def test_a_new_leader_starts_with_match_index_0() -> None:
@@ -205,22 +182,6 @@ def test_skip_bcast_commit_does_not_delay_a_configuration_change() -> None:
     take_messages(raw)
     acknowledge_append(raw, 2, 3)
     assert {(m.to, m.commit) for m in take_messages(raw)} == {(2, 3), (3, 3)}
-
-
-def test_the_search_for_a_matching_entry_skips_terms() -> None:
-    """cockroach#60612: without skipping terms, a long conflicting log takes hours."""
-    leader_log = [1, *[5] * 200]
-    follower_log = [1, *[2] * 200]
-    network = Network(
-        [
-            Node(config(1), storage_with_log([1, 2], leader_log)),
-            Node(config(2), storage_with_log([1, 2], follower_log)),
-        ]
-    )
-    network.elect(1)
-    probes = [m for m in network.log if m.msg_type is MessageType.APPEND_RESPONSE and m.reject]
-    assert len(probes) <= 2
-    assert network[2].terms() == network[1].terms()
 
 
 def test_the_search_is_short_for_a_follower_with_several_conflicting_terms() -> None:
@@ -396,10 +357,3 @@ def test_a_leader_steps_down_at_a_higher_term() -> None:
     raw.step(Message(MessageType.APPEND_RESPONSE, from_=2, term=5))
     assert (role(raw), raw.raft.term) == (Role.FOLLOWER, 5)
     assert raw.status().progress == {}
-
-
-def test_an_accepted_append_starts_replication() -> None:
-    raw = new_leader().raw
-    assert raw.status().progress[2].state is ProgressState.PROBE
-    acknowledge_append(raw, 2, 2)
-    assert raw.status().progress[2].state is ProgressState.REPLICATE

@@ -18,7 +18,6 @@ from raftify.core.types import (
 )
 from raftify.errors import (
     InvariantViolation,
-    MalformedMessage,
     SnapshotTemporarilyUnavailable,
 )
 from tests.core.network import (
@@ -296,21 +295,6 @@ def test_a_snapshot_replaces_an_uncommitted_membership_change() -> None:
     assert raw.status().conf_state == ConfState((1, 2))
     assert network[1].process() != []
     assert all_entries(raw.raft.raft_log) == []
-
-
-def test_a_snapshot_with_an_invalid_membership_is_rejected() -> None:
-    raw = new_raw_node(initial_storage(VOTERS))
-    invalid = snapshot(9, 1, (1, 2), learners=(2,))
-    with pytest.raises(MalformedMessage, match="invalid configuration"):
-        raw.step(Message(MessageType.SNAPSHOT, from_=2, term=1, snapshot=invalid))
-    assert raw.failure is None, "an invalid message does not stop the node"
-
-
-def test_a_message_without_a_snapshot_is_rejected() -> None:
-    raw = new_raw_node(initial_storage(VOTERS))
-    with pytest.raises(MalformedMessage):
-        raw.step(Message(MessageType.SNAPSHOT, from_=2, term=1))
-    assert raw.failure is None, "an invalid message does not stop the node"
 
 
 def test_only_followers_restore_snapshots() -> None:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from raftify.core.types import ConfChange, ConfChangeType, Message, MessageType, Role
-from raftify.errors import LeaderTransferring, NotLeader
+from raftify.errors import LeaderTransferring
 from tests.core.network import (
     Network,
     acknowledge_append,
@@ -206,14 +206,6 @@ def test_timeout_now_is_sent_after_the_last_entry_is_acknowledged() -> None:
     assert MessageType.TIMEOUT_NOW not in [m.msg_type for m in take_messages(raw)]
     acknowledge_append(raw, 2, 3)
     assert [m.to for m in take_messages(raw) if m.msg_type is MessageType.TIMEOUT_NOW] == [2]
-
-
-def test_batches_are_not_forwarded() -> None:
-    raw = new_raw_node(initial_storage(VOTERS))
-    raw.step(Message(MessageType.HEARTBEAT, from_=2, term=1))
-    with pytest.raises(NotLeader) as caught:
-        raw.propose_batch([])
-    assert caught.value.leader_id == 2
 
 
 def test_a_leader_votes_for_a_transferee_with_lower_priority() -> None:

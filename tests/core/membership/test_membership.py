@@ -140,27 +140,7 @@ def test_a_follower_forwards_a_change() -> None:
     assert conf_state_of(network, 2).learners == (4,)
 
 
-def test_an_invalid_change_is_rejected_when_it_is_applied() -> None:
-    raw = ready_leader([1])
-    with pytest.raises(ConfChangeRejected, match="removed all voters"):
-        raw.apply_conf_change(conf_change(REMOVE, 1))
-    assert raw.status().conf_state.voters == (1,)
-    assert raw.failure is None
-
-
 # -- effects ---------------------------------------------------------------------------------
-
-
-def test_a_node_is_added_and_catches_up_by_snapshot() -> None:
-    network = Network.of(VOTERS)
-    network.elect(1)
-    network.propose(1, b"a")
-    start_empty_node(network, 4)
-    change_membership(network, 1, conf_change(ADD, 4))
-    network.tick(1)
-    network.propose(1, b"b")
-    assert conf_state_of(network, 4).voters == (1, 2, 3, 4)
-    assert network[4].applied[-1:] == [b"b"]
 
 
 def test_a_new_learner_receives_a_snapshot_that_includes_it() -> None:

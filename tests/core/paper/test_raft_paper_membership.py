@@ -316,6 +316,7 @@ def test_a_leader_without_responses_steps_down() -> None:
     assert network.leaders() == [1]
     network.tick(1, 11)
     assert network.leaders() == []
+    assert network.raft(1).leader_id == 0
 
 
 def test_a_read_step_by_step() -> None:
