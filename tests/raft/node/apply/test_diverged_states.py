@@ -71,13 +71,7 @@ async def test_a_member_that_differs_from_the_majority_stops(
     (record,) = [r for r in caplog.records if r.levelno == logging.ERROR and r.name == LOG.name][:1]
     assert f"The nodes [{bad.id}] differ from the majority and stop" in record.getMessage()
     await write(cluster)
-
-
-@simulated(machine=Digested, state_check_interval=INTERVAL, invariants=False)
-async def test_a_member_does_not_start_again_with_a_wrong_state(cluster: SimulatedCluster) -> None:
-    """It could become leader and return wrong values until the next comparison."""
-    _, _, bad = await diverge(cluster, "", "", "!")
-    await stopped(bad)
+    # After a restart, it could become leader and return wrong values until the next comparison.
     with pytest.raises(StorageCopied, match="differed from that of the majority"):
         bad.start()
 

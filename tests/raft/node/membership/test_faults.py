@@ -254,25 +254,18 @@ async def test_messages_of_non_members_are_ignored(
 
 
 @simulated()
-async def test_a_node_can_restart_at_a_new_address(cluster: SimulatedCluster) -> None:
-    """The cluster contacts it there, and stores the new address in the membership."""
-    moved = await follower(cluster)
-    await moved.stop()
-    moved.start(address=f"{moved.name}:7001")
-    await cluster.until(lambda: all_know_addresses(cluster, [moved]), 10)
-    assert await moved.raft.propose(b"x") == b"x:1"
-    assert (await common_membership(cluster)).address_of(moved.id) == moved.address
-
-
-@simulated()
 async def test_all_nodes_change_their_addresses_one_by_one(cluster: SimulatedCluster) -> None:
     for node in list(cluster.nodes.values()):
         await (await cluster.leader()).raft.propose(f"before {node.id}".encode())
         node.crash()
         node.start(address=f"{node.name}:7001")
-        await cluster.until(lambda: all_know_addresses(cluster, cluster.running()), 30)
+        await cluster.until(lambda: all_know_addresses(cluster, cluster.running()), 10)
     await cluster.wait_applied()
     assert all(len(tally(node).order) == 3 for node in cluster.running())
+    stored = await common_membership(cluster)
+    for node in cluster.running():
+        assert stored.address_of(node.id) == node.address
+        await node.raft.propose(b"after")
 
 
 @simulated()

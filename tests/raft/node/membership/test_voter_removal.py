@@ -20,7 +20,6 @@ from raftify.errors import (
     OutcomeUnknown,
 )
 from raftify.raft.node.membership.removal import check_not_removed
-from raftify.raft.node.service.peer_service import PeerServiceImpl
 from raftify.raft.peers import Membership
 from raftify.testing.simulation import LinkConditions, SimulatedCluster, SimulatedNode
 from tests.raft.node.rejections import reject
@@ -37,12 +36,6 @@ async def leader_and_followers(
     await asyncio.sleep(1)
     leader = await cluster.leader()
     return leader, [node for node in cluster.running() if node is not leader]
-
-
-def service_of(node: SimulatedNode) -> PeerServiceImpl:
-    service = node.runtime.context.transport.service  # type: ignore[attr-defined]
-    assert isinstance(service, PeerServiceImpl)
-    return service
 
 
 async def wait_for_entry(nodes: list[SimulatedNode], cluster: SimulatedCluster, index: int) -> None:

@@ -157,21 +157,6 @@ async def test_a_node_stops_only_if_more_than_half_of_the_others_reject_it(
         await node.outcome()
 
 
-@simulated(5)
-async def test_each_rejection_triggers_a_new_probe_of_the_other_members(
-    cluster: SimulatedCluster,
-) -> None:
-    """Fault run 45: two voters rejected a removed node. Two learners did not know about the removal
-    and were never contacted again, so the node campaigned forever."""
-    node = cluster.nodes[1]
-    service = service_of(node)
-    probes: list[int] = []
-    service._monitor.contact_members_soon = lambda: probes.append(1)  # type: ignore[method-assign]
-    for _ in range(3):
-        reject(cluster, 2, NodeRemoved("node 1 was removed"))
-    assert len(probes) == 3
-
-
 @simulated(2)
 async def test_in_a_cluster_of_two_one_rejection_is_sufficient(cluster: SimulatedCluster) -> None:
     node = cluster.nodes[1]

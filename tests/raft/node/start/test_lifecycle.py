@@ -16,18 +16,7 @@ from tests.support.lifecycle import (
     ready,
     set_known,
     start,
-    voters,
 )
-
-
-def test_three_new_nodes_create_one_cluster() -> None:
-    async def scenario(cluster: SimulatedCluster[Journal]) -> None:
-        machines = add_machines(cluster)
-        await start(*machines)
-        assert [machine.id for machine in machines] == [1, 2, 3]
-        assert await can_write(machines[0])
-
-    simulate(scenario, machine=Journal)
 
 
 def test_a_single_node_creates_its_cluster() -> None:
@@ -42,10 +31,11 @@ def test_a_single_node_creates_its_cluster() -> None:
     simulate(scenario, machine=Journal)
 
 
-def test_all_nodes_restart_after_a_power_failure() -> None:
+def test_three_nodes_create_a_cluster_and_restart_after_a_power_failure() -> None:
     async def scenario(cluster: SimulatedCluster[Journal]) -> None:
         a, b, c = add_machines(cluster)
         await start(a, b, c)
+        assert (a.id, b.id, c.id) == (1, 2, 3)
         assert await can_write(a, "before")
         for machine in (a, b, c):
             machine.crash()
@@ -73,17 +63,6 @@ def test_a_distant_node_becomes_a_voter_during_continuous_writes() -> None:
         for writer in writers:
             writer.cancel()
         await asyncio.wait(writers)
-
-    simulate(scenario, machine=Journal)
-
-
-def test_a_new_node_joins_and_becomes_a_voter() -> None:
-    async def scenario(cluster: SimulatedCluster[Journal]) -> None:
-        a, b, c, d = add_machines(cluster, "ABCD", known="ABC")
-        await start(a, b, c)
-        await start(d)
-        assert voters(a) == {"n1", "n2", "n3", "n4"}
-        assert d.id == 4
 
     simulate(scenario, machine=Journal)
 
