@@ -71,7 +71,9 @@ class StorageRun:
             disk.full = disk.fail_writes = disk.fail_reads = False
             if isinstance(error, ProcessIsDead):
                 self._storage = disk.open(self._config)
-                if describe(self._storage) != describe(self._model):
+                took_effect = describe(self._storage) != describe(self._model)
+                self.seen["crash after the step" if took_effect else "crash before the step"] += 1
+                if took_effect:
                     take_step(self._model, step)
             elif not isinstance(error, StorageFull) and "Input/output error" not in str(error):
                 raise

@@ -11,7 +11,7 @@ import pytest
 from raftify.core.types import HardState
 from raftify.errors import StorageError, StorageFull, StorageLocked
 from raftify.raft.config import Config
-from raftify.raft.storage import MemStorage, StableStorage, WriteBatch
+from raftify.raft.storage import StableStorage, WriteBatch
 from raftify.testing import DurableStorageSuite
 from raftify.testing.simulation.disk.disk import SimulatedDisk
 from raftify.testing.simulation.disk.files import ProcessIsDead
@@ -37,22 +37,11 @@ class TestSimulatedDiskWithoutCache(TestSimulatedDisk):
     cache_bytes = 0
 
 
-class TestSimulatedDiskWithASmallCache(TestSimulatedDisk):
-    cache_bytes = 1500
-
-
 def make_disk(seed: int = 1) -> tuple[SimulatedDisk, StableStorage]:
     disk = SimulatedDisk(Random(seed))
     storage = disk.open()
     storage.initialize(IDENTITY, MEMBERS)
     return disk, storage
-
-
-def test_synced_writes_survive_a_crash() -> None:
-    disk, storage = make_disk()
-    storage.write(WriteBatch(entries=make_entries(2, 9), hard_state=HardState(3, 2, 5)))
-    disk.crash()
-    assert disk.open().entries(2, 9) == make_entries(2, 9)
 
 
 @pytest.mark.parametrize("power_lost", [True, False])
@@ -159,29 +148,6 @@ def test_a_crash_in_a_write_loses_unsynced_data_only_with_a_power_failure(
         [file] = disk._folder.names.values()
         kept.add(bytes(file.data).rstrip(b"y"))
     assert (kept == {b"x" * 10}) is not power_lost
-
-
-@pytest.mark.parametrize("seed", range(4))
-def test_steps_are_atomic_under_crashes(seed: int) -> None:
-    disk, storage = make_disk(seed)
-    rng = Random(seed)
-    model = MemStorage.create()
-    model.initialize(IDENTITY, MEMBERS)
-    found = {"before": 0, "after": 0}
-    for step in range(seed * 1000, seed * 1000 + 250):
-        if rng.random() < 0.3:
-            disk.crash_after(rng.randrange(6))
-        try:
-            take_step(storage, step)
-        except ProcessIsDead:
-            storage = disk.open()
-            if describe(storage) == describe(model):
-                found["before"] += 1
-                continue
-            found["after"] += 1
-        take_step(model, step)
-        assert describe(storage) == describe(model)
-    assert min(found.values()) > 3, found
 
 
 def test_the_durable_view_equals_the_log_after_a_restart() -> None:

@@ -90,6 +90,7 @@ def test_random_operations_under_every_fault() -> None:
         run.run()
         seen += run.seen
     assert {"ProcessIsDead", "StorageFull", "StorageError"} <= seen.keys()
+    assert min(seen["crash before the step"], seen["crash after the step"]) > 3, seen
 
 
 def _write_without(disk: SimulatedDisk, key: bytes, write: Callable[[], object]) -> None:
