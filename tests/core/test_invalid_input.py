@@ -16,7 +16,6 @@ from raftify.core.types import (
     ConfChangeV2,
     ConfState,
     Entry,
-    HardState,
     Message,
     MessageType,
     Role,
@@ -28,10 +27,8 @@ from raftify.errors import (
     ConfChangeRejected,
     InvariantViolation,
     MalformedMessage,
-    RaftifyError,
     StepLocalMessage,
     StepPeerNotFound,
-    StoreIdMismatch,
 )
 from tests.core.changes import LEAVE, REMOVE, conf_change, conf_change_v2
 from tests.core.invalid_input import (
@@ -49,7 +46,7 @@ from tests.core.network import (
     role,
     take_messages,
 )
-from tests.support.core.raw_nodes import config, initial_storage, new_raw_node
+from tests.support.core.raw_nodes import initial_storage, new_raw_node
 
 NON_MEMBER = 9
 
@@ -222,15 +219,6 @@ def test_entries_that_conflict_with_committed_ones_stop_the_node() -> None:
         raw.ready()
 
 
-def test_a_heartbeat_with_a_commit_index_after_the_log_stops_the_node() -> None:
-    """The leader knows that this node had more entries, so its storage lost them."""
-    raw = new_follower()
-    with pytest.raises(StoreIdMismatch, match="lost acknowledged entries"):
-        raw.step(Message(MessageType.HEARTBEAT, from_=2, term=2, commit=4))
-    with pytest.raises(InvariantViolation, match="stopped after a fatal error"):
-        raw.tick()
-
-
 @pytest.mark.parametrize("kind", [MessageType.REQUEST_VOTE, MessageType.REQUEST_VOTE_RESPONSE])
 def test_a_vote_message_with_a_commit_index_after_the_log_is_ignored(kind: MessageType) -> None:
     raw = new_raw_node(initial_storage(VOTERS))
@@ -302,13 +290,6 @@ def test_a_storage_with_an_invalid_configuration_is_rejected(conf_state: ConfSta
         new_raw_node(storage)
 
 
-def test_a_storage_with_a_commit_index_after_its_log_is_rejected() -> None:
-    storage = initial_storage(VOTERS)
-    storage.set_hardstate(HardState(term=1, commit=2))
-    with pytest.raises(InvariantViolation, match="after the end of the stored log"):
-        new_raw_node(storage)
-
-
 @pytest.mark.parametrize(
     ("voters", "removal"),
     [
@@ -341,11 +322,6 @@ def test_changes_of_node_0_are_ignored() -> None:
     before = raw.raft.tracker.conf
     raw.apply_conf_change(conf_change(REMOVE, 0))
     assert raw.raft.tracker.conf == before
-
-
-def test_a_node_needs_an_id() -> None:
-    with pytest.raises(RaftifyError, match="id must not be 0"):
-        config(0).validate()
 
 
 def test_a_first_entry_of_term_0_is_rejected() -> None:

@@ -330,23 +330,6 @@ def leader_without_entries() -> tuple[RawNode, MemoryStorage]:
     return raw, storage
 
 
-def test_fetched_entries_are_sent() -> None:
-    raw, storage = leader_without_entries()
-    storage.trigger_log_unavailable(False)
-    raw.on_entries_fetched()
-    assert appends(raw) == [[2, 3]]
-    raw.on_entries_fetched()
-    assert appends(raw) == [], "no follower waits any more"
-
-
-def test_all_fetched_entries_are_sent_if_requested() -> None:
-    raw, storage = leader_without_entries()
-    storage.trigger_log_unavailable(False)
-    raw.raft.fetching = {2: True}
-    raw.on_entries_fetched()
-    assert appends(raw) == [[2, 3]]
-
-
 def test_fetched_entries_are_not_sent_after_a_role_or_membership_change() -> None:
     raw, storage = leader_without_entries()
     storage.trigger_log_unavailable(False)

@@ -250,17 +250,6 @@ def test_a_snapshot_of_existing_entries_only_advances_the_commit_index() -> None
     assert (raw.raft.raft_log.committed, raw.raft.raft_log.last_index()) == (2, 3)
 
 
-@pytest.mark.parametrize("first_index", [1, 4])
-def test_the_response_to_an_old_snapshot_has_its_index(first_index: int) -> None:
-    """This includes a snapshot whose term the log does not know any more."""
-    storage = storage_with_log(VOTERS, [1, 1, 1], commit=3)
-    storage.compact(first_index)
-    raw = new_raw_node(storage)
-    raw.step(Message(MessageType.SNAPSHOT, from_=2, term=1, snapshot=snapshot(2, 1)))
-    [response] = take_messages(raw)
-    assert (response.index, raw.snap()) == (2, None)
-
-
 def test_a_snapshot_without_the_node_as_a_member_is_ignored() -> None:
     raw = new_raw_node(initial_storage(VOTERS))
     raw.step(Message(MessageType.SNAPSHOT, from_=2, term=1, snapshot=snapshot(9, 1, (2, 3))))

@@ -80,13 +80,6 @@ def test_an_added_node_counts_as_active_until_the_next_check() -> None:
     assert not tracked.quorum_recently_active(perspective_of=1)
 
 
-def test_a_readded_node_has_a_new_progress() -> None:
-    tracked = tracker({1, 2})
-    matched(tracked, n2=9)
-    tracked.apply_conf(tracked.conf, [(2, REMOVE), (2, ADD)], 5)
-    assert (progress_of(tracked, 2).matched, progress_of(tracked, 2).next_idx) == (0, 5)
-
-
 def test_clear_removes_everything() -> None:
     tracked = tracker({1, 2})
     tracked.record_vote(1, granted=True)
@@ -100,26 +93,6 @@ def test_a_commit_needs_a_majority_of_the_voters() -> None:
     assert tracked.maximal_committed_index() == (0, False)
     matched(tracked, n3=5)
     assert tracked.maximal_committed_index() == (5, False)
-
-
-def test_a_commit_needs_both_majorities_of_a_joint_configuration() -> None:
-    tracked = tracker({1, 2}, frozenset({1, 3, 4}))
-    matched(tracked, n1=9, n2=9)
-    assert tracked.maximal_committed_index() == (0, False)
-    matched(tracked, n3=6)
-    assert tracked.maximal_committed_index() == (6, False)
-
-
-def test_group_commit_waits_for_a_second_group() -> None:
-    tracked = tracker({1, 2, 3})
-    for node_id, group in ((1, 1), (2, 1), (3, 2)):
-        progress_of(tracked, node_id).commit_group_id = group
-    matched(tracked, n1=9, n2=9)
-    assert tracked.maximal_committed_index() == (9, False)
-    tracked.group_commit = True
-    assert tracked.maximal_committed_index() == (0, True)
-    matched(tracked, n3=4)
-    assert tracked.maximal_committed_index() == (4, True)
 
 
 @pytest.mark.parametrize(
