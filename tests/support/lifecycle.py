@@ -5,11 +5,13 @@ from __future__ import annotations
 import asyncio
 import json
 from collections.abc import Iterable, Sequence
+from functools import partial
 
 from raftify.errors import RaftifyError
 from raftify.raft.node.start.discovery import ClusterSettings
 from raftify.raft.state_machine import AbstractStateMachine
 from raftify.testing.simulation import SimulatedCluster, SimulatedNode
+from tests.support.simulation import simulated
 
 
 class Journal(AbstractStateMachine):
@@ -30,6 +32,10 @@ class Journal(AbstractStateMachine):
 
 
 Machine = SimulatedNode[Journal]
+
+
+#: `simulated` for tests that add their own machines. Lost and old disks violate the invariants.
+with_machines = partial(simulated, 0, machine=Journal, invariants=False)
 
 
 def add_machines(

@@ -13,6 +13,7 @@ from raftify.core.types import ConfChangeSingle, ConfChangeType, ConfChangeV2
 from raftify.errors import RaftifyError
 from raftify.raft.config import Config
 from raftify.raft.peers import Membership
+from raftify.raft.state_machine import AbstractStateMachine
 from raftify.testing.invariants import AllInvariants
 from raftify.testing.simulation import SimulatedCluster, SimulatedNode, simulate
 from tests.support.machines import Tally
@@ -22,7 +23,7 @@ def simulated(
     size: int = 3,
     *,
     seed: int = 0,
-    machine: Callable[[], Tally] = Tally,
+    machine: Callable[[], AbstractStateMachine] = Tally,
     logger: logging.Logger | None = None,
     invariants: bool = True,
     **settings: Any,

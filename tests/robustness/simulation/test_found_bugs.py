@@ -21,6 +21,7 @@ from raftify.raft.storage.interface import StoreIdentity
 from raftify.testing.fault_injection.kv_store import Store
 from raftify.testing.simulation import SimulatedCluster, simulate
 from tests.robustness.simulation.full_run import run_seed
+from tests.support.simulation import simulated
 
 
 def node_8(errors: list[RaftifyError], probes: list[int]) -> PeerServiceImpl:
@@ -77,156 +78,142 @@ async def test_rejections_of_learners_do_not_stop_a_removed_voter() -> None:
     assert errors == [removed]
 
 
-def test_learner_reports_its_new_address() -> None:
+@simulated(0, machine=Store)
+async def test_learner_reports_its_new_address(cluster: SimulatedCluster) -> None:
     """Seed 41: a learner restarted at another address while no leader knew that address.
 
     A learner never campaigns, so it did not connect to any member. The leader continued to use the
     old address.
     """
-
-    async def scenario(cluster: SimulatedCluster) -> None:
-        await cluster.start(3)
-        learner = cluster.new_machine()
-        learner.start((await cluster.ticket(learner, await cluster.leader())).reserved_id)
-        cluster.nodes[learner.id] = learner
-        leader = await cluster.leader()
-        await leader.raft.add_learner(learner.id, learner.address)
-        learner.crash()
-        learner.start(address=f"{learner.name}:7001")
-        await leader.raft.propose(b'[1, ["put", "x", 1]]')
-        await learner.applied(leader.runtime.state.committed)
-        await cluster.until(
-            lambda: leader.raft.get_peers()[learner.id].address == f"{learner.name}:7001"
-        )
-
-    simulate(scenario, machine=Store, config=Config(), timeout=120)
+    await cluster.start(3)
+    learner = cluster.new_machine()
+    learner.start((await cluster.ticket(learner, await cluster.leader())).reserved_id)
+    cluster.nodes[learner.id] = learner
+    leader = await cluster.leader()
+    await leader.raft.add_learner(learner.id, learner.address)
+    learner.crash()
+    learner.start(address=f"{learner.name}:7001")
+    await leader.raft.propose(b'[1, ["put", "x", 1]]')
+    await learner.applied(leader.runtime.state.committed)
+    await cluster.until(
+        lambda: leader.raft.get_peers()[learner.id].address == f"{learner.name}:7001"
+    )
 
 
 @pytest.mark.parametrize("votes", [False, True])
-def test_node_with_wrong_address_finds_leader_that_joined_later(votes: bool) -> None:
+@simulated(0, machine=Store)
+async def test_node_with_wrong_address_finds_leader_that_joined_later(
+    cluster: SimulatedCluster, votes: bool
+) -> None:
     """Seed 228: a wrong address was set for a node that had been down while the leader joined.
 
     Neither of the two could connect to the other.
     """
-
-    async def scenario(cluster: SimulatedCluster) -> None:
-        first, _, away = await cluster.start(3)
-        if not votes:
-            await first.raft.change_config(add_learners=[away.id])
-        await cluster.wait_applied()
-        away.crash()
-        joined = await cluster.join()
-        await joined.raft.transfer_leader(joined.id, timeout=10)
-        async with cluster.client() as client:
-            await client.set_peers({away.id: f"{away.name}:9"})
-        away.start()
-        await cluster.converge()
-        await cluster.until(lambda: joined.raft.get_peers()[away.id].address == away.address)
-
-    simulate(scenario, machine=Store, config=Config(), timeout=120)
+    first, _, away = await cluster.start(3)
+    if not votes:
+        await first.raft.change_config(add_learners=[away.id])
+    await cluster.wait_applied()
+    away.crash()
+    joined = await cluster.join()
+    await joined.raft.transfer_leader(joined.id, timeout=10)
+    async with cluster.client() as client:
+        await client.set_peers({away.id: f"{away.name}:9"})
+    away.start()
+    await cluster.converge()
+    await cluster.until(lambda: joined.raft.get_peers()[away.id].address == away.address)
 
 
-def test_two_nodes_with_new_addresses_find_each_other() -> None:
+@simulated(0, machine=Store)
+async def test_two_nodes_with_new_addresses_find_each_other(cluster: SimulatedCluster) -> None:
     """Seed 233: the leader changed its address while a follower was down.
 
     The follower restarted at another address, too. Each connected to the old address of the other.
     """
-
-    async def scenario(cluster: SimulatedCluster) -> None:
-        first, second, third = await cluster.start(3)
-        second.crash()
-        first.crash()
-        first.start(address=f"{first.name}:7001")
-        while not first.raft.is_leader():
-            with suppress(RaftifyError):  # there may be no leader yet, or it may not be ready
-                await third.raft.transfer_leader(first.id, timeout=5)
-            await asyncio.sleep(1)
-        # Only the third node receives the new address of the first one.
-        await first.raft.propose(b'[1, ["put", "x", 1]]')
-        second.start(address=f"{second.name}:7002")
-        addresses = {f"{first.name}:7001", f"{second.name}:7002"}
-        await cluster.until(
-            lambda: addresses < {str(p.address) for p in first.raft.get_peers().values()}
-        )
-        await cluster.converge()
-
-    simulate(scenario, machine=Store, config=Config(), timeout=120)
+    first, second, third = await cluster.start(3)
+    second.crash()
+    first.crash()
+    first.start(address=f"{first.name}:7001")
+    while not first.raft.is_leader():
+        with suppress(RaftifyError):  # there may be no leader yet, or it may not be ready
+            await third.raft.transfer_leader(first.id, timeout=5)
+        await asyncio.sleep(1)
+    # Only the third node receives the new address of the first one.
+    await first.raft.propose(b'[1, ["put", "x", 1]]')
+    second.start(address=f"{second.name}:7002")
+    addresses = {f"{first.name}:7001", f"{second.name}:7002"}
+    await cluster.until(
+        lambda: addresses < {str(p.address) for p in first.raft.get_peers().values()}
+    )
+    await cluster.converge()
 
 
-def test_learner_with_new_address_connects_to_leader_that_joined_later() -> None:
+@simulated(0, machine=Store)
+async def test_learner_with_new_address_connects_to_leader_that_joined_later(
+    cluster: SimulatedCluster,
+) -> None:
     """Seed 20018: a learner was notified of the leader and its address, but did not connect to it.
 
     It connected only to members that its membership contained. The leader continued to use the old
     address.
     """
-
-    async def scenario(cluster: SimulatedCluster) -> None:
-        (first,) = await cluster.start(1)
-        learner = cluster.new_machine()
-        learner.start((await cluster.ticket(learner, first)).reserved_id)
-        cluster.nodes[learner.id] = learner
-        await first.raft.add_learner(learner.id, learner.address)
-        learner.crash()
-        second = await cluster.join()
-        await second.raft.transfer_leader(second.id, timeout=10)
-        await second.raft.change_config(add_learners=[first.id], timeout=10)
-        learner.start(address=f"{learner.name}:7001")
-        await cluster.converge()
-        await cluster.until(
-            lambda: second.raft.get_peers()[learner.id].address == f"{learner.name}:7001"
-        )
-
-    simulate(scenario, machine=Store, config=Config(), timeout=120)
+    (first,) = await cluster.start(1)
+    learner = cluster.new_machine()
+    learner.start((await cluster.ticket(learner, first)).reserved_id)
+    cluster.nodes[learner.id] = learner
+    await first.raft.add_learner(learner.id, learner.address)
+    learner.crash()
+    second = await cluster.join()
+    await second.raft.transfer_leader(second.id, timeout=10)
+    await second.raft.change_config(add_learners=[first.id], timeout=10)
+    learner.start(address=f"{learner.name}:7001")
+    await cluster.converge()
+    await cluster.until(
+        lambda: second.raft.get_peers()[learner.id].address == f"{learner.name}:7001"
+    )
 
 
-def test_learner_that_was_removed_while_unreachable_stops() -> None:
+@simulated(0, machine=Store)
+async def test_learner_that_was_removed_while_unreachable_stops(cluster: SimulatedCluster) -> None:
     """Seeds 636 and 670: a learner was never notified of its removal.
 
     A leader sends nothing to a removed node, and a learner sends nothing without a request. One
     learner keeps its process, the other one restarts.
     """
-
-    async def scenario(cluster: SimulatedCluster) -> None:
-        await cluster.start(3)
-        leader = await cluster.leader()
-        learners = []
-        for _ in range(2):
-            learner = cluster.new_machine()
-            learner.start((await cluster.ticket(learner, leader)).reserved_id)
-            cluster.nodes[learner.id] = learner
-            await leader.raft.add_learner(learner.id, learner.address)
-            learners.append(learner)
-        isolated, down = learners
-        for node in cluster.nodes.values():
-            cluster.network.cut(node.name, isolated.name, both_ways=True)
-        down.crash()
-        await leader.raft.change_config(remove=[isolated.id, down.id])
-        cluster.heal()
-        down.start()
-        for learner in learners:
-            async with asyncio.timeout(30):
-                await learner.ended()
-            assert isinstance(learner.failure, NodeRemoved)
-
-    simulate(scenario, machine=Store, config=Config(), timeout=120)
+    await cluster.start(3)
+    leader = await cluster.leader()
+    learners = []
+    for _ in range(2):
+        learner = cluster.new_machine()
+        learner.start((await cluster.ticket(learner, leader)).reserved_id)
+        cluster.nodes[learner.id] = learner
+        await leader.raft.add_learner(learner.id, learner.address)
+        learners.append(learner)
+    isolated, down = learners
+    for node in cluster.nodes.values():
+        cluster.network.cut(node.name, isolated.name, both_ways=True)
+    down.crash()
+    await leader.raft.change_config(remove=[isolated.id, down.id])
+    cluster.heal()
+    down.start()
+    for learner in learners:
+        async with asyncio.timeout(30):
+            await learner.ended()
+        assert isinstance(learner.failure, NodeRemoved)
 
 
-def test_membership_is_the_same_after_a_restart() -> None:
+@simulated(0, machine=Store)
+async def test_membership_is_the_same_after_a_restart(cluster: SimulatedCluster) -> None:
     """Seeds 6000 and 6006: the memberships of a static cluster contained the initial roles.
 
     Neither the log nor a snapshot contains these roles, so the membership changed at a restart.
     """
-
-    async def scenario(cluster: SimulatedCluster) -> None:
-        first, second, learner = await cluster.start(2, learners=1, first_leader=1)
-        for node in (second, learner):
-            node.crash()
-            node.start()
-        await cluster.converge()
-        seen = [node.raft.get_peers() for node in (first, second, learner)]
-        assert dict(seen[0]) == dict(seen[1]) == dict(seen[2])
-
-    simulate(scenario, machine=Store, config=Config(), timeout=120)
+    first, second, learner = await cluster.start(2, learners=1, first_leader=1)
+    for node in (second, learner):
+        node.crash()
+        node.start()
+    await cluster.converge()
+    seen = [node.raft.get_peers() for node in (first, second, learner)]
+    assert dict(seen[0]) == dict(seen[1]) == dict(seen[2])
 
 
 @pytest.mark.parametrize("how", ["quit", "close", "step down"])
@@ -269,54 +256,50 @@ def test_stop_callback_of_leader_task_is_always_completed(how: str) -> None:
     simulate(scenario, machine=Store, config=Config(), timeout=120)
 
 
-def test_candidate_without_pre_vote_rejoins_nodes_with_check_quorum() -> None:
+@simulated(0, machine=Store)
+async def test_candidate_without_pre_vote_rejoins_nodes_with_check_quorum(
+    cluster: SimulatedCluster,
+) -> None:
     """Seed "short 7": after a rolling change of settings, one node had no pre-vote or check-quorum.
 
     Its term increased while it was isolated. Afterwards the others ignored its vote requests, and
     it did not respond to the leader.
     """
-
-    async def scenario(cluster: SimulatedCluster) -> None:
-        nodes = await cluster.start(3)
-        leader = await cluster.leader()
-        node = next(node for node in nodes if node is not leader)
-        node.crash()
-        node.config = Config(raft_config=RaftConfig(pre_vote=False, check_quorum=False))
-        cluster.network.isolate(node.name)
-        node.start()
-        await cluster.until(lambda: node.runtime.state.term > leader.runtime.state.term + 1)
-        cluster.network.heal()
-        await cluster.converge()
-
-    simulate(scenario, machine=Store, config=Config(), timeout=120)
+    nodes = await cluster.start(3)
+    leader = await cluster.leader()
+    node = next(node for node in nodes if node is not leader)
+    node.crash()
+    node.config = Config(raft_config=RaftConfig(pre_vote=False, check_quorum=False))
+    cluster.network.isolate(node.name)
+    node.start()
+    await cluster.until(lambda: node.runtime.state.term > leader.runtime.state.term + 1)
+    cluster.network.heal()
+    await cluster.converge()
 
 
-def test_two_members_may_have_the_same_address() -> None:
+@simulated(0, machine=Store)
+async def test_two_members_may_have_the_same_address(cluster: SimulatedCluster) -> None:
     """A node may start at the address of another node that is down.
 
     `get_peers` raised an error until the other node was back or removed, because two peers had the
     same address. Fault runs with wrong addresses found this.
     """
-
-    async def scenario(cluster: SimulatedCluster) -> None:
-        _, second, third = await cluster.start(3)
-        third.crash()
-        async with cluster.client() as client:
-            await client.set_peers({second.id: third.address})
-        leader = await cluster.leader()
-        taken = [peer.address for peer in leader.raft.get_peers().values()]
-        assert taken.count(third.address) == 2
-        # Each node reports its own address.
-        third.start()
-        await cluster.until(
-            lambda: (
-                [*leader.raft.get_peers()] == [1, 2, 3]
-                and leader.raft.get_peers()[second.id].address == second.address
-            )
+    _, second, third = await cluster.start(3)
+    third.crash()
+    async with cluster.client() as client:
+        await client.set_peers({second.id: third.address})
+    leader = await cluster.leader()
+    taken = [peer.address for peer in leader.raft.get_peers().values()]
+    assert taken.count(third.address) == 2
+    # Each node reports its own address.
+    third.start()
+    await cluster.until(
+        lambda: (
+            [*leader.raft.get_peers()] == [1, 2, 3]
+            and leader.raft.get_peers()[second.id].address == second.address
         )
-        await cluster.converge()
-
-    simulate(scenario, machine=Store, config=Config(), timeout=120)
+    )
+    await cluster.converge()
 
 
 @pytest.mark.parametrize("many", [False, True], ids=["one", "many at once"])

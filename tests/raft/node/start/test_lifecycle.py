@@ -8,7 +8,7 @@ import logging
 import pytest
 
 from raftify.errors import DeadlineExceeded
-from raftify.testing.simulation import LinkConditions, SimulatedCluster, simulate
+from raftify.testing.simulation import LinkConditions, SimulatedCluster
 from tests.support.lifecycle import (
     Journal,
     add_machines,
@@ -16,200 +16,185 @@ from tests.support.lifecycle import (
     ready,
     set_known,
     start,
+    with_machines,
 )
 
 
-def test_a_single_node_creates_its_cluster() -> None:
-    async def scenario(cluster: SimulatedCluster[Journal]) -> None:
-        (a,) = add_machines(cluster, "A")
-        await start(a)
-        assert await can_write(a)
-        a.crash()
-        await start(a)
-        assert await can_write(a)
-
-    simulate(scenario, machine=Journal)
+@with_machines()
+async def test_a_single_node_creates_its_cluster(cluster: SimulatedCluster[Journal]) -> None:
+    (a,) = add_machines(cluster, "A")
+    await start(a)
+    assert await can_write(a)
+    a.crash()
+    await start(a)
+    assert await can_write(a)
 
 
-def test_three_nodes_create_a_cluster_and_restart_after_a_power_failure() -> None:
-    async def scenario(cluster: SimulatedCluster[Journal]) -> None:
-        a, b, c = add_machines(cluster)
-        await start(a, b, c)
-        assert (a.id, b.id, c.id) == (1, 2, 3)
-        assert await can_write(a, "before")
-        for machine in (a, b, c):
-            machine.crash()
-        await start(c, b, a)
-        assert "before" in c.machine.entries
+@with_machines()
+async def test_three_nodes_create_a_cluster_and_restart_after_a_power_failure(
+    cluster: SimulatedCluster[Journal],
+) -> None:
+    a, b, c = add_machines(cluster)
+    await start(a, b, c)
+    assert (a.id, b.id, c.id) == (1, 2, 3)
+    assert await can_write(a, "before")
+    for machine in (a, b, c):
+        machine.crash()
+    await start(c, b, a)
+    assert "before" in c.machine.entries
 
-    simulate(scenario, machine=Journal)
 
-
-def test_a_distant_node_becomes_a_voter_during_continuous_writes() -> None:
+@with_machines()
+async def test_a_distant_node_becomes_a_voter_during_continuous_writes(
+    cluster: SimulatedCluster[Journal],
+) -> None:
     """It never has the last committed entry, because others commit it sooner."""
+    *members, new = add_machines(cluster, "ABCD", known="ABC")
+    await start(*members)
+    for member in members:
+        cluster.network.set_link(member.name, new.name, LinkConditions(delay=0.005))
 
-    async def scenario(cluster: SimulatedCluster[Journal]) -> None:
-        *members, new = add_machines(cluster, "ABCD", known="ABC")
-        await start(*members)
-        for member in members:
-            cluster.network.set_link(member.name, new.name, LinkConditions(delay=0.005))
+    async def write() -> None:
+        while True:
+            await members[0].raft.propose(b"x")
 
-        async def write() -> None:
-            while True:
-                await members[0].raft.propose(b"x")
-
-        writers = [asyncio.create_task(write()) for _ in range(5)]
-        await start(new, timeout=10)
-        for writer in writers:
-            writer.cancel()
-        await asyncio.wait(writers)
-
-    simulate(scenario, machine=Journal)
+    writers = [asyncio.create_task(write()) for _ in range(5)]
+    await start(new, timeout=10)
+    for writer in writers:
+        writer.cancel()
+    await asyncio.wait(writers)
 
 
-def test_a_lost_disk_is_replaced() -> None:
-    async def scenario(cluster: SimulatedCluster[Journal]) -> None:
-        a, b, c = add_machines(cluster)
-        await start(a, b, c)
-        assert await can_write(a, "before")
-        b.wipe()
-        await start(b)
-        assert b.id == 4
-        assert "before" in b.machine.entries
-        await cluster.converge()
-        assert a.runtime.state.membership.conf_state.voters == (1, 3, 4)
-
-    simulate(scenario, machine=Journal)
+@with_machines()
+async def test_a_lost_disk_is_replaced(cluster: SimulatedCluster[Journal]) -> None:
+    a, b, c = add_machines(cluster)
+    await start(a, b, c)
+    assert await can_write(a, "before")
+    b.wipe()
+    await start(b)
+    assert b.id == 4
+    assert "before" in b.machine.entries
+    await cluster.converge()
+    assert a.runtime.state.membership.conf_state.voters == (1, 3, 4)
 
 
-def test_two_lost_disks_are_reported() -> None:
-    async def scenario(cluster: SimulatedCluster[Journal]) -> None:
-        a, b, c = add_machines(cluster)
-        await start(a, b, c)
-        b.wipe()
-        c.wipe()
-        b.start()
-        c.start()
-        for machine in (a, b, c):
-            with pytest.raises(DeadlineExceeded, match=r"a majority that is lost.* recover"):
-                await machine.raft.ready(timeout=20)
-            assert not await can_write(machine)
-
-    simulate(scenario, machine=Journal)
+@with_machines()
+async def test_two_lost_disks_are_reported(cluster: SimulatedCluster[Journal]) -> None:
+    a, b, c = add_machines(cluster)
+    await start(a, b, c)
+    b.wipe()
+    c.wipe()
+    b.start()
+    c.start()
+    for machine in (a, b, c):
+        with pytest.raises(DeadlineExceeded, match=r"a majority that is lost.* recover"):
+            await machine.raft.ready(timeout=20)
+        assert not await can_write(machine)
 
 
-def test_all_addresses_change() -> None:
-    async def scenario(cluster: SimulatedCluster[Journal]) -> None:
-        machines = add_machines(cluster)
-        await start(*machines)
-        assert await can_write(machines[0], "before")
-        for machine in machines:
-            machine.crash()
-            machine.address = machine.address.replace("7000", "7001")
-        set_known(machines, machines)
-        await start(*machines)
-        assert "before" in machines[2].machine.entries
-        await asyncio.sleep(10)
-        peers = machines[0].runtime.state.membership.peers
-        assert [peer.address for peer in peers.values()] == ["n1:7001", "n2:7001", "n3:7001"]
-
-    simulate(scenario, machine=Journal)
+@with_machines()
+async def test_all_addresses_change(cluster: SimulatedCluster[Journal]) -> None:
+    machines = add_machines(cluster)
+    await start(*machines)
+    assert await can_write(machines[0], "before")
+    for machine in machines:
+        machine.crash()
+        machine.address = machine.address.replace("7000", "7001")
+    set_known(machines, machines)
+    await start(*machines)
+    assert "before" in machines[2].machine.entries
+    await asyncio.sleep(10)
+    peers = machines[0].runtime.state.membership.peers
+    assert [peer.address for peer in peers.values()] == ["n1:7001", "n2:7001", "n3:7001"]
 
 
-def test_an_initial_member_without_its_disk_does_not_create_a_second_cluster() -> None:
+@with_machines()
+async def test_an_initial_member_without_its_disk_does_not_create_a_second_cluster(
+    cluster: SimulatedCluster[Journal],
+) -> None:
     """A starts with cluster=[A], B and C join; later A's volume is not mounted."""
-
-    async def scenario(cluster: SimulatedCluster[Journal]) -> None:
-        a, b, c = add_machines(cluster, known="A")
-        await start(a)
-        await start(b, c)
-        a.wipe()
-        await start(a)
-        assert a.runtime.state.cluster_uid == b.runtime.state.cluster_uid
-
-    simulate(scenario, machine=Journal)
+    a, b, c = add_machines(cluster, known="A")
+    await start(a)
+    await start(b, c)
+    a.wipe()
+    await start(a)
+    assert a.runtime.state.cluster_uid == b.runtime.state.cluster_uid
 
 
-def test_a_second_cluster_stops_accepting_writes() -> None:
+@with_machines()
+async def test_a_second_cluster_stops_accepting_writes(cluster: SimulatedCluster[Journal]) -> None:
     """The same, but B and C are down when A starts, and return later."""
-
-    async def scenario(cluster: SimulatedCluster[Journal]) -> None:
-        a, b, c = add_machines(cluster, known="A")
-        await start(a)
-        await start(b, c)
-        for machine in (b, c):
-            machine.crash()
-        a.wipe()
-        await start(a)
-        assert await can_write(a), "the case that cannot be prevented"
-        b.start()
-        c.start()
-        await ready(b, c)
-        await asyncio.sleep(3)
-        assert not await can_write(a)
-        assert await can_write(b)
-        for machine in (b, c):
-            machine.crash()
-        await asyncio.sleep(20)
-        assert not await can_write(a), "the clients of the others may come back"
-        await start(b, c)
-        for _ in range(3):
-            a.crash()
-            a.start()
-            assert not await can_write(a), "it must not lead after a restart, either"
-
-    simulate(scenario, machine=Journal)
+    a, b, c = add_machines(cluster, known="A")
+    await start(a)
+    await start(b, c)
+    for machine in (b, c):
+        machine.crash()
+    a.wipe()
+    await start(a)
+    assert await can_write(a), "the case that cannot be prevented"
+    b.start()
+    c.start()
+    await ready(b, c)
+    await asyncio.sleep(3)
+    assert not await can_write(a)
+    assert await can_write(b)
+    for machine in (b, c):
+        machine.crash()
+    await asyncio.sleep(20)
+    assert not await can_write(a), "the clients of the others may come back"
+    await start(b, c)
+    for _ in range(3):
+        a.crash()
+        a.start()
+        assert not await can_write(a), "it must not lead after a restart, either"
 
 
-def test_a_name_that_was_added_later_identifies_the_machine() -> None:
+@with_machines()
+async def test_a_name_that_was_added_later_identifies_the_machine(
+    cluster: SimulatedCluster[Journal],
+) -> None:
     """It was ignored, and after the loss of the disk and the address there was a fourth member."""
-
-    async def scenario(cluster: SimulatedCluster[Journal]) -> None:
-        machines = a, b, c = add_machines(cluster)
-        await start(a, b, c)
-        c.crash()
-        set_known([c], machines, name="third")
-        await start(c)
-        await cluster.until(
-            lambda: any(p.name == "third" for p in a.runtime.state.membership.peers.values())
-        )
-        c.wipe()
-        c.address = "n3:7001"
-        await start(c)
-        await cluster.until(lambda: a.runtime.state.membership.conf_state.voters == (1, 2, 4))
-
-    simulate(scenario, machine=Journal)
+    machines = a, b, c = add_machines(cluster)
+    await start(a, b, c)
+    c.crash()
+    set_known([c], machines, name="third")
+    await start(c)
+    await cluster.until(
+        lambda: any(p.name == "third" for p in a.runtime.state.membership.peers.values())
+    )
+    c.wipe()
+    c.address = "n3:7001"
+    await start(c)
+    await cluster.until(lambda: a.runtime.state.membership.conf_state.voters == (1, 2, 4))
 
 
-def test_a_node_of_an_old_cluster_is_reported(caplog: pytest.LogCaptureFixture) -> None:
+@with_machines(logger=logging.getLogger("tests.start"))
+async def test_a_node_of_an_old_cluster_is_reported(
+    cluster: SimulatedCluster[Journal], caplog: pytest.LogCaptureFixture
+) -> None:
     """All disks are replaced, and one of the old ones returns. The new cluster continues."""
-
-    async def scenario(cluster: SimulatedCluster[Journal]) -> None:
-        machines = a, _, c = add_machines(cluster)
-        await start(*machines)
-        old = [machine.wipe() for machine in machines]
-        await start(*machines)
-        c.mount(old[2])
-        c.start()
-        await cluster.until(lambda: "fewer nodes answer for it" in caplog.text)
-        assert await can_write(a)
-        assert not await can_write(c)
-
-    simulate(scenario, machine=Journal, logger=logging.getLogger("tests.start"))
+    machines = a, _, c = add_machines(cluster)
+    await start(*machines)
+    old = [machine.wipe() for machine in machines]
+    await start(*machines)
+    c.mount(old[2])
+    c.start()
+    await cluster.until(lambda: "fewer nodes answer for it" in caplog.text)
+    assert await can_write(a)
+    assert not await can_write(c)
 
 
-def test_nodes_that_stop_after_the_creation_have_not_lost_their_disks() -> None:
+@with_machines()
+async def test_nodes_that_stop_after_the_creation_have_not_lost_their_disks(
+    cluster: SimulatedCluster[Journal],
+) -> None:
     """The message about lost disks recommends `recover`, which would split this cluster."""
-
-    async def scenario(cluster: SimulatedCluster[Journal]) -> None:
-        a, b, c = add_machines(cluster)
-        await start(a, b, c)
-        assert await can_write(a)
-        b.crash()
-        c.crash()
-        for _ in range(200):
-            await asyncio.sleep(0.1)
-            assert "lost" not in a.runtime.state.waiting_for
-        assert "for an answer of" in a.runtime.state.waiting_for
-
-    simulate(scenario, machine=Journal)
+    a, b, c = add_machines(cluster)
+    await start(a, b, c)
+    assert await can_write(a)
+    b.crash()
+    c.crash()
+    for _ in range(200):
+        await asyncio.sleep(0.1)
+        assert "lost" not in a.runtime.state.waiting_for
+    assert "for an answer of" in a.runtime.state.waiting_for

@@ -10,7 +10,7 @@ import pytest
 from raftify.errors import DeadlineExceeded, NodeRemoved, PeerRejected
 from raftify.raft.storage.records.store import RecordStorage
 from raftify.raft.wire.report import RunningState
-from raftify.testing.simulation import SimulatedCluster, simulate
+from raftify.testing.simulation import SimulatedCluster
 from tests.support.lifecycle import (
     Journal,
     Machine,
@@ -20,87 +20,84 @@ from tests.support.lifecycle import (
     set_known,
     start,
     voters,
+    with_machines,
 )
 
 
-def test_a_removed_node_joins_again_only_with_rejoin() -> None:
-    async def scenario(cluster: SimulatedCluster[Journal]) -> None:
-        a, b, c = add_machines(cluster)
-        await start(a, b, c)
-        await a.raft.change_config(remove=[2])
-        await b.ended()
-        assert isinstance(b.failure, NodeRemoved)
-        with pytest.raises(NodeRemoved, match="--rejoin or rejoin=True"):
-            b.start()
-        b.rejoin = True
-        await start(b)
-        assert b.id == 4
-        assert voters(a) == {"n1", "n2", "n3"}
+@with_machines()
+async def test_a_removed_node_joins_again_only_with_rejoin(
+    cluster: SimulatedCluster[Journal],
+) -> None:
+    a, b, c = add_machines(cluster)
+    await start(a, b, c)
+    await a.raft.change_config(remove=[2])
+    await b.ended()
+    assert isinstance(b.failure, NodeRemoved)
+    with pytest.raises(NodeRemoved, match="--rejoin or rejoin=True"):
+        b.start()
+    b.rejoin = True
+    await start(b)
+    assert b.id == 4
+    assert voters(a) == {"n1", "n2", "n3"}
 
-    simulate(scenario, machine=Journal)
 
-
-def test_a_copied_directory_joins_with_a_new_id() -> None:
+@with_machines()
+async def test_a_copied_directory_joins_with_a_new_id(cluster: SimulatedCluster[Journal]) -> None:
     """An operator copies B's directory to D and starts both."""
-
-    async def scenario(cluster: SimulatedCluster[Journal]) -> None:
-        a, b, c, d = add_machines(cluster, "ABCD", known="ABC")
-        await start(a, b, c)
-        await b.stop()
-        d.storage.restore(b.storage.backup())
-        await start(b, d)
-        assert (b.id, d.id) == (2, 4)
-        assert await can_write(d)
-
-    simulate(scenario, machine=Journal)
+    a, b, c, d = add_machines(cluster, "ABCD", known="ABC")
+    await start(a, b, c)
+    await b.stop()
+    d.storage.restore(b.storage.backup())
+    await start(b, d)
+    assert (b.id, d.id) == (2, 4)
+    assert await can_write(d)
 
 
-def test_the_only_node_restored_from_a_backup_creates_no_cluster() -> None:
-    async def scenario(cluster: SimulatedCluster[Journal]) -> None:
-        (a,) = add_machines(cluster, "A")
-        await start(a)
-        await a.stop()
-        backup = a.storage.backup()
-        await start(a)
-        assert await can_write(a, "later")
+@with_machines()
+async def test_the_only_node_restored_from_a_backup_creates_no_cluster(
+    cluster: SimulatedCluster[Journal],
+) -> None:
+    (a,) = add_machines(cluster, "A")
+    await start(a)
+    await a.stop()
+    backup = a.storage.backup()
+    await start(a)
+    assert await can_write(a, "later")
+    a.crash()
+    a.storage.restore(backup)
+    for _ in range(2):
+        a.start()
+        with pytest.raises(DeadlineExceeded, match="recover"):
+            await a.raft.ready(timeout=20)
+        assert not await can_write(a)
         a.crash()
-        a.storage.restore(backup)
-        for _ in range(2):
-            a.start()
-            with pytest.raises(DeadlineExceeded, match="recover"):
-                await a.raft.ready(timeout=20)
-            assert not await can_write(a)
-            a.crash()
-
-    simulate(scenario, machine=Journal)
 
 
-def test_no_acknowledged_write_is_lost_with_an_old_disk() -> None:
+@with_machines()
+async def test_no_acknowledged_write_is_lost_with_an_old_disk(
+    cluster: SimulatedCluster[Journal],
+) -> None:
     """B and C acknowledge writes while A is isolated; B's directory is replaced by an older backup;
     C stops, A returns."""
-
-    async def scenario(cluster: SimulatedCluster[Journal]) -> None:
-        a, b, c = add_machines(cluster)
-        await start(a, b, c)
-        await b.stop()
-        backup = b.storage.backup()
-        await start(b)
-        cluster.network.isolate(a.name)
-        await ready(b, c)
-        assert await can_write(c, "acknowledged")
-        c.crash()
-        b.crash()
-        b.storage.restore(backup)
-        cluster.network.heal()
-        b.start()
-        await asyncio.sleep(20)
-        assert not await can_write(a, "without it")
-        c.start()
-        await ready(a, b, c)
-        await cluster.converge()
-        assert all("acknowledged" in machine.machine.entries for machine in (a, b, c))
-
-    simulate(scenario, machine=Journal)
+    a, b, c = add_machines(cluster)
+    await start(a, b, c)
+    await b.stop()
+    backup = b.storage.backup()
+    await start(b)
+    cluster.network.isolate(a.name)
+    await ready(b, c)
+    assert await can_write(c, "acknowledged")
+    c.crash()
+    b.crash()
+    b.storage.restore(backup)
+    cluster.network.heal()
+    b.start()
+    await asyncio.sleep(20)
+    assert not await can_write(a, "without it")
+    c.start()
+    await ready(a, b, c)
+    await cluster.converge()
+    assert all("acknowledged" in machine.machine.entries for machine in (a, b, c))
 
 
 def recover(machine: Machine, address: str = "") -> None:
@@ -111,187 +108,178 @@ def recover(machine: Machine, address: str = "") -> None:
     storage.close()
 
 
-def test_recover_continues_with_all_data_of_the_survivor() -> None:
-    async def scenario(cluster: SimulatedCluster[Journal]) -> None:
-        a, b, c = add_machines(cluster)
-        await start(a, b, c)
-        assert await can_write(a, "before")
-        await cluster.converge()
-        for machine in (a, b, c):
-            machine.crash()
-        recover(a)
-        b.storage.wipe()
-        c.storage.wipe()
-        await start(a, b, c)
-        assert "before" in c.machine.entries
-        assert voters(a) == {"n1", "n2", "n3"}
+@with_machines()
+async def test_recover_continues_with_all_data_of_the_survivor(
+    cluster: SimulatedCluster[Journal],
+) -> None:
+    a, b, c = add_machines(cluster)
+    await start(a, b, c)
+    assert await can_write(a, "before")
+    await cluster.converge()
+    for machine in (a, b, c):
+        machine.crash()
+    recover(a)
+    b.storage.wipe()
+    c.storage.wipe()
+    await start(a, b, c)
+    assert "before" in c.machine.entries
+    assert voters(a) == {"n1", "n2", "n3"}
 
-    simulate(scenario, machine=Journal)
 
-
-def test_old_members_stop_when_they_find_the_recovered_cluster() -> None:
+@with_machines()
+async def test_old_members_stop_when_they_find_the_recovered_cluster(
+    cluster: SimulatedCluster[Journal],
+) -> None:
     """Two of three old members start again after `recover` on the third."""
-
-    async def scenario(cluster: SimulatedCluster[Journal]) -> None:
-        a, b, c = add_machines(cluster)
-        await start(a, b, c)
-        for machine in (a, b, c):
-            machine.crash()
-        recover(a)
-        await start(a)
-        assert await can_write(a)
-        b.start()
-        c.start()
-        for old in (b, c):
-            await old.ended()
-            assert isinstance(old.failure, PeerRejected)
-            assert "was recovered at n1:7000" in str(old.failure)
-        await ready(a)
-        assert await can_write(a)
-
-    simulate(scenario, machine=Journal)
+    a, b, c = add_machines(cluster)
+    await start(a, b, c)
+    for machine in (a, b, c):
+        machine.crash()
+    recover(a)
+    await start(a)
+    assert await can_write(a)
+    b.start()
+    c.start()
+    for old in (b, c):
+        await old.ended()
+        assert isinstance(old.failure, PeerRejected)
+        assert "was recovered at n1:7000" in str(old.failure)
+    await ready(a)
+    assert await can_write(a)
 
 
 @pytest.mark.parametrize("claims_address", [False, True])
-def test_a_copy_that_was_recovered_elsewhere_changes_nothing(claims_address: bool) -> None:
+@with_machines()
+async def test_a_copy_that_was_recovered_elsewhere_changes_nothing(
+    cluster: SimulatedCluster[Journal], claims_address: bool
+) -> None:
     """An operator copies a directory to a test machine, runs `recover` there and starts it with the
     production list. With `claims_address`, the copy says that it has the address of a member."""
-
-    async def scenario(cluster: SimulatedCluster[Journal]) -> None:
-        a, b, c, test = add_machines(cluster, "ABCT", known="ABC")
-        await start(a, b, c)
-        await b.stop()
-        test.storage.restore(b.storage.backup())
-        await start(b)
-        recover(test)
-        test.start()
-        await cluster.until(lambda: test.runtime.state.running is RunningState.RUNNING)
-        if claims_address:
-            test.runtime.state.address = b.address
-            for machine in (a, b, c):
-                await machine.runtime.api.discover(test.address, "recovered", timeout=1)
-        await asyncio.sleep(30)
-        assert all(machine.running for machine in (a, b, c))
-        assert await can_write(a)
-        assert voters(a) == {"n1", "n2", "n3"}
-
-    simulate(scenario, machine=Journal)
+    a, b, c, test = add_machines(cluster, "ABCT", known="ABC")
+    await start(a, b, c)
+    await b.stop()
+    test.storage.restore(b.storage.backup())
+    await start(b)
+    recover(test)
+    test.start()
+    await cluster.until(lambda: test.runtime.state.running is RunningState.RUNNING)
+    if claims_address:
+        test.runtime.state.address = b.address
+        for machine in (a, b, c):
+            await machine.runtime.api.discover(test.address, "recovered", timeout=1)
+    await asyncio.sleep(30)
+    assert all(machine.running for machine in (a, b, c))
+    assert await can_write(a)
+    assert voters(a) == {"n1", "n2", "n3"}
 
 
 @pytest.mark.parametrize("name", ["", "A"])
-def test_a_node_recovered_at_a_new_address_waits_until_the_old_members_stop(
-    name: str, caplog: pytest.LogCaptureFixture
+@with_machines(logger=logging.getLogger("tests.start"))
+async def test_a_node_recovered_at_a_new_address_waits_until_the_old_members_stop(
+    cluster: SimulatedCluster[Journal], name: str, caplog: pytest.LogCaptureFixture
 ) -> None:
-    async def scenario(cluster: SimulatedCluster[Journal]) -> None:
-        a, b, c = machines = add_machines(cluster)
-        set_known([a], machines, name=name)
-        await start(a, b, c)
-        a.crash()
-        a.address = "n1:7001"
-        recover(a, a.address)
-        set_known([a], machines, name=name)
-        a.start()
-        with pytest.raises(DeadlineExceeded, match="another cluster with the same name"):
-            await a.raft.ready(timeout=20)
-        assert "old members still run at n" in caplog.text
-        assert not await can_write(a)
-        assert await can_write(b)
-        b.crash()
-        assert not await can_write(a, timeout=20)
-        c.crash()
-        await ready(a)
-        assert await can_write(a)
-
-    simulate(scenario, machine=Journal, logger=logging.getLogger("tests.start"))
+    a, b, c = machines = add_machines(cluster)
+    set_known([a], machines, name=name)
+    await start(a, b, c)
+    a.crash()
+    a.address = "n1:7001"
+    recover(a, a.address)
+    set_known([a], machines, name=name)
+    a.start()
+    with pytest.raises(DeadlineExceeded, match="another cluster with the same name"):
+        await a.raft.ready(timeout=20)
+    assert "old members still run at n" in caplog.text
+    assert not await can_write(a)
+    assert await can_write(b)
+    b.crash()
+    assert not await can_write(a, timeout=20)
+    c.crash()
+    await ready(a)
+    assert await can_write(a)
 
 
-def test_fewer_old_members_are_only_reported(caplog: pytest.LogCaptureFixture) -> None:
-    async def scenario(cluster: SimulatedCluster[Journal]) -> None:
-        a, b, c = machines = add_machines(cluster)
-        await start(a, b, c)
-        for machine in machines:
-            machine.crash()
-        a.address = "n1:7001"
-        recover(a, a.address)
-        b.address = "n2:7001"
-        b.storage.wipe()
-        set_known([a, b], machines)
-        await start(a, b)
-        c.start()
-        await cluster.until(lambda: "old members still run at n3:7000" in caplog.text)
-        assert await can_write(a)
-
-    simulate(scenario, machine=Journal, logger=logging.getLogger("tests.start"))
+@with_machines(logger=logging.getLogger("tests.start"))
+async def test_fewer_old_members_are_only_reported(
+    cluster: SimulatedCluster[Journal], caplog: pytest.LogCaptureFixture
+) -> None:
+    a, b, c = machines = add_machines(cluster)
+    await start(a, b, c)
+    for machine in machines:
+        machine.crash()
+    a.address = "n1:7001"
+    recover(a, a.address)
+    b.address = "n2:7001"
+    b.storage.wipe()
+    set_known([a, b], machines)
+    await start(a, b)
+    c.start()
+    await cluster.until(lambda: "old members still run at n3:7000" in caplog.text)
+    assert await can_write(a)
 
 
 @pytest.mark.parametrize("production", ["A", "ABC"])
 @pytest.mark.parametrize("is_drill", [False, True])
-def test_a_recovered_copy_accepts_writes_only_without_the_production_list(
-    production: str, is_drill: bool
+@with_machines()
+async def test_a_recovered_copy_accepts_writes_only_without_the_production_list(
+    cluster: SimulatedCluster[Journal], production: str, is_drill: bool
 ) -> None:
     """The restore drill of docs/operations/backup.md has only its own address as `cluster`."""
-
-    async def scenario(cluster: SimulatedCluster[Journal]) -> None:
-        *members, test = add_machines(cluster, production + "T", known=production)
-        await start(*members)
-        await members[0].stop()
-        test.storage.restore(members[0].storage.backup())
-        await start(members[0])
-        recover(test, test.address)
-        set_known([test], [test] if is_drill else members)
-        test.start()
-        await asyncio.sleep(20)
-        assert await can_write(test) == is_drill
-        for member in members:
-            assert await can_write(member)
-
-    simulate(scenario, machine=Journal)
+    *members, test = add_machines(cluster, production + "T", known=production)
+    await start(*members)
+    await members[0].stop()
+    test.storage.restore(members[0].storage.backup())
+    await start(members[0])
+    recover(test, test.address)
+    set_known([test], [test] if is_drill else members)
+    test.start()
+    await asyncio.sleep(20)
+    assert await can_write(test) == is_drill
+    for member in members:
+        assert await can_write(member)
 
 
-def test_a_copy_and_its_original_never_lead_in_one_term() -> None:
+@with_machines()
+async def test_a_copy_and_its_original_never_lead_in_one_term(
+    cluster: SimulatedCluster[Journal],
+) -> None:
     """B's directory is copied to D, and both start; A reaches only B, C reaches only D."""
-
-    async def scenario(cluster: SimulatedCluster[Journal]) -> None:
-        a, b, c, d = add_machines(cluster, "ABCD", known="ABC")
-        await start(a, b, c)
-        for machine in (a, b, c):
-            machine.crash()
-        d.storage.restore(b.storage.backup())
-        for one in (a, b):
-            for other in (c, d):
-                cluster.network.cut(one.name, other.name)
-                cluster.network.cut(other.name, one.name)
-        for machine in (a, b, c, d):
-            machine.start()
-        await ready(a, b)
-        for _ in range(30):
-            await asyncio.sleep(1)
-            assert [m for m in (c, d) if m.leads] == []
-        assert not await can_write(c)
-        cluster.network.heal()
-        await ready(a, b, c, d)
-        assert (b.id, d.id) == (2, 4)
-
-    simulate(scenario, machine=Journal)
+    a, b, c, d = add_machines(cluster, "ABCD", known="ABC")
+    await start(a, b, c)
+    for machine in (a, b, c):
+        machine.crash()
+    d.storage.restore(b.storage.backup())
+    for one in (a, b):
+        for other in (c, d):
+            cluster.network.cut(one.name, other.name)
+            cluster.network.cut(other.name, one.name)
+    for machine in (a, b, c, d):
+        machine.start()
+    await ready(a, b)
+    for _ in range(30):
+        await asyncio.sleep(1)
+        assert [m for m in (c, d) if m.leads] == []
+    assert not await can_write(c)
+    cluster.network.heal()
+    await ready(a, b, c, d)
+    assert (b.id, d.id) == (2, 4)
 
 
-def test_the_term_after_a_recovery_is_higher_than_all_earlier_ones() -> None:
+@with_machines()
+async def test_the_term_after_a_recovery_is_higher_than_all_earlier_ones(
+    cluster: SimulatedCluster[Journal],
+) -> None:
     """A program can use the term as a fencing token for another system."""
-
-    async def scenario(cluster: SimulatedCluster[Journal]) -> None:
-        a, b, c = add_machines(cluster)
-        await start(a, b, c)
-        a.crash()
-        for _ in range(5):
-            leader = await cluster.leader()
-            await leader.raft.step_down()
-            await leader.raft.campaign()
-        latest = (await cluster.leader()).runtime.state.term
-        assert latest > a.runtime.state.term + 3
-        b.crash()
-        c.crash()
-        recover(a)
-        await start(a)
-        assert a.runtime.state.term > latest
-
-    simulate(scenario, machine=Journal)
+    a, b, c = add_machines(cluster)
+    await start(a, b, c)
+    a.crash()
+    for _ in range(5):
+        leader = await cluster.leader()
+        await leader.raft.step_down()
+        await leader.raft.campaign()
+    latest = (await cluster.leader()).runtime.state.term
+    assert latest > a.runtime.state.term + 3
+    b.crash()
+    c.crash()
+    recover(a)
+    await start(a)
+    assert a.runtime.state.term > latest

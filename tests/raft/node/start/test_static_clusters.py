@@ -10,46 +10,40 @@ import pytest
 from raftify.errors import DeadlineExceeded
 from raftify.raft.peers import Peers
 from raftify.testing.simulation import SimulatedCluster, simulate
-from tests.support.lifecycle import Journal, can_write, ready, voters
+from tests.support.lifecycle import Journal, can_write, ready, voters, with_machines
 
 
-def test_two_lost_disks_are_reported() -> None:
+@with_machines()
+async def test_two_lost_disks_are_reported(cluster: SimulatedCluster[Journal]) -> None:
     """The two empty nodes elected a leader, and excluded the node with the data."""
-
-    async def scenario(cluster: SimulatedCluster[Journal]) -> None:
-        a, b, c = await cluster.start(3)
-        assert await can_write(a, "before")
-        for node in (b, c):
-            node.wipe()
-            node.config = replace(cluster.config, initial_peers=cluster.initial_peers)
-            node.start()
-        for node in (a, b, c):
-            with pytest.raises(DeadlineExceeded, match=r"a majority that is lost.* recover"):
-                await node.raft.ready(timeout=20)
-            assert not await can_write(node)
-
-    simulate(scenario, machine=Journal)
+    a, b, c = await cluster.start(3)
+    assert await can_write(a, "before")
+    for node in (b, c):
+        node.wipe()
+        node.config = replace(cluster.config, initial_peers=cluster.initial_peers)
+        node.start()
+    for node in (a, b, c):
+        with pytest.raises(DeadlineExceeded, match=r"a majority that is lost.* recover"):
+            await node.raft.ready(timeout=20)
+        assert not await can_write(node)
 
 
-def test_a_new_node_waits_for_its_peers() -> None:
+@with_machines()
+async def test_a_new_node_waits_for_its_peers(cluster: SimulatedCluster[Journal]) -> None:
     """It created a cluster of four while the three others were down, and was rejected then."""
-
-    async def scenario(cluster: SimulatedCluster[Journal]) -> None:
-        nodes = await cluster.start(3)
-        for node in nodes:
-            node.crash()
-        new = cluster.new_machine(4)
-        peers = Peers({node.id: node.address for node in (*nodes, new)})
-        new.config = replace(cluster.config, initial_peers=peers)
-        new.start()
-        with pytest.raises(DeadlineExceeded, match="waits for an answer of n1:7000"):
-            await new.raft.ready(timeout=20)
-        for node in nodes:
-            node.start()
-        await ready(new)
-        assert voters(new) == {"n1", "n2", "n3", "n4"}
-
-    simulate(scenario, machine=Journal)
+    nodes = await cluster.start(3)
+    for node in nodes:
+        node.crash()
+    new = cluster.new_machine(4)
+    peers = Peers({node.id: node.address for node in (*nodes, new)})
+    new.config = replace(cluster.config, initial_peers=peers)
+    new.start()
+    with pytest.raises(DeadlineExceeded, match="waits for an answer of n1:7000"):
+        await new.raft.ready(timeout=20)
+    for node in nodes:
+        node.start()
+    await ready(new)
+    assert voters(new) == {"n1", "n2", "n3", "n4"}
 
 
 def test_nodes_that_were_added_to_the_setting_join(caplog: pytest.LogCaptureFixture) -> None:
