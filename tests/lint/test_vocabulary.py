@@ -69,8 +69,15 @@ def find_old_terms(text: str) -> list[tuple[str, str]]:
     return found + [(p, PHRASES[p.lower()]) for p in PHRASE.findall(text)]
 
 
+def may_have_old_terms(text: str) -> bool:
+    """Search for substrings, which is much faster than splitting all words."""
+    lower = text.lower()
+    return any(term in lower for term in (*REPLACEMENTS, *PHRASES))
+
+
 def test_old_terms_are_found_in_names_and_phrases() -> None:
     text = "class StormReport: take_office()  # the rule in force"
+    assert may_have_old_terms(text)
     assert find_old_terms(text) == [
         ("Storm", "fault run, simulation run"),
         ("office", "leadership, term"),
@@ -82,7 +89,8 @@ def test_no_old_terms() -> None:
     problems = [
         f"{path.relative_to(ROOT)}:{number}: {old!r}: write {new!r}"
         for path in files()
-        for number, line in enumerate(path.read_text().splitlines(), 1)
+        if may_have_old_terms(text := path.read_text())
+        for number, line in enumerate(text.splitlines(), 1)
         for old, new in find_old_terms(line)
     ]
     assert not problems, "\n".join(problems)

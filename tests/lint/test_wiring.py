@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import ast
+from collections.abc import Iterator
 from pathlib import Path
 
 PACKAGE = Path(__file__).resolve().parents[2] / "raftify"
@@ -20,13 +21,12 @@ FOR_DRIVERS = {
 }
 
 
-def syntax(folder: str = "") -> list[tuple[str, ast.AST]]:
-    """Return each syntax node in a folder of the package, with the path of its file."""
-    return [
-        (path.relative_to(PACKAGE).as_posix(), node)
-        for path in sorted((PACKAGE / folder).rglob("*.py"))
-        for node in ast.walk(ast.parse(path.read_text()))
-    ]
+def syntax(folder: str = "") -> Iterator[tuple[str, ast.AST]]:
+    """Yield each syntax node in a folder of the package, with the path of its file."""
+    for path in sorted((PACKAGE / folder).rglob("*.py")):
+        name = path.relative_to(PACKAGE).as_posix()
+        for node in ast.walk(ast.parse(path.read_text())):
+            yield name, node
 
 
 def enters_the_core(node: ast.AST) -> bool:
@@ -46,7 +46,7 @@ def test_raw_node_is_the_only_entry_point_of_the_core() -> None:
 
 def test_raft_node_creates_all_parts() -> None:
     """A part is a class that receives the `NodeContext`, or that `RaftNode` creates."""
-    nodes = syntax("raft/node")
+    nodes = list(syntax("raft/node"))
     classes = {node.name: node for _, node in nodes if isinstance(node, ast.ClassDef)}
     created = {
         (path, name)

@@ -297,7 +297,7 @@ def test_trace_text_and_sequence_diagram() -> None:
 def test_a_trace_keeps_the_last_events_and_the_digest_of_all() -> None:
     async def scenario(cluster: SimulatedCluster[Tally]) -> None:
         await cluster.start(3)
-        await asyncio.sleep(20)
+        await asyncio.sleep(2)
 
     whole, part = Trace(), Trace(keep=10)
     simulate(scenario, machine=Tally, trace=whole)

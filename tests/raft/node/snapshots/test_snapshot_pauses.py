@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Callable
 from typing import ClassVar
 
 from raftify.errors import RaftifyError
@@ -41,19 +42,21 @@ class HangingSnapshots(SlowSnapshots):
         return await super().snapshot()
 
 
-async def longest_gap(cluster: SimulatedCluster, seconds: float) -> float:
-    """Write for `seconds`; return the longest time without an acknowledged write."""
+async def longest_gap(
+    cluster: SimulatedCluster, seconds: float, until: Callable[[], bool] = lambda: False
+) -> float:
+    """Write for `seconds` or until `until()`; return the longest time without a write."""
     loop = asyncio.get_running_loop()
-    client, end, last, longest = cluster.client(), loop.time() + seconds, loop.time(), 0.0
-    while loop.time() < end:
-        try:
-            await client.propose(b"x", timeout=20)
-        except RaftifyError:
-            continue  # the leader can change during a proposal
-        now = loop.time()
-        longest, last = max(longest, now - last), now
-        await asyncio.sleep(0.25)
-    await client.close()
+    end, last, longest = loop.time() + seconds, loop.time(), 0.0
+    async with cluster.client() as client:
+        while loop.time() < end and not until():
+            try:
+                await client.propose(b"x", timeout=20)
+            except RaftifyError:
+                continue  # the leader can change during a proposal
+            now = loop.time()
+            longest, last = max(longest, now - last), now
+            await asyncio.sleep(0.25)
     return longest
 
 
@@ -77,7 +80,9 @@ async def test_members_take_turns_and_the_leader_transfers_leadership(
 async def test_an_absent_member_loses_its_turn(cluster: SimulatedCluster) -> None:
     leader = await cluster.leader()
     absent, other = [node for node in cluster.running() if node is not leader]
-    writing = asyncio.create_task(longest_gap(cluster, 70))
+    writing = asyncio.create_task(
+        longest_gap(cluster, 70, lambda: min(snapshots([leader, other])) > 40)
+    )
     while absent.machine not in SlowSnapshots.running:  # noqa: ASYNC110 - there is no event
         await asyncio.sleep(0.1)
     absent.crash()
@@ -122,7 +127,7 @@ async def test_a_snapshot_that_hangs_loses_its_turn(cluster: SimulatedCluster) -
     assert isinstance(hanging.machine, HangingSnapshots)
     hanging.machine.hangs = True
     before = snapshots([hanging])
-    await longest_gap(cluster, 70)
+    await longest_gap(cluster, 70, lambda: min(snapshots([leader, other])) > 80)
     assert snapshots([hanging]) == before
     assert min(snapshots([leader, other])) > 80
 

@@ -58,7 +58,7 @@ async def test_a_new_leader_does_not_report_members_with_which_it_had_no_contact
     cluster: SimulatedCluster, caplog: pytest.LogCaptureFixture
 ) -> None:
     """Followers do not exchange messages while there is a leader."""
-    await asyncio.sleep(60)
+    await asyncio.sleep(15)  # three times the silence that is reported
     leader = await cluster.leader()
     await leader.raft.transfer_leader()
     await asyncio.sleep(10)
@@ -70,7 +70,7 @@ async def test_a_new_member_is_not_reported_immediately(
     cluster: SimulatedCluster, caplog: pytest.LogCaptureFixture
 ) -> None:
     leader = await cluster.leader()
-    await asyncio.sleep(60)
+    await asyncio.sleep(15)  # three times the silence that is reported
     await leader.raft.add_learner(9, "n9:7000", blocking=False)
     await asyncio.sleep(3)
     assert not warnings(caplog, "")
