@@ -59,6 +59,7 @@ def test_shutdown_at_any_time(how: str, caplog: pytest.LogCaptureFixture) -> Non
     caplog.set_level(logging.DEBUG, logger="tests.endings")
 
     async def end(cluster: SimulatedCluster, step: int) -> None:
+        await cluster.initialize(3)  # half the work of `start`
         await asyncio.gather(*(cluster.nodes[2].raft.propose(b"x") for _ in range(10)))
         await cluster.wait_applied()
         node = cluster.nodes[1]
@@ -85,7 +86,7 @@ def test_shutdown_at_any_time(how: str, caplog: pytest.LogCaptureFixture) -> Non
 
     # The simulation fails if a task is left running.
     for step in range(30):
-        run = simulated(machine=SlowRestore, logger=logger, seed=step, snapshot_entries=3)
+        run = simulated(0, machine=SlowRestore, logger=logger, seed=step, snapshot_entries=3)
         run(end)(step)
     assert [r.message for r in caplog.records if r.levelno >= logging.ERROR] == []
 
