@@ -292,9 +292,9 @@ class TestErrors:
         decoded = codec.decode_error(codec.encode_error(RaftifyError("a\udc80b")))
         assert str(decoded) == "a\N{REPLACEMENT CHARACTER}b"
 
-    @given(st.text(max_size=3000))
-    def test_long_texts_are_truncated(self, text: str) -> None:
-        assert len(codec.encode_error(RaftifyError(text))) < 4200
+    @pytest.mark.parametrize("character", ["x", "\0", "é", "€", "\U0001f600"], ids=ascii)
+    def test_long_texts_are_truncated(self, character: str) -> None:
+        assert len(codec.encode_error(RaftifyError(character * 5000))) < 4200
 
 
 #: Sizes around those at which the encoded length of the data gets another byte.
