@@ -36,8 +36,6 @@ from raftify.testing.simulation import InvariantFailure
 from raftify.testing.simulation.node import SimulatedNode
 from tests.robustness.simulation import full_run
 
-ROOT = Path(__file__).resolve().parents[3]
-
 
 @pytest.mark.parametrize("seed", [1, 2, 4])
 @pytest.mark.randomized
