@@ -45,6 +45,7 @@ def test_it_has_the_same_results_as_a_simple_engine(commands: list[Command]) -> 
         assert sorted(open_orders(engine)) == sorted((o.order.id, o.remaining) for o in naive.open)
     trades = engine.trades.since(0, len(naive.trades) + 1)
     assert [(t.symbol, t.taker_id, t.maker_id, t.price, t.quantity) for t in trades] == naive.trades
+    check_quantities_and_prices(engine)
 
 
 def check_invariants(engine: Engine) -> None:
@@ -81,13 +82,8 @@ def test_the_invariants_are_true_after_each_command(
         assert len(engine.books) <= limits.max_symbols
 
 
-@settings(max_examples=150)
-@given(COMMANDS)
-def test_quantities_are_conserved_and_limit_prices_are_observed(commands: list[Command]) -> None:
-    """The filled and the remaining quantity of an order add up to its original quantity."""
-    engine = Engine()
-    for command in commands:
-        engine.execute(command)
+def check_quantities_and_prices(engine: Engine) -> None:
+    """Filled and remaining quantities add up, and trades observe the limit prices."""
     traded = dict.fromkeys(engine.orders, 0)
     for trade in engine.trades.since(0, 1 << 20):
         taker, maker = engine.orders[trade.taker_id].command, engine.orders[trade.maker_id].command

@@ -14,21 +14,7 @@ from tests.support.processes import ProcessCluster, Writer, check_writes, write_
 pytestmark = [pytest.mark.real, pytest.mark.timeout(180)]
 
 
-async def test_the_leader_is_killed_under_load(tmp_path: Path) -> None:
-    async with ProcessCluster(tmp_path) as cluster:
-        await cluster.grow_to(3)
-
-        async def act(writers: list[Writer]) -> None:
-            leader = await cluster.leader()
-            await leader.kill()
-            await asyncio.gather(*(writer.until(20) for writer in writers))
-            await leader.start()
-
-        writers = await write_while(cluster, act)
-        check_writes(await cluster.dumps(), writers)
-
-
-async def test_all_nodes_are_killed_at_once(tmp_path: Path) -> None:
+async def test_the_leader_and_then_all_nodes_are_killed(tmp_path: Path) -> None:
     addresses = {i: free_address() for i in range(1, 4)}
     initial = json.dumps(addresses)
     async with ProcessCluster(tmp_path) as cluster:
@@ -40,6 +26,11 @@ async def test_all_nodes_are_killed_at_once(tmp_path: Path) -> None:
         )
 
         async def act(writers: list[Writer]) -> None:
+            leader = await cluster.leader()
+            await leader.kill()
+            await asyncio.gather(*(writer.until(20) for writer in writers))
+            await leader.start()
+            await asyncio.gather(*(writer.until(20) for writer in writers))
             await asyncio.gather(*(node.kill() for node in cluster.nodes))
             await asyncio.gather(*(node.start() for node in cluster.nodes))
 

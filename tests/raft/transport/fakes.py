@@ -133,6 +133,17 @@ class FakeNode:
         async with asyncio.timeout(patience), self.changed:
             await self.changed.wait_for(condition)
 
+    def block(self, call: str) -> asyncio.Event:
+        """Let the method `call` never return. Return an event that is set when it is called."""
+        reached = asyncio.Event()
+
+        async def never(*args: object, **kwargs: object) -> None:
+            reached.set()
+            await asyncio.Event().wait()
+
+        setattr(self, call, never)
+        return reached
+
     def _notify(self) -> None:
         async def notify() -> None:
             async with self.changed:

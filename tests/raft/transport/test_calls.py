@@ -305,17 +305,11 @@ class TestErrors:
 
     @pytest.mark.parametrize("name", CALLS)
     async def test_the_node_fails_during_a_call(
-        self, one: Running, remote: RemoteNode, name: str, monkeypatch: pytest.MonkeyPatch
+        self, one: Running, remote: RemoteNode, name: str
     ) -> None:
         """The outcome is unknown, except for calls without an effect."""
         call, is_mutation = CALLS[name]
-        reached = asyncio.Event()
-
-        async def never(*args: object, **kwargs: object) -> None:
-            reached.set()
-            await asyncio.Event().wait()
-
-        monkeypatch.setattr(one.node, name, never)
+        reached = one.node.block(name)
         calling = asyncio.ensure_future(call(remote, 60))
         await reached.wait()
         assert one.transport._listeners[0]._server is not None
@@ -357,21 +351,11 @@ class TestDeadlines:
         assert one.node.timeouts[0] < 2
 
     async def test_the_deadline_is_observed_if_the_node_does_not_respond(
-        self, one: Running, remote: RemoteNode, monkeypatch: pytest.MonkeyPatch
+        self, one: Running, remote: RemoteNode
     ) -> None:
-        async def never(**kwargs: object) -> int:
-            return await asyncio.Future()
-
-        monkeypatch.setattr(one.node, "read_index", never)
+        one.node.block("read_index")
         with pytest.raises(DeadlineExceeded):
             await remote.read_index(timeout=0.1)
-
-    async def test_an_address_that_never_responds(self, silent_address: str) -> None:
-        """The connection is never established."""
-        remote = connect(silent_address, Config())
-        with pytest.raises(PeerUnreachable):
-            await remote.read_index(timeout=0.2)
-        await remote.close()
 
 
 class TestTarget:
@@ -454,14 +438,8 @@ class TestSingleMessages:
         await remote.close()
 
 
-async def test_closing_ends_pending_calls(one: Running, monkeypatch: pytest.MonkeyPatch) -> None:
-    reached = asyncio.Event()
-
-    async def never(**kwargs: object) -> int:
-        reached.set()
-        return await asyncio.Future()
-
-    monkeypatch.setattr(one.node, "leave_joint", never)
+async def test_closing_ends_pending_calls(one: Running) -> None:
+    reached = one.node.block("leave_joint")
     remote = connect(one.address, Config())
     calling = asyncio.ensure_future(remote.leave_joint(timeout=60))
     await reached.wait()

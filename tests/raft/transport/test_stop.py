@@ -52,7 +52,6 @@ async def test_stopping_during_all_kinds_of_calls(
     before = others()
     release = threading.Event()
     held: list[asyncio.Future[bytes]] = []
-    asked = asyncio.Event()
 
     class SlowFile(io.BytesIO):
         def read(self, size: int | None = -1, /) -> bytes:
@@ -62,12 +61,7 @@ async def test_stopping_during_all_kinds_of_calls(
     one, two = await start(1), await start(2)
     one.node.open_file = lambda: SlowFile(b"data")
     one.node.on_propose = lambda data, future: held.append(future)
-
-    async def ask(**kwargs: object) -> int:
-        asked.set()
-        return await asyncio.Future()
-
-    one.node.read_index = ask  # type: ignore[method-assign]  # it never returns
+    asked = one.node.block("read_index")
     one.knows(two)
     two.knows(one)
     one.transport.update_peers({2: Peer(2, two.address), 3: Peer(3, f"127.0.0.1:{free_port()}")})
@@ -123,13 +117,7 @@ async def test_calls_after_stop_have_no_effect() -> None:
 
 async def test_pending_calls_fail_with_node_stopped(machines: Machines) -> None:
     one, two = await machines.start(1), await machines.start(2)
-    reached = asyncio.Event()
-
-    async def ask(**kwargs: object) -> int:
-        reached.set()
-        return await asyncio.Future()
-
-    one.node.read_index = ask  # type: ignore[method-assign]  # it never returns
+    reached = one.node.block("read_index")
     calling = asyncio.ensure_future(two.transport.connect(one.address).read_index(timeout=60))
     await reached.wait()
     await one.transport.stop(grace=0)

@@ -92,13 +92,7 @@ async def keep_an_error(one: Running, remote: RemoteNode) -> object:
 
 
 async def _start_blocked_call(one: Running, remote: RemoteNode) -> asyncio.Task[int]:
-    reached = asyncio.Event()
-
-    async def ask(**kwargs: object) -> int:
-        reached.set()
-        return await asyncio.Future()
-
-    one.node.read_index = ask  # type: ignore[method-assign]  # it never returns
+    reached = one.node.block("read_index")
     calling = asyncio.create_task(remote.read_index(timeout=60))
     calling.add_done_callback(lambda task: task.cancelled() or task.exception())
     await reached.wait()

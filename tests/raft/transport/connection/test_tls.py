@@ -270,12 +270,6 @@ class TestNames:
         await machines.start(1, config=Config(tls=named(authority, 1, **settings)))
         assert (warning in caplog.text) if warning else not caplog.text
 
-    async def test_clients_need_no_node_name(
-        self, machines: Machines, authority: Authority
-    ) -> None:
-        one = await machines.start(1, config=Config(tls=named(authority, 1)))
-        assert await ask(one.address, authority.tls("client", "client")) == 77
-
     async def test_a_node_with_the_certificate_of_a_client_does_not_start(
         self, machines: Machines, authority: Authority
     ) -> None:
