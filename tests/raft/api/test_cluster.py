@@ -23,7 +23,7 @@ from raftify.errors import (
 )
 from raftify.raft.api.raft import Raft
 from raftify.raft.peers import InitialRole, Peer, Peers, ReservedId
-from tests.support.local_cluster import LocalCluster, make_config
+from tests.support.local_cluster import LocalCluster, LocalNode, make_config
 from tests.support.machines import PlainTally, Tally
 from tests.support.ports import free_address
 
@@ -116,15 +116,13 @@ async def test_a_restart_begins_with_the_snapshot(tmp_path: Path) -> None:
         assert not again.machine.twice()
 
 
-async def test_a_repeated_request_returns_the_same_id(tmp_path: Path) -> None:
-    async with LocalCluster(tmp_path) as cluster:
-        first_node = await cluster.bootstrap()
-        address = free_address()
-        first = await Raft.request_id(address, first_node.address)
-        second = await Raft.request_id(address, first_node.address)
-        other = await Raft.request_id(free_address(), first_node.address)
-        assert first.reserved_id == second.reserved_id == 2
-        assert other.reserved_id == 3
+async def test_a_repeated_request_returns_the_same_id(node: LocalNode) -> None:
+    address = free_address()
+    first = await Raft.request_id(address, node.address)
+    second = await Raft.request_id(address, node.address)
+    other = await Raft.request_id(free_address(), node.address)
+    assert first.reserved_id == second.reserved_id == 2
+    assert other.reserved_id == 3
 
 
 async def test_a_node_can_join_through_a_follower_and_repeat_the_call(tmp_path: Path) -> None:
@@ -229,11 +227,9 @@ async def test_an_exception_in_apply_stops_the_node(tmp_path: Path) -> None:
         cluster.nodes.clear()
 
 
-async def test_an_empty_proposal_is_applied(tmp_path: Path) -> None:
-    async with LocalCluster(tmp_path) as cluster:
-        node = await cluster.bootstrap()
-        assert await node.raft.propose(b"") == b":1"
-        assert node.machine.counts == {"": 1}
+async def test_an_empty_proposal_is_applied(node: LocalNode) -> None:
+    assert await node.raft.propose(b"") == b":1"
+    assert node.machine.counts == {"": 1}
 
 
 async def test_a_port_in_use(tmp_path: Path) -> None:
@@ -326,14 +322,12 @@ async def test_quit_ends_all_pending_calls(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("timeout", [float("nan"), float("inf"), 0, -1, "5", True])
-async def test_invalid_timeouts_are_rejected(tmp_path: Path, timeout: Any) -> None:
-    async with LocalCluster(tmp_path) as cluster:
-        node = await cluster.bootstrap()
-        for call in (node.raft.read_index, node.raft.wait_for_leader, node.raft.make_snapshot):
-            with pytest.raises(ConfigError, match="timeout"):
-                await call(timeout=timeout)
+async def test_invalid_timeouts_are_rejected(node: LocalNode, timeout: Any) -> None:
+    for call in (node.raft.read_index, node.raft.wait_for_leader, node.raft.make_snapshot):
         with pytest.raises(ConfigError, match="timeout"):
-            await node.raft.propose(b"x", timeout=timeout)
+            await call(timeout=timeout)
+    with pytest.raises(ConfigError, match="timeout"):
+        await node.raft.propose(b"x", timeout=timeout)
 
 
 async def test_calls_fail_immediately_if_the_node_was_not_started(tmp_path: Path) -> None:

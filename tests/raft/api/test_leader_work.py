@@ -63,15 +63,13 @@ async def test_the_callbacks_follow_leadership(tmp_path: Path) -> None:
         assert len(first.events) == 3
 
 
-async def test_the_callback_is_stopped_with_the_node(tmp_path: Path) -> None:
-    async with LocalCluster(tmp_path) as cluster:
-        node = await cluster.bootstrap()
-        recorder = Recorder(node)
-        node.raft.on_leader_change(recorder.start, recorder.stop)
-        term = node.raft.metrics().term
-        await recorder.wait_for(("start", term))
-        await node.stop()
-        assert recorder.events[-1] == ("stop", term)
+async def test_the_callback_is_stopped_with_the_node(node: LocalNode) -> None:
+    recorder = Recorder(node)
+    node.raft.on_leader_change(recorder.start, recorder.stop)
+    term = node.raft.metrics().term
+    await recorder.wait_for(("start", term))
+    await node.stop()
+    assert recorder.events[-1] == ("stop", term)
 
 
 async def test_a_callback_is_called_again_after_an_exception(

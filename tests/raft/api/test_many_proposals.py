@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from raftify.errors import ConfigError, NodeStopped, NoLeader, ProposalTooLarge
-from tests.support.local_cluster import LocalCluster
+from tests.support.local_cluster import LocalCluster, LocalNode
 
 pytestmark = pytest.mark.real
 
@@ -28,13 +28,11 @@ async def test_each_proposal_has_its_own_result(tmp_path: Path, on_leader: bool)
         assert leader.machine.order[-199:] == [r.decode()[:-2] for r in expected if r != b"e100:1"]
 
 
-async def test_nothing_is_proposed_if_one_argument_is_invalid(tmp_path: Path) -> None:
-    async with LocalCluster(tmp_path) as cluster:
-        node = await cluster.bootstrap()
-        with pytest.raises(ConfigError, match="not str"):
-            await node.raft.propose_many([b"e1", "e2"])  # type: ignore[list-item]
-        assert await node.raft.propose_many([]) == []
-        assert await node.raft.propose(b"e1") == b"e1:1"
+async def test_nothing_is_proposed_if_one_argument_is_invalid(node: LocalNode) -> None:
+    with pytest.raises(ConfigError, match="not str"):
+        await node.raft.propose_many([b"e1", "e2"])  # type: ignore[list-item]
+    assert await node.raft.propose_many([]) == []
+    assert await node.raft.propose(b"e1") == b"e1:1"
 
 
 async def test_without_a_leader_each_result_is_no_leader(tmp_path: Path) -> None:
@@ -49,15 +47,13 @@ async def test_without_a_leader_each_result_is_no_leader(tmp_path: Path) -> None
         assert [type(result) for result in results] == [NoLeader, NoLeader]
 
 
-async def test_propose_nowait(tmp_path: Path) -> None:
-    async with LocalCluster(tmp_path) as cluster:
-        node = await cluster.bootstrap()
-        proposal = node.raft.propose_nowait(b"e1")
-        index = (await node.raft.wait(10).until(lambda _: node.machine.counts["e1"] == 1)).applied
-        assert index > 0
-        assert await proposal == b"e1:1"
-        with pytest.raises(ConfigError):
-            node.raft.propose_nowait(7)  # type: ignore[arg-type]
+async def test_propose_nowait(node: LocalNode) -> None:
+    proposal = node.raft.propose_nowait(b"e1")
+    index = (await node.raft.wait(10).until(lambda _: node.machine.counts["e1"] == 1)).applied
+    assert index > 0
+    assert await proposal == b"e1:1"
+    with pytest.raises(ConfigError):
+        node.raft.propose_nowait(7)  # type: ignore[arg-type]
 
 
 async def test_a_proposal_fails_when_the_node_stops(tmp_path: Path) -> None:

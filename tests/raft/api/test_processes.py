@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from raftify.errors import ConfigError
-from tests.support.local_cluster import LocalCluster
+from tests.support.local_cluster import LocalCluster, LocalNode
 from tests.support.programs import program
 
 pytestmark = pytest.mark.real
@@ -29,11 +29,9 @@ async def run(function: str, argument: object) -> dict[str, str]:
     return dict(line.split(": ", 1) for line in lines)
 
 
-async def test_one_client_in_several_calls_of_asyncio_run(tmp_path: Path) -> None:
+async def test_one_client_in_several_calls_of_asyncio_run(node: LocalNode) -> None:
     """The second call failed or waited forever. gRPC must not log exceptions either."""
-    async with LocalCluster(tmp_path) as cluster:
-        node = await cluster.bootstrap()
-        assert await run("many_runs", node.address) == {"results": "20"}
+    assert await run("many_runs", node.address) == {"results": "20"}
 
 
 async def test_a_client_in_another_thread(tmp_path: Path) -> None:

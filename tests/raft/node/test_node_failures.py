@@ -103,16 +103,14 @@ def test_an_invalid_committed_entry_is_ignored(entry: Entry) -> None:
     assert applier.membership is before
 
 
-async def test_forwarded_requests_of_raft_rs_are_ignored(tmp_path: Path) -> None:
-    async with LocalCluster(tmp_path) as cluster:
-        node = await cluster.bootstrap()
-        term = node.raft._node.state.term
-        for kind in (MessageType.PROPOSE, MessageType.READ_INDEX, MessageType.TRANSFER_LEADER):
-            entries = [Entry(data=b"x", context=b"\xff")]
-            message = Message(kind, to=1, from_=1, term=term, entries=entries)
-            await node.raft._node.context.queue.put_messages([message])
-        assert await node.raft.propose(b"a") == b"a:1"
-        assert node.machine.counts == {"a": 1}
+async def test_forwarded_requests_of_raft_rs_are_ignored(node: LocalNode) -> None:
+    term = node.raft._node.state.term
+    for kind in (MessageType.PROPOSE, MessageType.READ_INDEX, MessageType.TRANSFER_LEADER):
+        entries = [Entry(data=b"x", context=b"\xff")]
+        message = Message(kind, to=1, from_=1, term=term, entries=entries)
+        await node.raft._node.context.queue.put_messages([message])
+    assert await node.raft.propose(b"a") == b"a:1"
+    assert node.machine.counts == {"a": 1}
 
 
 async def assert_fails(node: LocalNode, error: type[Exception]) -> None:

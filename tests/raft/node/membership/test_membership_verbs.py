@@ -47,18 +47,16 @@ async def test_add_learner_waits_until_the_node_has_caught_up(tmp_path: Path) ->
         assert not learner.raft.is_leader()
 
 
-async def test_add_learner_without_a_running_node(tmp_path: Path) -> None:
-    async with LocalCluster(tmp_path) as cluster:
-        first_node = await cluster.bootstrap()
-        with pytest.raises(DeadlineExceeded, match="missing entries to node 2"):
-            await first_node.raft.add_learner(2, free_address(), timeout=0.5)
-        assert first_node.raft.metrics().membership.conf_state.learners == (2,)
-        membership = await first_node.raft.add_learner(3, free_address(), blocking=False)
-        assert membership.conf_state.learners == (2, 3)
-        with pytest.raises(ConfChangeRejected, match="node 9 is not a member"):
-            await first_node.raft.wait_for_member(9)
-        with pytest.raises(ConfigError, match="address"):
-            await first_node.raft.add_learner(4, "nowhere")
+async def test_add_learner_without_a_running_node(node: LocalNode) -> None:
+    with pytest.raises(DeadlineExceeded, match="missing entries to node 2"):
+        await node.raft.add_learner(2, free_address(), timeout=0.5)
+    assert node.raft.metrics().membership.conf_state.learners == (2,)
+    membership = await node.raft.add_learner(3, free_address(), blocking=False)
+    assert membership.conf_state.learners == (2, 3)
+    with pytest.raises(ConfChangeRejected, match="node 9 is not a member"):
+        await node.raft.wait_for_member(9)
+    with pytest.raises(ConfigError, match="address"):
+        await node.raft.add_learner(4, "nowhere")
 
 
 async def test_a_learner_that_lags_is_promoted_only_with_force(tmp_path: Path) -> None:
@@ -135,13 +133,11 @@ async def test_add_peer_and_add_peers(tmp_path: Path) -> None:
         ({"1"}, "node id"),
     ],
 )
-async def test_invalid_voters_are_rejected(tmp_path: Path, voters: object, message: str) -> None:
-    async with LocalCluster(tmp_path) as cluster:
-        first_node = await cluster.bootstrap()
-        with pytest.raises(ConfigError, match=message):
-            await first_node.raft.change_membership(voters)  # type: ignore[arg-type]
-        with pytest.raises(ConfChangeRejected, match="contains no address for node 2"):
-            await first_node.raft.change_membership({1, 2})
+async def test_invalid_voters_are_rejected(node: LocalNode, voters: object, message: str) -> None:
+    with pytest.raises(ConfigError, match=message):
+        await node.raft.change_membership(voters)  # type: ignore[arg-type]
+    with pytest.raises(ConfChangeRejected, match="contains no address for node 2"):
+        await node.raft.change_membership({1, 2})
 
 
 async def test_without_a_leader_a_change_fails(tmp_path: Path) -> None:

@@ -62,12 +62,10 @@ async def open_stream(
 
 
 @pytest.mark.real
-async def test_the_cluster_uid_is_no_proof_of_membership(tmp_path: Path) -> None:
-    async with LocalCluster(tmp_path) as cluster:
-        node = await cluster.bootstrap()
-        assert isinstance(await open_stream(node, 77, "store", ""), PermissionDenied)
-        assert isinstance(await open_stream(node, 77, "store", "another"), PeerRejected)
-        assert isinstance(await open_stream(node, 77, "store", None), PermissionDenied)
+async def test_the_cluster_uid_is_no_proof_of_membership(node: LocalNode) -> None:
+    assert isinstance(await open_stream(node, 77, "store", ""), PermissionDenied)
+    assert isinstance(await open_stream(node, 77, "store", "another"), PeerRejected)
+    assert isinstance(await open_stream(node, 77, "store", None), PermissionDenied)
 
 
 @pytest.mark.real
@@ -122,11 +120,9 @@ class TestLimitsForDataOfNonMembers:
         assert len(membership.reserved_ids) == MAX_RESERVED_IDS + 1
 
     @pytest.mark.real
-    async def test_the_identity_of_a_joining_node_is_limited(self, tmp_path: Path) -> None:
-        async with LocalCluster(tmp_path) as cluster:
-            node = await cluster.bootstrap()
-            with pytest.raises(JoinRejected, match="600 characters"):
-                await Raft.request_id(free_address(), node.address, identity="x" * 600)
+    async def test_the_identity_of_a_joining_node_is_limited(self, node: LocalNode) -> None:
+        with pytest.raises(JoinRejected, match="600 characters"):
+            await Raft.request_id(free_address(), node.address, identity="x" * 600)
 
     def test_the_length_of_addresses_is_limited(self) -> None:
         with pytest.raises(ConfigError, match="1001 characters"):
@@ -142,12 +138,10 @@ class TestLimitsForDataOfNonMembers:
 
 
 @pytest.mark.real
-async def test_invalid_tickets_are_rejected(tmp_path: Path) -> None:
-    async with LocalCluster(tmp_path) as cluster:
-        node = await cluster.bootstrap()
-        for invalid in (None, 5, "ticket", [None]):
-            with pytest.raises(ConfigError, match="tickets"):
-                await node.raft.join_cluster(invalid)  # type: ignore[arg-type]  # invalid on purpose
+async def test_invalid_tickets_are_rejected(node: LocalNode) -> None:
+    for invalid in (None, 5, "ticket", [None]):
+        with pytest.raises(ConfigError, match="tickets"):
+            await node.raft.join_cluster(invalid)  # type: ignore[arg-type]  # invalid on purpose
 
 
 @virtual_time

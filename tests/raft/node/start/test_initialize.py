@@ -85,14 +85,12 @@ async def test_the_node_can_restart_before_it_reached_the_others(tmp_path: Path)
         assert await others[1].raft.propose(b"a") == b"a:1"
 
 
-async def test_a_member_of_a_cluster_cannot_be_initialized(tmp_path: Path) -> None:
-    async with LocalCluster(tmp_path) as cluster:
-        first_node = await cluster.bootstrap()
-        with pytest.raises(ConfChangeRejected, match=r"already a member of cluster \[1\]"):
-            await first_node.raft.initialize({1: first_node.address, 2: free_address()})
-        # With the current members, the call succeeds and changes nothing.
-        membership = await first_node.raft.initialize({1: first_node.address})
-        assert membership.conf_state.voters == (1,)
+async def test_a_member_of_a_cluster_cannot_be_initialized(node: LocalNode) -> None:
+    with pytest.raises(ConfChangeRejected, match=r"already a member of cluster \[1\]"):
+        await node.raft.initialize({1: node.address, 2: free_address()})
+    # With the current members, the call succeeds and changes nothing.
+    membership = await node.raft.initialize({1: node.address})
+    assert membership.conf_state.voters == (1,)
 
 
 async def test_a_joining_node_cannot_be_initialized(tmp_path: Path) -> None:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from pathlib import Path
 from typing import Self
 
 import pytest
@@ -10,7 +9,7 @@ import pytest
 from raftify import AbstractLogEntry, create_client
 from raftify.errors import ConfigError
 from raftify.raft.node.status.report import LAST_ENTRIES
-from tests.support.local_cluster import LocalCluster
+from tests.support.local_cluster import LocalNode
 
 pytestmark = pytest.mark.real
 
@@ -30,36 +29,32 @@ class Number(AbstractLogEntry):
         return f"number {self.value}"
 
 
-async def test_the_last_entries_are_decoded(tmp_path: Path) -> None:
-    async with LocalCluster(tmp_path) as cluster:
-        node = await cluster.bootstrap()
-        for number in range(LAST_ENTRIES):
-            await node.raft.propose(Number(number).encode())
-        await node.raft.propose(b"none")
-        entries = node.raft.inspect(decoder=Number).last_entries
-        assert [item.text for item in entries] == [
-            *(f"number {number}" for number in range(1, LAST_ENTRIES)),
-            "",
-        ]
-        assert entries[-1].decode_error.startswith("ValueError: ")
-        with_function = node.raft.inspect(decoder=lambda data: data.decode() + "!")
-        assert with_function.last_entries[-1].text == "none!"
-        plain = node.raft.inspect().last_entries
-        assert plain[-1].data_hex == b"none".hex()
-        assert not any(item.text or item.decode_error for item in plain)
-        with pytest.raises(ConfigError, match="must be a class of log entries or a function"):
-            node.raft.inspect(decoder="Number")  # type: ignore[arg-type]
-        async with create_client(node.address) as client:
-            assert not (await client.inspect()).last_entries
-        await node.raft.quit()
-        await node.task
-        assert node.raft.inspect().last_entries == plain
+async def test_the_last_entries_are_decoded(node: LocalNode) -> None:
+    for number in range(LAST_ENTRIES):
+        await node.raft.propose(Number(number).encode())
+    await node.raft.propose(b"none")
+    entries = node.raft.inspect(decoder=Number).last_entries
+    assert [item.text for item in entries] == [
+        *(f"number {number}" for number in range(1, LAST_ENTRIES)),
+        "",
+    ]
+    assert entries[-1].decode_error.startswith("ValueError: ")
+    with_function = node.raft.inspect(decoder=lambda data: data.decode() + "!")
+    assert with_function.last_entries[-1].text == "none!"
+    plain = node.raft.inspect().last_entries
+    assert plain[-1].data_hex == b"none".hex()
+    assert not any(item.text or item.decode_error for item in plain)
+    with pytest.raises(ConfigError, match="must be a class of log entries or a function"):
+        node.raft.inspect(decoder="Number")  # type: ignore[arg-type]
+    async with create_client(node.address) as client:
+        assert not (await client.inspect()).last_entries
+    await node.raft.quit()
+    await node.task
+    assert node.raft.inspect().last_entries == plain
 
 
-async def test_a_large_entry_is_shown_without_its_data(tmp_path: Path) -> None:
-    async with LocalCluster(tmp_path) as cluster:
-        node = await cluster.bootstrap()
-        await node.raft.propose(bytes(5000))
-        entries = node.raft.inspect(decoder=Number).last_entries
-        assert entries[-1].size == 5000
-        assert not any(item.data_hex or item.text or item.decode_error for item in entries)
+async def test_a_large_entry_is_shown_without_its_data(node: LocalNode) -> None:
+    await node.raft.propose(bytes(5000))
+    entries = node.raft.inspect(decoder=Number).last_entries
+    assert entries[-1].size == 5000
+    assert not any(item.data_hex or item.text or item.decode_error for item in entries)

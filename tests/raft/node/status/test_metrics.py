@@ -59,18 +59,16 @@ async def test_metrics_of_a_leader_and_a_follower(tmp_path: Path) -> None:
         assert follower_metrics.last_quorum_contact_seconds is None
 
 
-async def test_metrics_are_immutable(tmp_path: Path) -> None:
-    async with LocalCluster(tmp_path) as cluster:
-        node = await cluster.bootstrap()
-        before = node.raft.metrics()
-        index = before.applied
-        await node.raft.propose(b"e1")
-        assert before.applied == index
-        assert node.raft.metrics().applied > index
-        with pytest.raises(FrozenInstanceError):
-            before.applied = 7  # type: ignore[misc]
-        with pytest.raises(AttributeError):
-            before.peers.clear()  # type: ignore[attr-defined]
+async def test_metrics_are_immutable(node: LocalNode) -> None:
+    before = node.raft.metrics()
+    index = before.applied
+    await node.raft.propose(b"e1")
+    assert before.applied == index
+    assert node.raft.metrics().applied > index
+    with pytest.raises(FrozenInstanceError):
+        before.applied = 7  # type: ignore[misc]
+    with pytest.raises(AttributeError):
+        before.peers.clear()  # type: ignore[attr-defined]
 
 
 async def test_all_wait_conditions(tmp_path: Path) -> None:
@@ -99,54 +97,48 @@ async def test_all_wait_conditions(tmp_path: Path) -> None:
         assert (await wait.members([3, 2, 1], learners=[])).membership.is_member(2)
 
 
-async def test_a_wait_ends_at_its_deadline_and_when_the_node_stops(tmp_path: Path) -> None:
-    async with LocalCluster(tmp_path) as cluster:
-        node = await cluster.bootstrap()
-        with pytest.raises(DeadlineExceeded, match="applying entry 1000 did not happen within"):
-            await node.raft.wait(0.05).applied_index_at_least(1000)
-        with pytest.raises(DeadlineExceeded, match=r"a membership of voters \[1, 2\] and learners"):
-            await node.raft.wait(0.05).members([2, 1], learners=[3])
-        with pytest.raises(ConfigError, match="greater than 0"):
-            node.raft.wait(-1)
-        waiting = asyncio.create_task(node.raft.wait(30).leader(9))
-        await asyncio.sleep(0)
-        await node.stop()
-        with pytest.raises(NodeStopped):
-            await waiting
+async def test_a_wait_ends_at_its_deadline_and_when_the_node_stops(node: LocalNode) -> None:
+    with pytest.raises(DeadlineExceeded, match="applying entry 1000 did not happen within"):
+        await node.raft.wait(0.05).applied_index_at_least(1000)
+    with pytest.raises(DeadlineExceeded, match=r"a membership of voters \[1, 2\] and learners"):
+        await node.raft.wait(0.05).members([2, 1], learners=[3])
+    with pytest.raises(ConfigError, match="greater than 0"):
+        node.raft.wait(-1)
+    waiting = asyncio.create_task(node.raft.wait(30).leader(9))
+    await asyncio.sleep(0)
+    await node.stop()
+    with pytest.raises(NodeStopped):
+        await waiting
 
 
-async def test_watch_returns_each_change(tmp_path: Path) -> None:
-    async with LocalCluster(tmp_path) as cluster:
-        node = await cluster.bootstrap()
-        await node.raft.read_index()
-        seen: list[Metrics] = []
+async def test_watch_returns_each_change(node: LocalNode) -> None:
+    await node.raft.read_index()
+    seen: list[Metrics] = []
 
-        async def watch() -> None:
-            async for metrics in node.raft.watch(interval=0):
-                seen.append(metrics)
+    async def watch() -> None:
+        async for metrics in node.raft.watch(interval=0):
+            seen.append(metrics)
 
-        watching = asyncio.create_task(watch())
-        for number in range(3):
-            await node.raft.propose(f"e{number}".encode())
-        await node.stop()
-        async with asyncio.timeout(10):
-            await watching
-        assert seen[0].running_state is RunningState.RUNNING
-        assert seen[-1].running_state is RunningState.STOPPED
-        assert seen[-1].applied == seen[0].applied + 3
-        assert all(a != b for a, b in pairwise(seen))
-        assert [m.applied for m in seen] == sorted(m.applied for m in seen)
+    watching = asyncio.create_task(watch())
+    for number in range(3):
+        await node.raft.propose(f"e{number}".encode())
+    await node.stop()
+    async with asyncio.timeout(10):
+        await watching
+    assert seen[0].running_state is RunningState.RUNNING
+    assert seen[-1].running_state is RunningState.STOPPED
+    assert seen[-1].applied == seen[0].applied + 3
+    assert all(a != b for a, b in pairwise(seen))
+    assert [m.applied for m in seen] == sorted(m.applied for m in seen)
 
 
-async def test_a_slow_watcher_receives_only_the_latest_metrics(tmp_path: Path) -> None:
-    async with LocalCluster(tmp_path) as cluster:
-        node = await cluster.bootstrap()
-        await node.raft.read_index()
-        watching = node.raft.watch(interval=0)
-        first = await anext(watching)
-        for number in range(20):
-            await node.raft.propose(f"e{number}".encode())
-        second = await anext(watching)
-        assert second.applied == first.applied + 20
-        with pytest.raises(ConfigError, match="interval"):
-            node.raft.watch(interval=-1)
+async def test_a_slow_watcher_receives_only_the_latest_metrics(node: LocalNode) -> None:
+    await node.raft.read_index()
+    watching = node.raft.watch(interval=0)
+    first = await anext(watching)
+    for number in range(20):
+        await node.raft.propose(f"e{number}".encode())
+    second = await anext(watching)
+    assert second.applied == first.applied + 20
+    with pytest.raises(ConfigError, match="interval"):
+        node.raft.watch(interval=-1)
