@@ -20,13 +20,13 @@ from __future__ import annotations
 import json
 import math
 from collections.abc import Awaitable, Callable, Mapping
-from dataclasses import asdict, dataclass
+from dataclasses import asdict, dataclass, field
 from types import MappingProxyType
-from typing import Any, Final, Generic, TypeVar
+from typing import Any, Final, Generic, TypeVar, get_type_hints
 
 from raftify.errors import OutcomeUnknown, QueryFailed
 from raftify.raft.config import Config
-from raftify.raft.peers import ClusterJoinTicket, ClusterView, Membership
+from raftify.raft.peers import Membership
 from raftify.raft.transport.connection.channel import payload_limit
 from raftify.raft.transport.interface import CallerRole, LeaderApi, NodeApi
 from raftify.raft.transport.protocol.handshake import validate_unary_message
@@ -53,7 +53,8 @@ class Rpc(Generic[Q, A]):
 
     Attributes:
         name: as in raft_service.proto.
-        handler: takes the node, the request and the timeout in seconds.
+        handler: takes the node, the request and the timeout in seconds. Its annotations give the
+            message classes `request` and `response`.
         default_timeout: the `Config` setting that applies if the caller sets no time limit.
         roles: the callers that may make the call; see `authorization.authorize`.
         is_mutation: the call may have taken effect if its response is lost.
@@ -65,8 +66,8 @@ class Rpc(Generic[Q, A]):
     """
 
     name: str
-    request: type[Q]
-    response: type[A]
+    request: type[Q] = field(init=False)
+    response: type[A] = field(init=False)
     handler: Callable[[NodeApi, Q, float], Awaitable[A]]
     default_timeout: str
     roles: tuple[CallerRole, ...]
@@ -74,6 +75,11 @@ class Rpc(Generic[Q, A]):
     has_payload: bool = False
     any_cluster: bool = False
     for_leader: bool = False
+
+    def __post_init__(self) -> None:
+        _node, request, _timeout, response = get_type_hints(self.handler).values()
+        object.__setattr__(self, "request", request)
+        object.__setattr__(self, "response", response)
 
     async def serve(
         self,
@@ -147,7 +153,16 @@ async def _request_id(
     node: NodeApi, request: pb.RequestIdRequest, timeout: float
 ) -> pb.RequestIdResponse:
     ticket = await node.request_id(request.raft_addr, request.identity, timeout=timeout)
-    return _ticket_to_wire(ticket)
+    return pb.RequestIdResponse(
+        reserved_id=ticket.reserved_id,
+        cluster_id=ticket.cluster_id,
+        leader_id=ticket.leader_id,
+        leader_address=ticket.leader_addr,
+        membership=pb.Membership(
+            peers=[peer_to_wire(peer) for peer in ticket.peers.values()],
+            cluster_uid=ticket.cluster_uid,
+        ),
+    )
 
 
 async def _change_config(
@@ -187,7 +202,15 @@ async def _wait_for_member(
 
 
 async def _get_peers(node: NodeApi, _request: pb.Empty, timeout: float) -> pb.GetPeersResponse:
-    return _view_to_wire(await node.get_peers(timeout=timeout))
+    view = await node.get_peers(timeout=timeout)
+    return pb.GetPeersResponse(
+        node_id=view.node_id,
+        cluster_id=view.cluster_id,
+        leader_id=view.leader_id,
+        leader_address=view.leader_address,
+        membership=membership_to_wire(view.membership.redacted()),
+        problems=view.problems,
+    )
 
 
 async def _discover(
@@ -278,8 +301,6 @@ _ALL: Final = tuple(CallerRole)
 
 PROPOSE = Rpc(
     "Propose",
-    pb.ProposeRequest,
-    pb.ProposeResponse,
     _propose,
     "proposal_timeout",
     _WRITE,
@@ -288,8 +309,6 @@ PROPOSE = Rpc(
 )
 READ_INDEX = Rpc(
     "ReadIndex",
-    pb.ReadIndexRequest,
-    pb.ReadIndexResponse,
     _read_index,
     "proposal_timeout",
     _READ,
@@ -298,8 +317,6 @@ READ_INDEX = Rpc(
 )
 QUERY = Rpc(
     "Query",
-    pb.QueryRequest,
-    pb.QueryResponse,
     _query,
     "proposal_timeout",
     _READ,
@@ -309,16 +326,12 @@ QUERY = Rpc(
 )
 INITIALIZE = Rpc(
     "Initialize",
-    pb.InitializeRequest,
-    pb.ChangeConfigResponse,
     _initialize,
     "conf_change_request_timeout",
     _ADMIN,
 )
 REQUEST_ID = Rpc(
     "RequestId",
-    pb.RequestIdRequest,
-    pb.RequestIdResponse,
     _request_id,
     "proposal_timeout",
     _JOIN,
@@ -326,8 +339,6 @@ REQUEST_ID = Rpc(
 )
 CHANGE_CONFIG = Rpc(
     "ChangeConfig",
-    pb.ChangeConfigRequest,
-    pb.ChangeConfigResponse,
     _change_config,
     "conf_change_request_timeout",
     _JOIN,
@@ -335,8 +346,6 @@ CHANGE_CONFIG = Rpc(
 )
 LEAVE_JOINT = Rpc(
     "LeaveJoint",
-    pb.Empty,
-    pb.ChangeConfigResponse,
     _leave_joint,
     "conf_change_request_timeout",
     _ADMIN,
@@ -344,8 +353,6 @@ LEAVE_JOINT = Rpc(
 )
 RAISE_FEATURE_LEVEL = Rpc(
     "RaiseFeatureLevel",
-    pb.Empty,
-    pb.ChangeConfigResponse,
     _raise_feature_level,
     "conf_change_request_timeout",
     _ADMIN,
@@ -353,8 +360,6 @@ RAISE_FEATURE_LEVEL = Rpc(
 )
 BLOCK_MACHINES = Rpc(
     "BlockMachines",
-    pb.BlockMachinesRequest,
-    pb.ChangeConfigResponse,
     _block_machines,
     "conf_change_request_timeout",
     _ADMIN,
@@ -362,8 +367,6 @@ BLOCK_MACHINES = Rpc(
 )
 WAIT_UNTIL_CAUGHT_UP = Rpc(
     "WaitUntilCaughtUp",
-    pb.WaitUntilCaughtUpRequest,
-    pb.WaitUntilCaughtUpResponse,
     _wait_for_member,
     "conf_change_request_timeout",
     _READ,
@@ -372,8 +375,6 @@ WAIT_UNTIL_CAUGHT_UP = Rpc(
 )
 GET_PEERS = Rpc(
     "GetPeers",
-    pb.Empty,
-    pb.GetPeersResponse,
     _get_peers,
     "request_timeout",
     _ALL,
@@ -383,8 +384,6 @@ GET_PEERS = Rpc(
 )
 DISCOVER = Rpc(
     "Discover",
-    pb.DiscoverRequest,
-    pb.DiscoverResponse,
     _discover,
     "request_timeout",
     _JOIN,
@@ -393,8 +392,6 @@ DISCOVER = Rpc(
 )
 SET_PEERS = Rpc(
     "SetPeers",
-    pb.SetPeersRequest,
-    pb.Empty,
     _set_peers,
     "conf_change_request_timeout",
     _ADMIN,
@@ -402,8 +399,6 @@ SET_PEERS = Rpc(
 )
 TRANSFER_LEADER = Rpc(
     "TransferLeader",
-    pb.TransferLeaderRequest,
-    pb.TransferLeaderResponse,
     _transfer_leader,
     "conf_change_request_timeout",
     _ADMIN,
@@ -411,16 +406,12 @@ TRANSFER_LEADER = Rpc(
 )
 CREATE_SNAPSHOT = Rpc(
     "CreateSnapshot",
-    pb.Empty,
-    pb.CreateSnapshotResponse,
     _make_snapshot,
     "snapshot_timeout",
     _ADMIN,
 )
 BACKUP = Rpc(
     "Backup",
-    pb.BackupRequest,
-    pb.BackupResponse,
     _backup,
     "proposal_timeout",
     _ADMIN,
@@ -428,8 +419,6 @@ BACKUP = Rpc(
 )
 SNAPSHOT_TURN = Rpc(
     "SnapshotTurn",
-    pb.SnapshotTurnRequest,
-    pb.SnapshotTurnResponse,
     _snapshot_turn,
     "request_timeout",
     _MEMBER,
@@ -437,8 +426,6 @@ SNAPSHOT_TURN = Rpc(
 )
 STATE_DIGEST = Rpc(
     "StateDigest",
-    pb.StateDigestRequest,
-    pb.StateDigestResponse,
     _state_digest,
     "proposal_timeout",
     _MEMBER,
@@ -446,8 +433,6 @@ STATE_DIGEST = Rpc(
 )
 ENTRY_STATUS = Rpc(
     "EntryStatus",
-    pb.EntryStatusRequest,
-    pb.EntryStatusResponse,
     _entry_status,
     "proposal_timeout",
     _MEMBER,
@@ -455,8 +440,6 @@ ENTRY_STATUS = Rpc(
 )
 DEBUG_NODE = Rpc(
     "DebugNode",
-    pb.Empty,
-    pb.DebugNodeResponse,
     _inspect,
     "request_timeout",
     _READ,
@@ -464,8 +447,6 @@ DEBUG_NODE = Rpc(
 )
 READ_STATE = Rpc(
     "ReadState",
-    pb.Empty,
-    pb.ReadStateResponse,
     _read_state,
     "request_timeout",
     _ADMIN,
@@ -473,8 +454,6 @@ READ_STATE = Rpc(
 )
 SEND_MESSAGE = Rpc(
     "SendMessage",
-    pb.SendMessageRequest,
-    pb.Empty,
     _send_message,
     "request_timeout",
     _MEMBER,
@@ -489,27 +468,3 @@ RPCS: Final[Mapping[str, Rpc[Any, Any]]] = MappingProxyType(
 
 def _changed(membership: Membership) -> pb.ChangeConfigResponse:
     return pb.ChangeConfigResponse(membership=membership_to_wire(membership.redacted()))
-
-
-def _ticket_to_wire(ticket: ClusterJoinTicket) -> pb.RequestIdResponse:
-    return pb.RequestIdResponse(
-        reserved_id=ticket.reserved_id,
-        cluster_id=ticket.cluster_id,
-        leader_id=ticket.leader_id,
-        leader_address=ticket.leader_addr,
-        membership=pb.Membership(
-            peers=[peer_to_wire(peer) for peer in ticket.peers.values()],
-            cluster_uid=ticket.cluster_uid,
-        ),
-    )
-
-
-def _view_to_wire(view: ClusterView) -> pb.GetPeersResponse:
-    return pb.GetPeersResponse(
-        node_id=view.node_id,
-        cluster_id=view.cluster_id,
-        leader_id=view.leader_id,
-        leader_address=view.leader_address,
-        membership=membership_to_wire(view.membership.redacted()),
-        problems=view.problems,
-    )
