@@ -13,8 +13,12 @@ __all__ = ["Handshake", "NodeApi", "PeerService", "RemoteNode", "Transport", "co
 
 
 def connect(address: str, config: Config, *, cluster_id: str = "", to_id: int = 0) -> RemoteNode:
-    """Return a gRPC connection to a node; see `raftify.raft.transport.grpc_transport.connect`."""
-    # Imported here so that the simulation can use the interface without loading gRPC.
-    from raftify.raft.transport import grpc_transport  # noqa: PLC0415 - see above
+    """Return a connection to the node at `address`, for clients. Call its `close` at the end.
 
-    return grpc_transport.connect(address, config, cluster_id=cluster_id, to_id=to_id)
+    It connects at the first call. If `cluster_id` or `to_id` is given and does not match, the node
+    rejects each call with PeerRejected.
+    """
+    # Imported here so that the simulation can use the interface without loading gRPC.
+    from raftify.raft.transport.outgoing import remote_node  # noqa: PLC0415 - see above
+
+    return remote_node.GrpcRemoteNode(address, config, cluster_id=cluster_id, to_id=to_id)

@@ -276,15 +276,6 @@ class _Listener:
             await server.stop(_SERVER_GRACE)
 
 
-def connect(address: str, config: Config, *, cluster_id: str = "", to_id: int = 0) -> RemoteNode:
-    """Return a connection to the node at `address`, for clients. Call its `close` at the end.
-
-    It connects at the first call. If `cluster_id` or `to_id` is given and does not match, the node
-    rejects each call with PeerRejected.
-    """
-    return GrpcRemoteNode(address, config, cluster_id=cluster_id, to_id=to_id)
-
-
 def _leak_server(*objects: object) -> None:
     """Leak a server whose internal tasks were cancelled, until the process ends.
 

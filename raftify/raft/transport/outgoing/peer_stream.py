@@ -351,11 +351,7 @@ class PeerStream:
     def _on_untrusted(self, error: TransportError) -> None:
         """Log a TLS failure as a warning: it needs an operator."""
         now, text = self._loop.time(), str(error)
-        if (
-            self._reported_error is None
-            or text != self._reported_error[0]
-            or now > self._reported_error[1]
-        ):
+        if _is_due(text, self._reported_error, now):
             self._reported_error = (text, now + _REPEAT_INTERVAL)
             self._logger.warning("TLS connection to %s failed: %s", self._name, text)
         self._lost_since = now if self._lost_since is None else self._lost_since
@@ -386,11 +382,7 @@ class PeerStream:
         self._last_error_at = now
         if self._lost_since is None:
             self._lost_since = now
-        if (
-            self._stream_error is None
-            or reason != self._stream_error[0]
-            or now > self._stream_error[1]
-        ):
+        if _is_due(reason, self._stream_error, now):
             self._stream_error = (reason, now + _REPEAT_INTERVAL)
             self._logger.warning("%s closed the message stream: %s", self._name, reason)
         self._queue.clear()
@@ -402,11 +394,7 @@ class PeerStream:
         self._queue.clear()
         # The attributes count, too: the node reacts when NodeRemoved.acked_by_quorum becomes True.
         now, text = self._loop.time(), f"{type(error).__name__} {vars(error)}: {error}"
-        if (
-            self._reported_error is None
-            or text != self._reported_error[0]
-            or now > self._reported_error[1]
-        ):
+        if _is_due(text, self._reported_error, now):
             self._reported_error = (text, now + _REPEAT_INTERVAL)
             self._service.report_rejected(self._peer_id, error)
         self._report_unreachable()
@@ -416,3 +404,8 @@ class PeerStream:
         if now - self._reported_at >= _REPORT_INTERVAL:
             self._reported_at = now
             self._service.report_unreachable(self._peer_id)
+
+
+def _is_due(text: str, last: tuple[str, float] | None, now: float) -> bool:
+    """Return True if an error is new. `last` has the previous text, and the time to repeat it."""
+    return last is None or text != last[0] or now > last[1]

@@ -54,18 +54,7 @@ _MAX_ANSWER_NODES: Final = 2048
 
 
 class RpcClient(ABC):
-    """Implements `NodeApi` for a remote node. Subclasses provide the connection and `propose`."""
-
-    @property
-    @abstractmethod
-    def applied_index(self) -> int:
-        """See `NodeApi.applied_index`."""
-
-    @abstractmethod
-    def bind(
-        self, cluster_id: str, cluster_uid: str, *, forward: bool, caller: Handshake | None = None
-    ) -> None:
-        """See `RemoteNode.bind`."""
+    """Implements `NodeApi` for a remote node. Subclasses provide the rest of `RemoteNode`."""
 
     @abstractmethod
     async def _send(self, rpc: Rpc[Q, A], request: Q, timeout: float) -> A:
@@ -305,6 +294,7 @@ class GrpcRemoteNode(RpcClient):
         stub = await self._dialer.stub(timeout=timeout)
         remaining = deadline.remaining()
         failure: RaftifyError
+        kind: type[RaftifyError]
         # The exception must not refer to the call, which would keep the connection open.
         try:
             answer: A | None = await getattr(stub, rpc.name)(
@@ -315,14 +305,11 @@ class GrpcRemoteNode(RpcClient):
         except asyncio.CancelledError as error:
             if is_being_cancelled():
                 raise error.with_traceback(None) from None
-            failure = self._closed_error(rpc.is_mutation)
+            kind = OutcomeUnknown if rpc.is_mutation else PeerUnreachable
+            failure = kind(f"the connection to {self.address} was closed by this program")
         else:
             if answer is not None:
                 return answer
             kind = OutcomeUnknown if rpc.is_mutation else MalformedMessage
             failure = kind(f"the response of {self.address} cannot be read")
         raise failure
-
-    def _closed_error(self, is_mutation: bool) -> RaftifyError:  # noqa: FBT001 - private
-        kind = OutcomeUnknown if is_mutation else PeerUnreachable
-        return kind(f"the connection to {self.address} was closed by this program")
