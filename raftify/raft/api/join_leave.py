@@ -18,24 +18,11 @@ from raftify.errors import (
 )
 from raftify.errors.arguments import check_bool, seconds
 from raftify.raft.client import create_client
-from raftify.raft.config import Config
 from raftify.raft.node.node import RaftNode
 from raftify.raft.node.shared.state import NodeState
 from raftify.raft.node.start.join import ask_to_join
-from raftify.raft.peers import Address, ClusterJoinTicket, Peer
+from raftify.raft.peers import ClusterJoinTicket, Peer
 from raftify.raft.wire.report import RunningState
-
-
-async def request_id(
-    raft_addr: str, peer_addr: str, *, identity: str, timeout: float | None, config: Config
-) -> ClusterJoinTicket:
-    """See `Raft.request_id`."""
-    Address.parse(raft_addr)
-    if not isinstance(config, Config):
-        raise ConfigError(f"config must be a Config, not {type(config).__name__}")
-    timeout = seconds(timeout, config.conf_change_request_timeout)
-    async with create_client(peer_addr, timeout=timeout, config=config) as client:
-        return await client.request_id(raft_addr, identity=identity)
 
 
 async def join(

@@ -18,7 +18,6 @@ from contextlib import asynccontextmanager, contextmanager, suppress
 from dataclasses import replace
 from pathlib import Path
 from random import Random
-from types import TracebackType
 from typing import Generic, Literal, Self, TypeVar, cast
 
 from raftify.concurrency.tasks import Deadline, InterruptedBlock, run_shielded
@@ -45,6 +44,7 @@ from raftify.raft.api.arguments import (
 from raftify.raft.api.leader_tasks import LeaderCallback, LeaderTask
 from raftify.raft.api.monitor import NodeMonitor
 from raftify.raft.api.wait import Wait, Watch
+from raftify.raft.client import create_client
 from raftify.raft.client.membership import MembershipChanges, first_members
 from raftify.raft.client.payloads import message as checked_message
 from raftify.raft.client.payloads import payload, payloads
@@ -343,12 +343,7 @@ class Raft(MembershipChanges, Generic[Machine_co]):
         self._block = InterruptedBlock(self._task)
         return self
 
-    async def __aexit__(
-        self,
-        kind: type[BaseException] | None,
-        error: BaseException | None,
-        traceback: TracebackType | None,
-    ) -> None:
+    async def __aexit__(self, *_: object) -> None:
         assert self._block is not None
         self._block.end()
         await self._quit_and_wait()  # raises the error that interrupted the block
@@ -439,13 +434,13 @@ class Raft(MembershipChanges, Generic[Machine_co]):
             NoLeader: no leader answered within `timeout` seconds.
             JoinRejected: a member already has this address.
         """
-        return await join_leave.request_id(
-            raft_addr,
-            peer_addr,
-            identity=identity,
-            timeout=timeout,
-            config=Config() if config is None else config,
-        )
+        config = Config() if config is None else config
+        Address.parse(raft_addr)
+        if not isinstance(config, Config):
+            raise ConfigError(f"config must be a Config, not {type(config).__name__}")
+        timeout = seconds(timeout, config.conf_change_request_timeout)
+        async with create_client(peer_addr, timeout=timeout, config=config) as client:
+            return await client.request_id(raft_addr, identity=identity)
 
     async def join_cluster(
         self, tickets: Sequence[ClusterJoinTicket], *, timeout: float | None = None

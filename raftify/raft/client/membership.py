@@ -65,33 +65,6 @@ def conf_change(
     return ConfChangeV2(transition, tuple(changes), encode_peers(peers) if peers else b"")
 
 
-def requested_change(
-    change: ConfChangeV2 | None,
-    peers: Mapping[int, str] | None,
-    *,
-    add: Members,
-    add_learners: Members,
-    remove: Iterable[int],
-    transition: ConfChangeTransition,
-) -> ConfChangeV2:
-    """Return the change that the arguments of `change_config` describe.
-
-    Raises:
-        ConfigError: both or neither of the two forms are given, or an argument is invalid.
-    """
-    if change is None:
-        change = conf_change(
-            add=add, add_learners=add_learners, remove=remove, transition=transition
-        )
-    elif add or add_learners or remove:
-        raise ConfigError("give either a ConfChangeV2, or add, add_learners and remove")
-    change = check_change(change)
-    if peers is None:
-        return change
-    named = [*decode_peers(change.context), *Peers(peers).values()]
-    return ConfChangeV2(change.transition, change.changes, encode_peers(named))
-
-
 def membership_change(
     conf: ConfState, voters: Members, *, retain: bool = False
 ) -> ConfChangeV2 | None:
@@ -441,14 +414,16 @@ class MembershipChanges(ABC):
             ConfigError, PendingConfChange, ConfChangeRejected, JoinRejected, NoLeader,
             OutcomeUnknown: see `MembershipChanges`.
         """
-        wanted = requested_change(
-            change,
-            peers,
-            add=add,
-            add_learners=add_learners,
-            remove=remove,
-            transition=transition,
-        )
+        if change is None:
+            change = conf_change(
+                add=add, add_learners=add_learners, remove=remove, transition=transition
+            )
+        elif add or add_learners or remove:
+            raise ConfigError("give either a ConfChangeV2, or add, add_learners and remove")
+        wanted = check_change(change)
+        if peers is not None:
+            named = [*decode_peers(wanted.context), *Peers(peers).values()]
+            wanted = ConfChangeV2(wanted.transition, wanted.changes, encode_peers(named))
         check_bool("force", force)
         return await self._ask_leader(
             lambda leader, remaining: leader.change_config(wanted, timeout=remaining, force=force),
