@@ -223,7 +223,8 @@ class WriteBehindLog:
             self._snapshot = snapshot
             self._entries = []
         if entries:
-            self._truncate_and_append(entries)
+            _truncate_and_append(self._entries, entries)
+            self._offset = self._entries[0].index
         if snapshot is not None or entries:
             first = entries[0].index if entries else 0
             self._batches.append(_InFlightBatch(number, first, snapshot is not None))
@@ -242,15 +243,6 @@ class WriteBehindLog:
         elif min(remaining) > self._offset:
             del self._entries[: min(remaining) - self._offset]
             self._offset = min(remaining)
-
-    def _truncate_and_append(self, entries: Sequence[Entry]) -> None:
-        first = entries[0].index
-        if not self._entries or first < self._offset:
-            self._entries = list(entries)
-            self._offset = first
-            return
-        del self._entries[first - self._offset :]
-        self._entries.extend(entries)
 
     # -- the core's Storage -----------------------------------------------------------------
 

@@ -7,6 +7,7 @@ index distinguish the entry from another one that replaced it.
 from __future__ import annotations
 
 import asyncio
+import copy
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from itertools import repeat
@@ -170,8 +171,9 @@ class RequestQueue:
             self._propose_halves(proposals)
             return
         except Rejected as error:
+            # An exception that many tasks raise would collect all their tracebacks.
             for future in futures:
-                _fail(future, _clone_error(error))
+                _fail(future, copy.copy(error))
             return
         self._quota.admit(size, len(proposals))
         self._clock.on_appended()
@@ -349,10 +351,3 @@ def _fail(future: asyncio.Future[bytes] | asyncio.Future[int], error: RaftifyErr
     """Set `error`, unless the caller has cancelled the future."""
     with suppress(asyncio.InvalidStateError):
         future.set_exception(error)
-
-
-def _clone_error(error: Rejected) -> Rejected:
-    """Return an equal exception: one that many tasks raise would collect all their tracebacks."""
-    if isinstance(error, NotLeader):
-        return NotLeader(str(error), leader_id=error.leader_id, leader_address=error.leader_address)
-    return type(error)(*error.args)

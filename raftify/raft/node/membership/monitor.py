@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Coroutine
 from collections.abc import Set as AbstractSet
 from dataclasses import replace
 from typing import Final
@@ -58,7 +57,8 @@ class MembershipMonitor:
         if own is not None and (is_due or is_urgent) and not self._is_busy():
             current = self._current(own)
             if current != own and (is_due or state.leader_id):
-                self._start(self._update_own_peer(own, current), "report its address")
+                self._task = asyncio.create_task(self._update_own_peer(own, current))
+                self._background.add(self._task, "report its address")
         if not is_due:
             return
         if own is None:
@@ -138,10 +138,6 @@ class MembershipMonitor:
 
     def _is_busy(self) -> bool:
         return self._task is not None and not self._task.done()
-
-    def _start(self, work: Coroutine[None, None, None], purpose: str) -> None:
-        self._task = asyncio.create_task(work)
-        self._background.add(self._task, purpose)
 
     async def close(self) -> None:
         """Cancel the current task."""

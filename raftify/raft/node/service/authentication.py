@@ -53,7 +53,7 @@ class Authenticator:
 
     # -- this node --------------------------------------------------------------------------
 
-    def handshake(self, to_id: int) -> Handshake:
+    def handshake(self, to_id: int = INVALID_ID) -> Handshake:
         """See `PeerService.handshake`."""
         self._drop_old_results()
         handshake = self._own.get(to_id)

@@ -8,7 +8,7 @@ from collections.abc import Callable, Sequence
 from typing import BinaryIO, Final
 
 from raftify.core.raw_node import SnapshotStatus
-from raftify.core.types import INVALID_ID, ConfChangeV2, Message, Snapshot
+from raftify.core.types import ConfChangeV2, Message, Snapshot
 from raftify.errors import (
     CertificateRejected,
     NodeRemoved,
@@ -28,9 +28,9 @@ from raftify.raft.node.shared.context import NodeContext
 from raftify.raft.node.snapshots.manager import SnapshotManager
 from raftify.raft.node.start.discovery import Discovery
 from raftify.raft.node.status.readiness import Readiness
-from raftify.raft.transport.interface import Caller, Handshake, check_cluster_uid
+from raftify.raft.transport.interface import Handshake, check_cluster_uid
 from raftify.raft.transport.protocol.handshake import check_feature_levels
-from raftify.raft.wire.records import SnapshotDescriptor, SnapshotSink
+from raftify.raft.wire.records import SnapshotDescriptor
 
 #: Seconds after which an unchanged rejection is logged again, as a warning.
 _REPEAT_INTERVAL: Final = 30.0
@@ -63,7 +63,6 @@ class PeerServiceImpl:
         self._storage = context.storage
         self._queue = context.queue
         self._logger = context.logger
-        self._snapshots = snapshots
         self._monitor = monitor
         self._discovery = discovery
         self._on_rejected = on_rejected
@@ -78,17 +77,15 @@ class PeerServiceImpl:
         self.latencies = context.latencies
         self.check_health = readiness.check
         self.broadcast_commit = broadcaster.broadcast_commits
+        self.handshake = authenticator.handshake
+        self.identify = authenticator.identify
+        self.report_damaged_snapshot = snapshots.replace_corrupted
+        self.create_snapshot_sink = snapshots.create_sink_for
 
     # -- handshakes -------------------------------------------------------------------------
 
-    def handshake(self, to_id: int = INVALID_ID) -> Handshake:
-        return self._authenticator.handshake(to_id)
-
     def is_member(self, node_id: int) -> bool:
         return node_id in self._state.membership.peers
-
-    def identify(self, certified: Caller, handshake: Handshake | None) -> Caller:
-        return self._authenticator.identify(certified, handshake)
 
     def check_join(self, machine_name: str, change: ConfChangeV2) -> None:
         check_adds_only_itself(machine_name, change, self._state.membership)
@@ -217,13 +214,7 @@ class PeerServiceImpl:
 
     # -- snapshot files ---------------------------------------------------------------------
 
-    def report_damaged_snapshot(self, snapshot: Snapshot, error: Exception) -> None:
-        self._snapshots.replace_corrupted(snapshot, error)
-
     def open_snapshot(self, snapshot: Snapshot) -> BinaryIO | None:
         if not SnapshotDescriptor.decode(snapshot.data).file_id:
             return None
         return self._storage.open_snapshot(snapshot)
-
-    def create_snapshot_sink(self, snapshot: Snapshot) -> SnapshotSink | None:
-        return self._snapshots.create_sink_for(snapshot)

@@ -3,19 +3,11 @@
 from __future__ import annotations
 
 from collections.abc import Iterable
-from dataclasses import dataclass
 from types import MappingProxyType
 
 from raftify.raft.node.shared.context import NodeContext
 from raftify.raft.transport.connection.tls import days_left
 from raftify.raft.wire.report import Metrics, PeerMetrics, ReportedEvent
-
-
-@dataclass(frozen=True, slots=True)
-class _LogIndexes:
-    last_index: int = 0
-    snapshot: int = 0
-    compacted_index: int = 0
 
 
 class MetricsCollector:
@@ -28,17 +20,15 @@ class MetricsCollector:
         self._storage = context.storage
         self._activity = context.activity
         #: The latest indexes. A closed storage cannot be read anymore.
-        self._log = _LogIndexes()
+        self._last_index = self._snapshot = self._compacted_index = 0
 
     def read(self) -> Metrics:
         """Return the current metrics."""
         state, raw = self._state, self._raw
         if not state.has_ended():
-            self._log = _LogIndexes(
-                last_index=raw.last_index,
-                snapshot=self._storage.latest_snapshot().metadata.index,
-                compacted_index=self._storage.first_index() - 1,
-            )
+            self._last_index = raw.last_index
+            self._snapshot = self._storage.latest_snapshot().metadata.index
+            self._compacted_index = self._storage.first_index() - 1
         is_leader = state.is_leader
         now = state.loop.time() if state.loop is not None else 0.0
         problems = () if state.has_ended() else state.problems.items()
@@ -50,11 +40,11 @@ class MetricsCollector:
             vote=raw.vote,
             role=state.role,
             leader_id=state.leader_id,
-            last_index=self._log.last_index,
+            last_index=self._last_index,
             committed=max(state.committed, raw.committed),
             applied=state.applied,
-            snapshot=self._log.snapshot,
-            compacted_index=self._log.compacted_index,
+            snapshot=self._snapshot,
+            compacted_index=self._compacted_index,
             membership=state.membership,
             peers=MappingProxyType(self._peers(now) if is_leader else {}),
             last_quorum_contact_seconds=self.last_quorum_contact(now) if is_leader else None,
