@@ -60,7 +60,8 @@ async def make_snapshot(context: RunContext, random: Random) -> None:
 async def request_snapshot(context: RunContext, random: Random) -> None:
     """Let a follower replace its state by a snapshot of the leader."""
     node = context.pick_node(random)
-    await node.call(lambda _: node.runtime.api.request_snapshot(timeout=_TIMEOUT))
+    parts = node.runtime.context
+    await node.call(lambda _: parts.loop_executor.call(parts.raw.request_snapshot, _TIMEOUT))
 
 
 async def campaign(context: RunContext, random: Random) -> None:

@@ -203,18 +203,6 @@ class NodeService:
     async def campaign(self, *, timeout: float) -> None:
         await self._executor.call(self._raw.campaign, timeout)
 
-    async def request_snapshot(self, *, timeout: float) -> None:
-        """Request a snapshot from the leader, which replaces the state of this follower.
-
-        The state is also replaced if the log is complete. Until the snapshot arrives, this node
-        accepts no further entries. The request is repeated until then, also at the next leader. It
-        ends without a snapshot if this node stops or campaigns.
-
-        Raises:
-            Rejected: see `RawNode.request_snapshot`. Try again later, unless this node leads.
-        """
-        await self._executor.call(self._raw.request_snapshot, timeout)
-
     # -- inspection -------------------------------------------------------------------------
 
     async def inspect(self, *, timeout: float) -> NodeReport:

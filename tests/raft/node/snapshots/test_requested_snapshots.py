@@ -12,7 +12,8 @@ from tests.support.simulation import simulated, tally
 
 
 async def request_snapshot(node: SimulatedNode) -> None:
-    await node.call(lambda _: node.runtime.api.request_snapshot(timeout=10))
+    parts = node.runtime.context
+    await node.call(lambda _: parts.loop_executor.call(parts.raw.request_snapshot, 10))
 
 
 async def follower_with_other_state(cluster: SimulatedCluster) -> SimulatedNode:

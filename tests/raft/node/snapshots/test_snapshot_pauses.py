@@ -142,6 +142,7 @@ async def test_the_leader_takes_a_requested_snapshot_itself(cluster: SimulatedCl
     await cluster.converge()
     follower = next(node for node in cluster.running() if node is not leader)
     before = follower.raft.metrics()
-    await follower.call(lambda _: follower.runtime.api.request_snapshot(timeout=1))
+    parts = follower.runtime.context
+    await follower.call(lambda _: parts.loop_executor.call(parts.raw.request_snapshot, 1))
     await cluster.until(lambda: follower.raft.metrics().snapshot > before.snapshot)
     assert follower.raft.metrics().term == before.term
