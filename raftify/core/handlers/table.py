@@ -72,40 +72,4 @@ BY_ROLE: Final[Mapping[Role, Mapping[MessageType, Handler]]] = MappingProxyType(
     }
 )
 
-_LEADER_ONLY: Final = frozenset(
-    {
-        MessageType.BEAT,
-        MessageType.CHECK_QUORUM,
-        MessageType.APPEND_RESPONSE,
-        MessageType.HEARTBEAT_RESPONSE,
-        MessageType.SNAP_STATUS,
-        MessageType.UNREACHABLE,
-    }
-)
-_CANDIDATE_ONLY: Final = frozenset(
-    {MessageType.REQUEST_VOTE_RESPONSE, MessageType.REQUEST_PRE_VOTE_RESPONSE}
-)
-#: Messages that need a known leader.
-_NEED_LEADER: Final = frozenset(
-    {MessageType.TRANSFER_LEADER, MessageType.TIMEOUT_NOW, MessageType.READ_INDEX_RESP}
-)
-
-#: Message types that a role ignores intentionally, because they were sent for an earlier role.
-IGNORED: Final[Mapping[Role, frozenset[MessageType]]] = MappingProxyType(
-    {
-        Role.FOLLOWER: _LEADER_ONLY | _CANDIDATE_ONLY,
-        Role.PRE_CANDIDATE: _LEADER_ONLY | _NEED_LEADER | {MessageType.REQUEST_VOTE_RESPONSE},
-        Role.CANDIDATE: _LEADER_ONLY | _NEED_LEADER | {MessageType.REQUEST_PRE_VOTE_RESPONSE},
-        Role.LEADER: _CANDIDATE_ONLY
-        | {
-            MessageType.HUP,
-            MessageType.APPEND,
-            MessageType.HEARTBEAT,
-            MessageType.SNAPSHOT,
-            MessageType.TIMEOUT_NOW,
-            MessageType.READ_INDEX_RESP,
-        },
-    }
-)
-
 HANDLERS: Final = HandlerTables(BY_ROLE, check_term)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from raftify.core.handlers.table import BY_ROLE, IGNORED
+from raftify.core.handlers.table import BY_ROLE
 from raftify.core.raw_node import is_local_msg
 from raftify.core.types import Message, MessageType, Role
 from raftify.errors import MalformedMessage, StepLocalMessage, StepPeerNotFound
@@ -13,24 +13,31 @@ from tests.support.core.memory_storage import MemoryStorage
 from tests.support.core.raw_nodes import initial_storage, new_raw_node
 
 PAIRS = [(role, msg_type) for role in Role for msg_type in MessageType]
+LEADER_ONLY = "BEAT CHECK_QUORUM APPEND_RESPONSE HEARTBEAT_RESPONSE SNAP_STATUS UNREACHABLE"
+NEED_LEADER = "TRANSFER_LEADER TIMEOUT_NOW READ_INDEX_RESP"
+VOTES = "REQUEST_VOTE_RESPONSE REQUEST_PRE_VOTE_RESPONSE"
+#: Message types that a role ignores intentionally, because they were sent for an earlier role.
+IGNORED = {
+    Role.FOLLOWER: f"{LEADER_ONLY} {VOTES}",
+    Role.PRE_CANDIDATE: f"{LEADER_ONLY} {NEED_LEADER} REQUEST_VOTE_RESPONSE",
+    Role.CANDIDATE: f"{LEADER_ONLY} {NEED_LEADER} REQUEST_PRE_VOTE_RESPONSE",
+    Role.LEADER: f"{VOTES} HUP APPEND HEARTBEAT SNAPSHOT TIMEOUT_NOW READ_INDEX_RESP",
+}
 
 
 @pytest.mark.parametrize(("role_of", "msg_type"), PAIRS)
 def test_every_pair_is_in_exactly_one_table(role_of: Role, msg_type: MessageType) -> None:
     handled = msg_type in BY_ROLE[role_of]
-    ignored = msg_type in IGNORED[role_of]
+    ignored = msg_type.name in IGNORED[role_of].split()
     assert handled != ignored
 
 
 def test_the_tables_cannot_be_changed() -> None:
-    for table in (BY_ROLE, IGNORED):
-        with pytest.raises(TypeError):
-            table[Role.LEADER] = None  # type: ignore[index] # must raise
+    with pytest.raises(TypeError):
+        BY_ROLE[Role.LEADER] = None  # type: ignore[index] # must raise
 
 
-@pytest.mark.parametrize(
-    ("role_of", "msg_type"), [(r, t) for r in Role for t in sorted(IGNORED[r])]
-)
+@pytest.mark.parametrize(("role_of", "msg_type"), [(r, t) for r, t in PAIRS if t not in BY_ROLE[r]])
 def test_ignored_messages_change_nothing(role_of: Role, msg_type: MessageType) -> None:
     raw = new_raw_node(initial_storage([1, 2, 3]), pre_vote=True)
     if role_of is Role.LEADER:
