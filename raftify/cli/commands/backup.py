@@ -45,7 +45,7 @@ from raftify.raft.api.arguments import reachable_address
 from raftify.raft.node.start.open_store import open_backend
 from raftify.raft.node.start.restore import restore_backup
 from raftify.raft.peers import Address
-from raftify.raft.storage.backend import from_os_error, make_directories, sync_directory
+from raftify.raft.storage.backend import make_directories, os_errors, sync_directory
 from raftify.raft.storage.history.backup_file import (
     BackupHeader,
     VerifiedBackup,
@@ -191,7 +191,7 @@ def _check_replaces(new: BackupHeader, path: Path) -> None:
 @contextmanager
 def _partial_file(directory: Path) -> Iterator[tuple[Path, BinaryIO]]:
     """Create a file with mode 0600. It is deleted after the block, unless it was renamed."""
-    try:
+    with os_errors(directory, "write a backup to"):
         for old in directory.glob(_PARTIAL_PREFIX + "*"):
             with suppress(OSError):
                 if time.time() - old.stat().st_mtime > _PARTIAL_SECONDS:
@@ -202,8 +202,6 @@ def _partial_file(directory: Path) -> Iterator[tuple[Path, BinaryIO]]:
                 yield Path(name), file
         finally:
             Path(name).unlink(missing_ok=True)
-    except OSError as error:
-        raise from_os_error(error, directory, "write a backup to") from error
 
 
 async def _save(arguments: argparse.Namespace) -> None:

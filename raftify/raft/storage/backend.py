@@ -317,14 +317,12 @@ def sync_directory(path: Path) -> None:
     """
     if sys.platform == "win32":
         return
-    try:
+    with os_errors(path, "sync the directory"):
         descriptor = os.open(path, os.O_RDONLY)
         try:
             os.fsync(descriptor)
         finally:
             os.close(descriptor)
-    except OSError as error:
-        raise from_os_error(error, path, "sync the directory") from error
 
 
 def from_os_error(error: OSError, path: Path, action: str) -> StorageError:
@@ -334,6 +332,15 @@ def from_os_error(error: OSError, path: Path, action: str) -> StorageError:
             f"cannot {action} {path}: {error.strerror}. Free some disk space. No data was lost"
         )
     return StorageError(f"cannot {action} {path}: {error.strerror or error}")
+
+
+@contextlib.contextmanager
+def os_errors(path: Path, action: str) -> Iterator[None]:
+    """Convert an OSError of the block with `from_os_error`."""
+    try:
+        yield
+    except OSError as error:
+        raise from_os_error(error, path, action) from error
 
 
 def private_opener(path: str, flags: int) -> int:

@@ -18,7 +18,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, BinaryIO, Final, TypeAlias
 
 from raftify.errors import SnapshotOutOfDate, StorageCorrupted, StorageError
-from raftify.raft.storage.backend import Directory, from_os_error
+from raftify.raft.storage.backend import Directory, from_os_error, os_errors
 from raftify.raft.wire.records import SnapshotDescriptor
 
 if TYPE_CHECKING:
@@ -302,18 +302,14 @@ class CheckedFile(io.RawIOBase):
         return self._file.fileno()
 
     def readinto(self, buffer: WriteableBuffer, /) -> int:
-        try:
+        with os_errors(self._path, "read"):
             count = self._file.readinto(buffer) or 0
-        except OSError as error:
-            raise from_os_error(error, self._path, "read") from error
         self._update_checksum(memoryview(buffer).cast("B")[:count])
         return count
 
     def readall(self) -> bytes:
-        try:
+        with os_errors(self._path, "read"):
             data = self._file.readall()
-        except OSError as error:
-            raise from_os_error(error, self._path, "read") from error
         self._update_checksum(memoryview(data))
         return data
 

@@ -32,7 +32,7 @@ from raftify.errors import (
 )
 from raftify.errors.arguments import check_int
 from raftify.raft.config.load import absolute_path
-from raftify.raft.storage.backend import Directory, LocalDirectory, from_os_error
+from raftify.raft.storage.backend import Directory, LocalDirectory, os_errors
 from raftify.raft.storage.interface import StoreIdentity
 from raftify.raft.wire.codec import decode_entry, encode_entry
 
@@ -90,14 +90,12 @@ class LogArchive:
         self._directory = directory
         self._identity = identity
         self._max_bytes = max_bytes
-        try:
+        with os_errors(directory.path, "open the archive in"):
             directory.make()
             for name in directory.names():
                 if name.endswith(_UNFINISHED_SUFFIX):
                     directory.remove(name)
             self._segments = find_segments(directory)
-        except OSError as error:
-            raise from_os_error(error, directory.path, "open the archive in") from error
         if self._segments:
             self._check_owner(self._segments[-1])
 
@@ -128,11 +126,9 @@ class LogArchive:
         if not entries:
             return
         segment = Segment(entries[0].index, entries[-1].index, self._directory)
-        try:
+        with os_errors(segment.path, "write"):
             self._write(segment.name + _UNFINISHED_SUFFIX, entries)
             self._directory.rename(segment.name + _UNFINISHED_SUFFIX, segment.name)
-        except OSError as error:
-            raise from_os_error(error, segment.path, "write") from error
         self._directory.sync()
         self._segments.append(segment)
         self._remove_oldest()
@@ -160,15 +156,13 @@ class LogArchive:
         """Delete the oldest files until the limit is met, but never the newest file."""
         if not self._max_bytes:
             return
-        try:
+        with os_errors(self._directory.path, "delete old files in"):
             sizes = [segment.size_bytes for segment in self._segments]
             total = sum(sizes)
             while len(self._segments) > 1 and total > self._max_bytes:
                 self._directory.remove(self._segments[0].name)
                 del self._segments[0]
                 total -= sizes.pop(0)
-        except OSError as error:
-            raise from_os_error(error, self._directory.path, "delete old files in") from error
 
 
 class ArchiveReader:
@@ -186,10 +180,8 @@ class ArchiveReader:
             if not isinstance(directory, str | os.PathLike) or "\x00" in str(directory):
                 raise ConfigError(f"the path of an archive is required, not {directory!r:.60}")
             directory = LocalDirectory(absolute_path(directory))
-        try:
+        with os_errors(directory.path, "open the archive in"):
             self.segments: Sequence[Segment] = find_segments(directory)
-        except OSError as error:
-            raise from_os_error(error, directory.path, "open the archive in") from error
         if not self.segments:
             raise NotALogDirectory(f"{directory.path} has no archive of log entries")
 
@@ -240,10 +232,8 @@ def find_segments(directory: Directory) -> list[Segment]:
 
 def read_owner(segment: Segment) -> StoreIdentity:
     """Return the node that the entries of a file belong to. Raises StorageError."""
-    try:
+    with os_errors(segment.path, "read"):
         return _read_header(segment.read(), segment)
-    except OSError as error:
-        raise from_os_error(error, segment.path, "read") from error
 
 
 def _make_header(owner: StoreIdentity) -> bytes:
@@ -264,10 +254,8 @@ def _read_header(file: BinaryIO, segment: Segment) -> StoreIdentity:
 
 def _read(segment: Segment) -> Iterator[Entry]:
     """Check and yield all entries of a file."""
-    try:
+    with os_errors(segment.path, "read"):
         file = segment.read()
-    except OSError as error:
-        raise from_os_error(error, segment.path, "read") from error
     _read_header(file, segment)
     for index in range(segment.first_index, segment.last_index + 1):
         yield _read_entry(file, segment, index)

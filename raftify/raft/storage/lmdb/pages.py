@@ -16,7 +16,7 @@ from typing import BinaryIO, Final
 from lmdb.verify import VerifyError, verify
 
 from raftify.errors import StorageCorrupted
-from raftify.raft.storage.backend import RECOVERY_HINT, from_os_error
+from raftify.raft.storage.backend import RECOVERY_HINT, from_os_error, os_errors
 
 #: From MDB_meta in `mdb.c`: magic number, format version, page size, the flags of the two
 #: built-in databases, last page and transaction number. Only the last two fields ever change.
@@ -55,11 +55,8 @@ def check_file_ends(path: Path) -> None:
     """Find the damage in the first and last pages that `lmdb.verify` accepts; see `check_pages`."""
     if not _IS_SUPPORTED:
         return
-    try:
-        with path.open("rb", buffering=0) as file:
-            _check_last_record(path, file, *_read_meta_pages(path, file))
-    except OSError as error:
-        raise from_os_error(error, path, "read") from error
+    with os_errors(path, "read"), path.open("rb", buffering=0) as file:
+        _check_last_record(path, file, *_read_meta_pages(path, file))
 
 
 def _read_meta_pages(path: Path, file: BinaryIO) -> tuple[int, int, int]:

@@ -39,6 +39,7 @@ from raftify.raft.storage.backend import (
     Lock,
     from_os_error,
     make_directories,
+    os_errors,
     sync_directory,
 )
 from raftify.raft.storage.log_state import decode_descriptor
@@ -92,10 +93,8 @@ class LogDirectory:
 
         If that fails, the lock is released.
         """
-        try:
+        with os_errors(path, "create the directory"):
             make_directories(path)
-        except OSError as error:
-            raise from_os_error(error, path, "create the directory") from error
         lock = DirectoryLock(path / LOCK_FILE)
         try:
             _check_not_restoring(path)
@@ -163,7 +162,7 @@ def restored_directory(path: Path) -> Iterator[Path]:
         StorageError: it is locked, or cannot be written.
     """
     temporary = path / _RESTORE_DIRECTORY
-    try:
+    with os_errors(path, "restore the backup to"):
         make_directories(path)
         _check_has_no_data(path)
         lock = DirectoryLock(path / LOCK_FILE)
@@ -186,8 +185,6 @@ def restored_directory(path: Path) -> Iterator[Path]:
             sync_directory(path)
         finally:
             lock.release()
-    except OSError as error:
-        raise from_os_error(error, path, "restore the backup to") from error
 
 
 def _check_has_no_data(path: Path) -> None:

@@ -23,7 +23,12 @@ from pathlib import Path
 from typing import Final, Protocol
 
 from raftify.errors import StorageFull
-from raftify.raft.storage.backend import Environment, from_os_error, private_opener, sync_directory
+from raftify.raft.storage.backend import (
+    Environment,
+    os_errors,
+    private_opener,
+    sync_directory,
+)
 from raftify.raft.storage.records import format as schema
 from raftify.raft.storage.records import metadata as records
 from raftify.raft.storage.records.format import Origins
@@ -82,7 +87,7 @@ class OriginFile:
 
     def create(self) -> Origins:
         token = secrets.token_hex(8)
-        try:
+        with os_errors(self._next, "create the file"):
             self._next.unlink(missing_ok=True)
             with open(self._next, "x", encoding="ascii", opener=private_opener) as file:
                 file.write(f"{token}\n{_NOTE}")
@@ -92,8 +97,6 @@ class OriginFile:
                     with suppress(OSError):
                         os.fchown(file.fileno(), self._path.with_name("LOCK").stat().st_uid, -1)
                 os.fsync(file.fileno())
-        except OSError as error:
-            raise from_os_error(error, self._next, "create the file") from error
         return _origin_of(self._next, token)
 
     def activate(self) -> None:

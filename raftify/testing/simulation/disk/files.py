@@ -17,7 +17,7 @@ from random import Random
 from typing import TYPE_CHECKING
 
 from raftify.errors import StorageError
-from raftify.raft.storage.backend import UNLIMITED, from_os_error
+from raftify.raft.storage.backend import UNLIMITED, os_errors
 
 if TYPE_CHECKING:
     from _typeshed import WriteableBuffer
@@ -224,10 +224,8 @@ class SimulatedFolder:
             self._change(_Renaming(name, "", None))
 
     def sync(self) -> None:
-        try:
+        with os_errors(self.path, "sync the directory"):
             self._check_writing(0)
-        except OSError as error:
-            raise from_os_error(error, self.path, "sync the directory") from error
 
         def keep() -> None:
             self._stored.sync()
