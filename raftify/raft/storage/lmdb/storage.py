@@ -10,7 +10,6 @@ from typing import Self
 from raftify.errors import StorageError
 from raftify.raft.config import Config
 from raftify.raft.storage.backend import (
-    Environment,
     LocalDirectory,
     Lock,
     sync_directory,
@@ -122,29 +121,26 @@ class LmdbView(LogView):
         """Open `data_file`. Raises the same exceptions as `LogReader.open`."""
         retry_on_concurrent_write(lambda: check_file_ends(data_file))
         can_register = _can_register_reader(data_file)
-        self._environment = LmdbEnvironment(data_file, readonly=True, lock=can_register)
+        environment = LmdbEnvironment(data_file, readonly=True, lock=can_register)
+        self.environment = environment
         self.is_registered_reader = can_register or not _reader_table(data_file).exists()
         try:
             self.check_pages()
-            self._environment.open_databases(create=False)
+            environment.open_databases(create=False)
         except BaseException:
-            self._environment.close()
+            self.environment.close()
             raise
-
-    @property
-    def environment(self) -> Environment:
-        return self._environment
 
     def refresh(self) -> None:
         """Do nothing, because each transaction sees the latest writes."""
 
     def check_pages(self) -> None:
         # While this transaction is open, the node reuses no page of it or of a later one.
-        with self._environment.reading():
-            retry_on_concurrent_write(lambda: check_pages(self._environment.path))
+        with self.environment.reading():
+            retry_on_concurrent_write(lambda: check_pages(self.environment.path))
 
     def close(self) -> None:
-        self._environment.close()
+        self.environment.close()
 
 
 def _reader_table(data_file: Path) -> Path:

@@ -23,11 +23,8 @@ class LogView(ABC):
 
     #: See `LogReader.is_registered_reader`.
     is_registered_reader: bool
-
-    @property
-    @abstractmethod
-    def environment(self) -> Environment:
-        """Return the environment to read from. `refresh` can replace it."""
+    #: The open databases. `refresh` can replace them.
+    environment: Environment
 
     @abstractmethod
     def refresh(self) -> None:

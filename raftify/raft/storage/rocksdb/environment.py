@@ -70,19 +70,14 @@ class RocksEnvironment:
                     else rocksdict.AccessType.read_only()
                 ),
             )
-            self._txn_id, self._block_count = self._read_counts()
-
-    def _read_counts(self) -> tuple[int, int]:
-        record = self._db.get(_COUNTS_KEY)
-        return (0, 0) if record is None else _unpack_counts(record, self.path)
+            self._txn_id, self._block_count = _unpack_counts(self._db.get(_COUNTS_KEY), path)
 
     @contextlib.contextmanager
     def reading(self) -> Iterator[ReadTransaction]:
         with self._read_lock, self._translate_errors("read"):
             current = self._db.iter()  # first, because a write can begin at any time
             transaction = ReadTransaction(self._before_write or current)
-            record = transaction.get_key(_COUNTS_KEY)
-            counts = (0, 0) if record is None else _unpack_counts(record, self.path)
+            counts = _unpack_counts(transaction.get_key(_COUNTS_KEY), self.path)
             transaction.begin(*counts, counted_db=self.log_db)
             yield transaction
 
@@ -380,8 +375,10 @@ class Cursor:
         """Do nothing, because a cursor has no resources to release."""
 
 
-def _unpack_counts(record: bytes, path: Path) -> tuple[int, int]:
+def _unpack_counts(record: bytes | None, path: Path) -> tuple[int, int]:
     """Return the number of the last transaction, and the number of blocks in `log`."""
+    if record is None:
+        return 0, 0
     txn_id, block_count = _COUNTS.unpack(schema.unpack_record(_COUNTS_KEY, record, path))
     return txn_id, block_count
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import logging
 import shutil
+from contextlib import ExitStack
 from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import Final, Self
@@ -13,7 +14,6 @@ from raftify.raft.config import Config
 from raftify.raft.storage.backend import (
     DIRECTORY_MODE,
     RECOVERY_HINT,
-    Environment,
     LocalDirectory,
     Lock,
     sync_directory,
@@ -126,22 +126,18 @@ class RocksView(LogView):
     def __init__(self, database: Path) -> None:
         """Open the database in the directory `database`; see `LogReader.open`."""
         self._database = database
-        self._environment, self._links = retry_on_concurrent_write(self._open)
-
-    @property
-    def environment(self) -> Environment:
-        return self._environment
+        self.environment, self._links = retry_on_concurrent_write(self._open)
 
     def refresh(self) -> None:
         environment, links = retry_on_concurrent_write(self._open)
         self.close()
-        self._environment, self._links = environment, links
+        self.environment, self._links = environment, links
 
     def check_pages(self) -> None:
         """Do nothing, because RocksDB checks each of its blocks when it is read."""
 
     def close(self) -> None:
-        self._environment.close()
+        self.environment.close()
         self._links.cleanup()
 
     def _open(self) -> tuple[RocksEnvironment, TemporaryDirectory[str]]:
@@ -152,20 +148,22 @@ class RocksView(LogView):
             StorageCorrupted: the log is corrupted.
             StorageError: it cannot be read.
         """
-        links, environment = _create_temporary_directory(), None
+        links = _create_temporary_directory()
         try:
-            names = self._link_files(Path(links.name))
-            environment = RocksEnvironment(self._database, readonly_at=Path(links.name))
-            with environment.reading() as transaction:
-                records.read_contents(environment, transaction)
+            with ExitStack() as on_error:
+                on_error.callback(links.cleanup)
+                names = self._link_files(Path(links.name))
+                environment = RocksEnvironment(self._database, readonly_at=Path(links.name))
+                on_error.callback(environment.close)
+                with environment.reading() as transaction:
+                    records.read_contents(environment, transaction)
+                on_error.pop_all()
         except StorageError as error:
-            _close(environment, links)
             # If the node created or deleted files meanwhile, they may be the reason for the error.
             if isinstance(error, StorageCorrupted) or self._file_names() == names:
                 raise
             raise ConcurrentWrite from error
         except FileNotFoundError as error:
-            _close(environment, links)
             if not (self._database / _CURRENT).exists():
                 raise StorageCorrupted(
                     f"{self._database} is not a complete RocksDB database: it has no {_CURRENT}. "
@@ -173,13 +171,9 @@ class RocksView(LogView):
                 ) from error
             raise ConcurrentWrite from error
         except OSError as error:
-            _close(environment, links)
             raise StorageError(
                 f"cannot read {self._database}: {error.strerror or error}"
             ) from error
-        except BaseException:
-            _close(environment, links)
-            raise
         return environment, links
 
     def _link_files(self, links: Path) -> list[str]:
@@ -209,12 +203,6 @@ def _create_temporary_directory() -> TemporaryDirectory[str]:
             "cannot create the temporary directory that is needed to read a RocksDB log "
             f"({error.strerror or error}): set TMPDIR to a writable directory"
         ) from error
-
-
-def _close(environment: RocksEnvironment | None, links: TemporaryDirectory[str]) -> None:
-    if environment is not None:
-        environment.close()
-    links.cleanup()
 
 
 def _link(file: Path, link: Path) -> None:
