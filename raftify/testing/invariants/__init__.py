@@ -6,7 +6,7 @@ Each invariant is an observer of the simulation. Its docstring states the proper
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from typing import Final
 
 from raftify.core.types import Entry, Message
@@ -116,9 +116,7 @@ class AllInvariants(Observer):
         others = [
             invariant for invariant in self.invariants if not isinstance(invariant, LogInvariant)
         ]
-        self._starts = [
-            invariant.on_start for invariant in others if _overrides(invariant, "on_start")
-        ]
+        self._starts = _hooks(others, "on_start")
         steps = [invariant for invariant in others if _overrides(invariant, "on_step")]
         self._every_step = [
             invariant.on_step for invariant in steps if not invariant.only_on_state_change
@@ -132,25 +130,11 @@ class AllInvariants(Observer):
             for invariant in self.invariants
             if isinstance(invariant, ConfigurationFollowsLog)
         ]
-        self._receives = [
-            invariant.on_receive
-            for invariant in self.invariants
-            if _overrides(invariant, "on_receive")
-        ]
-        self._sends = [
-            invariant.on_send for invariant in self.invariants if _overrides(invariant, "on_send")
-        ]
-        self._applies = [
-            invariant.on_apply for invariant in self.invariants if _overrides(invariant, "on_apply")
-        ]
-        self._restores = [
-            invariant.on_restore
-            for invariant in self.invariants
-            if _overrides(invariant, "on_restore")
-        ]
-        self._ends = [
-            invariant.on_end for invariant in self.invariants if _overrides(invariant, "on_end")
-        ]
+        self._receives = _hooks(self.invariants, "on_receive")
+        self._sends = _hooks(self.invariants, "on_send")
+        self._applies = _hooks(self.invariants, "on_apply")
+        self._restores = _hooks(self.invariants, "on_restore")
+        self._ends = _hooks(self.invariants, "on_end")
 
     def ignore_node(self, node_id: int) -> None:
         """Stop checking a node whose disk was lost.
@@ -217,6 +201,10 @@ class AllInvariants(Observer):
             return
         for call in self._restores:
             call(node, index)
+
+
+def _hooks(invariants: Iterable[Invariant], method: str) -> list[Callable[..., None]]:
+    return [getattr(each, method) for each in invariants if _overrides(each, method)]
 
 
 def _overrides(invariant: Invariant, method: str) -> bool:
