@@ -17,11 +17,6 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import BinaryIO, Final, TypeAlias, cast
 
-from raftify.core.membership.confchange_codec import (
-    decode_conf_change,
-    decode_conf_change_v2,
-    into_v2,
-)
 from raftify.core.types import (
     ConfChangeTransition,
     ConfChangeType,
@@ -31,6 +26,7 @@ from raftify.core.types import (
 )
 from raftify.errors import ConfigError, MalformedMessage
 from raftify.raft.node.apply.applier import EMPTY_PROPOSAL
+from raftify.raft.node.loop.conf_applier import decode_change
 from raftify.raft.node.status.report import (
     EntryDecoder,
     FormatResult,
@@ -277,10 +273,8 @@ def _view_command(entry: Entry) -> EntryView:
 
 
 def _view_conf_change(entry: Entry) -> EntryView:
-    if entry.entry_type is EntryType.CONF_CHANGE:
-        kind, change = "conf-change", into_v2(decode_conf_change(entry.data))
-    else:
-        kind, change = "conf-change-v2", decode_conf_change_v2(entry.data)
+    kind = "conf-change" if entry.entry_type is EntryType.CONF_CHANGE else "conf-change-v2"
+    change = decode_change(entry)
     try:
         peers = {peer.node_id: peer for peer in decode_peers(change.context)}
     except MalformedMessage:

@@ -9,7 +9,7 @@ import threading
 import time
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
-from typing import Any, Final, Self, cast
+from typing import Any, Final, Self
 
 from rich import box
 from rich.console import Console
@@ -19,7 +19,7 @@ from rich.text import Text
 from raftify.errors.text import printable
 
 #: A description of a node, log or membership.
-Json = Mapping[str, object]
+Json = Mapping[str, Any]
 #: Seconds until the first report; between two reports on a terminal; between two lines in a file.
 _DELAY: Final = 1.0
 _TERMINAL_INTERVAL: Final = 0.2
@@ -117,10 +117,8 @@ def format_bytes(size: int) -> str:
     return f"{amount / 1024:.1f} TiB"
 
 
-def format_range(first: object, last: object) -> str:
+def format_range(first: int, last: int) -> str:
     """Return the entries from index `first` to `last`, such as "2 to 9 (8 entries)"."""
-    if not isinstance(first, int) or not isinstance(last, int):
-        return "unknown"
     count = last - first + 1
     if count <= 0:
         return "none"
@@ -132,7 +130,7 @@ def membership_table(membership: Json, leader_id: object = None) -> Table:
     roles = _roles(membership)
     if isinstance(leader_id, int) and leader_id in roles:
         roles[leader_id] += ", leader"
-    peers = dict(by_id(membership.get("peers")))
+    peers = {int(node_id): peer for node_id, peer in membership["peers"].items()}
     optional = [key for key in ("peer_address", "name") if any(p.get(key) for p in peers.values())]
     optional += ["store_id"] if any("store_id" in peer for peer in peers.values()) else []
     rows = []
@@ -142,7 +140,7 @@ def membership_table(membership: Json, leader_id: object = None) -> Table:
         rows.append((node_id, roles.get(node_id), *fields))
     headings = ("id", "role", "address", *(key.replace("_", " ") for key in optional))
     table = rows_table(_membership_title(membership), headings, rows)
-    if blocked := as_list(membership.get("blocked_names")):
+    if blocked := membership["blocked_names"]:
         table.caption = f"Blocked machines: {', '.join(map(str, blocked))}"
         table.caption_justify = "left"
     return table
@@ -154,8 +152,7 @@ def _roles(membership: Json) -> dict[int, str]:
     A joint configuration has two sets of voters: the incoming (new) and the outgoing (old) one.
     """
     voters, outgoing, learners, next_learners = (
-        {node_id for node_id in as_list(membership.get(key)) if isinstance(node_id, int)}
-        for key in ("voters", "voters_outgoing", "learners", "learners_next")
+        set(membership[key]) for key in ("voters", "voters_outgoing", "learners", "learners_next")
     )
     roles = {}
     for node_id in voters | outgoing | learners | next_learners:
@@ -175,26 +172,10 @@ def _membership_title(membership: Json) -> str:
     title = f"Members, last change at index {membership['index']}"
     if membership.get("feature_level", 1) != 1:
         title += f", feature level {membership['feature_level']}"
-    if as_list(membership.get("voters_outgoing")):
+    if membership["voters_outgoing"]:
         ends = "ends automatically" if membership.get("auto_leave") else "ends with leave-joint"
         title += f" (joint, {ends})"
     return title
-
-
-def as_dict(value: object) -> Json:
-    """Return a nested object of a description; empty if it is missing."""
-    return cast("Json", value) if isinstance(value, dict) else {}
-
-
-def as_list(value: object) -> list[object]:
-    """Return a nested list of a description; empty if it is missing."""
-    return cast("list[object]", value) if isinstance(value, list) else []
-
-
-def by_id(value: object) -> list[tuple[int, Json]]:
-    """Return the items of a nested object, sorted by node id. In JSON, its keys are strings."""
-    items = [(int(key), as_dict(item)) for key, item in as_dict(value).items() if key.isdecimal()]
-    return sorted(items, key=lambda item: item[0])
 
 
 class ProgressReport:

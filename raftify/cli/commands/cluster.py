@@ -6,7 +6,7 @@ import argparse
 import asyncio
 from collections.abc import Awaitable, Callable, Collection
 from dataclasses import replace
-from typing import Final
+from typing import Final, TypeVar
 
 from raftify.cli.format import Decoders
 from raftify.cli.options import (
@@ -39,6 +39,7 @@ _PROBE_TIMEOUT: Final = 2.0
 _SNAPSHOT_TIMEOUT: Final = 600.0
 
 MemberCommand = Callable[[RaftServiceClient, argparse.Namespace], Awaitable[Membership]]
+T = TypeVar("T")
 
 
 # -- member ------------------------------------------------------------------------------------
@@ -153,16 +154,21 @@ def _add_change(
 ) -> argparse.ArgumentParser:
     """Add a command that changes the membership and then prints it."""
 
-    async def run_change(arguments: argparse.Namespace) -> Membership:
-        async with open_client(arguments) as client:
-            return await change(client, arguments)
-
     def run(arguments: argparse.Namespace, _decoders: Decoders) -> None:
-        _print_membership(asyncio.run(run_change(arguments)), raw=arguments.raw)
+        membership = _call(arguments, lambda client: change(client, arguments))
+        _print_membership(membership, raw=arguments.raw)
 
     parser = add_command(members, name, purpose, run, details=details, changes=True)
     add_address(parser, timeout=_CHANGE_TIMEOUT)
     return parser
+
+
+def _call(arguments: argparse.Namespace, call: Callable[[RaftServiceClient], Awaitable[T]]) -> T:
+    async def run() -> T:
+        async with open_client(arguments) as client:
+            return await call(client)
+
+    return asyncio.run(run())
 
 
 def _add_ids(parser: argparse.ArgumentParser) -> None:
@@ -381,27 +387,14 @@ def add_cluster(commands: Commands) -> None:
 def _init(arguments: argparse.Namespace, _decoders: Decoders) -> None:
     learners = [replace(peer, initial_role=InitialRole.LEARNER) for peer in arguments.learner]
     peers = Peers([*arguments.members, *learners])
-
-    async def initialize() -> Membership:
-        async with open_client(arguments) as client:
-            return await client.initialize(peers)
-
-    _print_membership(asyncio.run(initialize()), raw=arguments.raw)
+    _print_membership(_call(arguments, lambda client: client.initialize(peers)), raw=arguments.raw)
 
 
 def _transfer(arguments: argparse.Namespace, _decoders: Decoders) -> None:
-    async def transfer() -> int:
-        async with open_client(arguments) as client:
-            return await client.transfer_leader(arguments.to)
-
-    leader_id = asyncio.run(transfer())
+    leader_id = _call(arguments, lambda client: client.transfer_leader(arguments.to))
     print_result({"leader_id": leader_id}, f"node {leader_id} is the leader", raw=arguments.raw)
 
 
 def _snapshot(arguments: argparse.Namespace, _decoders: Decoders) -> None:
-    async def make_snapshot() -> int:
-        async with open_client(arguments) as client:
-            return await client.make_snapshot()
-
-    index = asyncio.run(make_snapshot())
+    index = _call(arguments, lambda client: client.make_snapshot())
     print_result({"index": index}, f"the latest snapshot is at index {index}", raw=arguments.raw)

@@ -30,7 +30,6 @@ from raftify.cli.options import (
     open_client,
 )
 from raftify.cli.output import (
-    by_id,
     format_range,
     key_value_table,
     make_console,
@@ -252,9 +251,10 @@ def _log_rows(report: NodeReport) -> list[tuple[str, object]]:
 
 def _print_progress(console: Console, metrics: Metrics, titles: Mapping[str, str]) -> None:
     """Print the fields of `PeerMetrics` that `titles` names. Only a leader has them."""
+    peers = metrics.as_dict()["peers"]
     rows = [
-        (node_id, *(_metric_text(name, peer[name]) for name in titles))
-        for node_id, peer in by_id(metrics.as_dict()["peers"])
+        (node_id, *(_metric_text(name, peers[str(node_id)][name]) for name in titles))
+        for node_id in sorted(metrics.peers)
     ]
     if rows:
         console.print(rows_table("Replication progress", ("id", *titles.values()), rows))

@@ -15,7 +15,6 @@ from rich.cells import cell_len, set_cell_size
 from raftify.cli.format import Decoders, view_entry
 from raftify.cli.output import (
     Json,
-    as_dict,
     format_bytes,
     format_range,
     key_value_table,
@@ -285,20 +284,16 @@ def _size_on_disk(status: os.stat_result) -> int:
 def show_metadata(metadata: Json) -> None:
     console = make_console()
     console.print(key_value_table(f"Log directory {metadata['path']}", _metadata_rows(metadata)))
-    membership = as_dict(metadata["membership"])
+    membership = metadata["membership"]
     console.print(membership_table(membership))
-    reserved = as_dict(membership["reserved_ids"])
+    reserved = membership["reserved_ids"]
     if reserved:
         rows = [(node_id, identity) for identity, node_id in reserved.items()]
         console.print(rows_table("Reserved node ids", ("id", "reserved for"), rows))
-    store_ids = [(int(i), store_id) for i, store_id in as_dict(metadata["known_store_ids"]).items()]
+    store_ids = [(int(i), store_id) for i, store_id in metadata["known_store_ids"].items()]
     if store_ids:
         console.print(rows_table("First contacts", ("id", "proof or store id"), store_ids))
-    files = [
-        (format_bytes(size), name)
-        for name, size in as_dict(metadata["files"]).items()
-        if isinstance(size, int)
-    ]
+    files = [(format_bytes(size), name) for name, size in metadata["files"].items()]
     console.print(rows_table("Files", ("disk space", "name"), files))
 
 
@@ -313,7 +308,7 @@ def _metadata_rows(metadata: Json) -> list[tuple[str, object]]:
         # The commit index is written with the next entries (decision 0007), so the node can be
         # ahead.
         ("committed up to", f"{metadata['commit']} or later"),
-        ("snapshot", _snapshot_text(as_dict(metadata["snapshot"]))),
+        ("snapshot", _snapshot_text(metadata["snapshot"])),
     ]
     if "state_machine" in metadata:
         error = metadata["state_machine_error"]
@@ -322,11 +317,10 @@ def _metadata_rows(metadata: Json) -> list[tuple[str, object]]:
     return rows
 
 
-def _snapshot_text(snapshot: Json) -> str:
+def _snapshot_text(snapshot: Json | None) -> str:
     if not snapshot:
         return "none"
     position = f"index {snapshot['index']}, term {snapshot['term']}"
-    size = snapshot["size_bytes"]
-    if not snapshot["file_id"] or not isinstance(size, int):
+    if not snapshot["file_id"]:
         return f"{position}, empty state machine"
-    return f"{position}, {format_bytes(size)}"
+    return f"{position}, {format_bytes(snapshot['size_bytes'])}"
