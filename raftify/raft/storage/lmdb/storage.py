@@ -10,8 +10,6 @@ from typing import Self
 from raftify.errors import StorageError
 from raftify.raft.config import Config
 from raftify.raft.storage.backend import (
-    LocalDirectory,
-    Lock,
     sync_directory,
 )
 from raftify.raft.storage.lmdb.environment import LmdbEnvironment
@@ -21,16 +19,11 @@ from raftify.raft.storage.records.directory import (
     DATA_FILE,
     LOCK_FILE,
     NEW_SUFFIX,
-    SNAPSHOT_DIRECTORY,
-    FileIdentity,
-    LogDirectory,
     check_empty,
     is_possibly_locked,
 )
-from raftify.raft.storage.records.origin import OriginFile
 from raftify.raft.storage.records.store import RecordStorage
 from raftify.raft.storage.records.view import LogView, retry_on_concurrent_write
-from raftify.raft.storage.snapshot_files import SnapshotFiles
 
 
 class LmdbStorage(RecordStorage):
@@ -64,32 +57,21 @@ class LmdbStorage(RecordStorage):
             StorageFull: the disk is full.
             ConfigError: an argument is invalid.
         """
-        return cls._open(_open_directory, log_dir, config, logger)
+        return cls._open(DATA_FILE, _open_environment, log_dir, config, logger)
 
 
-def _open_directory(path: Path, config: Config) -> LogDirectory:
-    return LogDirectory.open_with_lock(
-        path, lambda lock: _open_database(path, lock, config.lmdb_map_size)
-    )
-
-
-def _open_database(path: Path, lock: Lock, map_size: int) -> LogDirectory:
-    data_file = path / DATA_FILE
+def _open_environment(data_file: Path, config: Config) -> LmdbEnvironment:
     if not data_file.exists():
-        _create_database(path, map_size)
+        _create_database(data_file.parent, config.lmdb_map_size)
     # LMDB does not check its file. If a page is missing, it crashes the process.
     check_pages(data_file)
-    environment = LmdbEnvironment(data_file, map_size=map_size)
+    environment = LmdbEnvironment(data_file, map_size=config.lmdb_map_size)
     try:
         environment.open_databases(create=False)
-        files = SnapshotFiles(LocalDirectory(path / SNAPSHOT_DIRECTORY))
-        identity = FileIdentity.of(path, path / LOCK_FILE, data_file)
-        return LogDirectory.from_environment(
-            path, lock, environment, files, OriginFile(path), file_identity=identity
-        )
     except BaseException:
         environment.close()
         raise
+    return environment
 
 
 def _create_database(path: Path, map_size: int) -> None:

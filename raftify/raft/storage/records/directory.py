@@ -36,6 +36,7 @@ from raftify.raft.storage.backend import (
     FILE_MODE,
     RECOVERY_HINT,
     Environment,
+    LocalDirectory,
     Lock,
     from_os_error,
     make_directories,
@@ -44,7 +45,13 @@ from raftify.raft.storage.backend import (
 )
 from raftify.raft.storage.log_state import decode_descriptor
 from raftify.raft.storage.records import metadata as records
-from raftify.raft.storage.records.origin import ORIGIN_FILE, Origin, is_copy, replace_origin
+from raftify.raft.storage.records.origin import (
+    ORIGIN_FILE,
+    Origin,
+    OriginFile,
+    is_copy,
+    replace_origin,
+)
 from raftify.raft.storage.snapshot_files import FINISHED_SUFFIX, SnapshotFiles
 
 if sys.platform == "win32":
@@ -86,25 +93,28 @@ class LogDirectory:
     file_identity: FileIdentity | None = None
 
     @classmethod
-    def open_with_lock(
-        cls, path: Path, open_directory: Callable[[Lock], LogDirectory]
-    ) -> LogDirectory:
-        """Create the directory `path` if needed, lock it, and return `open_directory(lock)`.
+    def open(cls, database: Path, open_environment: Callable[[], Environment]) -> LogDirectory:
+        """Create the directory of `database` if needed, lock it, and open the log in it.
 
-        If that fails, the lock is released.
+        If that fails, the environment is closed and the lock is released.
         """
+        path = database.parent
         with os_errors(path, "create the directory"):
             make_directories(path)
         lock = DirectoryLock(path / LOCK_FILE)
-        try:
+        with os_errors(path, "open the log in"), contextlib.ExitStack() as on_error:
+            on_error.callback(lock.release)
             _check_not_restoring(path)
-            return open_directory(lock)
-        except OSError as error:
-            lock.release()
-            raise from_os_error(error, path, "open the log in") from error
-        except BaseException:
-            lock.release()
-            raise
+            environment = open_environment()
+            on_error.callback(environment.close)
+            files = SnapshotFiles(LocalDirectory(path / SNAPSHOT_DIRECTORY))
+            # Not the files in a directory `database`: RocksDB replaces them.
+            identity = FileIdentity.of(path, path / LOCK_FILE, database)
+            directory = cls.from_environment(
+                path, lock, environment, files, OriginFile(path), file_identity=identity
+            )
+            on_error.pop_all()
+        return directory
 
     @classmethod
     def from_environment(

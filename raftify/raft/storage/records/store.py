@@ -28,6 +28,7 @@ from raftify.raft.storage.backend import (
     ARCHIVE_NAMES,
     LOG_NAMES,
     UNLIMITED,
+    Environment,
     MeasuredEnvironment,
     StorageSpace,
     restrict,
@@ -117,12 +118,13 @@ class RecordStorage(StableStorage):
     @classmethod
     def _open(
         cls,
-        open_directory: Callable[[Path, Config], LogDirectory],
+        name: str,
+        open_environment: Callable[[Path, Config], Environment],
         log_dir: str | Path | None,
         config: Config | None,
         logger: logging.Logger | None,
     ) -> Self:
-        """Implement `create` of the subclasses: check the arguments and open the directory."""
+        """Implement `create` of the subclasses: check the arguments and open the log `name`."""
         config = Config() if config is None else config
         if not isinstance(config, Config):
             raise ConfigError(f"config must be a Config, not {type(config).__name__}")
@@ -134,7 +136,8 @@ class RecordStorage(StableStorage):
             raise ConfigError(f"logger must be a logging.Logger, not {type(logger).__name__}")
         logger = line_logger(logger or logging.getLogger("raftify.storage"))
         path = absolute_path(config.log_dir if log_dir is None else log_dir)
-        storage = cls(open_directory(path, config), config, logger)
+        directory = LogDirectory.open(path / name, lambda: open_environment(path / name, config))
+        storage = cls(directory, config, logger)
         restrict(path, LOG_NAMES, logger)
         if config.archive_compacted_logs:
             restrict(Path(config.compacted_log_dir), ARCHIVE_NAMES, logger)

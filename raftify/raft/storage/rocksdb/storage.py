@@ -14,25 +14,17 @@ from raftify.raft.config import Config
 from raftify.raft.storage.backend import (
     DIRECTORY_MODE,
     RECOVERY_HINT,
-    LocalDirectory,
-    Lock,
     sync_directory,
 )
 from raftify.raft.storage.records import metadata as records
 from raftify.raft.storage.records.directory import (
-    LOCK_FILE,
     NEW_SUFFIX,
     ROCKSDB_NAME,
-    SNAPSHOT_DIRECTORY,
-    FileIdentity,
-    LogDirectory,
     check_empty,
 )
-from raftify.raft.storage.records.origin import OriginFile
 from raftify.raft.storage.records.store import RecordStorage
 from raftify.raft.storage.records.view import ConcurrentWrite, LogView, retry_on_concurrent_write
 from raftify.raft.storage.rocksdb.environment import RocksEnvironment
-from raftify.raft.storage.snapshot_files import SnapshotFiles
 
 #: The file with the name of the current manifest.
 _CURRENT: Final = "CURRENT"
@@ -71,29 +63,14 @@ class RocksDbStorage(RecordStorage):
             StorageFull: the disk is full.
             ConfigError: an argument is invalid.
         """
-        return cls._open(lambda path, _: _open_directory(path), log_dir, config, logger)
+        return cls._open(ROCKSDB_NAME, _open_environment, log_dir, config, logger)
 
 
-def _open_directory(path: Path) -> LogDirectory:
-    return LogDirectory.open_with_lock(path, lambda lock: _open_database(path, lock))
-
-
-def _open_database(path: Path, lock: Lock) -> LogDirectory:
-    database = path / ROCKSDB_NAME
+def _open_environment(database: Path, _config: Config) -> RocksEnvironment:
     if not database.exists():
-        check_empty(path, ROCKSDB_NAME)
+        check_empty(database.parent, ROCKSDB_NAME)
         _create(database)
-    environment = RocksEnvironment(database, create=False)
-    try:
-        files = SnapshotFiles(LocalDirectory(path / SNAPSHOT_DIRECTORY))
-        # Only the directory of the database: RocksDB replaces the files in it.
-        identity = FileIdentity.of(path, path / LOCK_FILE, database)
-        return LogDirectory.from_environment(
-            path, lock, environment, files, OriginFile(path), file_identity=identity
-        )
-    except BaseException:
-        environment.close()
-        raise
+    return RocksEnvironment(database, create=False)
 
 
 def _create(database: Path) -> None:
