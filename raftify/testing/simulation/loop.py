@@ -66,7 +66,6 @@ class SimulatedLoop(asyncio.BaseEventLoop):
         self._stopping = False
         self._closed = False
         self._failure: BaseException | None = None
-        self._exception_handler: Callable[[Any, dict[str, Any]], object] | None = None
         self._tasks_created = 0
         #: Keeps the tasks of dead processes alive until `close`.
         self._killed_tasks: list[SimulatedTask] = []
@@ -147,15 +146,6 @@ class SimulatedLoop(asyncio.BaseEventLoop):
         return handle
 
     call_soon_threadsafe = call_soon
-
-    def call_later(
-        self,
-        delay: float,
-        callback: Callable[[*Ts], object],
-        *args: *Ts,
-        context: Context | None = None,
-    ) -> asyncio.TimerHandle:
-        return self.call_at(self.time() + delay, callback, *args, context=context)
 
     def call_at(
         self,
@@ -355,14 +345,8 @@ class SimulatedLoop(asyncio.BaseEventLoop):
 
     # -- the rest of an event loop ----------------------------------------------------------
 
-    def stop(self) -> None:
-        self._stopping = True
-
     def is_running(self) -> bool:
         return self._running
-
-    def is_closed(self) -> bool:
-        return self._closed
 
     def close(self) -> None:
         """Close the loop and all unfinished coroutines. A second call has no effect."""
@@ -385,12 +369,6 @@ class SimulatedLoop(asyncio.BaseEventLoop):
 
     def set_debug(self, enabled: bool) -> None:  # noqa: FBT001 - asyncio's signature
         """Do nothing: debug mode would measure real time."""
-
-    def set_exception_handler(self, handler: Any) -> None:
-        self._exception_handler = handler
-
-    def get_exception_handler(self) -> Any:
-        return self._exception_handler
 
     def default_exception_handler(self, context: dict[str, Any]) -> None:
         error = context.get("exception")
