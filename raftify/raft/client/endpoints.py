@@ -8,6 +8,7 @@ from collections.abc import Coroutine, Iterable, Sequence
 from dataclasses import dataclass
 from typing import Final, Protocol
 
+from raftify.concurrency.tasks import settle
 from raftify.core.types import INVALID_ID
 from raftify.errors import (
     ConfigError,
@@ -510,10 +511,7 @@ class EndpointTracker:
         self.enter()
         self._closed = True
         self.leader, self.leader_address = None, ""
-        tasks = [task for task in self._tasks.values() if not task.done()]
-        for task in tasks:
-            task.cancel()
-        await asyncio.gather(*tasks, return_exceptions=True)
+        await settle(*(task for task in self._tasks.values() if not task.done()))
         nodes = [*self._nodes.values(), *self._relays.values()]
         self._nodes, self._relays = {}, {}
         await _close_all(nodes)

@@ -267,7 +267,7 @@ class Dialer:
         if (
             channel is not None
             and stub is not None
-            and _is_ready(channel)
+            and channel.get_state() is _READY
             and not self.is_revoked()
         ):
             return stub
@@ -373,7 +373,3 @@ class Dialer:
         if not attempt.cancelled():
             # Retrieve the exception, so that asyncio does not log it if all callers were cancelled.
             attempt.exception()
-
-
-def _is_ready(channel: grpc.aio.Channel) -> bool:
-    return channel.get_state() is _READY

@@ -9,6 +9,7 @@ import asyncio
 from collections.abc import Callable
 from typing import Any, cast
 
+from raftify.concurrency.tasks import settle
 from raftify.errors import (
     DeadlineExceeded,
     NodeStopped,
@@ -244,10 +245,7 @@ class CallServer:
     async def close(self) -> None:
         """Reject new calls, and cancel those that are running."""
         self._closing = True
-        tasks = list(self._tasks)
-        for task in tasks:
-            task.cancel()
-        await asyncio.gather(*tasks, return_exceptions=True)
+        await settle(*self._tasks)
 
 
 def _describe(packed: bytes) -> str:
