@@ -17,13 +17,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import BinaryIO, Final, TypeAlias, cast
 
-from raftify.core.types import (
-    ConfChangeTransition,
-    ConfChangeType,
-    ConfChangeV2,
-    Entry,
-    EntryType,
-)
+from raftify.core.types import ConfChangeTransition, ConfChangeType, ConfChangeV2, Entry, EntryType
 from raftify.errors import ConfigError, MalformedMessage
 from raftify.raft.node.apply.applier import EMPTY_PROPOSAL
 from raftify.raft.node.loop.conf_applier import decode_change

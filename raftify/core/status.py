@@ -11,12 +11,7 @@ from dataclasses import dataclass, field
 from raftify.core.membership.progress import Progress, ProgressState
 from raftify.core.membership.tracker import Configuration
 from raftify.core.raft_core import RaftCore
-from raftify.core.types import (
-    ConfState,
-    HardState,
-    Role,
-    SoftState,
-)
+from raftify.core.types import ConfState, HardState, Role, SoftState
 
 
 @dataclass(frozen=True, slots=True)

@@ -7,14 +7,7 @@ from typing import cast
 from raftify.core.handlers.apply_conf_change import post_conf_change
 from raftify.core.membership.progress import ProgressState
 from raftify.core.raft_core import RaftCore
-from raftify.core.types import (
-    INVALID_ID,
-    INVALID_INDEX,
-    Message,
-    MessageType,
-    Role,
-    Snapshot,
-)
+from raftify.core.types import INVALID_ID, INVALID_INDEX, Message, MessageType, Role, Snapshot
 from raftify.errors import ConfChangeRejected, Rejected
 
 

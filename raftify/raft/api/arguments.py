@@ -6,9 +6,7 @@ import logging
 from collections.abc import Iterable
 from random import Random
 
-from raftify.errors import (
-    ConfigError,
-)
+from raftify.errors import ConfigError
 from raftify.errors.arguments import check_bool, check_int
 from raftify.raft.config import Config
 from raftify.raft.node.start.discovery import ClusterSettings

@@ -25,13 +25,7 @@ from raftify.core.types import (
     Snapshot,
     SnapshotMetadata,
 )
-from raftify.errors import (
-    MalformedMessage,
-    NodeRemoved,
-    NotLeader,
-    PeerRejected,
-    RaftifyError,
-)
+from raftify.errors import MalformedMessage, NodeRemoved, NotLeader, PeerRejected, RaftifyError
 from raftify.errors.text import short_line
 from raftify.raft.wire import eraftpb_pb2 as epb
 from raftify.raft.wire import raft_service_pb2 as pb

@@ -10,12 +10,7 @@ from raftify.testing.simulation.disk.disk import SimulatedDisk
 from raftify.testing.simulation.loop import Deadlock, SimulatedLoop
 from raftify.testing.simulation.network.network import LinkConditions, SimulatedNetwork
 from raftify.testing.simulation.node import SimulatedNode
-from raftify.testing.simulation.observer import (
-    DurableView,
-    InvariantFailure,
-    NodeView,
-    Observer,
-)
+from raftify.testing.simulation.observer import DurableView, InvariantFailure, NodeView, Observer
 from raftify.testing.simulation.trace import Trace, sequence_diagram
 
 __all__ = [

@@ -8,13 +8,7 @@ from contextlib import suppress
 from typing import Final
 
 from raftify.core.types import Entry
-from raftify.errors import (
-    DeadlineExceeded,
-    QueryFailed,
-    RaftifyError,
-    Rejected,
-    StateDiverged,
-)
+from raftify.errors import DeadlineExceeded, QueryFailed, RaftifyError, Rejected, StateDiverged
 from raftify.raft.node.apply.runner import StateMachineRunner
 from raftify.raft.node.leader.leader_client import LeaderClient
 from raftify.raft.node.shared.context import NodeContext

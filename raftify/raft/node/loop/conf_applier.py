@@ -14,11 +14,7 @@ from raftify.core.membership.confchange_codec import (
 )
 from raftify.core.raw_node import RawNode
 from raftify.core.status import describe_conf_state
-from raftify.core.types import (
-    ConfChangeV2,
-    Entry,
-    EntryType,
-)
+from raftify.core.types import ConfChangeV2, Entry, EntryType
 from raftify.errors import (
     ConfChangeRejected,
     MalformedMessage,
@@ -27,10 +23,7 @@ from raftify.errors import (
 )
 from raftify.raft.node.apply.applier import EMPTY_PROPOSAL
 from raftify.raft.node.loop.proposals import EntryWaiters
-from raftify.raft.peers import (
-    Membership,
-    Peer,
-)
+from raftify.raft.peers import Membership, Peer
 from raftify.raft.wire.records import (
     BlockMachines,
     CompareStates,

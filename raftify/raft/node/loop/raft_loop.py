@@ -9,12 +9,7 @@ from typing import Final, NamedTuple
 
 from raftify.core.ready import Ready
 from raftify.core.types import Message, MessageType, Role, Snapshot
-from raftify.errors import (
-    LeadershipLost,
-    MalformedMessage,
-    RaftifyError,
-    Rejected,
-)
+from raftify.errors import LeadershipLost, MalformedMessage, RaftifyError, Rejected
 from raftify.raft.node.apply.applier import Applier
 from raftify.raft.node.loop.catch_up import CatchUpPacer
 from raftify.raft.node.loop.commit_broadcaster import CommitBroadcaster

@@ -7,17 +7,8 @@ from dataclasses import replace
 from typing import Final
 
 from raftify.core.raw_node import RawNode
-from raftify.core.types import (
-    ConfChangeSingle,
-    ConfChangeTransition,
-    ConfChangeType,
-    ConfChangeV2,
-)
-from raftify.errors import (
-    ConfChangeRejected,
-    JoinRejected,
-    PermissionDenied,
-)
+from raftify.core.types import ConfChangeSingle, ConfChangeTransition, ConfChangeType, ConfChangeV2
+from raftify.errors import ConfChangeRejected, JoinRejected, PermissionDenied
 from raftify.raft.node.loop.conf_applier import added_peers
 from raftify.raft.node.shared.state import PeerActivity
 from raftify.raft.peers import (
@@ -28,9 +19,7 @@ from raftify.raft.peers import (
     check_node_id,
     check_peer,
 )
-from raftify.raft.wire.records import (
-    encode_peers,
-)
+from raftify.raft.wire.records import encode_peers
 
 #: A new id can be at most this far above the highest one. Lower ids count as used, so without a
 #: limit one change could use up all ids.

@@ -26,12 +26,7 @@ from raftify.raft.node.snapshots.manager import SnapshotManager
 from raftify.raft.node.snapshots.turns import SnapshotTurns
 from raftify.raft.node.start.discovery import Discovery
 from raftify.raft.node.start.first_membership import initialize
-from raftify.raft.peers import (
-    ClusterView,
-    DiscoveryAnswer,
-    Membership,
-    Peers,
-)
+from raftify.raft.peers import ClusterView, DiscoveryAnswer, Membership, Peers
 from raftify.raft.wire.report import NodeReport
 
 

@@ -8,10 +8,7 @@ from collections.abc import Callable, Coroutine, Iterable, Mapping
 from dataclasses import replace
 from typing import Final
 
-from raftify.core.types import (
-    INVALID_ID,
-    Snapshot,
-)
+from raftify.core.types import INVALID_ID, Snapshot
 from raftify.errors import (
     ConfChangeRejected,
     JoinRejected,
@@ -26,12 +23,7 @@ from raftify.raft.node.start.discovery import ClusterSettings, Discovery, store_
 from raftify.raft.node.start.first_membership import first_membership, with_ids
 from raftify.raft.node.start.join import ask_to_join
 from raftify.raft.node.start.rivals import Rivals
-from raftify.raft.peers import (
-    DiscoveryAnswer,
-    InitialRole,
-    Membership,
-    Peer,
-)
+from raftify.raft.peers import DiscoveryAnswer, InitialRole, Membership, Peer
 from raftify.raft.storage.log_state import BOOTSTRAP_INDEX, bootstrap_state
 from raftify.raft.wire.report import RunningState
 

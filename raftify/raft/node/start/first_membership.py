@@ -9,23 +9,10 @@ from hashlib import sha256
 
 from raftify.concurrency.tasks import Deadline
 from raftify.core.types import Snapshot
-from raftify.errors import (
-    ConfChangeRejected,
-    ConfigError,
-    JoinRejected,
-)
+from raftify.errors import ConfChangeRejected, ConfigError, JoinRejected
 from raftify.raft.node.shared.state import NodeState
-from raftify.raft.peers import (
-    MAX_FEATURE_LEVEL,
-    InitialRole,
-    Membership,
-    Peer,
-    Peers,
-)
-from raftify.raft.storage.log_state import (
-    BOOTSTRAP_INDEX,
-    bootstrap_state,
-)
+from raftify.raft.peers import MAX_FEATURE_LEVEL, InitialRole, Membership, Peer, Peers
+from raftify.raft.storage.log_state import BOOTSTRAP_INDEX, bootstrap_state
 from raftify.raft.wire.report import RunningState
 
 

@@ -23,13 +23,7 @@ from raftify.raft.node.snapshots.manager import open_archive
 from raftify.raft.node.start.discovery import ClusterSettings
 from raftify.raft.node.start.first_membership import check_initial_member, first_membership
 from raftify.raft.node.start.restore import restore_snapshot
-from raftify.raft.peers import (
-    Address,
-    InitialRole,
-    Membership,
-    Peer,
-    ReservedId,
-)
+from raftify.raft.peers import Address, InitialRole, Membership, Peer, ReservedId
 from raftify.raft.storage.interface import StableStorage, StoreIdentity
 from raftify.raft.storage.lmdb.storage import LmdbStorage
 from raftify.raft.storage.records.directory import has_log_set_aside

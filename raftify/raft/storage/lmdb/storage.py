@@ -9,9 +9,7 @@ from typing import Self
 
 from raftify.errors import StorageError
 from raftify.raft.config import Config
-from raftify.raft.storage.backend import (
-    sync_directory,
-)
+from raftify.raft.storage.backend import sync_directory
 from raftify.raft.storage.lmdb.environment import LmdbEnvironment
 from raftify.raft.storage.lmdb.pages import check_file_ends, check_pages
 from raftify.raft.storage.records import metadata as records

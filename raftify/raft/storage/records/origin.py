@@ -23,12 +23,7 @@ from pathlib import Path
 from typing import Final, Protocol
 
 from raftify.errors import StorageFull
-from raftify.raft.storage.backend import (
-    Environment,
-    os_errors,
-    private_opener,
-    sync_directory,
-)
+from raftify.raft.storage.backend import Environment, os_errors, private_opener, sync_directory
 from raftify.raft.storage.records import format as schema
 from raftify.raft.storage.records import metadata as records
 from raftify.raft.storage.records.format import Origins

@@ -11,17 +11,9 @@ from typing import Final, Self
 
 from raftify.errors import StorageCorrupted, StorageError
 from raftify.raft.config import Config
-from raftify.raft.storage.backend import (
-    DIRECTORY_MODE,
-    RECOVERY_HINT,
-    sync_directory,
-)
+from raftify.raft.storage.backend import DIRECTORY_MODE, RECOVERY_HINT, sync_directory
 from raftify.raft.storage.records import metadata as records
-from raftify.raft.storage.records.directory import (
-    NEW_SUFFIX,
-    ROCKSDB_NAME,
-    check_empty,
-)
+from raftify.raft.storage.records.directory import NEW_SUFFIX, ROCKSDB_NAME, check_empty
 from raftify.raft.storage.records.store import RecordStorage
 from raftify.raft.storage.records.view import ConcurrentWrite, LogView, retry_on_concurrent_write
 from raftify.raft.storage.rocksdb.environment import RocksEnvironment

@@ -10,12 +10,7 @@ from typing import Final, Protocol
 from weakref import WeakSet
 
 import grpc
-from grpc.aio import (
-    Channel,
-    Server,
-    StreamStreamMultiCallable,
-    StreamUnaryMultiCallable,
-)
+from grpc.aio import Channel, Server, StreamStreamMultiCallable, StreamUnaryMultiCallable
 
 from raftify.concurrency.fork import FORK_HINT
 from raftify.errors import ConfigError, PeerUnreachable, TransportError
