@@ -8,6 +8,7 @@ damage without using LMDB. The records in the pages have separate checksums (`re
 from __future__ import annotations
 
 import os
+import re
 import struct
 import sys
 from pathlib import Path
@@ -28,6 +29,10 @@ _MAGIC: Final = struct.pack("=I", 0xBEEFC0DE)
 _MAX_PAGE_BYTES: Final = 1 << 16
 #: `lmdb.verify` and `_META` know only the files of 64-bit machines.
 _IS_SUPPORTED: Final = sys.maxsize > 1 << 32
+#: Messages of `lmdb.verify` 3.0 that also occur for a valid file; see `_damage_in`.
+_PAGES_OF_RECORD: Final = re.compile(r"mp_pages (\d+) != OVPAGES\(\d+\)=(\d+)")
+_UNUSED_PAGES: Final = re.compile(r"(\d+) page\(s\) are neither reachable nor in the freeDB")
+_STATISTIC: Final = re.compile(r"walked \d+ overflow pages")
 
 
 def check_pages(path: Path) -> None:
@@ -47,8 +52,26 @@ def check_pages(path: Path) -> None:
         problems = [str(error)]
     except OSError as error:
         raise from_os_error(error, path, "read") from error
-    if problems:
-        raise _corrupted(path, problems[0])
+    if damage := _damage_in(problems):
+        raise _corrupted(path, damage[0])
+
+
+def _damage_in(problems: list[str]) -> list[str]:
+    """Return the problems of `lmdb.verify` that are not a result of LMDB's normal work.
+
+    If a large record shrinks within a transaction, it keeps all its pages. LMDB does this to its
+    own list of free pages. `lmdb.verify` then reports a wrong size, a wrong statistic and unused
+    pages. The last two are harmless. So is a larger size, if unused pages account for it.
+    """
+    unused = sum(int(found[1]) for found in map(_UNUSED_PAGES.match, problems) if found)
+    damage = []
+    for problem in problems:
+        size = _PAGES_OF_RECORD.search(problem)
+        if size and 0 < (surplus := int(size[1]) - int(size[2])) <= unused:
+            unused -= surplus
+        elif not (_UNUSED_PAGES.match(problem) or _STATISTIC.search(problem)):
+            damage.append(problem)
+    return damage
 
 
 def check_file_ends(path: Path) -> None:

@@ -178,3 +178,23 @@ def test_zeroed_pages_are_detected(tmp_path: Path) -> None:
 def test_is_named_by_checks_file_and_index(text: str, named: bool) -> None:
     corruption = damage.Corruption("record at index 6", Path("/d/log.mdb"), range(6, 9))
     assert corruption.is_named_by(StorageCorrupted(text)) is named
+
+
+@pytest.mark.parametrize("pages_added", [0, 1])
+def test_a_large_record_that_shrank_is_no_damage(tmp_path: Path, pages_added: int) -> None:
+    """LMDB also does this to its list of free pages. `lmdb.verify` reports it as corruption."""
+    file = tmp_path / "log.mdb"
+    with lmdb.open(str(file), subdir=False) as environment, environment.begin(write=True) as txn:
+        txn.put(b"a", bytes(3 * PAGE))
+        txn.put(b"a", b"shrank" + bytes(PAGE))
+        txn.put(b"b", bytes(PAGE))
+    data = bytearray(file.read_bytes())
+    count = data.index(b"shrank") - 4  # the last field of the page header
+    assert data[count] == 4
+    data[count] += pages_added
+    file.write_bytes(data)
+    if pages_added:
+        with pytest.raises(StorageCorrupted, match="mp_pages 5"):
+            check_pages(file)
+    else:
+        check_pages(file)
