@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Sequence
 
-from raftify.concurrency.tasks import Deadline
+from raftify.concurrency.tasks import Deadline, settle
 from raftify.core.types import ConfChangeSingle, ConfChangeType, ConfChangeV2
 from raftify.errors import (
     ConfigError,
@@ -38,11 +38,24 @@ async def join(
         timeout=timeout,
         what="the start of the node with `run`",
     )
+    if state.membership.peers and state.membership.cluster_uid != own.cluster_uid:
+        raise JoinRejected(
+            f"node {state.node_id} has the data of another cluster than the one that issued the "
+            "ticket. If the first node has lost its directory, it has created a new, empty cluster: "
+            "stop it, and let it join the old one. To join the new cluster, use an empty directory"
+        )
     voters = state.membership.conf_state.voters
     if state.cluster_uid == own.cluster_uid and all(t.reserved_id in voters for t in tickets):
         return  # The program may have to start further nodes before there can be a leader.
     state.joining_cluster_uid = own.cluster_uid
-    await _add_nodes(node, tickets, own, deadline)
+    # The request does not notice a failure of this node, and would wait until its deadline.
+    request = asyncio.create_task(_add_nodes(node, tickets, own, deadline))
+    request.add_done_callback(lambda _: state.notify())
+    try:
+        await state.wait_forever_until(request.done)
+    finally:
+        await settle(request)
+    request.result()
     await state.wait_until(
         lambda: state.membership.is_member(state.node_id),
         timeout=deadline.remaining(),

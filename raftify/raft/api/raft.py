@@ -450,7 +450,8 @@ class Raft(MembershipChanges, Generic[Machine_co]):
         Usually `tickets` has only this node's ticket. The node must be running. Returns when this
         node has received the membership that contains it. Repeating the call is safe. If all these
         nodes are voters already, it returns without a leader, so a program can call it at every
-        start.
+        start. It then relies on its own log: if the node was removed meanwhile, `run` raises
+        NodeRemoved.
 
         Raises:
             PermissionDenied: TLS separates roles, so a new node can add only itself.
