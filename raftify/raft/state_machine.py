@@ -157,13 +157,14 @@ class AbstractStateMachine(ABC):
         """
         if isinstance(self, StreamingStateMachine):
             return _write_to(_LimitedBuffer(type(self)), self)
-        return cast("bytes", _result_now(self.snapshot(), self, "encode", "snapshot"))
+        return cast("bytes", _call_now(self.snapshot, self, "encode", "snapshot"))
 
     @classmethod
     def decode(cls, data: bytes) -> Self:
         """Return a state machine with the state that `encode` converted to `data`.
 
-        This method is optional. The default calls `restore` on a new instance.
+        This method is optional. The default calls `restore` on a new instance. Write it if
+        `restore` changes files, because tools call it beside the running node.
 
         Raises:
             ConfigError: the default cannot work. `__init__` needs arguments, the state is on a
@@ -177,7 +178,7 @@ class AbstractStateMachine(ABC):
             raise _must_write(cls, "decode", "has no arguments for `__init__`") from error
         machine = cls()
         try:
-            _result_now(machine.restore(data), machine, "decode", "restore")
+            _call_now(lambda: machine.restore(data), machine, "decode", "restore")
         except Exception as error:
             if has_default_encode(machine) or isinstance(error, ConfigError):
                 raise
@@ -249,22 +250,30 @@ def has_default_encode(machine: AbstractStateMachine) -> bool:
     return type(machine).encode is AbstractStateMachine.encode
 
 
-def _result_now(result: object, machine: AbstractStateMachine, method: str, called: str) -> object:
-    """Return the result of the call that the default of `method` has made.
+def _call_now(
+    call: Callable[[], object], machine: AbstractStateMachine, method: str, called: str
+) -> object:
+    """Return the result of `call`, which calls the method `called` for the default of `method`.
 
     Most coroutines of a state machine never wait, so they can run without an event loop.
     """
-    if not inspect.iscoroutine(result):
-        return result
-    failure = _must_write(type(machine), method, f"cannot wait for the coroutine `{called}`")
+    cannot_wait = f"cannot wait for the coroutine `{called}`"
     try:
-        result.send(None)
-    except StopIteration as end:
-        return end.value
-    except RuntimeError as error:  # "no running event loop"
-        raise failure from error
+        result = call()
+        if not inspect.iscoroutine(result):
+            return result
+        try:
+            result.send(None)
+        except StopIteration as end:
+            return end.value
+    except RecursionError as error:
+        raise _must_write(type(machine), method, f"and `{called}` call each other") from error
+    except RuntimeError as error:
+        if "event loop" not in str(error):
+            raise
+        raise _must_write(type(machine), method, cannot_wait) from error
     result.close()
-    raise failure
+    raise _must_write(type(machine), method, cannot_wait)
 
 
 def _must_write(kind: type, method: str, problem: str) -> ConfigError:

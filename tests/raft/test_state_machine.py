@@ -51,6 +51,19 @@ class OtherFormat(Number):
         return b"value=%d" % self.value
 
 
+class Recursive(Number):
+    async def snapshot(self) -> bytes:
+        return self.encode()
+
+    async def restore(self, data: bytes) -> None:
+        self.value = self.decode(data).value
+
+
+class Fails(Number):
+    async def snapshot(self) -> bytes:
+        raise RuntimeError("a bug")
+
+
 class Streams(StreamingStateMachine):
     value = b""
 
@@ -74,6 +87,7 @@ def test_the_defaults_use_restore_and_snapshot(kind: type[AbstractStateMachine])
     [
         (Waits, "cannot wait"),
         (NeedsArguments, "has no arguments"),
+        (Recursive, "call each other"),
         (OnDisk, "would overwrite"),
         (OtherFormat, "cannot `restore`"),
     ],
@@ -86,6 +100,10 @@ def test_decode_names_the_method_to_write(kind: type[Number], problem: str) -> N
 def test_encode_names_the_method_to_write() -> None:
     with pytest.raises(ConfigError, match=r"write the method Waits\.encode: .*cannot wait"):
         Waits().encode()
+    with pytest.raises(ConfigError, match=r"write the method Recursive\.encode: .*each other"):
+        Recursive().encode()
+    with pytest.raises(RuntimeError, match="a bug"):
+        Fails().encode()
     with pytest.raises(ConfigError, match=r"write the method Streams\.encode: .*64 MiB"):
         Streams.decode(bytes(65 << 20)).encode()
 
