@@ -166,6 +166,12 @@ def _takes_bytes(machine: MachineDecoder) -> bool:
 
 
 def _create_empty(machine: MachineDecoder) -> AbstractStateMachine:
+    try:
+        inspect.signature(machine).bind()
+    except TypeError as error:
+        raise ConfigError(
+            "the state machine needs arguments: give --machine a function that returns an empty one"
+        ) from error
     state_machine = cast("Callable[[], object]", machine)()
     if not isinstance(state_machine, AbstractStateMachine):
         raise TypeError(

@@ -50,7 +50,7 @@ def check_machine(
     parsed = reachable_address(address_name, address)
     if not isinstance(machine, AbstractStateMachine):
         raise ConfigError(
-            f"{machine_name} must be an AbstractStateMachine, not {type(machine).__name__}"
+            f"{machine_name} must be an instance of an AbstractStateMachine, not {machine!r:.60}"
         )
     return parsed
 

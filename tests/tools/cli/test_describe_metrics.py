@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import dataclasses
 import io
+from io import BytesIO
 from pathlib import Path
 
 import pytest
@@ -98,3 +99,9 @@ def test_kinds_of_state_machine_decoders() -> None:
     assert result is not None
     assert "the function returned int" in result.error
     assert Decoders().state(data) is None
+    result = Decoders(machine=Tally).state(data)
+    assert result is not None
+    assert result.text.startswith("Tally({'counts': Counter({'a': 2}), 'order': ['a']")
+    result = Decoders(machine=lambda a, b: Tally()).snapshot(BytesIO(data))  # type: ignore[arg-type]  # invalid on purpose
+    assert result is not None
+    assert "needs arguments" in result.error

@@ -172,7 +172,11 @@ def format_safely(decode: Callable[[], object]) -> FormatResult:
     A user's decoder may fail, for example on entries of an older program version.
     """
     try:
-        return FormatResult(text=printable(str(decode())))
+        value = decode()
+        text = str(value)
+        if text == object.__repr__(value) and hasattr(value, "__dict__"):  # only an address
+            text = f"{type(value).__name__}({vars(value)})"
+        return FormatResult(text=printable(text))
     except Exception as error:  # noqa: BLE001 - see above
         return FormatResult(error=printable(reason_of(error)))
 
