@@ -1,4 +1,4 @@
-// Shows the messages of app.py. Text from nodes is not trusted: write it only with textContent.
+// Shows the messages of console.py. Text from nodes is not trusted: write it only with textContent.
 
 const HISTORY_SECONDS = 300;
 const SILENCE_MS = 900;

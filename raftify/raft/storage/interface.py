@@ -162,7 +162,7 @@ class StableStorage(ABC):
 
     @abstractmethod
     def known_store_ids(self) -> dict[int, str]:
-        """Return the store ids that were saved with `save_peer_store_id`, by node id."""
+        """Return the proofs of store ids that were saved with `save_peer_store_id`, by node id."""
 
     def directory_check(self) -> Callable[[], None] | None:
         """Return a function that raises StorageError if the log directory was deleted or replaced.
@@ -275,7 +275,7 @@ class StableStorage(ABC):
 
     @abstractmethod
     def save_peer_store_id(self, node_id: int, store_id: str) -> None:
-        """Store the `store_id` of another node. An empty `store_id` deletes the stored one."""
+        """Store the proof that another node sent for its store id. An empty one deletes it."""
 
     def reclaim_space(self) -> None:  # noqa: B027 - optional
         """Free the space of all compacted entries now, if `compact` leaves this for later.
