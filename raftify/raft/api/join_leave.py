@@ -41,7 +41,7 @@ async def join(
     if state.membership.peers and state.membership.cluster_uid != own.cluster_uid:
         raise JoinRejected(
             f"node {state.node_id} has the data of another cluster than the one that issued the "
-            "ticket. If the first node has lost its directory, it has created a new, empty cluster: "
+            "ticket. If the first node has lost its directory, it has created an empty cluster: "
             "stop it, and let it join the old one. To join the new cluster, use an empty directory"
         )
     voters = state.membership.conf_state.voters

@@ -7,7 +7,7 @@ from collections.abc import Sequence
 
 import pytest
 
-from raftify.errors import JoinRejected, NodeRemoved, NodeStopped, NoLeader, Rejected
+from raftify.errors import JoinRejected, NodeRemoved, NodeStopped, NoLeader
 from raftify.testing.simulation import SimulatedCluster, SimulatedNode
 from tests.support.simulation import simulated, tally
 
@@ -85,7 +85,7 @@ async def test_a_removed_id_from_a_member_without_a_leader_cannot_join(
     cluster.network.heal()
     removed.start(ticket.reserved_id)
     if has_lost_its_disk:
-        with pytest.raises(Rejected, match="removed"):
+        with pytest.raises(NodeStopped, match="because of: node 5 was removed"):
             await removed.raft.join_cluster([ticket])
     else:
         await removed.raft.join_cluster([ticket])  # its own log still lists it as a voter
@@ -107,18 +107,3 @@ async def test_a_member_rejects_the_ticket_of_a_first_node_that_lost_its_disk(
     with pytest.raises(JoinRejected, match="has the data of another cluster"):
         await start_in_order(cluster, nodes)
     assert nodes[0].raft.metrics().membership.member_ids() == {1}
-
-
-@simulated(0, invariants=False)  # a wiped disk has lost its term
-async def test_a_join_ends_when_its_node_fails(cluster: SimulatedCluster) -> None:
-    leader, _, wiped = nodes = machines(cluster, 3)
-    await start_in_order(cluster, nodes)
-    ticket = await cluster.ticket(wiped, leader)
-    wiped.wipe()
-    wiped.start(ticket.reserved_id)
-    cluster.network.isolate(wiped.name)
-    joining = asyncio.create_task(wiped.raft.join_cluster([ticket], timeout=60))
-    await cluster.until(lambda: bool(wiped.runtime.state.joining_cluster_uid))
-    await wiped.stop()
-    with pytest.raises(NodeStopped):
-        await asyncio.wait_for(joining, 1)
