@@ -4,7 +4,11 @@ from __future__ import annotations
 
 from pathlib import Path
 
+import pytest
+
 from tests.support.programs import program
+
+pytestmark = pytest.mark.real
 
 
 async def test_the_comparison_with_etcd_runs(tmp_path: Path) -> None:

@@ -11,6 +11,8 @@ import pytest
 from tests.external.etcd_clients.harness import FAULTS, Servers
 from tests.external.programs import require, run, started, until
 
+pytestmark = pytest.mark.real
+
 
 class Etcdctl:
     """Runs commands with the given endpoints."""

@@ -13,6 +13,8 @@ from benchmarks.coordination import ETCD, GO_MODULE, INSTALL_GO
 from tests.external.etcd_clients.harness import FAULTS, Report, Servers
 from tests.external.programs import require, run, until
 
+pytestmark = pytest.mark.real
+
 #: Replaces the file of etcd's tests that starts a cluster.
 _MAIN = """package concurrency_test
 func exampleEndpoints() []string { return []string{%s} }

@@ -19,6 +19,8 @@ from tests.external.etcd_clients.harness import FAULTS, Report, Servers
 from tests.external.programs import require, run, started, until
 from tests.support.ports import free_address
 
+pytestmark = pytest.mark.real
+
 _PATRONI = TOP / "build" / "patroni" / "bin" / "patroni"
 _INSTALL = "run `apt-get install postgresql` or `brew install postgresql`"
 #: The smallest TTL that Patroni accepts. It requires loop_wait + 2 * retry_timeout <= ttl.

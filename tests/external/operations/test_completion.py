@@ -10,6 +10,8 @@ import pytest
 
 from raftify.cli.main import main
 
+pytestmark = pytest.mark.real
+
 
 @pytest.mark.parametrize(
     ("words", "expected"),

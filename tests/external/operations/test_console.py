@@ -8,6 +8,7 @@ import time
 from pathlib import Path
 from statistics import median
 
+import pytest
 from axe_playwright_python.async_playwright import Axe
 from playwright.async_api import Page, expect
 
@@ -16,6 +17,8 @@ from raftify import Client
 from tests.external.operations.browser import open_page
 from tests.support.cli_process import Servers
 from tests.support.ports import free_address
+
+pytestmark = pytest.mark.real
 
 OBSERVE = """text => { window.shown = new Promise(resolve => new MutationObserver(() => {
     if (summary.textContent.includes(text)) resolve(Date.now() / 1000)

@@ -12,6 +12,8 @@ from functools import partial
 from pathlib import Path
 from urllib.parse import quote
 
+import pytest
+
 from raftify import Config, TlsConfig, connect
 from raftify.monitoring.prometheus import METRICS
 from raftify.raft.transport.connection.authority import Authority
@@ -20,6 +22,8 @@ from tests.external.programs import require, run, started, until
 from tests.support.http import get
 from tests.support.http import until as until_response
 from tests.support.ports import free_address
+
+pytestmark = pytest.mark.real
 
 DIRECTORY = dashboard.FILE.parent
 RULES = DIRECTORY / "alerts.yml"
