@@ -457,6 +457,7 @@ class Raft(MembershipChanges, Generic[Machine_co]):
             PermissionDenied: TLS separates roles, so a new node can add only itself.
             ConfigError: `tickets` is not a list of tickets.
             JoinRejected: a ticket is for another cluster or node, or its id was removed.
+            NodeStopped: this node stopped; the message has the cause.
             NoLeader: no leader accepted the change within `timeout` seconds.
         """
         await join_leave.join(self._node, tickets, timeout=timeout)
