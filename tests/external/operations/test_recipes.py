@@ -21,7 +21,7 @@ import yaml
 from raftify.raft.transport.connection.authority import Authority
 from tests.external.operations.machines import DEPLOY, ROOT, Machine, Site, wait_until
 
-pytestmark = pytest.mark.timeout(400)
+pytestmark = [pytest.mark.real, pytest.mark.timeout(400)]
 
 COMPOSE, KUBERNETES = DEPLOY / "container/compose.yaml", DEPLOY / "kubernetes/raftify.yaml"
 INSTRUCTIONS = re.findall(

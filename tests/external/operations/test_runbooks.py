@@ -23,7 +23,7 @@ import raftify
 from raftify.raft.transport.connection import authority
 from tests.external.operations.machines import DEPLOY, ROOT, Site, wait_until
 
-pytestmark = pytest.mark.timeout(400)
+pytestmark = [pytest.mark.real, pytest.mark.timeout(400)]
 
 _SSH = """
 cd "$MACHINE/../$1" || exit 255
