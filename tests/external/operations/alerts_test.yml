@@ -1,5 +1,5 @@
 # For `promtool test rules`. Each alert fires for the cluster "bad" only, and not immediately.
-rule_files: [../../deploy/monitoring/alerts.yml]
+rule_files: [../../../deploy/monitoring/alerts.yml]
 tests:
   - interval: 1m
     input_series:
