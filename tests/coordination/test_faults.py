@@ -255,6 +255,11 @@ def ending(changes: dict[str, str]) -> Callable[[Any], Any]:
     return lambda f: lambda self, timer, how, *args: f(self, timer, changes.get(how, how), *args)
 
 
+def starting_late(watch: Any) -> Any:
+    """Only the watches of maps miss events. Waiters for a lock would otherwise wait forever."""
+    return lambda hub, key, end, start: watch(hub, key, end, start + 20 * key.startswith(b"maps/"))
+
+
 #: For each rule: an attribute, and a function that returns its faulty version.
 BUGS: dict[str, tuple[object, str, Callable[[Any], Any]]] = {
     "one holder": (Coordination, "_position_of", lambda f: lambda *a: f(*a[:-1], 2)),
@@ -264,7 +269,7 @@ BUGS: dict[str, tuple[object, str, Callable[[Any], Any]]] = {
     RECOVERY_RULE: (store, "_RECOVERY_STEP", lambda _: 0),
     "no item is lost": (Coordination, "_end_timer", ending({"failed": "done"})),
     "no delivery after an ack": (Coordination, "_end_timer", ending({"done": "failed"})),
-    "complete watches": (WatchHub, "watch", lambda f: lambda *a: f(*a[:-1], a[-1] + 20)),
+    "complete watches": (WatchHub, "watch", starting_late),
 }
 
 
