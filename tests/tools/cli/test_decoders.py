@@ -125,13 +125,13 @@ def test_snapshot_is_restored_into_the_state_machine(
 def test_error_of_the_state_machine_is_shown(text_log: Path, capsys: Capture) -> None:
     code, lines, _ = run(capsys, "metadata", text_log, machine=sample_program.TextStoreWithArgument)
     assert code == EXIT_OK
-    assert state_machine_rows(lines)[0].startswith("cannot be shown: TypeError:")
+    assert state_machine_rows(lines)[0].startswith("cannot be shown: ConfigError:")
     _, [line], _ = run(
         capsys, "metadata", text_log, "--raw", machine=sample_program.TextStoreWithArgument
     )
     values = json.loads(line)
     assert values["state_machine"] is None
-    assert values["state_machine_error"].startswith("TypeError:")
+    assert "needs arguments: give --machine a function" in values["state_machine_error"]
 
 
 def test_corrupted_snapshot_is_reported(text_log: Path, capsys: Capture) -> None:
