@@ -169,7 +169,7 @@ async def run(arguments: argparse.Namespace) -> None:
 def main() -> int:
     """Return the exit code: 0, or 1 if a measurement failed."""
     parser = argparse.ArgumentParser(
-        prog="python -m benchmarks.engine.__main__", description=__doc__
+        prog="python -m benchmarks.engine", description=__doc__
     )
     parser.add_argument(
         "--rounds", type=int, default=5, help="number of rounds; the result is the median"
