@@ -168,9 +168,7 @@ async def run(arguments: argparse.Namespace) -> None:
 
 def main() -> int:
     """Return the exit code: 0, or 1 if a measurement failed."""
-    parser = argparse.ArgumentParser(
-        prog="python -m benchmarks.engine", description=__doc__
-    )
+    parser = argparse.ArgumentParser(prog="python -m benchmarks.engine", description=__doc__)
     parser.add_argument(
         "--rounds", type=int, default=5, help="number of rounds; the result is the median"
     )
