@@ -107,3 +107,19 @@ async def test_a_member_rejects_the_ticket_of_a_first_node_that_lost_its_disk(
     with pytest.raises(JoinRejected, match="has the data of another cluster"):
         await start_in_order(cluster, nodes)
     assert nodes[0].raft.metrics().membership.member_ids() == {1}
+
+
+@simulated(0)
+async def test_a_cancelled_join_sends_no_request_later(cluster: SimulatedCluster) -> None:
+    leader, node = machines(cluster, 2)
+    leader.start()
+    ticket = await cluster.ticket(node, leader)
+    node.start(ticket.reserved_id)
+    cluster.network.isolate(node.name)
+    with pytest.raises(TimeoutError):
+        await asyncio.wait_for(node.raft.join_cluster([ticket], timeout=60), 1)
+    cluster.network.heal()
+    await asyncio.sleep(10)
+    assert leader.raft.metrics().membership.member_ids() == {1}
+    await node.raft.join_cluster([ticket])
+    assert leader.raft.metrics().membership.conf_state.voters == (1, 2)
