@@ -25,6 +25,7 @@ from raftify import (
     ReadOnlyOption,
     StableStorage,
     create_client,
+    serve_http,
 )
 from raftify.errors import OutcomeUnknown
 
@@ -58,7 +59,7 @@ class Counter(AbstractStateMachine):
 
 
 class AsyncCounter(Counter):
-    async def query(self, data: bytes) -> bytes:  # type: ignore[override]
+    async def query(self, data: bytes) -> bytes:  # type: ignore[override]  # coroutines are allowed
         return b""
 
 
@@ -116,8 +117,6 @@ class Commands:
         """Serve the metrics on `port`. 0 turns the exporter off."""
         await self._exporter.aclose()
         if port:
-            from raftify import serve_http  # noqa: PLC0415  # other checkouts lack it
-
             await self._exporter.enter_async_context(serve_http(self._raft, f"127.0.0.1:{port}"))
 
     async def write_with_profile(self, in_flight: int, seconds: float, path: str) -> Round:

@@ -47,8 +47,7 @@ class Setup:
 def run_process(main: Callable[[Setup], Coroutine[None, None, None]]) -> None:
     """Run `main`. All measured Python processes start here."""
     logging.basicConfig(level=logging.INFO, format="%(asctime)s %(levelname)s %(message)s")
-    if hasattr(raftify, "tune_interpreter"):  # not in an old checkout
-        raftify.tune_interpreter()
+    raftify.tune_interpreter()
     with asyncio.Runner(loop_factory=raftify.new_event_loop) as runner:
         runner.run(main(Setup(**json.loads(sys.argv[1]))))
 
