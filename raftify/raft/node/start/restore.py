@@ -87,10 +87,10 @@ def restore_backup(
 
 
 def _record_lost_clusters(storage: RecordStorage, header: BackupHeader, count: int) -> None:
-    """Append a clock entry of the old cluster and of `count` others.
+    """Append one clock entry for the backup's cluster, and one for each of `count` restores.
 
-    `entry_recoveries` counts the changes of the cluster in such entries. The backup can be older
-    than the first one of its own cluster.
+    `entry_recoveries` grows when the cluster UID in a clock entry changes. The backup may contain
+    no clock entry of its own cluster, so this function adds one.
     """
     old = header.snapshot.membership
     uids, term = [old.cluster_uid, *map(str, range(count))], storage.term(header.last_index)
