@@ -55,7 +55,7 @@ def retry_on_concurrent_write(function: Callable[[], T]) -> T:
     If the node writes at the same time, `function` can read old and new data together, which looks
     like corruption. StorageCorrupted is therefore raised only after several attempts.
     """
-    attempt = 0
+    attempt = corruptions = 0
     while True:
         attempt += 1
         try:
@@ -66,6 +66,7 @@ def retry_on_concurrent_write(function: Callable[[], T]) -> T:
                     "the log cannot be read because its node writes all the time: try again later"
                 ) from error
         except StorageCorrupted:
-            if attempt >= _CORRUPTION_ATTEMPTS:
+            corruptions += 1
+            if corruptions >= _CORRUPTION_ATTEMPTS:
                 raise
         time.sleep(0.001)  # the writer is another process, so there is no event to wait for

@@ -129,7 +129,7 @@ class RocksView(LogView):
                 on_error.pop_all()
         except StorageError as error:
             # If the node created or deleted files meanwhile, they may be the reason for the error.
-            if isinstance(error, StorageCorrupted) or self._file_names() == names:
+            if self._file_names() == names:
                 raise
             raise ConcurrentWrite from error
         except FileNotFoundError as error:

@@ -8,6 +8,7 @@ import sys
 import tempfile
 from dataclasses import replace
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 
@@ -22,7 +23,9 @@ from raftify.errors import (
 )
 from raftify.raft.peers import MAX_FEATURE_LEVEL
 from raftify.raft.storage import LogReader, WriteBatch
+from raftify.raft.storage.records.view import ConcurrentWrite, retry_on_concurrent_write
 from raftify.raft.storage.rocksdb import RocksDbStorage
+from raftify.raft.storage.rocksdb.storage import RocksView
 from tests.raft.storage.making import IDENTITY, MEMBERS, fill, make_entries, make_snapshot
 
 ROOT = Path(__file__).resolve().parents[4]
@@ -126,6 +129,32 @@ def test_log_of_a_running_node_can_be_read(tmp_path: Path) -> None:
             assert writer.poll() is None
         finally:
             writer.kill()
+
+
+def test_a_table_that_the_node_deletes_meanwhile_is_no_corruption(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """In five attempts, a table disappears after it was linked, as in a compaction."""
+    make_store(tmp_path).close()
+    table, away = max(tmp_path.glob("log.rocksdb/*.sst")), tmp_path / "away"
+    link_files, attempts = RocksView._link_files, iter(range(100))
+
+    def link_and_delete(view: RocksView, links: Path) -> list[str]:
+        if away.exists():
+            away.rename(table)
+        names = link_files(view, links)
+        if next(attempts) < 5:
+            table.rename(away)
+        return names
+
+    monkeypatch.setattr(RocksView, "_link_files", link_and_delete)
+    with LogReader.open(tmp_path) as reader:
+        assert list(reader.entries()) == make_entries(50, 302)
+
+
+def test_concurrent_writes_do_not_count_as_findings_of_corruption() -> None:
+    results = [ConcurrentWrite(), ConcurrentWrite(), StorageCorrupted("a mixed state"), "read"]
+    assert retry_on_concurrent_write(Mock(side_effect=results)) == "read"
 
 
 def test_corruption_is_detected(tmp_path: Path) -> None:
