@@ -1,0 +1,11 @@
+"""Layer 2: replicates a Python class. Its commands are transactions (decision 35).
+
+The leader runs a command once, and the log contains the records that it changed.
+
+    values/    encodes values, keys, arguments and results, and describes their shape
+    store/     the records of a member: the state machine of layer 1. It runs no code of the user
+    state/     `State` and `Table`: runs one command or read on records
+    leader/    executes the requests of all callers, and appends their changes to the log
+
+The modules of this folder are the API: `Node`, `Client`, and their reads and watches.
+"""

@@ -1,0 +1,1 @@
+"""The leader executes the requests of all callers, and appends their changes to the log."""

@@ -1,0 +1,1 @@
+"""Encodes values, keys, arguments and results as data, and describes their shape."""
