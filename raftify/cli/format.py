@@ -37,7 +37,6 @@ from raftify.raft.wire.records import (
     ReserveId,
     SetAddresses,
     SetFeatureLevel,
-    SkipEntry,
     StateDifference,
     decode_command,
     decode_peers,
@@ -261,9 +260,6 @@ def _view_command(entry: Entry) -> EntryView:
             content = {"command": "set_feature_level", "level": level}
         case None:
             raise MalformedMessage("a command of a newer release of raftify")
-        case SkipEntry(index, reason):
-            text = f"skip entry {index}: {preview(reason.encode())}"
-            content = {"command": "skip_entry", "index": index, "reason": reason}
         case CompareStates():
             text, content = "compare the states of the members", {"command": "compare_states"}
         case StateDifference(index, digest):

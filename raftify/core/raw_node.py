@@ -34,7 +34,6 @@ from raftify.core.ready import LightReady, Ready
 from raftify.core.ready_queue import ReadyQueue
 from raftify.core.status import ProgressStatus, Status, progress_status, status_of
 from raftify.core.types import (
-    INVALID_INDEX,
     LOCAL_MESSAGE_TYPES,
     ConfChange,
     ConfChangeV2,
@@ -345,17 +344,6 @@ class RawNode:
                 the log has no entry of the current term yet.
         """
         snapshots.request_snapshot(self.raft)
-
-    @_stop_on_failure
-    def cancel_snapshot_requests(self) -> None:
-        """Forget this node's `request_snapshot`, or as the leader those of the followers.
-
-        Replication continues when both sides have called it. Use it if the leader cannot take a
-        snapshot until further entries are committed.
-        """
-        self.raft.pending_request_snapshot = INVALID_INDEX
-        for progress in self.raft.tracker.progress.values():
-            progress.pending_request_snapshot = INVALID_INDEX
 
     @_stop_on_failure
     def report_unreachable(self, node_id: int) -> None:

@@ -56,7 +56,6 @@
     +-- NodeStopped                     the node is not running
     +-- StateMachineError               the user's state machine raised an exception
     |   +-- StateDiverged               the state differs from that of the majority
-    +-- ReplicaFailure                  raised by `apply`: it may succeed on other members
     +-- CommittedLogConflict            the leader contradicts committed entries; keep this data
     +-- InvariantViolation              a bug in raftify, or an inconsistent store; the node stops
 
@@ -396,13 +395,6 @@ class StateDiverged(StateMachineError):
     """The state of this node differs from that of the majority, so it stops.
 
     `apply` is not deterministic. Correct it, then start the node with an empty directory.
-    """
-
-
-class ReplicaFailure(RaftifyError):
-    """Raised by `apply` after an error that other members may not have, such as a MemoryError.
-
-    See `AbstractStateMachine.restore_initial_state`. The caller may receive the message.
     """
 
 

@@ -119,8 +119,6 @@ class SessionTable:
         self._number = 0
         #: The result of the entry for which `begin` returned None.
         self.result = b""
-        #: For each recently skipped entry: the index of its `SkipEntry`.
-        self.skipped: dict[int, int] = {}
 
     def __len__(self) -> int:
         return len(self._sessions)
@@ -168,13 +166,14 @@ class SessionTable:
         else:
             self._results[self._number] = result
 
-    def omit(self, entry: bytes, result: bytes) -> bytes:
-        """Process any entry as if `apply` had returned `result`. Return the caller's result."""
-        if entry.startswith(SESSION_PREFIX):
-            if self.begin(entry) is None:
-                return self.result
-            self.finish(result)
-        return result
+    def omit(self, entry: bytes) -> bytes:
+        """Process any entry that the state machine applied earlier. Return the caller's result."""
+        if not entry.startswith(SESSION_PREFIX):
+            return b""
+        if self.begin(entry) is None:
+            return self.result
+        self.finish(NO_RESULT)
+        return NO_RESULT
 
     def _without_session(self, session_id: int) -> bytes:
         if session_id != _OPEN:
@@ -211,7 +210,6 @@ class SessionTable:
         wire = pb.SessionTable(
             time=self._time,
             elapsed=self._elapsed,
-            skipped=self.skipped,
             cluster=self._cluster,
             recoveries=self._recoveries,
         )
@@ -230,7 +228,6 @@ class SessionTable:
         self._cluster, self._recoveries = wire.cluster, wire.recoveries
         self._set_clocks(wire.time, wire.elapsed)
         self._machine.entry_is_from_leader = False
-        self.skipped = dict(wire.skipped)
         self._sessions = {
             session.id: _Session(
                 session.last_used,

@@ -126,15 +126,6 @@ class AbstractStateMachine(ABC):
         """
         return None
 
-    def restore_initial_state(self) -> None:
-        """Replace the complete state by that of a new instance. It runs on a thread.
-
-        This method is optional. With it, `apply` may raise ReplicaFailure, also after a change of
-        the state. If another voter has applied the entry, this node installs a snapshot. Otherwise
-        all members build their state again without the entry, and the caller gets RejectEntry.
-        """
-        raise NotImplementedError(f"{type(self).__name__} has no restore_initial_state method")
-
     def digest(self) -> bytes | Awaitable[bytes]:
         """Return a checksum of the complete state. It must be equal for equal states.
 

@@ -10,12 +10,11 @@ from typing import Any
 
 import pytest
 
-from raftify import CommandFailed
 from raftify.cli.main import main
 from raftify.errors import Overloaded, Rejected
 from raftify.raft.wire.records import BackupChunk
 from raftify.testing.simulation import SimulatedNode
-from tests.model.journal import WEAK, Journal
+from tests.model.journal import Journal
 from tests.support.states import Members, replicated
 
 Capture = pytest.CaptureFixture[str]
@@ -67,24 +66,6 @@ async def test_an_isolated_member_needs_stale(members: Members, restored: Any, r
     with pytest.raises(Rejected, match="--stale"):
         await read(node)
     assert await restored(node, await read(node, stale=True)) == ["a"]
-
-
-@replicated(Journal)
-async def test_a_skip_after_the_applied_index(members: Members, restored: Any) -> None:
-    WEAK[:] = leader, _, _ = await members.roles()
-    await members.call(leader, Journal.add, "a")
-    leader.apply_latency = 0.3
-    state, log = leader.runtime.state, leader.runtime.storage
-    calls = [asyncio.create_task(members.call(leader, Journal.risky))]
-    await members.cluster.until(lambda: state.committed > state.applied)
-    index, reading = state.committed, asyncio.create_task(read(leader))
-    await asyncio.sleep(0.1)  # the second command follows the read index, and precedes the skip
-    calls.append(asyncio.create_task(members.call(leader, Journal.risky)))
-    first = await reading
-    assert (state.applied, log.last_index()) == (index, index + 2)
-    assert {*map(type, await asyncio.gather(*calls, return_exceptions=True))} == {CommandFailed}
-    WEAK.clear()
-    assert await restored(leader, first) == ["a"]
 
 
 @replicated(Journal)

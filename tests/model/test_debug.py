@@ -20,7 +20,7 @@ import pytest
 
 from raftify import Node, State, command, context, migration, query
 from raftify.concurrency.subprocesses import subprocess_environment
-from raftify.errors import CommandFailed, ConfigError, QueryFailed, StateMachineError
+from raftify.errors import ConfigError, QueryFailed, StateMachineError
 from raftify.model.debugging import second_process as debug
 from tests.support.ports import free_ports
 from tests.support.states import started
@@ -114,19 +114,6 @@ async def test_a_difference_names_the_command_the_index_and_the_field(tmp_path: 
 
     with pytest.raises(StateMachineError, match=r"Tags.join at index \d+ .* the field `text`\."):
         await program()
-
-
-@pytest.mark.long
-async def test_the_second_process_follows_restores(tmp_path: Path) -> None:
-    node = node_of(Tags, tmp_path)
-    for tag in "ab":
-        async with node:
-            for is_local in (False, True):  # the node restores its state after a MemoryError
-                await node.call(Tags.add, {tag})
-                with pytest.raises(CommandFailed):
-                    await node.call(Tags.fail, is_local=is_local)
-            assert await node.call(Tags.add, set()) == {"a", tag}
-            await node.raft.make_snapshot()
 
 
 @pytest.mark.long

@@ -21,7 +21,7 @@ import pytest
 
 from examples.support.children import TOP
 from raftify import CommandFailed, ReservedId, State, command, context
-from raftify.errors import ConfigError, RejectEntry, ReplicaFailure
+from raftify.errors import ConfigError, RejectEntry, StateMachineError
 from raftify.model.replica.digest import digest_of, sample_digest
 from raftify.model.replica.replica import Replica
 from raftify.model.schema import pickling
@@ -331,7 +331,7 @@ ALLOCATED: list[weakref.ref[Tree]] = []
 def test_a_memory_error_frees_the_memory_of_the_command() -> None:
     """Otherwise gRPC has no memory, and aborts the process while the members decide."""
     replica = started(Growing)
-    with pytest.raises(ReplicaFailure, match=r"Growing\.grow raised MemoryError") as caught:
+    with pytest.raises(StateMachineError, match=r"Growing\.grow raised MemoryError") as caught:
         call(replica, "grow")
     assert [reference() for reference in ALLOCATED] == [None, None], caught
 
@@ -339,5 +339,5 @@ def test_a_memory_error_frees_the_memory_of_the_command() -> None:
 def test_a_memory_error_in_the_encoder_is_not_a_result(monkeypatch: pytest.MonkeyPatch) -> None:
     replica = started(Bank)
     monkeypatch.setattr("raftify.model.replica.replica.encode_value", Mock(side_effect=MemoryError))
-    with pytest.raises(ReplicaFailure):
+    with pytest.raises(StateMachineError):
         call(replica, "deposit", "ann", 1)

@@ -16,7 +16,6 @@ from raftify.errors import (
     ConfigError,
     QueryFailed,
     RejectEntry,
-    ReplicaFailure,
     StateMachineError,
     UnsupportedCommand,
 )
@@ -93,39 +92,6 @@ class Broken(First):
         raise ValueError("a mistake")
 
 
-@replicated(First, state_check_interval=1, snapshot_keep_entries=0)
-async def test_a_rolling_upgrade(members: Members, caplog: pytest.LogCaptureFixture) -> None:
-    a, b, c = await members.roles()
-    await members.call(a, First.add, "a")
-    await a.raft.make_snapshot()
-    for node in (a, b):
-        await members.restart(node, Second)
-        assert await members.call(node, Second.add, "b") == 1
-    await c.stop()
-    with pytest.raises(UnsupportedCommand, match=r"Second\.pop .* All members must run"):
-        await members.call(a, Second.pop)
-    for node in (a, b):
-        await node.raft.purge_log(await node.raft.make_snapshot())
-    await members.restart(c)  # the old version reads a snapshot of the new one
-    assert await members.call(c, First.add, "c") == 1
-    await asyncio.sleep(3)
-    assert f"node {c.id} has another version" in caplog.text
-    await members.restart(c, Second)
-    assert await members.call(c, Second.pop) == "c!"
-    assert await SimulatedClient(First, members.cluster).call(First.add, "d") == 2
-    await asyncio.sleep(3)
-    state = await members.state()
-    assert (state.users, state.added) == (
-        [User("a!"), User("b!"), User("b!"), User("d", ["new"])],
-        1,
-    )
-    assert "differ" not in caplog.text
-    assert "cannot compare" not in caplog.text
-    await members.restart(c, First)
-    with pytest.raises(StateMachineError, match=r"uses version 2 .* install the newer program"):
-        await c.outcome()
-
-
 @replicated(First)
 async def test_an_old_leader_is_named_as_a_cause(
     members: Members, caplog: pytest.LogCaptureFixture
@@ -156,21 +122,6 @@ async def test_a_new_cluster_starts_at_the_last_version(members: Members) -> Non
     assert await members.call(members.cluster.nodes[1], Second.add, "a") == 2
 
 
-@replicated(First, 1)
-async def test_old_callers_get_the_default_of_a_new_parameter(members: Members) -> None:
-    (node,) = await members.roles()
-    await members.cluster.until(lambda: node.machine.schema.version == 1)
-    await members.restart(node, WithTitle)
-    await members.call(node, WithTitle.add, "a", "Dr ")
-    await SimulatedClient(First, members.cluster).call(First.add, "b")
-    assert [user.name for user in (await members.state()).users] == ["Dr a", "Mx b"]
-    with pytest.raises(RejectEntry, match="invalid arguments"):
-        await node.raft.propose(node.machine.schema.replaced[0].encode() + b" x")
-    await members.restart(node, First)
-    with pytest.raises(StateMachineError, match=r"newer parameters of First\.add"):
-        await node.outcome()
-
-
 @pytest.mark.parametrize("has_snapshot", [False, True])
 @replicated(WithField, 1)
 async def test_a_removed_field_stops_the_node(members: Members, has_snapshot: bool) -> None:
@@ -185,21 +136,6 @@ async def test_a_removed_field_stops_the_node(members: Members, has_snapshot: bo
     await members.restart(node, WithoutField)
     await members.cluster.until(lambda: node.machine.schema.version == 2)
     assert {*vars(node.machine.state)} == {"users", "origin"}
-
-
-@replicated(First)
-async def test_a_failed_migration_is_undone(
-    members: Members, caplog: pytest.LogCaptureFixture
-) -> None:
-    nodes = await members.roles()
-    await members.call(nodes[0], First.add, "a")
-    for kind in (Broken, First):
-        for node in nodes:
-            await members.restart(node, kind)
-            await asyncio.sleep(3)
-        assert await members.call(nodes[0], First.add, "a") == 1
-    assert "a mistake; the request had no effect. Install a corrected" in caplog.text
-    assert len((await members.state()).users) == 3
 
 
 @replicated(First, 1)
@@ -356,5 +292,5 @@ def test_only_the_accepted_values_change_the_key_of_a_command() -> None:
 def test_a_new_constraint_does_not_reject_an_old_entry() -> None:
     short = Annotated[str, Meta(max_length=1)]
     for old, new, value in ((str, short, "ann"), (type(ANN), user_with(("name", short)), ANN)):
-        with pytest.raises(ReplicaFailure, match="arguments of its other version"):
+        with pytest.raises(StateMachineError, match="arguments of its other version"):
             received_by(receiver_of(new), old, value)

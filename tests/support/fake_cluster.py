@@ -27,7 +27,7 @@ from raftify.raft.peers import (
 )
 from raftify.raft.transport.grpc_transport import GrpcTransport
 from raftify.raft.transport.interface import Caller, CallerRole, Handshake, Health, NodeApi
-from raftify.raft.wire.records import BackupChunk, EntryStatus, SnapshotSink
+from raftify.raft.wire.records import BackupChunk, SnapshotSink
 from raftify.raft.wire.report import NodeReport
 from tests.support.reports import report
 
@@ -210,9 +210,6 @@ class FakeRemote:
         raise NotImplementedError
 
     async def backup(self, backup_id: str, *, timeout: float, stale: bool = False) -> BackupChunk:
-        raise NotImplementedError
-
-    async def entry_status(self, index: int, *, timeout: float) -> EntryStatus:
         raise NotImplementedError
 
     async def state_digest(self, index: int, *, timeout: float) -> bytes:

@@ -13,7 +13,7 @@ from typing import Any, Final
 from msgspec import DecodeError, msgpack, to_builtins
 
 from raftify.concurrency.threads import Executors
-from raftify.errors import ConfigError, ReplicaFailure, StateMachineError
+from raftify.errors import ConfigError, StateMachineError
 from raftify.errors.text import short_line
 from raftify.model.debugging.second_process import (
     EntryClocks,
@@ -127,11 +127,9 @@ class _Player:
 
     async def start(self) -> None:
         runner, log = self._runner, self._log
-        runner.skips = log.skips
         try:
             if log.snapshot:
                 await runner.restore(log.start_index, io.BytesIO(log.snapshot))
-                runner.resume()
         except StateMachineError as error:
             self._fail("restore the snapshot at index", error.index, error.__cause__)
 
@@ -142,8 +140,6 @@ class _Player:
                 results += await runner.apply(first + len(results), payloads[len(results) :])
             except StateMachineError as error:
                 self._fail("apply entry", error.index, error.__cause__)
-            if runner.failed_index:
-                self._fail("apply entry", runner.failed_index, runner.failure_reason)
         return results
 
     def _fail(self, action: str, index: int, reason: object) -> None:
@@ -225,7 +221,7 @@ def _try_upgrade(
         )
         expected = effects(new, "", upgrade.run(new))
         new.restore(new.snapshot())
-    except ReplicaFailure as error:
+    except StateMachineError as error:
         return str(error)
     except Exception as error:  # noqa: BLE001 - reported to the user
         return f"{step} raised {describe_error(error)}"

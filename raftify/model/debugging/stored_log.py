@@ -7,19 +7,17 @@ from itertools import chain
 from pathlib import Path
 from typing import Final
 
-from raftify.core.types import Entry, EntryType
+from raftify.core.types import Entry
 from raftify.errors import (
     Compacted,
     ConfigError,
-    MalformedMessage,
     SnapshotOutOfDate,
-    UnsupportedStorageVersion,
 )
-from raftify.raft.node.apply.applier import EMPTY_PROPOSAL, state_machine_payload
+from raftify.raft.node.apply.applier import state_machine_payload
 from raftify.raft.storage import LogReader
 from raftify.raft.storage.history.log_archive import ArchiveReader
 from raftify.raft.storage.log_state import BOOTSTRAP_INDEX, RECOVERY_TERM_STEP
-from raftify.raft.wire.records import SkipEntry, SnapshotDescriptor, decode_command
+from raftify.raft.wire.records import SnapshotDescriptor
 
 #: Attempts to read a log that its node is compacting.
 _ATTEMPTS: Final = 10
@@ -34,7 +32,6 @@ class StoredLog:
         snapshot_index: that of the node's snapshot, also if it is not used.
         last_index: the last entry that can be applied.
         undecided: the number of later entries.
-        skips: as in `StateMachineRunner`.
 
     Raises:
         ConfigError: the archive belongs to another node.
@@ -52,15 +49,9 @@ class StoredLog:
                 "node, or its subdirectory if the machine had another log before"
             )
         self.start_index = self.snapshot_index = reader.snapshot.metadata.index
-        self.last_index = commit = max(reader.hard_state.commit, self.start_index)
+        self.last_index = max(reader.hard_state.commit, self.start_index)
         if not from_snapshot and self._is_complete():
             self.snapshot, self.start_index = b"", BOOTSTRAP_INDEX
-        self.skips: dict[int, tuple[int, str]] = {}
-        for index, skip in self._skip_entries():
-            if index <= commit:
-                self.skips.setdefault(skip.index, (index, skip.reason))
-            elif skip.index not in self.skips:
-                self.last_index = min(self.last_index, skip.index - 1)
         self.undecided = reader.last_index - self.last_index
 
     def batches(self, until: int) -> Iterator[tuple[int, list[bytes | None]]]:
@@ -89,20 +80,6 @@ class StoredLog:
         # With `bootstrap_from_snapshot`, the first entry has a high term and follows another state.
         is_initial = first is not None and first.term < RECOVERY_TERM_STEP
         return is_initial and following >= self._log_start
-
-    def _skip_entries(self) -> Iterator[tuple[int, SkipEntry]]:
-        for entry in self._entries_after(self.start_index):
-            if entry.entry_type is EntryType.NORMAL and entry.context not in (b"", EMPTY_PROPOSAL):
-                try:
-                    command = decode_command(entry.context)
-                except MalformedMessage:
-                    continue  # all nodes ignore it
-                if command is None:
-                    raise UnsupportedStorageVersion(
-                        f"entry {entry.index} needs a newer release of raftify"
-                    )
-                if isinstance(command, SkipEntry):
-                    yield entry.index, command
 
 
 def _copy(reader: LogReader) -> tuple[bytes, list[Entry]]:

@@ -12,7 +12,7 @@ from typing import Any, BinaryIO, Final, Generic, Self
 
 from msgspec import DecodeError, Raw, msgpack
 
-from raftify.errors import ConfigError, RejectEntry, ReplicaFailure
+from raftify.errors import ConfigError, RejectEntry, StateMachineError
 from raftify.model.replica.changes import Change, ChangeBuffer
 from raftify.model.replica.digest import sample_digest
 from raftify.model.schema import pickling
@@ -117,7 +117,7 @@ class Replica(StreamingStateMachine, Generic[S]):
             label = f"{self.definition.name}.{command_name(key.decode())}"
             self._free_memory(error)
             self._log_once(label, error)
-            raise ReplicaFailure(f"{label} raised {type(error).__name__}") from error
+            raise StateMachineError(f"{label} raised {type(error).__name__}") from error
         finally:
             CURRENT.scope = None
         return result
@@ -148,8 +148,7 @@ class Replica(StreamingStateMachine, Generic[S]):
     def _free_memory(self, error: BaseException | None) -> None:
         """After a MemoryError, free the state and the variables of the failed function.
 
-        gRPC aborts the process if it gets no memory. After ReplicaFailure, the node restores the
-        state before it uses it again.
+        gRPC aborts the process if it gets no memory. The node stops afterwards.
         """
         if isinstance(error, MemoryError):
             while error is not None:  # without memory, parts of the traceback are in other errors
@@ -171,7 +170,7 @@ class Replica(StreamingStateMachine, Generic[S]):
         """Decode a command that the cluster accepts, but that can have other parameters here."""
         method = self.definition.commands.get(command_name(key))
         if method is None:
-            raise ReplicaFailure(f"{self.definition.name} has no command {command_name(key)}")
+            raise StateMachineError(f"{self.definition.name} has no command {command_name(key)}")
         try:
             values = msgpack.decode(encoded, type=list[Raw])
             named = dict(zip(self.schema.commands[key], values, strict=True))
@@ -184,7 +183,7 @@ class Replica(StreamingStateMachine, Generic[S]):
             )
         except Exception as error:
             # A rejection would lose a write that a member with the other version has applied.
-            raise ReplicaFailure(
+            raise StateMachineError(
                 f"{method.label} cannot accept the arguments of its other version: {error}"
             ) from error
 
@@ -233,7 +232,7 @@ class Replica(StreamingStateMachine, Generic[S]):
         except Exception as error:
             self._free_memory(error)
             self._log_once(f"the upgrade of {definition.name}", error)
-            raise ReplicaFailure(
+            raise StateMachineError(
                 f"the upgrade of {definition.name} raised {describe_error(error)}"
             ) from error
         self._replace(state, new)

@@ -26,7 +26,6 @@ _CAN_BE_ZERO: Final = frozenset(
         "snapshot_bytes",
         "snapshot_keep_entries",
         "state_check_interval",
-        "skip_failed_entries_until",
         "commit_broadcast_delay",
         "learner_max_lag",
         "max_connections",
@@ -111,8 +110,6 @@ class Config:
             are fewer than `snapshot_keep_entries`.
         state_check_interval: time between two comparisons of the members' states, if the state
             machine implements `digest`. 0 disables them.
-        skip_failed_entries_until: for an emergency, if an error names it. Entries up to this index
-            that no reachable voter can apply are skipped, even if they were acknowledged.
         snapshot_chunk_bytes: size of the chunks in which a snapshot is sent.
         snapshot_timeout: time limit for sending one snapshot. Increase it for large states and slow
             networks.
@@ -184,7 +181,6 @@ class Config:
     max_snapshot_bytes: int = 64 << 30
     bootstrap_from_snapshot: str | Path | None = None
     state_check_interval: float = 60.0
-    skip_failed_entries_until: int = 0
 
     # -- limits ------------------------------------------------------------------------------------
 

@@ -29,7 +29,6 @@ from raftify.errors.text import line_logger
 from raftify.raft.config import Config
 from raftify.raft.latency import Latencies
 from raftify.raft.node.apply.applier import Applier
-from raftify.raft.node.apply.failed_entries import FailedEntries
 from raftify.raft.node.apply.reads import ReadBatcher
 from raftify.raft.node.apply.runner import StateMachineRunner
 from raftify.raft.node.apply.state_comparison import StateComparison
@@ -198,12 +197,11 @@ class RaftNode(Generic[Machine_co]):
         transfer = self._transfer = LeaderTransfer(context)
         self.reads = ReadBatcher(context, leader, runner)
         self._comparison = StateComparison(context, runner, leader)
-        failed = self._failed = FailedEntries(context, runner, self._applier, leader, transfer)
         self._turns = SnapshotTurns(context, runner, leader, transfer)
-        self._snapshots = SnapshotManager(context, runner, self._quota, self._turns, failed)
+        self._snapshots = SnapshotManager(context, runner, self._quota, self._turns)
         self._removal = VoterRemoval(context, transfer, leader)
         self._membership = MembershipService(
-            context, self._conf_changes, self._quota, self._removal, failed
+            context, self._conf_changes, self._quota, self._removal
         )
         self._joining = JoiningMembers(context, self._membership)
         self._monitor = MembershipMonitor(context, leader)
@@ -241,8 +239,7 @@ class RaftNode(Generic[Machine_co]):
             transfer=self._transfer,
             snapshots=self._snapshots,
             turns=self._turns,
-            backups=BackupSource(context, self._runner, self._snapshots, self.leader),
-            failed_entries=self._failed,
+            backups=BackupSource(context, self._snapshots, self.leader),
             comparison=self._comparison,
             discovery=discovery,
             report=self.report,
@@ -324,7 +321,6 @@ class RaftNode(Generic[Machine_co]):
             await run_shielded(self._shut_down())
         try:
             if handover and self.state.running is RunningState.RUNNING:
-                await self._failed.decide_before_shutdown(self._requests.stop)
                 await self._transfer.transfer_before_shutdown()
         finally:
             self._stop.set()
@@ -404,7 +400,7 @@ class RaftNode(Generic[Machine_co]):
         coroutines: dict[str, Coroutine[object, object, None]] = {
             "core": self._raft_loop.run(),
             "storage": self._writer.run(),
-            "applier": self._applier.run(self._comparison.apply, self._failed.resolve),
+            "applier": self._applier.run(self._comparison.apply),
             "snapshots": self._snapshots.run(),
             "ticker": run_ticker(self.config.tick_interval, on_tick),
             "finder": run_ticker(_FINDER_INTERVAL, (self._finder.on_tick,)),

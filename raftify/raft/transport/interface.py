@@ -26,7 +26,7 @@ from raftify.raft.peers import (
     Peer,
     Peers,
 )
-from raftify.raft.wire.records import BackupChunk, EntryStatus, SnapshotSink
+from raftify.raft.wire.records import BackupChunk, SnapshotSink
 from raftify.raft.wire.report import NodeReport
 
 T = TypeVar("T")
@@ -198,10 +198,6 @@ class NodeApi(Protocol):
             Rejected: the node may lack writes, sends too many backups, or does not know the id.
             StorageError: the data is corrupted, or was replaced during the backup.
         """
-        ...
-
-    async def entry_status(self, index: int, *, timeout: float) -> EntryStatus:
-        """Wait until this node has applied entry `index` or is blocked; return its status."""
         ...
 
     async def state_digest(self, index: int, *, timeout: float) -> bytes:

@@ -150,33 +150,23 @@ class Membership(_message.Message):
     def __init__(self, index: _Optional[int] = ..., conf_state: _Optional[_Union[_eraftpb_pb2.ConfState, _Mapping]] = ..., peers: _Optional[_Iterable[_Union[Peer, _Mapping]]] = ..., reservations: _Optional[_Iterable[_Union[Reservation, _Mapping]]] = ..., max_id: _Optional[int] = ..., cluster_uid: _Optional[str] = ..., predecessor_uids: _Optional[_Iterable[str]] = ..., feature_level: _Optional[int] = ..., blocked_names: _Optional[_Iterable[str]] = ...) -> None: ...
 
 class InternalCommand(_message.Message):
-    __slots__ = ("reserve_id_for", "set_addresses", "compare_states", "report_difference", "set_feature_level", "block_machines", "skip_entry")
+    __slots__ = ("reserve_id_for", "set_addresses", "compare_states", "report_difference", "set_feature_level", "block_machines")
     RESERVE_ID_FOR_FIELD_NUMBER: _ClassVar[int]
     SET_ADDRESSES_FIELD_NUMBER: _ClassVar[int]
     COMPARE_STATES_FIELD_NUMBER: _ClassVar[int]
     REPORT_DIFFERENCE_FIELD_NUMBER: _ClassVar[int]
     SET_FEATURE_LEVEL_FIELD_NUMBER: _ClassVar[int]
     BLOCK_MACHINES_FIELD_NUMBER: _ClassVar[int]
-    SKIP_ENTRY_FIELD_NUMBER: _ClassVar[int]
     reserve_id_for: str
     set_addresses: PeerList
     compare_states: Empty
     report_difference: StateDifference
     set_feature_level: int
     block_machines: MachineNames
-    skip_entry: SkipEntry
-    def __init__(self, reserve_id_for: _Optional[str] = ..., set_addresses: _Optional[_Union[PeerList, _Mapping]] = ..., compare_states: _Optional[_Union[Empty, _Mapping]] = ..., report_difference: _Optional[_Union[StateDifference, _Mapping]] = ..., set_feature_level: _Optional[int] = ..., block_machines: _Optional[_Union[MachineNames, _Mapping]] = ..., skip_entry: _Optional[_Union[SkipEntry, _Mapping]] = ...) -> None: ...
-
-class SkipEntry(_message.Message):
-    __slots__ = ("index", "reason")
-    INDEX_FIELD_NUMBER: _ClassVar[int]
-    REASON_FIELD_NUMBER: _ClassVar[int]
-    index: int
-    reason: str
-    def __init__(self, index: _Optional[int] = ..., reason: _Optional[str] = ...) -> None: ...
+    def __init__(self, reserve_id_for: _Optional[str] = ..., set_addresses: _Optional[_Union[PeerList, _Mapping]] = ..., compare_states: _Optional[_Union[Empty, _Mapping]] = ..., report_difference: _Optional[_Union[StateDifference, _Mapping]] = ..., set_feature_level: _Optional[int] = ..., block_machines: _Optional[_Union[MachineNames, _Mapping]] = ...) -> None: ...
 
 class SessionTable(_message.Message):
-    __slots__ = ("time", "elapsed", "sessions", "skipped", "cluster", "recoveries")
+    __slots__ = ("time", "elapsed", "sessions", "cluster", "recoveries")
     class Result(_message.Message):
         __slots__ = ("number", "data", "is_error")
         NUMBER_FIELD_NUMBER: _ClassVar[int]
@@ -197,26 +187,17 @@ class SessionTable(_message.Message):
         lowest_pending: int
         results: _containers.RepeatedCompositeFieldContainer[SessionTable.Result]
         def __init__(self, id: _Optional[int] = ..., last_used: _Optional[int] = ..., lowest_pending: _Optional[int] = ..., results: _Optional[_Iterable[_Union[SessionTable.Result, _Mapping]]] = ...) -> None: ...
-    class SkippedEntry(_message.Message):
-        __slots__ = ("key", "value")
-        KEY_FIELD_NUMBER: _ClassVar[int]
-        VALUE_FIELD_NUMBER: _ClassVar[int]
-        key: int
-        value: int
-        def __init__(self, key: _Optional[int] = ..., value: _Optional[int] = ...) -> None: ...
     TIME_FIELD_NUMBER: _ClassVar[int]
     ELAPSED_FIELD_NUMBER: _ClassVar[int]
     SESSIONS_FIELD_NUMBER: _ClassVar[int]
-    SKIPPED_FIELD_NUMBER: _ClassVar[int]
     CLUSTER_FIELD_NUMBER: _ClassVar[int]
     RECOVERIES_FIELD_NUMBER: _ClassVar[int]
     time: int
     elapsed: int
     sessions: _containers.RepeatedCompositeFieldContainer[SessionTable.Session]
-    skipped: _containers.ScalarMap[int, int]
     cluster: int
     recoveries: int
-    def __init__(self, time: _Optional[int] = ..., elapsed: _Optional[int] = ..., sessions: _Optional[_Iterable[_Union[SessionTable.Session, _Mapping]]] = ..., skipped: _Optional[_Mapping[int, int]] = ..., cluster: _Optional[int] = ..., recoveries: _Optional[int] = ...) -> None: ...
+    def __init__(self, time: _Optional[int] = ..., elapsed: _Optional[int] = ..., sessions: _Optional[_Iterable[_Union[SessionTable.Session, _Mapping]]] = ..., cluster: _Optional[int] = ..., recoveries: _Optional[int] = ...) -> None: ...
 
 class MachineNames(_message.Message):
     __slots__ = ("names", "unblock")
@@ -585,25 +566,3 @@ class StateDigestResponse(_message.Message):
     DIGEST_FIELD_NUMBER: _ClassVar[int]
     digest: bytes
     def __init__(self, digest: _Optional[bytes] = ...) -> None: ...
-
-class EntryStatusRequest(_message.Message):
-    __slots__ = ("index", "timeout_ms")
-    INDEX_FIELD_NUMBER: _ClassVar[int]
-    TIMEOUT_MS_FIELD_NUMBER: _ClassVar[int]
-    index: int
-    timeout_ms: int
-    def __init__(self, index: _Optional[int] = ..., timeout_ms: _Optional[int] = ...) -> None: ...
-
-class EntryStatusResponse(_message.Message):
-    __slots__ = ("is_applied", "is_blocked", "is_replay", "is_final", "last_skip")
-    IS_APPLIED_FIELD_NUMBER: _ClassVar[int]
-    IS_BLOCKED_FIELD_NUMBER: _ClassVar[int]
-    IS_REPLAY_FIELD_NUMBER: _ClassVar[int]
-    IS_FINAL_FIELD_NUMBER: _ClassVar[int]
-    LAST_SKIP_FIELD_NUMBER: _ClassVar[int]
-    is_applied: bool
-    is_blocked: bool
-    is_replay: bool
-    is_final: bool
-    last_skip: int
-    def __init__(self, is_applied: bool = ..., is_blocked: bool = ..., is_replay: bool = ..., is_final: bool = ..., last_skip: _Optional[int] = ...) -> None: ...

@@ -134,11 +134,6 @@ class RaftServiceStub(object):
                 request_serializer=raftify_dot_raft_dot_wire_dot_raft__service__pb2.StateDigestRequest.SerializeToString,
                 response_deserializer=raftify_dot_raft_dot_wire_dot_raft__service__pb2.StateDigestResponse.FromString,
                 )
-        self.EntryStatus = channel.unary_unary(
-                '/raftify.RaftService/EntryStatus',
-                request_serializer=raftify_dot_raft_dot_wire_dot_raft__service__pb2.EntryStatusRequest.SerializeToString,
-                response_deserializer=raftify_dot_raft_dot_wire_dot_raft__service__pb2.EntryStatusResponse.FromString,
-                )
 
 
 class RaftServiceServicer(object):
@@ -304,13 +299,6 @@ class RaftServiceServicer(object):
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
-    def EntryStatus(self, request, context):
-        """Members: ask whether the state machine could apply an entry.
-        """
-        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
-        context.set_details('Method not implemented!')
-        raise NotImplementedError('Method not implemented!')
-
 
 def add_RaftServiceServicer_to_server(servicer, server):
     rpc_method_handlers = {
@@ -433,11 +421,6 @@ def add_RaftServiceServicer_to_server(servicer, server):
                     servicer.StateDigest,
                     request_deserializer=raftify_dot_raft_dot_wire_dot_raft__service__pb2.StateDigestRequest.FromString,
                     response_serializer=raftify_dot_raft_dot_wire_dot_raft__service__pb2.StateDigestResponse.SerializeToString,
-            ),
-            'EntryStatus': grpc.unary_unary_rpc_method_handler(
-                    servicer.EntryStatus,
-                    request_deserializer=raftify_dot_raft_dot_wire_dot_raft__service__pb2.EntryStatusRequest.FromString,
-                    response_serializer=raftify_dot_raft_dot_wire_dot_raft__service__pb2.EntryStatusResponse.SerializeToString,
             ),
     }
     generic_handler = grpc.method_handlers_generic_handler(
@@ -854,22 +837,5 @@ class RaftService(object):
         return grpc.experimental.unary_unary(request, target, '/raftify.RaftService/StateDigest',
             raftify_dot_raft_dot_wire_dot_raft__service__pb2.StateDigestRequest.SerializeToString,
             raftify_dot_raft_dot_wire_dot_raft__service__pb2.StateDigestResponse.FromString,
-            options, channel_credentials,
-            insecure, call_credentials, compression, wait_for_ready, timeout, metadata)
-
-    @staticmethod
-    def EntryStatus(request,
-            target,
-            options=(),
-            channel_credentials=None,
-            call_credentials=None,
-            insecure=False,
-            compression=None,
-            wait_for_ready=None,
-            timeout=None,
-            metadata=None):
-        return grpc.experimental.unary_unary(request, target, '/raftify.RaftService/EntryStatus',
-            raftify_dot_raft_dot_wire_dot_raft__service__pb2.EntryStatusRequest.SerializeToString,
-            raftify_dot_raft_dot_wire_dot_raft__service__pb2.EntryStatusResponse.FromString,
             options, channel_credentials,
             insecure, call_credentials, compression, wait_for_ready, timeout, metadata)

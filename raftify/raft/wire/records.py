@@ -97,25 +97,6 @@ class BackupChunk:
 
 
 @dataclass(frozen=True, slots=True)
-class EntryStatus:
-    """Whether a member's state machine could apply an entry.
-
-    Attributes:
-        is_applied: it has applied or skipped the entry.
-        is_blocked: it waits for a decision about this or another entry that it cannot apply.
-        is_replay: an earlier process of the member may have applied the entry.
-        is_final: the member leads, and no further `SkipEntry` can concern entries up to this one.
-        last_skip: the index of the last `SkipEntry` that the member knows, or 0.
-    """
-
-    is_applied: bool = False
-    is_blocked: bool = False
-    is_replay: bool = False
-    is_final: bool = False
-    last_skip: int = 0
-
-
-@dataclass(frozen=True, slots=True)
 class ReserveId:
     """Internal command: reserve a node id for the joining node that sent `identity`."""
 
@@ -150,14 +131,6 @@ class StateDifference:
 
 
 @dataclass(frozen=True, slots=True)
-class SkipEntry:
-    """Internal command: no voter could apply entry `index`, so it has no effect."""
-
-    index: int
-    reason: str
-
-
-@dataclass(frozen=True, slots=True)
 class SetFeatureLevel:
     """Internal command: raise `Membership.feature_level`."""
 
@@ -173,7 +146,7 @@ class BlockMachines:
 
 
 #: Internal commands that concern the state machine.
-StateCommand = CompareStates | StateDifference | SkipEntry
+StateCommand = CompareStates | StateDifference
 #: A log entry for raftify itself, not for the state machine. A node that cannot decode it stops, so
 #: each new command needs a new feature level (decision 0022).
 InternalCommand = ReserveId | SetAddresses | SetFeatureLevel | BlockMachines | StateCommand
@@ -190,8 +163,6 @@ def encode_command(command: InternalCommand) -> bytes:
             wire = pb.InternalCommand(set_feature_level=level)
         case BlockMachines(names, unblock):
             wire = pb.InternalCommand(block_machines=pb.MachineNames(names=names, unblock=unblock))
-        case SkipEntry(index, reason):
-            wire = pb.InternalCommand(skip_entry=pb.SkipEntry(index=index, reason=reason))
         case CompareStates():
             wire = pb.InternalCommand(compare_states=pb.Empty())
         case StateDifference(index, digest, install_snapshot):
@@ -216,8 +187,6 @@ def decode_command(data: bytes) -> InternalCommand | None:
             return SetAddresses(tuple(peer_from_wire(p) for p in wire.set_addresses.peers))
         case "block_machines":
             return BlockMachines(tuple(wire.block_machines.names), wire.block_machines.unblock)
-        case "skip_entry":
-            return SkipEntry(wire.skip_entry.index, wire.skip_entry.reason)
         case "compare_states":
             return CompareStates()
         case "report_difference":

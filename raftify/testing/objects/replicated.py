@@ -157,7 +157,7 @@ class _RecordingReplica(QuietReplica):
         _, number, data = data.split(_TAG, 2)
         planned, result = owner.plan[int(number)], b""
         assert planned.call is not None
-        with suppress(errors.ReplicaFailure):  # the sequential run reports it
+        with suppress(errors.StateMachineError):  # the sequential run reports it
             result = super().apply(data)
         if result == NOT_STARTED:
             return result

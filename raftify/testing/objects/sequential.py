@@ -11,7 +11,7 @@ from typing import Any, NamedTuple
 
 from msgspec import msgpack
 
-from raftify.errors import CommandFailed, QueryFailed, ReplicaFailure
+from raftify.errors import CommandFailed, QueryFailed, StateMachineError
 from raftify.model.debugging.second_process import (
     DETERMINISM_ADVICE,
     EntryClocks,
@@ -126,7 +126,7 @@ class Specification:
             self._check_invariant(self.restored(self._initial), "in the initial state")
             for step in steps:
                 before, result, request = field_digests(replica), b"", step.request()
-                with suppress(ReplicaFailure):  # `undeclared` has the cause
+                with suppress(StateMachineError):  # `undeclared` has the cause
                     result = request.run(replica)
                 value = replica.undeclared or decoded(replica, request.name, result)
                 calls.append(f"{step.call} -> {show(value)}")
@@ -144,7 +144,7 @@ class Specification:
         request, other, result = step.request(), self.restored(before), b""
         if problem := self._second.compare(request, found):
             raise Finding("determinism", problem)
-        with suppress(ReplicaFailure):
+        with suppress(StateMachineError):
             result = request.run(other)
         if parts := differences(found, effects(other, request.name, result)):
             raise Finding(

@@ -40,7 +40,7 @@ from raftify.raft.transport.interface import (
     LeaderApi,
     NodeApi,
 )
-from raftify.raft.wire.records import BackupChunk, EntryStatus, SnapshotDescriptor, SnapshotSink
+from raftify.raft.wire.records import BackupChunk, SnapshotDescriptor, SnapshotSink
 from raftify.raft.wire.report import NodeReport
 from tests.support.ports import free_port
 from tests.support.reports import report
@@ -338,10 +338,6 @@ class FakeNode:
     async def backup(self, backup_id: str, *, timeout: float, stale: bool = False) -> BackupChunk:
         self._called("backup", backup_id, stale, timeout=timeout)
         return BackupChunk("id", b"part", 9)
-
-    async def entry_status(self, index: int, *, timeout: float) -> EntryStatus:
-        self._called("entry_status", index, timeout=timeout)
-        return EntryStatus(is_replay=True, last_skip=9)
 
     async def state_digest(self, index: int, *, timeout: float) -> bytes:
         self._called("state_digest", index, timeout=timeout)

@@ -185,7 +185,6 @@ REQUESTS: Final[Mapping[str, Mapping[str, tuple[bytes, str]]]] = {
     },
     "SnapshotTurn": {"empty": (b"", "PermissionDenied")},
     "Backup": {"empty": (b"", "OK")},
-    "EntryStatus": {"empty": (b"", "OK")},
     "StateDigest": {
         "empty": (b"", "OK"),
         "no comparison": (pb.StateDigestRequest(index=1).SerializeToString(), "OK"),

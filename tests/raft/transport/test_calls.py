@@ -40,7 +40,7 @@ from raftify.raft.transport.interface import RemoteNode
 from raftify.raft.wire import codec
 from raftify.raft.wire import eraftpb_pb2 as epb
 from raftify.raft.wire import raft_service_pb2 as pb
-from raftify.raft.wire.records import BackupChunk, EntryStatus
+from raftify.raft.wire.records import BackupChunk
 from tests.raft.transport.fakes import (
     CLUSTER,
     DISCOVERED,
@@ -90,7 +90,6 @@ CALLS: dict[str, tuple[Call, bool]] = {
     "make_snapshot": (lambda n, t: n.make_snapshot(timeout=t), True),
     "snapshot_turn": (lambda n, t: n.snapshot_turn(2, timeout=t), False),
     "backup": (lambda n, t: n.backup("", timeout=t), False),
-    "entry_status": (lambda n, t: n.entry_status(7, timeout=t), False),
     "state_digest": (lambda n, t: n.state_digest(7, timeout=t), False),
     "inspect": (lambda n, t: n.inspect(timeout=t), False),
     "send_message": (lambda n, t: n.send_message(message(1, 2, 3), timeout=t), True),
@@ -200,10 +199,6 @@ class TestArguments:
     async def test_backup(self, one: Running, remote: RemoteNode) -> None:
         assert await remote.backup("id", timeout=5, stale=True) == BackupChunk("id", b"part", 9)
         assert one.node.calls == [("backup", "id", True)]
-
-    async def test_entry_status(self, one: Running, remote: RemoteNode) -> None:
-        assert await remote.entry_status(7, timeout=5) == EntryStatus(is_replay=True, last_skip=9)
-        assert one.node.calls == [("entry_status", 7)]
 
     async def test_state_digest(self, one: Running, remote: RemoteNode) -> None:
         assert await remote.state_digest(7, timeout=5) == b"digest"

@@ -218,7 +218,7 @@ async def test_each_role_can_make_only_its_calls(cluster: Cluster) -> None:
         "removed": join,
         "read-only": read,
         "client": read | {"Propose", "ProposeStream"},
-        "admin": CALLS - {"SendMessage", "SnapshotTurn", "StateDigest", "EntryStatus"},
+        "admin": CALLS - {"SendMessage", "SnapshotTurn", "StateDigest"},
         "member": CALLS,
     }
     follower = (await cluster.targets())[1]

@@ -384,8 +384,7 @@ class CoreRun:
             node.call(self.random.choice(calls))
 
     def _request_snapshot(self, node: CoreNode) -> None:
-        cancels = self.random.random() < 0.2
-        node.call(node.raw.cancel_snapshot_requests if cancels else node.raw.request_snapshot)
+        node.call(node.raw.request_snapshot)
 
     def _report_unreachable(self, node: CoreNode) -> None:
         node.call(partial(node.raw.report_unreachable, self.random.choice(list(self.nodes))))

@@ -7,7 +7,7 @@ import json
 import shutil
 from collections import deque
 from collections.abc import Callable
-from dataclasses import dataclass, field, make_dataclass, replace
+from dataclasses import dataclass, field, make_dataclass
 from enum import Enum
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -18,7 +18,6 @@ from raftify import CommandFailed, Config, Node, Raft, State, command, context, 
 from raftify.cli.main import main
 from raftify.errors import Compacted
 from raftify.model.debugging.replay import _difference, _different_fields, _try_upgrade, json_value
-from raftify.model.debugging.stored_log import StoredLog
 from raftify.model.replica.replica import Replica
 from raftify.model.schema.methods import encode_value
 from raftify.raft.node.start.open_store import open_backend
@@ -45,8 +44,6 @@ class Notes(State):
     def add(self, text: str) -> int:
         self.notes.append(Note(text, f"{context().now} {context().random.random()}"))
         print("this must not be in the JSON output")  # noqa: T201 - tested
-        if text == "skipped":
-            raise MemoryError
         if not text:
             raise ValueError
         return context().index
@@ -146,9 +143,8 @@ async def record(path: Path, **settings: Any) -> Recorded:
             await node.raft.propose(entry)  # runs only the first time
             if text != "c":
                 await node.raft.make_snapshot()
-        for text in ("", "skipped"):
-            with pytest.raises(CommandFailed):
-                await node.call(Notes.add, text)
+        with pytest.raises(CommandFailed):
+            await node.call(Notes.add, "")
         indexes["d"] = await node.call(Notes.add, "d")
         state = await node.read(json_value)
     assert texts(state) == ["a", "a", "b", "c", "", "d"]
@@ -182,7 +178,7 @@ def replay(node: Recorded, capsys: pytest.CaptureFixture[str]) -> Replay:
     return run
 
 
-def test_duplicates_skips_and_clocks_are_as_on_the_node(node: Recorded, replay: Replay) -> None:
+def test_duplicates_and_clocks_are_as_on_the_node(node: Recorded, replay: Replay) -> None:
     before = (node.data / "log.mdb").stat().st_mtime_ns
     recent, complete = replay(), replay(node.archive)
     assert recent["state"] == complete["state"] == node.state
@@ -194,7 +190,7 @@ def test_duplicates_skips_and_clocks_are_as_on_the_node(node: Recorded, replay: 
 def test_until(node: Recorded, replay: Replay) -> None:
     first = f"--until={node.indexes['a']}"
     assert texts(replay(first, node.archive)["state"]) == ["a"]
-    for index in range(node.indexes["c"], node.indexes["d"]):  # also before the SkipEntry
+    for index in range(node.indexes["c"], node.indexes["d"]):
         assert texts(replay(f"--until={index}")["state"])[-1] in ("c", "")
     assert "need a complete --archive" in replay(first, code=2)
     assert f"to {node.indexes['d']} are available" in replay("--until=999", code=2)
@@ -229,18 +225,6 @@ def test_a_cluster_that_began_with_a_snapshot(
 
     asyncio.run(restore())
     assert texts(replay(data=tmp_path)["state"]) == ["a", "a", "b"]
-
-
-def test_only_decided_entries_are_applied(
-    node: Recorded, replay: Replay, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    with LogReader.open(node.data) as reader:
-        [(skipped, (decided, _))] = StoredLog(reader, None, from_snapshot=False).skips.items()
-        stored = reader.hard_state
-    for commit, last in ((decided, decided), (skipped, skipped - 1)):
-        monkeypatch.setattr(LogReader, "hard_state", replace(stored, commit=commit))
-        result = replay()
-        assert (result["index"], result["state"]["notes"]) == (last, node.state["notes"][:-1])
 
 
 def test_a_compaction_during_the_read(

@@ -12,7 +12,6 @@ from typing import BinaryIO, Final
 from raftify.core.types import INVALID_INDEX, Entry, EntryType, Snapshot
 from raftify.errors import (
     Compacted,
-    ConfigError,
     InvariantViolation,
     LogTemporarilyUnavailable,
     SnapshotOutOfDate,
@@ -22,7 +21,7 @@ from raftify.errors import (
 from raftify.raft.latency import Latencies
 from raftify.raft.node.apply.runner import StateMachineRunner
 from raftify.raft.storage.interface import StableStorage
-from raftify.raft.wire.records import SkipEntry, SnapshotDescriptor, StateCommand
+from raftify.raft.wire.records import SnapshotDescriptor, StateCommand
 
 #: `Entry.context` of a proposal without data, which would otherwise look like the empty entry of a
 #: new leader.
@@ -95,10 +94,7 @@ class Applier:
 
     def add_command(self, index: int, command: StateCommand) -> None:
         """Call `on_command` when the entries up to `index` are applied, before any later one."""
-        if isinstance(command, SkipEntry):  # it concerns an earlier entry
-            self._runner.skips.setdefault(command.index, (index, command.reason))
-        else:
-            self._commands.append((index, command))
+        self._commands.append((index, command))
 
     @property
     def expects_snapshot(self) -> bool:
@@ -135,88 +131,32 @@ class Applier:
             self._finish_restore(snapshot)
             return
         self._pending_snapshot_index = snapshot.metadata.index
-        try:
-            await self._restore(snapshot)
-        finally:
-            self._runner.resume(is_consistent=False)  # no effect after a successful restore
+        await self._restore(snapshot)
 
-    async def run(
-        self,
-        on_command: Callable[[int, StateCommand], Awaitable[None]],
-        on_failed: Callable[[int], Awaitable[None]],
-    ) -> None:
+    async def run(self, on_command: Callable[[int, StateCommand], Awaitable[None]]) -> None:
         """Apply entries until cancelled.
 
         Args:
             on_command: receives an index and its command when all entries up to it are applied.
-            on_failed: is called repeatedly while an entry blocks this node; see `FailedEntries`.
 
         Raises:
             StateMachineError: the state machine raised an exception.
             StorageError: the log or a snapshot cannot be read.
         """
-        self._on_command, self._on_failed = on_command, on_failed
-        try:
-            await self._run()
-        finally:
-            self._runner.resume(is_consistent=False)
-
-    async def _run(self) -> None:
+        self._on_command = on_command
         while True:
             await self._wake.wait()
             self._wake.clear()
             while self._snapshot is not None or self._can_apply():
                 snapshot, self._snapshot = self._snapshot, None
                 if snapshot is None:
-                    await self._advance()
+                    await self._apply_batch()
                 elif snapshot.metadata.index >= self.applied:
                     # A requested snapshot also replaces the state at the same index.
                     await self._restore(snapshot)
 
     def _can_apply(self) -> bool:
         return self.applied < self._target and not self.expects_snapshot
-
-    async def _advance(self) -> None:
-        """Apply the next entries, or repair a state that contains a failed or skipped entry."""
-        runner, missed = self._runner, 0
-        if runner.skips:
-            oldest = min(self.applied, self._storage.latest_snapshot().metadata.index)
-            for skipped in [i for i, (at, _) in runner.skips.items() if at <= oldest]:
-                del runner.skips[skipped]
-            missed = runner.first_missed_skip(self.applied, runner.sessions.skipped)
-        if not (index := missed or runner.failed_index):
-            await self._apply_batch()
-            return
-        await runner.suspend()
-        runner.is_blocked = True
-        while index not in runner.skips and not self.expects_snapshot:
-            await self._on_failed(index)
-        runner.is_blocked = False
-        while not self.expects_snapshot:
-            try:
-                await self._rebuild(self._storage.latest_snapshot())
-            except (Compacted, SnapshotOutOfDate, LogTemporarilyUnavailable):
-                await asyncio.sleep(FETCH_RETRY_INTERVAL)  # usually, there is a newer snapshot
-            else:
-                self._logger.warning("skipped entry %d: %s", index, runner.skips[index][1])
-                runner.resume()
-                return
-
-    async def _rebuild(self, snapshot: Snapshot) -> None:
-        """Build the state at `applied` again from `snapshot` and the log."""
-        runner, index = self._runner, snapshot.metadata.index
-        has_file = SnapshotDescriptor.decode(snapshot.data).file_id
-        with await self._open(snapshot) as file:
-            await runner.restore(index, file if has_file else None)
-        while index < self.applied:
-            entries = self._storage.entries(index + 1, self.applied + 1, _BATCH_BYTES)
-            index += len(await runner.apply(index + 1, [*map(state_machine_payload, entries)]))
-            if runner.failed_index:
-                raise StateMachineError(
-                    f"entry {index + 1} failed when it was applied a second time: "
-                    f"{runner.failure_reason}. Correct the cause, and start this node again",
-                    index=index + 1,
-                )
 
     async def _apply_batch(self) -> None:
         low = self.applied + 1
@@ -248,8 +188,6 @@ class Applier:
         try:
             results = await self._runner.apply(low, payloads)
         except StateMachineError as error:
-            if self._runner.can_skip and isinstance(error.__cause__, ConfigError):
-                raise  # a deliberate stop, whose message has the remedy
             raise StateMachineError(
                 f"{error}. This entry of term {entries[error.index - low].term} is committed and "
                 "cannot be skipped. If it fails on all nodes, make `apply` raise RejectEntry for "
@@ -262,10 +200,6 @@ class Applier:
         if len(results) < len(entries):
             entries, rest = entries[: len(results)], entries[len(results) :]
             self._put_back(rest)
-            if index := self._runner.failed_index:
-                self._logger.error("cannot apply entry %d: %s", index, self._runner.failure_reason)
-            if not entries:
-                return
         self.applied = entries[-1].index
         self._on_applied(entries, results)
         if command is not None and command[0] == self.applied:
@@ -303,12 +237,8 @@ class Applier:
                 if self._pending_snapshot_index > index:
                     return  # a newer snapshot has replaced this one and is restored next
                 raise
-            failed = self._runner.failed_index
             with file:
                 await self._runner.restore(index, file)
-            if failed:
-                self._logger.warning("installed the leader's state after entry %d failed", failed)
-            self._runner.resume()
         self._finish_restore(snapshot)
 
     async def _open(self, snapshot: Snapshot) -> BinaryIO:

@@ -6,7 +6,7 @@ import asyncio
 import inspect
 import io
 import traceback
-from collections.abc import Awaitable, Callable, Collection, Sequence
+from collections.abc import Awaitable, Callable, Sequence
 from functools import partial
 from hashlib import blake2b
 from pathlib import Path
@@ -19,14 +19,11 @@ from raftify.errors import (
     NodeStopped,
     QueryFailed,
     RejectEntry,
-    ReplicaFailure,
     StateMachineError,
     StorageError,
 )
-from raftify.errors.text import short_line
 from raftify.raft.node.shared.state import StateMachineCall
 from raftify.raft.sessions import (
-    NO_RESULT,
     SESSION_PREFIX,
     Rejection,
     SessionTable,
@@ -70,22 +67,7 @@ class StateMachineRunner:
         #: The last entry in the state that a persistent state machine has loaded. Until the node
         #: has reached it again, the state is newer than `NodeState.applied`.
         self.stored_index = 0
-        #: The end of the log when the node started.
-        self.start_index = 0
         self.sessions = SessionTable(state_machine)
-        #: The state machine may raise ReplicaFailure.
-        self.can_skip = (
-            type(state_machine).restore_initial_state
-            is not AbstractStateMachine.restore_initial_state
-        )
-        #: The entry for which it has done so, or 0.
-        self.failed_index = 0
-        self.failure_reason = ""
-        #: For each entry that must not be applied: the index of its `SkipEntry`, and the reason.
-        self.skips: dict[int, tuple[int, str]] = {}
-        #: The applier waits for the members' decision about `failed_index`.
-        self.is_blocked = False
-        self._is_suspended = False
         self._worker = executors.machine
         self._writer = executors.writer
         self._lock = asyncio.Lock()
@@ -100,74 +82,36 @@ class StateMachineRunner:
         """Apply consecutive entries; return their results.
 
         If it takes long, only the first entries are applied, and the list is shorter. None stands
-        for an entry that the state machine does not receive; its result is empty. After a
-        ReplicaFailure, `failed_index` is set and the runner is suspended.
+        for an entry that the state machine does not receive; its result is empty.
         """
-        was_suspended = await self.suspend()
-        try:
+        async with self._lock:
             self._begin_change("apply")
-            if first_index <= self.stored_index or first_index in self.skips:
-                results = self._omit(first_index, payloads)
+            if first_index <= self.stored_index:
+                results = self._omit(first_index, payloads[: self.stored_index + 1 - first_index])
+            elif self._apply_is_async:
+                with self._call:
+                    results = await self._apply_on_loop(first_index, payloads)
             else:
-                if later := [index for index in self.skips if index > first_index]:
-                    payloads = payloads[: min(later) - first_index]
-                if self._apply_is_async:
-                    with self._call:
-                        results = await self._apply_on_loop(first_index, payloads)
-                else:
-                    results = await self._run(self._apply_on_thread, first_index, payloads)
-            self._is_inconsistent = bool(self.failed_index)
+                results = await self._run(self._apply_on_thread, first_index, payloads)
+            self._is_inconsistent = False
             return results
-        finally:
-            if not was_suspended and not self.failed_index:
-                self.resume()
 
     def _omit(self, first_index: int, payloads: Sequence[bytes | None]) -> list[bytes]:
-        """Update only the sessions for the first entries: they are stored already, or skipped."""
-        sessions, results = self.sessions, []
+        """Update only the sessions, for entries that the state machine has stored already."""
+        results = []
         for index, payload in enumerate(payloads, first_index):
-            result: bytes
-            if index <= self.stored_index:
-                result = NO_RESULT if payload and payload.startswith(SESSION_PREFIX) else b""
-            elif index in self.skips:
-                sessions.skipped = {i: at for i, at in sessions.skipped.items() if at > index}
-                sessions.skipped[index], reason = self.skips[index]
-                result = Rejection.of(RejectEntry(f"{reason}; the request had no effect"))
-            else:
-                break
             self.state_machine.entry_index = index
-            results.append(sessions.omit(payload or b"", result))
+            results.append(self.sessions.omit(payload or b""))
         return results
 
-    def first_missed_skip(self, index: int, skipped: Collection[int]) -> int:
-        """Return an entry that the state at `index` must lack but is not in `skipped`, or 0."""
-        missed = [i for i, (at, _) in self.skips.items() if i <= index < at and i not in skipped]
-        return min(missed, default=0)
-
-    async def suspend(self) -> bool:
-        """Let reads and snapshots wait until `resume`. Return True if they do so already."""
-        if self._is_suspended:
-            return True
-        await self._lock.acquire()
-        self._is_suspended = True
-        return False
-
-    def resume(self, *, is_consistent: bool = True) -> None:
-        """End `suspend`. If the state is not consistent, the waiting calls fail."""
-        if self._is_suspended:
-            self._is_suspended = False
-            self._is_inconsistent |= not is_consistent
-            self._lock.release()
-
-    async def restore(self, index: int, file: BinaryIO | None) -> None:
-        """Replace the state by the one in `file` or the initial one. Call `resume` afterwards."""
-        await self.suspend()
-        self._begin_change("restore")
-        self.state_machine.entry_index = index
-        self.stored_index = 0
-        await self._guard("restore", index, self._restore(file))
-        self.failed_index = 0
-        self._is_inconsistent = False
+    async def restore(self, index: int, file: BinaryIO) -> None:
+        """Replace the state by the one in `file`."""
+        async with self._lock:
+            self._begin_change("restore")
+            self.state_machine.entry_index = index
+            self.stored_index = 0
+            await self._guard("restore", index, self._restore(file))
+            self._is_inconsistent = False
 
     def _read_sessions(self, file: BinaryIO) -> BinaryIO:
         """Read the sessions from a snapshot file; return its remaining part. This can block."""
@@ -185,7 +129,6 @@ class StateMachineRunner:
         Raises:
             StateMachineError: the state contains entries that the log does not have.
         """
-        self.start_index = last_index
         if type(self.state_machine).applied_index is AbstractStateMachine.applied_index:
             return
         async with self._lock:
@@ -263,9 +206,8 @@ class StateMachineRunner:
                 result = await apply(data)  # type: ignore[misc]  # `_apply_is_async` is set
             except RejectEntry as error:
                 result = Rejection.of(error)
-            except Exception as error:  # noqa: BLE001 - raised or recorded
-                self._on_apply_failed(index, error)
-                break
+            except Exception as error:
+                raise self._failure("apply", index, error) from error
             results.append(result if type(result) is bytes else self._checked(result, index))
             if data is not payload:
                 sessions.finish(results[-1])
@@ -299,20 +241,14 @@ class StateMachineRunner:
                 result = apply(data)
             except RejectEntry as error:
                 result = Rejection.of(error)
-            except Exception as error:  # noqa: BLE001 - raised or recorded
-                self._on_apply_failed(index, error)
-                break
+            except Exception as error:
+                raise self._failure("apply", index, error) from error
             results.append(result if type(result) is bytes else self._checked(result, index))
             if data is not payload:
                 sessions.finish(results[-1])
             if clock() > end:
                 break
         return results
-
-    def _on_apply_failed(self, index: int, error: Exception) -> None:
-        if not (self.can_skip and isinstance(error, ReplicaFailure)):
-            raise self._failure("apply", index, error) from error
-        self.failure_reason, self.failed_index = short_line(str(error)), index
 
     def _checked(self, result: object, index: int) -> bytes:
         if isinstance(result, bytes):
@@ -324,12 +260,8 @@ class StateMachineRunner:
         error = TypeError(f"apply returned {type(result).__name__}, not bytes")
         raise self._failure("apply", index, error)
 
-    async def _restore(self, file: BinaryIO | None) -> None:
+    async def _restore(self, file: BinaryIO) -> None:
         machine = self.state_machine
-        if file is None:
-            self.sessions.restore(b"")
-            await self._run(machine.restore_initial_state)
-            return
         if isinstance(machine, StreamingStateMachine):
             await self._run(lambda: machine.read_snapshot(self._read_sessions(file)))
             return

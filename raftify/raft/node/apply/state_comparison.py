@@ -77,10 +77,7 @@ class StateComparison:
         peers = self._state.membership.peers
         found = await asyncio.gather(*(self._ask(i, index) for i in peers))
         digests = {i: digest for i, digest in zip(peers, found, strict=True) if digest}
-        # Before a `SkipEntry`, a member's state can still contain the skipped entry.
-        skips = self._runner.sessions.skipped.values()
-        is_final = not self._runner.can_skip or max(skips, default=0) < index <= self._state.applied
-        if len(set(digests.values())) > 1 and is_final:
+        if len(set(digests.values())) > 1:
             await self._report(index, digests)
 
     async def _append(self, command: StateCommand) -> int:

@@ -30,7 +30,6 @@ from raftify.raft.wire.records import (
     ReserveId,
     SetAddresses,
     SetFeatureLevel,
-    SkipEntry,
     StateCommand,
     StateDifference,
     decode_command,
@@ -83,9 +82,7 @@ class ConfChangeApplier:
     def _apply_entry(self, entry: Entry) -> None:
         waiter = self.waiters.pop(term=entry.term, index=entry.index)
         try:
-            if entry.index <= self.membership.index and (
-                entry.entry_type or not isinstance(decode_command(entry.context), SkipEntry)
-            ):
+            if entry.index <= self.membership.index:
                 return  # after a restart: the membership on disk contains this entry already
             if entry.entry_type is EntryType.NORMAL:
                 self._apply_command(entry)
@@ -115,7 +112,7 @@ class ConfChangeApplier:
                 self._logger.info(
                     "%s the machines %s", "unblocked" if unblock else "blocked", list(names)
                 )
-            case CompareStates() | StateDifference() | SkipEntry() as command:
+            case CompareStates() | StateDifference() as command:
                 self._on_state_command(entry.index, command)
             case SetFeatureLevel(level):
                 level = max(level, self.membership.feature_level)

@@ -16,7 +16,6 @@ from typing import Final, Generic, TypeVar
 from raftify.core.types import Entry, EntryType, Role
 from raftify.errors import (
     DeadlineExceeded,
-    LeaderTransferring,
     NodeStopped,
     NotLeader,
     Overloaded,
@@ -61,7 +60,6 @@ class RequestQueue:
         self.proposals: EntryWaiters[bytes] = EntryWaiters("proposal")
         self.reads = ReadWaiters()
         #: The leader accepts no further proposals.
-        self._is_stopping = False
 
     def read(self, future: asyncio.Future[int], deadline: float) -> None:
         """Request a read index for `future`. All reads of one iteration share one round.
@@ -75,10 +73,6 @@ class RequestQueue:
             raise Overloaded(f"{self._max_reads} reads are pending already; retry more slowly")
         self._new_reads.append((future, deadline))
         self._queue.wake()
-
-    def stop(self) -> None:
-        """Reject all further proposals, because the node is about to stop."""
-        self._is_stopping = True
 
     def process(self) -> None:
         """Pass the queued requests to the core."""
@@ -121,11 +115,6 @@ class RequestQueue:
         if self._raw.role is not Role.LEADER:
             for _, future, _, _ in queued:
                 _fail(future, self._not_leader())
-            queued.clear()
-            return
-        if self._is_stopping:
-            for _, future, _, _ in queued:
-                _fail(future, LeaderTransferring("the leader is stopping; nothing was appended"))
             queued.clear()
             return
         batch = queued[:_MAX_PROPOSALS_PER_ITERATION]

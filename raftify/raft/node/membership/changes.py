@@ -16,7 +16,6 @@ from raftify.errors import (
     JoinRejected,
     UnsupportedFeatureLevel,
 )
-from raftify.raft.node.apply.failed_entries import FailedEntries
 from raftify.raft.node.loop.conf_applier import ConfChangeApplier
 from raftify.raft.node.loop.quota import StorageQuota
 from raftify.raft.node.membership.checks import (
@@ -27,7 +26,6 @@ from raftify.raft.node.membership.checks import (
     next_feature_level,
     normalize_conf_change,
     silent_learners,
-    voters_after,
 )
 from raftify.raft.node.membership.removal import VoterRemoval
 from raftify.raft.node.shared.context import NodeContext
@@ -65,7 +63,6 @@ class MembershipService:
         conf_changes: ConfChangeApplier,
         quota: StorageQuota,
         removal: VoterRemoval,
-        failed_entries: FailedEntries,
     ) -> None:
         self._config = context.config
         self._state = context.state
@@ -76,7 +73,6 @@ class MembershipService:
         self._waiters = conf_changes.waiters
         self._quota = quota
         self._removal = removal
-        self._failed_entries = failed_entries
 
     async def change_config(
         self, change: ConfChangeV2, *, timeout: float, force: bool = False
@@ -134,9 +130,6 @@ class MembershipService:
         await self._wait_for_commit_in_term(timeout)
         if not force and self._state.is_leader:
             await self._wait_for_learners(change, timeout)
-            await self._failed_entries.check_removal(
-                voters_after(change, self._state.membership), deadline
-            )
         before = self._state.membership
         if self._removal.removes_leader(change, before):
             if not force:

@@ -13,7 +13,6 @@ from raftify.errors import (
     PeerRejected,
     SnapshotTemporarilyUnavailable,
 )
-from raftify.raft.node.apply.failed_entries import FailedEntries
 from raftify.raft.node.apply.runner import StateMachineRunner
 from raftify.raft.node.apply.state_comparison import StateComparison
 from raftify.raft.node.leader.leader_transfer import LeaderTransfer
@@ -48,7 +47,6 @@ class NodeService:
         snapshots: SnapshotManager,
         turns: SnapshotTurns,
         backups: BackupSource,
-        failed_entries: FailedEntries,
         comparison: StateComparison,
         discovery: Discovery,
         report: Callable[[], NodeReport],
@@ -75,7 +73,6 @@ class NodeService:
         self.set_peers = membership.set_peers
         self.transfer_leader = transfer.transfer
         self.backup = backups.read
-        self.entry_status = failed_entries.status
         self.state_digest = comparison.digest_at
 
     # -- proposals and reads ----------------------------------------------------------------

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import secrets
-from contextlib import suppress
 from dataclasses import replace
 from hashlib import sha256
 from typing import BinaryIO, Final
@@ -14,7 +13,6 @@ from raftify.core.types import Entry, Snapshot
 from raftify.errors import (
     DeadlineExceeded,
     LogTemporarilyUnavailable,
-    MalformedMessage,
     NoLeader,
     Overloaded,
     RaftifyError,
@@ -23,13 +21,12 @@ from raftify.errors import (
     Unavailable,
 )
 from raftify.raft.node.apply.applier import FETCH_RETRY_INTERVAL, state_machine_payload
-from raftify.raft.node.apply.runner import StateMachineRunner
 from raftify.raft.node.leader.leader_client import LeaderClient
 from raftify.raft.node.shared.context import NodeContext
 from raftify.raft.node.snapshots.manager import SnapshotManager
 from raftify.raft.storage.history.backup_file import BackupHeader, encode_backup_entries
 from raftify.raft.transport.connection.channel import payload_limit
-from raftify.raft.wire.records import BackupChunk, SkipEntry, SnapshotDescriptor, decode_command
+from raftify.raft.wire.records import BackupChunk, SnapshotDescriptor
 
 _MAX_BACKUPS: Final = 8
 #: Seconds without a request after which a backup releases its snapshot file and its entries.
@@ -69,14 +66,12 @@ class BackupSource:
     def __init__(
         self,
         context: NodeContext,
-        runner: StateMachineRunner,
         snapshots: SnapshotManager,
         leader: LeaderClient,
     ) -> None:
         self._context = context
         self._state = context.state
         self._storage = context.storage
-        self._runner = runner
         self._snapshots = snapshots
         self._leader = leader
         self._transfers: dict[str, _Transfer] = {}
@@ -110,7 +105,7 @@ class BackupSource:
             raise Overloaded(f"this node sends {_MAX_BACKUPS} backups already: retry in a minute")
         snapshot = storage.latest_snapshot()
         descriptor = SnapshotDescriptor.decode(snapshot.data)
-        last_index = storage.last_index() if stale else self._end_of_applied()
+        last_index = storage.last_index() if stale else state.applied
         header = BackupHeader(
             cluster_id=state.identity.cluster_id,
             node_id=state.node_id,
@@ -124,7 +119,7 @@ class BackupSource:
         )
         transfer = _Transfer(min(_CHUNK_BYTES, payload_limit(context.config) // 2))
         self._transfers[transfer.id] = transfer
-        sending = self._send(transfer, header, snapshot, last_index if stale else state.applied)
+        sending = self._send(transfer, header, snapshot)
         context.background.add(asyncio.create_task(sending), "send a backup")
         return transfer.id
 
@@ -141,7 +136,7 @@ class BackupSource:
             await state.wait_until(
                 lambda: (
                     state.applied >= max(index, storage.latest_snapshot().metadata.index)
-                    and self._end_of_applied() <= min(state.committed, storage.last_index())
+                    and state.applied <= min(state.committed, storage.last_index())
                 ),
                 timeout=deadline.remaining(),
                 what=f"applying entry {index}",
@@ -152,21 +147,13 @@ class BackupSource:
                 f"({error}). Use another member, or --stale to save the data that it has"
             ) from error
 
-    def _end_of_applied(self) -> int:
-        """Return the applied index, or that of a later `SkipEntry` for an applied entry."""
-        applied, runner = self._state.applied, self._runner
-        skips = {i: at for i, (at, _) in runner.skips.items()} | runner.sessions.skipped.copy()
-        return max([applied, *(at for index, at in skips.items() if index <= applied)])
-
-    async def _send(
-        self, transfer: _Transfer, header: BackupHeader, snapshot: Snapshot, last_proposal: int
-    ) -> None:
+    async def _send(self, transfer: _Transfer, header: BackupHeader, snapshot: Snapshot) -> None:
         try:
             try:
                 # The open file stays readable after the next snapshot, so it is sent last.
                 file = self._storage.open_snapshot(snapshot)
                 try:
-                    await self._send_log(transfer, header, last_proposal)
+                    await self._send_log(transfer, header)
                     await self._send_snapshot(transfer, header, snapshot, file)
                 finally:
                     await asyncio.to_thread(file.close)  # slow for a large, deleted file
@@ -177,9 +164,7 @@ class BackupSource:
         finally:
             del self._transfers[transfer.id]
 
-    async def _send_log(
-        self, transfer: _Transfer, header: BackupHeader, last_proposal: int
-    ) -> None:
+    async def _send_log(self, transfer: _Transfer, header: BackupHeader) -> None:
         storage, positions = self._storage, self._snapshots.backup_positions
         last, last_term = header.last_index, storage.term(header.last_index)
         index = positions[transfer.id] = header.snapshot_index
@@ -195,7 +180,7 @@ class BackupSource:
                 if storage.term(last) != last_term:  # a stale backup has uncommitted entries
                     raise Unavailable(f"a new leader has replaced entry {last}")
                 index = positions[transfer.id] = entries[-1].index
-                kept = [_for_backup(entry, last_proposal) for entry in entries]
+                kept = [_for_backup(entry) for entry in entries]
                 await transfer.write(encode_backup_entries(kept))
         finally:
             del positions[transfer.id]
@@ -219,13 +204,8 @@ class BackupSource:
         self._context.logger.info("sent a backup up to index %d", header.last_index)
 
 
-def _for_backup(entry: Entry, last_proposal: int) -> Entry:
+def _for_backup(entry: Entry) -> Entry:
     """Return `entry` if the state depends on it. Others can contain store ids, and become empty."""
     if state_machine_payload(entry) is not None:
-        if entry.index <= last_proposal:
-            return entry
-    elif not entry.entry_type:
-        with suppress(MalformedMessage):  # all nodes ignore such an entry
-            if isinstance(decode_command(entry.context), SkipEntry):
-                return entry
+        return entry
     return Entry(term=entry.term, index=entry.index)

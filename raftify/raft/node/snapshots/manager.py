@@ -25,7 +25,6 @@ from raftify.errors import (
     StorageIdentityMismatch,
 )
 from raftify.raft.config import Config
-from raftify.raft.node.apply.failed_entries import FailedEntries
 from raftify.raft.node.apply.runner import StateMachineRunner
 from raftify.raft.node.loop.quota import StorageQuota
 from raftify.raft.node.shared.context import NodeContext
@@ -53,7 +52,6 @@ class SnapshotManager:
         runner: StateMachineRunner,
         quota: StorageQuota,
         turns: SnapshotTurns,
-        failed_entries: FailedEntries,
     ) -> None:
         self._config = context.config
         self._state = context.state
@@ -69,9 +67,6 @@ class SnapshotManager:
         self._storage_worker = context.executors.storage
         self._writer = context.executors.writer
         self._turns = turns
-        self._confirm = failed_entries.confirm_snapshot
-        #: The recently skipped entries that the current snapshot lacks.
-        self._skipped: set[int] = set()
         self._queue = context.queue
         self._logger = context.logger
         self._archiver = Archiver(context.config, context.storage, self._writer, context.logger)
@@ -293,8 +288,6 @@ class SnapshotManager:
             metadata = await self._runner.snapshot(lambda: self._get_metadata(memberships), sink)
             if metadata is None:
                 return None
-            if self._runner.can_skip and not await self._confirm(metadata.index, self._skipped):
-                return None
             pause_ms = max(int((self._runner.snapshot_pause or 0) * 1000), 1)
             descriptor = SnapshotDescriptor(
                 *await self._writer.run(sink.finish), memberships[0], pause_ms
@@ -319,7 +312,6 @@ class SnapshotManager:
             term = self._storage.term(index)
         except Compacted:
             return None  # a received snapshot has replaced the log and is to be restored
-        self._skipped = {*self._runner.sessions.skipped}
         memberships.append(membership)
         self._bytes_at_snapshot = self._sizes.total
         return SnapshotMetadata(membership.conf_state, index, term)

@@ -197,19 +197,16 @@ class SnapshotTurns:
         A leader that is about to take its snapshot transfers leadership to a node that has applied
         all entries, so that the writes continue immediately.
         """
-        state, runner = self._state, self._runner
+        state = self._state
         while not is_finished.is_set():
             with suppress(TimeoutError):
                 await asyncio.wait_for(is_finished.wait(), _ASK_INTERVAL)
                 break
-            if runner.is_blocked:  # it may wait for the leader's snapshot
-                await self._ask(runner.snapshot_pause or 0.0)
-                return
             await self._ask()
         committed = state.committed
         with suppress(DeadlineExceeded):
             await state.wait_until(
-                lambda: state.applied >= committed or runner.is_blocked,
+                lambda: state.applied >= committed,
                 timeout=_TURN_SECONDS,
                 what="catching up",
             )

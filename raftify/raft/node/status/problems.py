@@ -98,12 +98,7 @@ class HealthMonitor:
                 self._delay_end - self._delay,
             )
         name, seconds = self._runner.current_call(now)
-        if index := self._runner.failed_index:
-            found["state machine"] = (
-                f"entry {index} cannot be applied: {self._runner.failure_reason}",
-                self._first_seen("state machine", now),
-            )
-        elif seconds > _SLOW_CALL:
+        if seconds > _SLOW_CALL:
             found["state machine"] = (
                 (
                     f"`{name}` of the state machine has not returned for {seconds:.0f} s, and no "

@@ -40,7 +40,6 @@ from raftify.raft.wire import eraftpb_pb2 as epb
 from raftify.raft.wire import raft_service_pb2 as pb
 from raftify.raft.wire.records import (
     BackupChunk,
-    EntryStatus,
     initial_peers_to_wire,
     membership_from_wire,
     peer_from_wire,
@@ -181,14 +180,6 @@ class RpcClient(ABC):
         request = pb.BackupRequest(backup_id=backup_id, stale=stale)
         response = await self._call(rpcs.BACKUP, request, timeout=timeout)
         return BackupChunk(response.backup_id, response.data, response.total_bytes)
-
-    async def entry_status(self, index: int, *, timeout: float) -> EntryStatus:
-        wire = await self._call(
-            rpcs.ENTRY_STATUS, pb.EntryStatusRequest(index=index), timeout=timeout
-        )
-        return EntryStatus(
-            wire.is_applied, wire.is_blocked, wire.is_replay, wire.is_final, wire.last_skip
-        )
 
     async def state_digest(self, index: int, *, timeout: float) -> bytes:
         request = pb.StateDigestRequest(index=index)

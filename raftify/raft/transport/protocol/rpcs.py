@@ -267,12 +267,6 @@ async def _state_digest(
     return pb.StateDigestResponse(digest=await node.state_digest(request.index, timeout=timeout))
 
 
-async def _entry_status(
-    node: NodeApi, request: pb.EntryStatusRequest, timeout: float
-) -> pb.EntryStatusResponse:
-    return pb.EntryStatusResponse(**asdict(await node.entry_status(request.index, timeout=timeout)))
-
-
 async def _inspect(node: NodeApi, _request: pb.Empty, timeout: float) -> pb.DebugNodeResponse:
     report = await node.inspect(timeout=timeout)
     return pb.DebugNodeResponse(json=json.dumps(report.as_dict()))
@@ -427,13 +421,6 @@ SNAPSHOT_TURN = Rpc(
 STATE_DIGEST = Rpc(
     "StateDigest",
     _state_digest,
-    "proposal_timeout",
-    _MEMBER,
-    is_mutation=False,
-)
-ENTRY_STATUS = Rpc(
-    "EntryStatus",
-    _entry_status,
     "proposal_timeout",
     _MEMBER,
     is_mutation=False,

@@ -102,9 +102,7 @@ class RunningApplier:
             logging.getLogger("test"),
             Latencies(),
         )
-        self.task = asyncio.create_task(
-            self.applier.run(self._on_command, lambda index: pytest.fail(f"entry {index} failed"))
-        )
+        self.task = asyncio.create_task(self.applier.run(self._on_command))
 
     def _on_applied(self, entries: Sequence[Entry], results: Sequence[bytes]) -> None:
         self.results += [(e.index, r) for e, r in zip(entries, results, strict=True)]
