@@ -9,6 +9,7 @@ from contextlib import AbstractContextManager
 from random import Random
 from typing import Any, Concatenate, Generic, Literal, NoReturn, Self, overload
 
+from raftify.coordination.member import EmbeddedMember
 from raftify.coordination.primitives.connection import Backend, Connection
 from raftify.coordination.primitives.leases import LeaseValidity
 from raftify.coordination.primitives.maps import D, Event, Item, JsonCodec, V
@@ -364,7 +365,7 @@ class Wait:
     ) -> Metrics: ...
 
 class Cluster:
-    def __init__(self, backend: Backend, member: Node[Any] | None = None) -> None: ...
+    def __init__(self, backend: Backend, member: EmbeddedMember | None = None) -> None: ...
     def election(self, name: str, /, *, ttl: float = 10.0) -> Election: ...
     def lock(
         self, name: str, /, *, ttl: float = 10.0, count: int = 1, wait: float | None = None

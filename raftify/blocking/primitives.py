@@ -12,9 +12,9 @@ from raftify.blocking.wrappers import blocking_method, convert
 from raftify.coordination.primitives.connection import is_temporary
 from raftify.coordination.primitives.leases import Lease
 from raftify.coordination.primitives.maps import Map, V
+from raftify.coordination.store.callers import R
 from raftify.errors import RaftifyError
 from raftify.errors.arguments import check_plain_function
-from raftify.model.caller import R
 
 
 def token(self: Any) -> int:

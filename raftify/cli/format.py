@@ -225,6 +225,11 @@ def _view_proposal(data: bytes, preview_bytes: int | None, decoders: Decoders) -
         return EntryView("internal", "open a session, or advance the clock", {"command": "session"})
     data = inner
     content, decoded = bytes_content(data), decoders.entry(data)
+    if decoded is None and data.startswith(b"coordination/"):
+        from raftify.coordination.store import protocol  # noqa: PLC0415 - it delays the start
+
+        if text := protocol.entry_text(data):
+            return EntryView("normal", text, {**content, "entry": text})
     if decoded is None and _STATE_ENTRY.match(data):
         from raftify.model.debugging.replay import entry_text  # noqa: PLC0415 - it delays the start
 

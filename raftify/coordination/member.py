@@ -1,39 +1,85 @@
-"""The tasks of the coordination service on each member."""
+"""A member of the coordination service: its node and its tasks."""
 
 from __future__ import annotations
 
 import asyncio
+import inspect
 from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager, suppress
+from contextlib import AsyncExitStack, asynccontextmanager, suppress
 from functools import partial
 from typing import Any, Final
 
+from raftify.coordination.store.callers import MemberCaller
 from raftify.coordination.store.key_values import KeyValueStore
+from raftify.coordination.store.machine import CoordinationMachine
 from raftify.coordination.store.watches import WatchHub
-from raftify.errors import LocalApplyPending, NodeStopped, OutcomeUnknown, Rejected
-from raftify.model.local import LocalCaller
+from raftify.errors import ConfigError, LocalApplyPending, NodeStopped, OutcomeUnknown, Rejected
+from raftify.raft.api.monitor import NodeMonitor
+from raftify.raft.api.raft import Raft
+from raftify.raft.config import Config
 
 #: Seconds between two calls of `expire`. The time since the last one is lost with the leader.
 _MAX_INTERVAL: Final = 0.5
 _MIN_INTERVAL: Final = 0.05
 
 
+class EmbeddedMember:
+    """The node of `serve`. `options` are the arguments of `Raft.open`."""
+
+    def __init__(self, *, address: str, config: Config | None = None, **options: Any) -> None:
+        config = Config() if config is None else config
+        if not isinstance(config, Config):
+            raise ConfigError(f"config must be a Config, not {type(config).__name__}")
+        self._options = {"address": address, "config": config, **options}
+        inspect.signature(Raft.open).bind(None, **self._options)  # reports a wrong name now
+        self._raft: Raft[CoordinationMachine] | None = None
+        self.monitor = NodeMonitor(str(address), config)
+
+    @property
+    def raft(self) -> Raft[CoordinationMachine]:
+        if self._raft is None:
+            raise NodeStopped("the node is not running: use it inside its `with` block")
+        return self._raft
+
+    @asynccontextmanager
+    async def open(self) -> AsyncIterator[MemberCaller]:
+        async with AsyncExitStack() as stack:
+            self.monitor.has_failed_to_start = False
+            try:
+                opening = Raft.open(CoordinationMachine(), **self._options)
+                self._raft = await stack.enter_async_context(opening)
+            except BaseException:
+                self.monitor.has_failed_to_start = True
+                raise
+            self.monitor.follow(self._raft.monitor)
+            yield MemberCaller(self._raft)
+
+
 @asynccontextmanager
-async def run_member(node: LocalCaller[Any]) -> AsyncIterator[WatchHub]:
-    """Serve watches, and end leases as the leader. `node` replicates a `KeyValueStore`."""
+async def run_member(node: MemberCaller) -> AsyncIterator[WatchHub]:
+    """Serve watches, and end leases as the leader."""
     hub = WatchHub(node)
     expiry = node.raft.on_leader_change(partial(_expire_leases, node))
     watching = asyncio.create_task(hub.run(), name="raftify-watches")
+
+    async def end_watches() -> None:
+        """The node can stop inside the block, for example with `raft.leave`."""
+        with suppress(Exception):  # the block of the node raises it
+            await node.raft.wait_until_stopped()
+        watching.cancel()
+
+    tasks = [watching, asyncio.create_task(end_watches())]
     try:
         yield hub
     finally:
-        watching.cancel()
-        await asyncio.wait([watching])
+        for task in tasks:
+            task.cancel()
+        await asyncio.wait(tasks)
         await expiry.close()
 
 
-async def _expire_leases(node: LocalCaller[KeyValueStore], _term: int) -> None:
-    local = node.with_options(stale=True)
+async def _expire_leases(node: MemberCaller, _term: int) -> None:
+    local = node.stale()
     seconds: float | None = 0.0
     while True:
         with suppress(Rejected, OutcomeUnknown, LocalApplyPending, NodeStopped):

@@ -5,16 +5,17 @@ from __future__ import annotations
 import os
 from collections.abc import AsyncIterator, Iterable, Iterator
 from contextlib import asynccontextmanager
+from functools import partial
 from typing import Any
 
 from raftify.coordination.etcd.server import serve_etcd
-from raftify.coordination.member import run_member
+from raftify.coordination.member import EmbeddedMember, run_member
 from raftify.coordination.primitives.cluster import Cluster
 from raftify.coordination.primitives.remote_events import RemoteEvents
-from raftify.coordination.store.state import Coordination
+from raftify.coordination.store.callers import MemberCaller, StoreCaller
 from raftify.coordination.store.watches import WatchHub
-from raftify.model.client import Client
-from raftify.model.node import Node
+from raftify.errors.arguments import seconds
+from raftify.raft.client import create_client
 from raftify.raft.config import Config
 from raftify.raft.peers import Address
 
@@ -38,16 +39,15 @@ def connect(
         ConfigError: an argument is invalid.
     """
     addresses: Any = [*cluster] if isinstance(cluster, Iterator) else cluster
-
-    def new_client() -> Client[Coordination]:
-        return Client(Coordination, cluster=addresses, config=config).with_options(timeout=timeout)
+    timeout = seconds(timeout, 10.0)
+    new_client = partial(create_client, addresses, timeout=timeout, config=config)
 
     @asynccontextmanager
-    async def backend() -> AsyncIterator[tuple[Client[Coordination], RemoteEvents]]:
+    async def backend() -> AsyncIterator[tuple[StoreCaller, RemoteEvents]]:
         async with new_client() as client:
-            events = RemoteEvents(client.raft, config or Config())
+            events = RemoteEvents(client, config or Config())
             try:
-                yield client, events
+                yield StoreCaller(client), events
             finally:
                 await events.close()
 
@@ -69,20 +69,20 @@ def serve(
     The block is entered immediately, and requests wait for a leader until their timeout.
 
     Args:
-        address, cluster, data_dir, options: the arguments of `Node`.
+        address, cluster, data_dir, options: the arguments of `Raft.open`.
         gateway: `host:port` for the JSON form of the etcd API. It needs the extra `http`.
 
     Raises:
         ConfigError: an argument is invalid.
-        RaftifyError: in the block, if the node cannot start or fails; see `Node`.
+        RaftifyError: in the block, if the node cannot start or fails; see `Raft.open`.
     """
     if gateway is not None:
         Address.parse(gateway)
-    node = Node(Coordination, address=address, cluster=cluster, data_dir=data_dir, **options)
+    member = EmbeddedMember(address=address, cluster=cluster, data_dir=data_dir, **options)
 
     @asynccontextmanager
-    async def backend() -> AsyncIterator[tuple[Node[Coordination], WatchHub]]:
-        async with node, run_member(node) as hub, serve_etcd(node, hub, gateway):
+    async def backend() -> AsyncIterator[tuple[MemberCaller, WatchHub]]:
+        async with member.open() as node, run_member(node) as hub, serve_etcd(node, hub, gateway):
             yield node, hub
 
-    return Cluster(backend, node)
+    return Cluster(backend, member)

@@ -99,7 +99,9 @@ def generate() -> str:
         for c in public
         if inspect.isclass(c) and is_dataclass(c)
     }
-    text = "\n".join([HEADER, *sorted(imports), f"__all__ = {blocking.__all__}", *parts])
+    # Several modules define the same type variable.
+    lines = {line.split()[-1]: line for line in sorted(imports)}.values()
+    text = "\n".join([HEADER, *lines, f"__all__ = {blocking.__all__}", *parts])
     for action in (["check", "--fix-only", "--select=I"], ["format"]):
         command = [sys.executable, "-m", "ruff", *action, "--quiet", f"--stdin-filename={STUB}"]
         text = subprocess.check_output(command, input=text, text=True)

@@ -20,10 +20,8 @@ from raftify.coordination.store.operations import Compare, Put, Txn, TxnOp
 from raftify.coordination.store.state import Coordination
 from raftify.coordination.store.watches import WatchHub
 from raftify.raft.storage.records.store import RecordStorage
-from raftify.testing.simulation.cluster import SimulatedCaller
 from raftify.testing.simulation.node import SimulatedNode
-from tests.support.coordination import start_service
-from tests.support.states import Members, replicated
+from tests.support.coordination import ServiceMembers, simulated_service
 
 TTL = 2.0
 RECOVERY_RULE = "higher tokens after a recovery"
@@ -35,7 +33,7 @@ class FaultRun:
     Only tokens protect a lock then. The rules about time apply to the leases after these faults.
     """
 
-    def __init__(self, members: Members, *, has_wild_clocks: bool) -> None:
+    def __init__(self, members: ServiceMembers, *, has_wild_clocks: bool) -> None:
         self.members, self.world, self.random = members, members.cluster, members.cluster.random
         self.has_wild_clocks, self.is_producing = has_wild_clocks, True
         self.problems, self.counts, self.numbers = set[str](), Counter[str](), itertools.count()
@@ -60,7 +58,7 @@ class FaultRun:
 
     async def start(self, node: SimulatedNode[Any]) -> None:
         caller = self.members.callers[node]
-        backend = caller.with_options(timeout=3), await start_service(caller)
+        backend = caller.with_timeout(3), await self.members.start_service(node)
 
         async def repeat(step: Callable[..., Awaitable[None]], cluster: Cluster) -> None:
             while True:
@@ -173,7 +171,7 @@ class FaultRun:
         for node in lost:
             node.wipe()
             await self.world.rejoin(node, survivor)
-            self.members.callers[node] = SimulatedCaller(node)
+            self.members.attach(node)
             await self.start(node)
 
     async def inject(self, fault: str, *, is_wild: bool) -> None:
@@ -244,8 +242,8 @@ class FaultRun:
 
 @pytest.mark.long
 @pytest.mark.parametrize("seed", range(3))
-@replicated(Coordination, invariants=False, snapshot_entries=300, snapshot_keep_entries=20)
-async def test_the_guarantees_hold(members: Members, seed: int) -> None:
+@simulated_service(invariants=False, snapshot_entries=300, snapshot_keep_entries=20)
+async def test_the_guarantees_hold(members: ServiceMembers, seed: int) -> None:
     run = FaultRun(members, has_wild_clocks=seed % 3 == 2)
     assert await run.run(recovers=seed % 3 == 1) == set()
     assert BUGS.keys() - run.counts.keys() == (set() if run.lost_revision else {RECOVERY_RULE})
@@ -275,9 +273,9 @@ BUGS: dict[str, tuple[object, str, Callable[[Any], Any]]] = {
 
 @pytest.mark.long
 @pytest.mark.parametrize("rule", BUGS)
-@replicated(Coordination, invariants=False)
+@simulated_service(invariants=False)
 async def test_each_check_can_fail(
-    members: Members, rule: str, monkeypatch: pytest.MonkeyPatch
+    members: ServiceMembers, rule: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     owner, name, spoil = BUGS[rule]
     monkeypatch.setattr(owner, name, spoil(getattr(owner, name)))

@@ -18,7 +18,7 @@ MAX_ENTRIES = 12
 
 #: The entries of a folder, lowest first. Entries between two "<" must not import each other.
 ORDER = {
-    "": "errors version < concurrency core < raft < model < coordination < monitoring testing "
+    "": "errors version < concurrency core < raft < model coordination < monitoring testing "
     "< blocking cli < __init__",
     "raft": "latency peers state_machine < config wire < sessions storage transport < client node "
     "< api",

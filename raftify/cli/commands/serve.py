@@ -8,7 +8,8 @@ import logging
 import os
 import signal
 import sys
-from contextlib import AsyncExitStack, nullcontext, suppress
+from contextlib import nullcontext, suppress
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -89,12 +90,8 @@ def _serve(arguments: argparse.Namespace, _decoders: Decoders) -> None:
             "this data with `raftify-cli recover`; see docs/operations/recovery.md. It stopped "
             f"with CommittedLogConflict: {conflict.read_text('utf-8', 'replace')}"
         )
-    name = (
-        "raftify.coordination.store.state:Coordination"
-        if arguments.state is None
-        else arguments.state
-    )
-    state = import_callable(name)  # first, because the module may configure logging
+    # First, because the module may configure logging.
+    state = None if arguments.state is None else import_callable(arguments.state)
     logging.basicConfig(format="%(asctime)s %(levelname)s %(name)s: %(message)s")
     logging.getLogger().setLevel(arguments.log_level.upper())
     with suppress(asyncio.CancelledError), asyncio.Runner(loop_factory=new_event_loop) as runner:
@@ -115,17 +112,19 @@ def _serve(arguments: argparse.Namespace, _decoders: Decoders) -> None:
 
 async def _run_node(state: Any, config: Config, arguments: argparse.Namespace) -> None:
     # Other commands start faster without these modules.
-    from raftify.coordination.etcd.server import serve_etcd  # noqa: PLC0415
-    from raftify.coordination.member import run_member  # noqa: PLC0415
-    from raftify.model.node import Node  # noqa: PLC0415
+    from raftify.coordination.start import serve  # noqa: PLC0415
     from raftify.monitoring.http import serve_http  # noqa: PLC0415
 
     task = asyncio.current_task()
     assert task is not None
     for number in (signal.SIGINT, signal.SIGTERM):
         asyncio.get_running_loop().add_signal_handler(number, task.cancel)
-    node = Node(
-        state,
+    start: Any = partial(serve, gateway=arguments.gateway)
+    if state is not None:
+        from raftify.model.node import Node  # noqa: PLC0415
+
+        start = partial(Node, state)
+    node = start(
         address=arguments.address,
         cluster=arguments.cluster.split(",") if "," in arguments.cluster else arguments.cluster,
         data_dir=arguments.data_dir,
@@ -143,13 +142,10 @@ async def _run_node(state: Any, config: Config, arguments: argparse.Namespace) -
         if arguments.http is None
         else serve_http(node, arguments.http, console=arguments.console)
     )
-    async with http, node, AsyncExitStack() as stack:
-        if arguments.state is None:
-            hub = await stack.enter_async_context(run_member(node))
-            await stack.enter_async_context(serve_etcd(node, hub, arguments.gateway))
+    async with http, node:
         while True:
             with suppress(DeadlineExceeded):  # the node logs the reason
-                await node.ready()
+                await node.raft.ready()
                 break
         values = {"node_id": node.raft.get_id(), "address": arguments.address}
         what = arguments.state or "the coordination service"

@@ -12,9 +12,9 @@ from typing import Any, Final
 from raftify import errors
 from raftify.coordination.etcd import etcd_pb2 as pb
 from raftify.coordination.store import operations
+from raftify.coordination.store.callers import MemberCaller
 from raftify.coordination.store.key_values import KeyValueStore
 from raftify.coordination.store.watches import WatchHub
-from raftify.model.local import LocalCaller
 from raftify.raft.transport.incoming.services import CallContext, StatusCode, StatusError
 from raftify.raft.wire.codec import decode_with
 from raftify.raft.wire.framing import check_all_fields
@@ -59,9 +59,9 @@ def etcd_error(error: BaseException) -> BaseException:
 class EtcdMember:
     """The objects that all calls share. `local` reads without the leader."""
 
-    def __init__(self, node: LocalCaller[KeyValueStore], hub: WatchHub) -> None:
-        self.node = node.with_options(stale=False)
-        self.local = node.with_options(stale=True)
+    def __init__(self, node: MemberCaller, hub: WatchHub) -> None:
+        self.node = node
+        self.local = node.stale()
         self.hub = hub
         self.batcher = WriteBatcher()
         self.router = node.raft.services()
@@ -75,13 +75,13 @@ class EtcdCall:
     context: CallContext
     request_type: Any
 
-    def writer(self) -> LocalCaller[KeyValueStore]:
+    def writer(self) -> MemberCaller:
         """Return the node for a command. Raises PermissionDenied for a read-only client."""
         self.member.router.check_writer(self.context)
         return self.member.node
 
     @asynccontextmanager
-    async def batched_writer(self) -> AsyncIterator[LocalCaller[KeyValueStore]]:
+    async def batched_writer(self) -> AsyncIterator[MemberCaller]:
         """Like `writer`, but wait for a batch. A rejected client does not delay the batch."""
         node = self.writer()
         async with self.member.batcher:

@@ -13,6 +13,7 @@ from raftify.coordination.etcd import etcd_pb2 as pb
 from raftify.coordination.etcd.call import EtcdCall
 from raftify.coordination.store.key_values import KeyValueStore
 from raftify.coordination.store.operations import (
+    MAX_TXN_DEPTH,
     Compare,
     DeleteRange,
     InvalidRequest,
@@ -31,8 +32,6 @@ _TARGETS: Final = ("version", "create_revision", "mod_revision", "value", "lease
 _OPERATORS: Final = ("==", ">", "<", "!=")
 #: Seconds, as in etcd.
 _MIN_TTL: Final = 2
-#: Levels of transactions. Each needs three of the 100 levels that the arguments of a command have.
-_MAX_DEPTH: Final = 30
 #: For one stream: concurrent renewals, waiting requests, and waiting leases that are a backlog.
 _MAX_RENEWALS: Final = 512
 _MAX_WAITING: Final = 10_000
@@ -80,8 +79,8 @@ def _compare(compare: pb.Compare) -> Compare:
 
 
 def _txn(request: pb.TxnRequest, depth: int = 1) -> Txn:
-    if depth > _MAX_DEPTH:
-        raise InvalidRequest(f"a txn can have at most {_MAX_DEPTH} levels: use fewer inner txns")
+    if depth > MAX_TXN_DEPTH:
+        raise InvalidRequest(f"a txn can have at most {MAX_TXN_DEPTH} levels: use fewer inner txns")
     branches = (
         tuple(_operation(op, depth) for op in ops) for ops in (request.success, request.failure)
     )

@@ -15,7 +15,7 @@ from raftify.raft.transport.incoming.services import StatusCode, StatusError
 
 async def _member_list(call: EtcdCall, request: pb.MemberListRequest) -> pb.MemberListResponse:
     node = call.member.node if request.linearizable else call.member.local
-    gateways = await node.read(lambda store: store.gateways)
+    gateways = await node.read(lambda store: store.gateways.copy())
     membership = node.raft.metrics().membership
     scheme = "https" if call.member.config.tls else "http"
     response = pb.MemberListResponse(header=call.header(0))

@@ -7,16 +7,16 @@ from collections.abc import AsyncIterator
 from contextlib import AsyncExitStack, asynccontextmanager, suppress
 from functools import partial
 from importlib import import_module
-from typing import Any, Final
+from typing import Final
 
 from raftify.concurrency.tasks import settle
 from raftify.coordination.etcd.call import EtcdCall, EtcdMember, etcd_error
 from raftify.coordination.etcd.methods import METHODS, UNSUPPORTED, EtcdMethod
+from raftify.coordination.store.callers import MemberCaller
 from raftify.coordination.store.key_values import KeyValueStore
 from raftify.coordination.store.watches import WatchHub
 from raftify.errors import DeadlineExceeded, NoLeader, RaftifyError
 from raftify.errors.arguments import require_extra
-from raftify.model.local import LocalCaller
 from raftify.raft.peers import Address
 from raftify.raft.transport.incoming.services import (
     CallContext,
@@ -31,9 +31,9 @@ _INTERVAL: Final = 1.0
 
 @asynccontextmanager
 async def serve_etcd(
-    node: LocalCaller[Any], hub: WatchHub, gateway: str | None = None
+    node: MemberCaller, hub: WatchHub, gateway: str | None = None
 ) -> AsyncIterator[None]:
-    """Serve the etcd API on the client port of `node`, which replicates a `KeyValueStore`.
+    """Serve the etcd API on the client port of `node`.
 
     The block is entered without waiting for a leader. At its end, calls fail with UNAVAILABLE.
 
@@ -68,7 +68,7 @@ async def serve_etcd(
         yield
 
 
-async def _publish(node: LocalCaller[KeyValueStore], gateway: Address | None) -> None:
+async def _publish(node: MemberCaller, gateway: Address | None) -> None:
     """Replicate the address of the gateway, so that all members know it without a leader."""
     while True:
         with suppress(RaftifyError):
@@ -76,7 +76,7 @@ async def _publish(node: LocalCaller[KeyValueStore], gateway: Address | None) ->
             node_id, address = node.raft.get_id(), str(gateway or "")
             if gateway and gateway.host in ("0.0.0.0", "[::]"):  # noqa: S104
                 address = f"{Address(node.raft.get_peers()[node_id].address).host}:{gateway.port}"
-            if (await node.read(lambda store: store.gateways)).get(node_id, "") != address:
+            if await node.read(lambda store, i: store.gateways.get(i, ""), node_id) != address:
                 await node.call(KeyValueStore.set_gateway, node_id, address)
             return
         await asyncio.sleep(_INTERVAL)

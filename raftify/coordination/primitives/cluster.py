@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import Any, Self
 
+from raftify.coordination.member import EmbeddedMember
 from raftify.coordination.primitives.connection import Backend, Connection
 from raftify.coordination.primitives.locks import Election, Lock
 from raftify.coordination.primitives.maps import JsonCodec, Map, V
@@ -11,7 +12,6 @@ from raftify.coordination.primitives.queues import Queue
 from raftify.coordination.store.state import prefix_of
 from raftify.errors import ConfigError
 from raftify.errors.arguments import text
-from raftify.model.node import Node
 from raftify.raft.api.monitor import NodeMonitor
 from raftify.raft.api.raft import Raft
 
@@ -30,7 +30,7 @@ class Cluster:
         NodeStopped: a call was made outside the block.
     """
 
-    def __init__(self, backend: Backend, member: Node[Any] | None = None) -> None:
+    def __init__(self, backend: Backend, member: EmbeddedMember | None = None) -> None:
         self._member = member
         self._backend = backend
         self._connection = Connection()
@@ -51,7 +51,7 @@ class Cluster:
         """The health checks and the report of that member. Unlike `raft`, it exists at any time."""
         return self._own_member().monitor
 
-    def _own_member(self) -> Node[Any]:
+    def _own_member(self) -> EmbeddedMember:
         if self._member is None:
             raise ConfigError("the result of `connect` runs no node: use the result of `serve`")
         return self._member

@@ -8,6 +8,7 @@ from contextlib import AbstractAsyncContextManager, asynccontextmanager, suppres
 from random import Random
 from typing import Any, Concatenate, Final
 
+from raftify.coordination.store.callers import P, R, StoreCaller
 from raftify.coordination.store.operations import KeyEvent, RevisionCompacted
 from raftify.coordination.store.state import Coordination
 from raftify.coordination.store.watches import EventSource, EventStream
@@ -23,10 +24,9 @@ from raftify.errors import (
     is_retryable,
 )
 from raftify.errors.arguments import MAX_SECONDS, short_repr
-from raftify.model.caller import P, R, StateCaller
 from raftify.raft.client.leader_call import Backoff
 
-Backend = Callable[[], AbstractAsyncContextManager[tuple[StateCaller[Coordination], EventSource]]]
+Backend = Callable[[], AbstractAsyncContextManager[tuple[StoreCaller, EventSource]]]
 
 RETRY_INTERVAL: Final = 0.1
 MIN_TTL: Final = 0.1
@@ -38,7 +38,7 @@ class Connection:
     """`on_close` has a function for each lease, which reports its loss."""
 
     def __init__(self) -> None:
-        self._backend: tuple[StateCaller[Coordination], EventSource] | None = None
+        self._backend: tuple[StoreCaller, EventSource] | None = None
         self._tasks: set[asyncio.Task[Any]] = set()
         self.on_close: dict[Callable[[], None], None] = {}
         #: The `Renewal` of the leases with each TTL.
@@ -58,13 +58,13 @@ class Connection:
                 while self._tasks:  # the releases have a timeout
                     await asyncio.wait(self._tasks)
 
-    def _opened(self) -> tuple[StateCaller[Coordination], EventSource]:
+    def _opened(self) -> tuple[StoreCaller, EventSource]:
         if self._backend is None:
             raise NodeStopped("the cluster is not connected: use it inside its `with` block")
         return self._backend
 
     @property
-    def caller(self) -> StateCaller[Coordination]:
+    def caller(self) -> StoreCaller:
         return self._opened()[0]
 
     @property
@@ -134,7 +134,7 @@ class Connection:
 
 
 async def call(
-    caller: StateCaller[Coordination],
+    caller: StoreCaller,
     command: Callable[Concatenate[Coordination, P], R],
     *args: P.args,
     **kwargs: P.kwargs,

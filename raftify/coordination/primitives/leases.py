@@ -50,7 +50,7 @@ class Renewal:
 
     def __init__(self, connection: Connection, ttl: float) -> None:
         self._connection, self._ttl = connection, ttl
-        self._caller = connection.caller.with_options(timeout=ttl / 3)
+        self._caller = connection.caller.with_timeout(ttl / 3)
         #: The leases with their ids.
         self.leases: dict[Lease, int] = {}
         self._task = connection.spawn(self._run())

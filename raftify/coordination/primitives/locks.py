@@ -22,11 +22,11 @@ from raftify.coordination.primitives.connection import (
     is_temporary,
 )
 from raftify.coordination.primitives.leases import Lease, LeaseValidity
+from raftify.coordination.store.callers import R
 from raftify.coordination.store.operations import StoredKey, prefix_end
 from raftify.coordination.store.state import RESERVED_NAMES, Coordination, LockPosition, lock_of
 from raftify.errors import ConfigError, LeaseLost, RaftifyError
 from raftify.errors.arguments import check_int, text
-from raftify.model.caller import R
 from raftify.raft.client.leader_call import Backoff
 
 _LOGGER: Final = logging.getLogger("raftify")

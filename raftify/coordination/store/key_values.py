@@ -3,12 +3,17 @@
 from __future__ import annotations
 
 import heapq
+import itertools
 import operator
+import zlib
 from bisect import bisect_left, insort
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field
 from functools import partial
-from typing import Any, Final
+from hashlib import blake2b
+from typing import Any, Final, NamedTuple
+
+from msgspec import msgpack
 
 from raftify.coordination.store.operations import (
     ALL,
@@ -26,7 +31,6 @@ from raftify.coordination.store.operations import (
     Range,
     RevisionCompacted,
     StoredKey,
-    StoreError,
     Txn,
     TxnOp,
     in_range,
@@ -34,8 +38,6 @@ from raftify.coordination.store.operations import (
     validate_key,
     validate_put,
 )
-from raftify.errors import ConfigError
-from raftify.model.state import State, command, context, query
 from raftify.raft.peers import Address
 
 # These limits are not settings, because they must be equal on all members.
@@ -66,9 +68,18 @@ _OPERATORS: Final[dict[str, Callable[[Any, Any], bool]]] = {
 _revision_of: Final = operator.attrgetter("current.mod_revision")
 
 
+class EntryClock(NamedTuple):
+    """The `entry_*` attributes of the state machine. They are equal on all members."""
+
+    log_index: int = 0
+    time: float = 0.0
+    elapsed: float = 0.0
+    recoveries: int = 0
+
+
 @dataclass
 class StoredLease:
-    """`deadline` is a value of `context().elapsed`."""
+    """`deadline` is a value of `EntryClock.elapsed`."""
 
     ttl: float
     deadline: float
@@ -100,7 +111,8 @@ class _TxnPlan:
             )
 
 
-class KeyValueStore(State):
+@dataclass
+class KeyValueStore:
     """The replicated state of the coordination service. A request that raises has no effect.
 
     Attributes:
@@ -110,6 +122,8 @@ class KeyValueStore(State):
         compacted: the oldest revision for reads and new watches. It can be above `history_start`.
         deadlines: a heap with an entry for each lease, which is not later than its deadline.
         gateways: the addresses of the JSON gateways, by node id.
+        checksum: the sum of the checksums of all keys and leases.
+        clock: that of the running request.
     """
 
     revision: int = 1
@@ -124,38 +138,41 @@ class KeyValueStore(State):
     deadlines: list[tuple[float, int]] = field(default_factory=list)
     recoveries: int = 0
     gateways: dict[int, str] = field(default_factory=dict)
+    checksum: int = 0
+    clock: EntryClock = field(default=EntryClock(), compare=False)
 
-    @command(raises=(ConfigError,))
+    def digest(self) -> bytes:
+        """Return a checksum of the state. Its duration does not depend on the keys and leases."""
+        history = self.history_start, self.compacted, len(self.history), self.history_bytes
+        leases = len(self.deadlines), self.deadlines[:1]
+        parts = self.revision, self.recoveries, self.checksum, history, leases, self.gateways
+        return blake2b(msgpack.encode(parts), digest_size=16).digest()
+
     def set_gateway(self, node_id: int, address: str) -> None:
         """Record the `host:port` of a member's gateway, or "" if it has none."""
         self.gateways[node_id] = address and str(Address.parse(address))
 
     # -- keys -------------------------------------------------------------------------------
 
-    @query(raises=(StoreError,))
     def range(self, request: Range) -> OpResult:
         validate_key(request.key)
         self._check_revision(request.revision)
         return self._range(request)
 
-    @command(raises=(StoreError,))
     def put(self, request: Put) -> OpResult:
         validate_put(request)
         self._check_put(request)
         return self._put(request, self._next_revision())
 
-    @command(raises=(StoreError,))
     def delete(self, request: DeleteRange) -> OpResult:
         validate_key(request.key)
         return self._delete(request, self._next_revision())
 
-    @command(raises=(StoreError,))
     def txn(self, request: Txn) -> OpResult:
         validate(request)
         run = self._plan(request, self._new_plan())
         return run(self._next_revision())
 
-    @query(raises=(StoreError,))
     def read_txn(self, request: Txn) -> OpResult:
         """Run a transaction that `is_read_only`, without a log entry."""
         validate(request)
@@ -304,7 +321,7 @@ class KeyValueStore(State):
 
     def _next_revision(self) -> int:
         """Prepare a write, and return its revision. The store reaches it with the first event."""
-        if (recoveries := context().recoveries) > self.recoveries:
+        if (recoveries := self.clock.recoveries) > self.recoveries:
             self.revision += (recoveries - self.recoveries) * _RECOVERY_STEP
             self.recoveries = recoveries
             self._drop_history(self.revision)  # watchers may have seen lost events
@@ -313,15 +330,30 @@ class KeyValueStore(State):
             self._drop_history(min(oldest + 1, self.revision))
         return self.revision + 1
 
-    def _record(self, new: StoredKey, old: StoredKey | None) -> None:
+    def append_key(self, kv: StoredKey) -> None:
+        """Add a key of a snapshot. It must follow all other keys."""
+        self.sorted_keys.append(kv.key)
+        self.values[kv.key] = kv
+        self._index(kv, None)
+
+    def set_history(self, events: list[KeyEvent]) -> None:
+        self.history, self.history_bytes = events, sum(map(_size_of, events))
+
+    def _index(self, new: StoredKey, old: StoredKey | None) -> None:
+        """Update the data that follows from the keys."""
         if old and old.lease:
             del self.leases[old.lease].keys[old.key]
         if new.lease:
             self.leases[new.lease].keys[new.key] = None
         if old:
             self.data_bytes -= len(old.key) + len(old.value)
+            self.checksum -= _checksum(old)
         if new.version:
             self.data_bytes += len(new.key) + len(new.value)
+            self.checksum += _checksum(new)
+
+    def _record(self, new: StoredKey, old: StoredKey | None) -> None:
+        self._index(new, old)
         self.revision = new.mod_revision
         self.history.append(event := KeyEvent(new, old))
         self.history_bytes += _size_of(event)
@@ -341,7 +373,6 @@ class KeyValueStore(State):
         if 0 < revision < self.compacted:
             raise RevisionCompacted(self.compacted)
 
-    @command(raises=(StoreError,))
     def compact(self, revision: int) -> int:
         """Make the revisions before `revision` unavailable. Return the current one."""
         if revision <= self.compacted:
@@ -378,7 +409,6 @@ class KeyValueStore(State):
 
     # -- leases -----------------------------------------------------------------------------
 
-    @command(raises=(StoreError,))
     def grant(self, ttl: float, lease_id: int = 0) -> LeaseInfo:
         """Create a lease of `ttl` seconds. Without `lease_id`, the store chooses one."""
         if not ttl > 0 or not -(1 << 63) <= lease_id < 1 << 63:
@@ -387,33 +417,42 @@ class KeyValueStore(State):
             raise OutOfRange("too large lease TTL")
         if lease_id in self.leases:
             raise LeaseExists("lease already exists")
-        while not lease_id or lease_id in self.leases:
-            lease_id = context().random.getrandbits(62)  # below the ids of the primitives' leases
-        lease = self.leases[lease_id] = StoredLease(ttl, context().elapsed + ttl)
+        lease_id = lease_id or self._unused_lease_id()
+        lease = self.add_lease(lease_id, ttl, self.clock.elapsed + ttl)
         heapq.heappush(self.deadlines, (lease.deadline, lease_id))
         return LeaseInfo(self.revision, lease_id, ttl, ttl)
 
-    @command(raises=(StoreError,))
+    def _unused_lease_id(self) -> int:
+        """Return an id of 62 bits, which is below the ids of the primitives' leases."""
+        seeds = (msgpack.encode((self.clock, attempt)) for attempt in itertools.count())
+        ids = (int.from_bytes(blake2b(seed, digest_size=8).digest()) >> 2 for seed in seeds)
+        return next(lease_id for lease_id in ids if lease_id and lease_id not in self.leases)
+
+    def add_lease(self, lease_id: int, ttl: float, deadline: float) -> StoredLease:
+        lease = self.leases[lease_id] = StoredLease(ttl, deadline)
+        self.checksum += _lease_checksum(lease_id, lease)
+        return lease
+
     def renew(self, lease_id: int) -> LeaseInfo:
         lease = self._lease(lease_id)
-        lease.deadline = context().elapsed + lease.ttl
+        self.checksum -= _lease_checksum(lease_id, lease)
+        lease.deadline = self.clock.elapsed + lease.ttl
+        self.checksum += _lease_checksum(lease_id, lease)
         return LeaseInfo(self.revision, lease_id, lease.ttl, lease.ttl)
 
-    @command(raises=(StoreError,))
     def revoke(self, lease_id: int) -> int:
         """Delete a lease and its keys. Return the revision."""
         keys, revision = sorted(self._lease(lease_id).keys), self._next_revision()
         for key in keys:
             self._delete(DeleteRange(key), revision)
-        del self.leases[lease_id]
+        self.checksum -= _lease_checksum(lease_id, self.leases.pop(lease_id))
         if len(self.deadlines) > 2 * len(self.leases):
             self.deadlines = sorted((lease.deadline, i) for i, lease in self.leases.items())
         return self.revision
 
-    @command
     def expire(self) -> None:
         """Revoke the leases whose time has passed. The leader calls it while leases exist."""
-        now = context().elapsed
+        now = self.clock.elapsed
         self._next_revision()  # a new leader calls this first, also after a recovery
         while self.deadlines and self.deadlines[0][0] <= now:
             _, lease_id = heapq.heappop(self.deadlines)
@@ -424,20 +463,17 @@ class KeyValueStore(State):
 
     def seconds_until_expiry(self) -> float | None:
         """Return when `expire` can next have an effect, or None if no time must be measured."""
-        return self.deadlines[0][0] - context().elapsed if self.deadlines else None
+        return self.deadlines[0][0] - self.clock.elapsed if self.deadlines else None
 
-    @query(raises=(StoreError,))
     def lease_info(self, lease_id: int, *, with_keys: bool = False) -> LeaseInfo:
         lease = self._lease(lease_id)
         keys = tuple(sorted(lease.keys)) if with_keys else ()
-        remaining = max(lease.deadline - context().elapsed, 0)
+        remaining = max(lease.deadline - self.clock.elapsed, 0)
         return LeaseInfo(self.revision, lease_id, lease.ttl, remaining, keys)
 
-    @query
     def lease_ids(self) -> list[int]:
         return [*self.leases]
 
-    @query
     def current_revision(self) -> int:
         return self.revision
 
@@ -445,6 +481,14 @@ class KeyValueStore(State):
         if lease_id not in self.leases:
             raise LeaseNotFound("requested lease not found")
         return self.leases[lease_id]
+
+
+def _checksum(record: tuple[object, ...]) -> int:
+    return zlib.crc32(msgpack.encode(record))
+
+
+def _lease_checksum(lease_id: int, lease: StoredLease) -> int:
+    return _checksum((lease_id, lease.ttl, lease.deadline))
 
 
 def _is_plain(request: Range) -> bool:

@@ -12,6 +12,8 @@ from raftify.errors import Rejected
 
 ALL: Final = b"\0"
 MAX_REQUEST_BYTES: Final = 3 << 19
+#: Levels of transactions. With more, the recursion limit of a member could decide the result.
+MAX_TXN_DEPTH: Final = 30
 
 
 def prefix_end(prefix: bytes) -> bytes:
@@ -77,9 +79,6 @@ class EventPage(NamedTuple):
     revision: int
     has_more: bool
 
-    def __deepcopy__(self, memo: object) -> EventPage:
-        return self  # the list is new and the events are immutable, so a read needs no copy
-
 
 class Range(NamedTuple):
     """Reads keys. 0 means no limit, no bound, or the current revision. Bounds are inclusive."""
@@ -143,6 +142,15 @@ class Txn(NamedTuple):
     def is_read_only(self) -> bool:
         operations = self.success + self.failure
         return all(op.range or (op.txn and op.txn.is_read_only) for op in operations)
+
+    @property
+    def is_too_deep(self) -> bool:
+        level = [self]
+        for _ in range(MAX_TXN_DEPTH):
+            level = [op.txn for txn in level for op in txn.success + txn.failure if op.txn]
+            if not level:
+                return False
+        return True
 
 
 class OpResult(NamedTuple):

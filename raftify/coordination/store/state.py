@@ -17,7 +17,7 @@ from __future__ import annotations
 import math
 import re
 from bisect import bisect_left, insort
-from dataclasses import field
+from dataclasses import dataclass, field
 from typing import Final, Literal, NamedTuple
 
 from raftify.coordination.store.key_values import MAX_TTL, KeyValueStore
@@ -27,11 +27,9 @@ from raftify.coordination.store.operations import (
     Put,
     Range,
     StoredKey,
-    StoreError,
     prefix_end,
     validate_put,
 )
-from raftify.model.state import command, context, query
 
 #: The first parts of the keys that do not belong to locks.
 RESERVED_NAMES: Final = ("maps", "queues", "queue-timers")
@@ -84,6 +82,7 @@ def lock_of(kv: StoredKey) -> bytes:
     return kv.key[: 1 - len(suffix)] if kv.lease and kv.key.endswith(suffix) else b""
 
 
+@dataclass
 class Coordination(KeyValueStore):
     """The key-value store with the commands of the primitives.
 
@@ -93,8 +92,8 @@ class Coordination(KeyValueStore):
 
     locks: dict[bytes, list[tuple[int, bytes]]] = field(default_factory=dict)
 
-    def _record(self, new: StoredKey, old: StoredKey | None) -> None:
-        super()._record(new, old)
+    def _index(self, new: StoredKey, old: StoredKey | None) -> None:
+        super()._index(new, old)
         if old and old.lease and (lock := lock_of(old)):
             order = self.locks[lock]
             del order[bisect_left(order, (old.create_revision, old.key))]
@@ -114,7 +113,6 @@ class Coordination(KeyValueStore):
 
     # -- locks and elections ----------------------------------------------------------------
 
-    @command(raises=(StoreError,))
     def request_lock(self, name: str, ttl: float, count: int, value: bytes) -> LockPosition:
         """Add a contender with a new lease."""
         validate_put(Put(lock_key(name, _LEASE_IDS.start), value))
@@ -124,7 +122,6 @@ class Coordination(KeyValueStore):
         self.put(Put(key, value, lease_id))
         return self._position_of(name, self.values[key], count)
 
-    @query
     def lock_position(self, name: str, token: int, count: int) -> LockPosition | None:
         """Return None if the contender with `token` was deleted."""
         order = self._order_of(name)
@@ -143,17 +140,14 @@ class Coordination(KeyValueStore):
         blockers = (min(nearest), max(nearest) + b"\0") if nearest else None
         return LockPosition(self.revision, own, blockers)
 
-    @query
     def contenders(self, name: str, limit: int | None = None) -> KeyPage:
         """Return the holders and the waiters in their order."""
         return KeyPage(self.revision, [self.values[key] for _, key in self._order_of(name)[:limit]])
 
-    @command
     def renew_locks(self, lease_ids: list[int]) -> list[int]:
         """Renew the leases that still exist, and return their ids."""
         return [self.renew(lease_id).id for lease_id in lease_ids if lease_id in self.leases]
 
-    @command
     def release_lock(self, lease_id: int) -> bool:
         """Remove a contender. Return False if it was already deleted."""
         if lease_id not in self.leases:
@@ -164,7 +158,6 @@ class Coordination(KeyValueStore):
 
     # -- maps -------------------------------------------------------------------------------
 
-    @command(raises=(StoreError,))
     def write_item(
         self, key: bytes, value: bytes | None, ttl: float | Literal["keep"], if_version: int | None
     ) -> int:
@@ -182,7 +175,6 @@ class Coordination(KeyValueStore):
             self.revoke(old.lease)
         return self.revision
 
-    @query(raises=(StoreError,))
     def page(self, key: bytes, end: bytes, revision: int) -> KeyPage:
         """Return the beginning of a range. Unlike with `range`, the work and size are limited."""
         span, revision, size = self._span(key, end), revision or self.revision, 0
@@ -197,7 +189,6 @@ class Coordination(KeyValueStore):
 
     # -- queues -----------------------------------------------------------------------------
 
-    @command(raises=(StoreError,))
     def enqueue(self, name: str, value: bytes, key: str, delay: float) -> bool:
         """Return False if the queue already has an item with `key`."""
         queue = prefix_of("queues", name)
@@ -211,10 +202,10 @@ class Coordination(KeyValueStore):
         if key:
             self._put(Put(marker), revision)
         self._put(Put(queue + b"items/" + item_id, value), revision)
-        self._put(Put(_delayed(queue + b"ready/" + item_id, delay), b"0"), revision)
+        ready = _delayed(queue + b"ready/" + item_id, delay, self.clock.elapsed)
+        self._put(Put(ready, b"0"), revision)
         return True
 
-    @command(raises=(StoreError,))
     def take(self, name: str, ttl: float, max_attempts: int) -> Delivery:
         """Hide the oldest ready item for `ttl` seconds, and return it."""
         _check_seconds(ttl, _MICROSECOND)
@@ -226,12 +217,11 @@ class Coordination(KeyValueStore):
             if item := self.values.get(queue + b"items/" + item_id):
                 attempt = _attempts(ready) + 1
                 target = ready.key if attempt < max_attempts else queue + b"dead/" + item_id
-                timer = _delayed(target, ttl)
+                timer = _delayed(target, ttl, self.clock.elapsed)
                 self._put(Put(timer, b"%d" % attempt), revision)
                 return Delivery(revision, timer, item.value, attempt)
         return Delivery(self.revision)
 
-    @command(raises=(StoreError,))
     def finish(
         self, timer: bytes, token: int, outcome: Literal["done", "failed", "unused"], delay: float
     ) -> bool:
@@ -252,7 +242,8 @@ class Coordination(KeyValueStore):
             return
         if outcome == "unused" or (outcome == "failed" and target == b"ready"):
             attempts = b"%d" % (_attempts(timer) - (outcome == "unused"))
-            self._put(Put(_delayed(queue + b"ready/" + item_id, delay), attempts), revision)
+            ready = _delayed(queue + b"ready/" + item_id, delay, self.clock.elapsed)
+            self._put(Put(ready, attempts), revision)
             return
         self._delete(DeleteRange(item.key), revision)
         self._delete(DeleteRange(queue + b"keys/" + item_id.partition(b"/")[2]), revision)
@@ -260,10 +251,9 @@ class Coordination(KeyValueStore):
             self._put(Put(queue + b"dead/" + item_id, item.value), revision)
 
     def _run_timers(self) -> None:
-        while (timer := self._first(_TIMERS)) and _seconds_until(timer) <= 0:
+        while (timer := self._first(_TIMERS)) and _seconds_until(timer, self.clock.elapsed) <= 0:
             self._end_timer(timer, "failed")
 
-    @command
     def expire(self) -> None:
         super().expire()
         self._run_timers()
@@ -272,7 +262,9 @@ class Coordination(KeyValueStore):
         seconds, timer = super().seconds_until_expiry(), self._first(_TIMERS)
         if timer is None:
             return seconds
-        return min(_seconds_until(timer), math.inf if seconds is None else seconds)
+        return min(
+            _seconds_until(timer, self.clock.elapsed), math.inf if seconds is None else seconds
+        )
 
 
 def _check_seconds(seconds: float, minimum: float = 0) -> None:
@@ -280,15 +272,15 @@ def _check_seconds(seconds: float, minimum: float = 0) -> None:
         raise InvalidRequest("the number of seconds is out of range")
 
 
-def _delayed(target: bytes, seconds: float) -> bytes:
-    """Return the key that becomes `target` after `seconds`."""
-    due = math.ceil((context().elapsed + seconds) / _MICROSECOND)
+def _delayed(target: bytes, seconds: float, now: float) -> bytes:
+    """Return the key that becomes `target` at `seconds` after `now`."""
+    due = math.ceil((now + seconds) / _MICROSECOND)
     return b"%s%019d/%s" % (_TIMERS, due, target) if seconds else target
 
 
-def _seconds_until(timer: StoredKey) -> float:
+def _seconds_until(timer: StoredKey, now: float) -> float:
     match = _TIMER.fullmatch(timer.key)
-    return int(match[1]) * _MICROSECOND - context().elapsed if match else 0
+    return int(match[1]) * _MICROSECOND - now if match else 0
 
 
 def _attempts(kv: StoredKey) -> int:

@@ -5,8 +5,9 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Iterator
 from contextlib import AbstractContextManager, contextmanager
-from typing import Any, Final, Protocol
+from typing import Final, Protocol
 
+from raftify.coordination.store.callers import MemberCaller
 from raftify.coordination.store.key_values import KeyValueStore
 from raftify.coordination.store.operations import ALL, EventPage, KeyEvent, RevisionCompacted
 from raftify.coordination.store.range_tree import (
@@ -17,8 +18,6 @@ from raftify.coordination.store.range_tree import (
     without_range,
 )
 from raftify.errors import DeadlineExceeded, NodeStopped, NoLeader, Overloaded
-from raftify.model.local import LocalCaller
-from raftify.model.state import context
 
 #: A watch with more waiting pages of events reads the following ones from the history.
 _MAX_PAGES: Final = 8
@@ -53,8 +52,8 @@ class WatchHub:
     is behind reads the history itself.
     """
 
-    def __init__(self, node: LocalCaller[Any]) -> None:
-        self._node = node.with_options(stale=True)
+    def __init__(self, node: MemberCaller) -> None:
+        self._node = node.stale()
         #: The events up to this revision were passed to all current watches.
         self.revision = 0
         self.is_closed = False
@@ -100,7 +99,9 @@ class WatchHub:
         """Return the result of `KeyValueStore.events`, and the log index of that state."""
 
         def read(store: KeyValueStore) -> tuple[EventPage, int]:
-            return store.events(key, end, start, is_new=is_new), context().index
+            return store.events(
+                key, end, start, is_new=is_new
+            ), self._node.raft.state_machine().last_index
 
         while not self.is_closed:
             try:

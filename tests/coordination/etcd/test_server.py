@@ -19,12 +19,12 @@ import grpc
 import pytest
 from grpc import StatusCode as Code
 
-from raftify import Config, Node, TlsConfig
+from raftify import Config, TlsConfig
 from raftify.coordination.etcd import etcd_pb2 as pb
 from raftify.coordination.etcd import kv, watch
 from raftify.coordination.etcd.methods import METHODS
 from raftify.coordination.etcd.server import serve_etcd
-from raftify.coordination.member import run_member
+from raftify.coordination.member import EmbeddedMember, run_member
 from raftify.coordination.store.key_values import KeyValueStore as Store
 from raftify.coordination.store.operations import DeleteRange, LeaseInfo, Put
 from raftify.errors import AddressInUse
@@ -50,14 +50,15 @@ class Server:
 
     async def start(self, cluster: str = "", **settings: Any) -> None:
         enter = self.stack.enter_async_context
-        self.node = Node(
-            Store, address=self.address, cluster=[cluster or self.address], data_dir=self.path,
+        member = EmbeddedMember(
+            address=self.address, cluster=[cluster or self.address], data_dir=self.path,
             peer_address=self.peer_address, config=Config(**settings),
         )  # fmt: skip
-        self.hub = await enter(run_member(await enter(self.node)))
+        self.node = await enter(member.open())
+        self.hub = await enter(run_member(self.node))
         self.api = await enter(AsyncExitStack())
         await self.api.enter_async_context(serve_etcd(self.node, self.hub, self.gateway))
-        while self.gateway not in (await self.node.read(lambda store: store.gateways)).values():  # noqa: ASYNC110
+        while self.gateway not in await self.node.read(lambda store: [*store.gateways.values()]):  # noqa: ASYNC110
             await asyncio.sleep(0.01)
         self.channel = await enter(grpc.aio.insecure_channel(self.address))
         self.http = await enter(aiohttp.ClientSession(f"http://{self.gateway}"))

@@ -28,21 +28,21 @@ from raftify import (
 )
 from raftify.coordination.primitives import leases
 from raftify.coordination.store import state
+from raftify.coordination.store.callers import StoreCaller
 from raftify.coordination.store.operations import ALL, DeleteRange, Put, Txn, TxnOp
 from raftify.coordination.store.state import Coordination
 from raftify.coordination.store.watches import LocalWatch
 from raftify.errors import ConfigError, NodeStopped, Overloaded
-from raftify.testing.simulation.cluster import SimulatedClient
-from tests.support.coordination import start_service
+from tests.support.coordination import ServiceMembers, simulated_service
 from tests.support.pages import DOCS, snippets
-from tests.support.states import Members, replicated
 
 
-class Probe(SimulatedClient[Coordination]):
+class Probe(StoreCaller):
     """Counts the requests of a client."""
 
-    def __init__(self, members: Members) -> None:
-        super().__init__(Coordination, members.cluster)
+    def __init__(self, members: ServiceMembers) -> None:
+        self.client = members.cluster.client()
+        super().__init__(self.client)
         self.world, self.requests = members.cluster, Counter[str]()
 
     @property
@@ -61,8 +61,8 @@ class Probe(SimulatedClient[Coordination]):
 def connected(test: Callable[..., Awaitable[None]]) -> Callable[..., None]:
     """Run `test(cluster, probe, ...)`. No lease and no timer may remain."""
 
-    async def run(members: Members, **kwargs: Any) -> None:
-        probe, hub = Probe(members), await start_service(*members.callers.values())
+    async def run(members: ServiceMembers, **kwargs: Any) -> None:
+        probe, hub = Probe(members), await members.start_service(*members.callers)
         async with probe.client, Cluster(lambda: nullcontext((probe, hub))) as cluster:
             cluster._connection.random = Random(0)
             await asyncio.wait_for(test(cluster, probe, **kwargs), 200)
@@ -71,7 +71,7 @@ def connected(test: Callable[..., Awaitable[None]]) -> Callable[..., None]:
 
     parameters = [*inspect.signature(test).parameters.values()]
     vars(run)["__signature__"] = inspect.Signature(parameters[1:])
-    return replicated(Coordination, 1)(run)
+    return simulated_service(1)(run)
 
 
 async def use(block: Any, seconds: float = 0) -> Any:
@@ -187,7 +187,6 @@ async def test_a_contender_does_not_read_the_others(cluster: Cluster, probe: Pro
             probe.requests["keys"] += 1
             return super().__getitem__(key)
 
-    await use(cluster.lock("a"))  # the first command replaces the state
     probe.state.values = Counting()
     await asyncio.gather(*(use(cluster.lock("a")) for _ in range(30)))
     assert 30 <= probe.requests["keys"] <= 30 * 3

@@ -10,7 +10,7 @@ from typing import Any
 
 import pytest
 
-from raftify import Node
+from raftify.coordination.member import EmbeddedMember
 from raftify.coordination.store import key_values as store
 from raftify.coordination.store import watches
 from raftify.coordination.store.key_values import KeyValueStore
@@ -26,18 +26,19 @@ from raftify.coordination.store.operations import (
     TxnOp,
     in_range,
 )
-from tests.support.coordination import start_service
+from tests.support.coordination import ServiceMembers, simulated_service
 from tests.support.ports import free_address
 from tests.support.programs import program
-from tests.support.states import Members, replicated
 
 
 @pytest.mark.parametrize("schedule", ["idle before", "wrong wall clock", "lost leader", "renewed"])
-@replicated(KeyValueStore)
-async def test_a_lease_ends_within_a_second_after_its_ttl(members: Members, schedule: str) -> None:
+@simulated_service()
+async def test_a_lease_ends_within_a_second_after_its_ttl(
+    members: ServiceMembers, schedule: str
+) -> None:
     cluster, (leader, node, _) = members.cluster, await members.roles()
-    for caller in members.callers.values():
-        await start_service(caller)
+    for member in members.callers:
+        await members.start_service(member)
     await asyncio.sleep(50 if schedule == "idle before" else 0.1)
     start, without_leader = cluster.now, 0.0
     lease = await members.call(node, KeyValueStore.grant, 10)
@@ -58,18 +59,18 @@ async def test_a_lease_ends_within_a_second_after_its_ttl(members: Members, sche
     await cluster.until(lambda: not node.machine.state.values, 1 + without_leader)
     index = await cluster.converge()
     await asyncio.sleep(2)
-    assert node.machine.changes.last_index <= index
+    assert node.machine.last_index <= index
 
 
 @pytest.mark.parametrize("seed", range(3))
-@replicated(KeyValueStore, 1)
+@simulated_service(1)
 async def test_fast_slow_and_late_watches_get_all_their_events(
-    members: Members, seed: int, monkeypatch: pytest.MonkeyPatch
+    members: ServiceMembers, seed: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(store, "_PAGE_EVENTS", 5)
     monkeypatch.setattr(watches, "_MAX_DELIVERIES", 1 + 20 * seed)
     (node,), random = await members.roles(), members.cluster.random
-    hub, keys = await start_service(members.callers[node]), [b"a", b"ab", b"abc", b"b", b"\xff"]
+    hub, keys = await members.start_service(node), [b"a", b"ab", b"abc", b"b", b"\xff"]
     seen: dict[tuple[bytes, bytes, int], list[Any]] = {
         (random.choice(keys), random.choice([b"", b"", ALL, *keys]), random.randrange(1, 60)): []
         for _ in range(30)
@@ -123,9 +124,9 @@ def test_the_history_is_bounded_and_a_missing_part_is_reported(
 async def test_each_recovery_raises_the_revisions(tmp_path: Path) -> None:
     address = free_address()
     for count in range(3):
-        async with Node(
-            KeyValueStore, address=address, cluster=[address], data_dir=tmp_path
-        ) as node:
+        async with EmbeddedMember(
+            address=address, cluster=[address], data_dir=tmp_path
+        ).open() as node:
             assert (
                 await node.call(KeyValueStore.put, Put(b"a"))
             ).revision == count * 10**9 + count + 2
@@ -137,12 +138,12 @@ async def test_each_recovery_raises_the_revisions(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("is_late", [False, True])
-@replicated(KeyValueStore, 1)
+@simulated_service(1)
 async def test_other_tasks_run_between_many_matching_watches(
-    members: Members, is_late: bool
+    members: ServiceMembers, is_late: bool
 ) -> None:
     (node,) = await members.roles()
-    hub, counts = await start_service(members.callers[node]), [0]
+    hub, counts = await members.start_service(node), [0]
 
     async def follow() -> None:
         await asyncio.sleep(2 * is_late)

@@ -24,15 +24,14 @@ from raftify import (
     Config,
     LmdbStorage,
     MemStorage,
-    Node,
     Raft,
     TlsConfig,
     blocking,
     connect,
     export_metrics,
+    serve,
     serve_http,
 )
-from raftify.coordination.store.key_values import KeyValueStore
 from raftify.errors import (
     AddressInUse,
     ConfigError,
@@ -205,10 +204,7 @@ async def test_the_http_port_limits_its_connections(
 @pytest.mark.long
 async def test_several_nodes_share_a_registry_that_any_thread_scrapes(tmp_path: Path) -> None:
     registry, addresses = CollectorRegistry(), [free_address(), free_address()]
-    nodes = {
-        a: Node(KeyValueStore, address=a, cluster=addresses, data_dir=tmp_path / a)
-        for a in addresses
-    }
+    nodes = {a: serve(address=a, cluster=addresses, data_dir=tmp_path / a) for a in addresses}
 
     def values(name: str) -> list[float]:
         samples = [sample for family in registry.collect() for sample in family.samples]
@@ -221,7 +217,7 @@ async def test_several_nodes_share_a_registry_that_any_thread_scrapes(tmp_path: 
         for node in nodes.values():
             await stack.enter_async_context(node)
         for node in nodes.values():
-            await node.ready()
+            await node.raft.ready()
             await node.raft.make_snapshot()
         assert await asyncio.to_thread(values, "is_leader") == values("is_leader") == [0, 1]
         assert values("snapshot_duration_seconds_count") == [1, 1]
@@ -288,11 +284,11 @@ async def test_the_status_warns_of_a_failed_snapshot(monkeypatch: pytest.MonkeyP
 
 async def test_a_new_node_reports_what_it_waits_for(tmp_path: Path) -> None:
     cluster = address, missing = [free_address(), free_address()]
-    async with Node(KeyValueStore, address=address, cluster=cluster, data_dir=tmp_path) as node:
+    async with serve(address=address, cluster=cluster, data_dir=tmp_path) as node:
         state = node.raft._node.state
         while not state.waiting_for:
             with suppress(DeadlineExceeded):
-                await node.ready(timeout=0.1)
+                await node.raft.ready(timeout=0.1)
         async with ClusterPoller([address], Config(), timeout=10) as poller:
             (problem,) = (await poller.status()).problems
     assert f"waits for an answer of {missing}" in problem.text
@@ -319,7 +315,7 @@ async def test_the_status_names_the_expired_certificate_of_a_member(tmp_path: Pa
 
 async def test_a_node_that_failed_to_start_is_not_alive(tmp_path: Path) -> None:
     address, http, path = free_address(), free_address(), tmp_path / "data"
-    node = Node(KeyValueStore, address=address, cluster=[address], data_dir=path)
+    node = serve(address=address, cluster=[address], data_dir=path)
     path.touch()
     async with serve_http(node, http), AsyncExitStack() as stack:
         with pytest.raises(RaftifyError):

@@ -1,0 +1,87 @@
+"""CoordinationMachine: the state machine of the coordination service."""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Callable
+from typing import BinaryIO
+
+from raftify.coordination.store import protocol, snapshot
+from raftify.coordination.store.key_values import EntryClock
+from raftify.coordination.store.state import Coordination
+from raftify.errors import CommandFailed, ConfigError
+from raftify.raft.state_machine import BinaryWriter, StreamingStateMachine
+
+
+class CoordinationMachine(StreamingStateMachine):
+    """Applies the requests of `protocol.py` to `state`.
+
+    Attributes:
+        last_index: that of the last command or snapshot, or 0 before the first one.
+        on_change: is called once, when `last_index` changes.
+        local_reads: functions of this process, by the secret query that runs them.
+    """
+
+    name_in_errors = "the coordination service"
+
+    def __init__(self) -> None:
+        self.state = Coordination()
+        self.last_index = 0
+        self.on_change: Callable[[], object] | None = None
+        self.local_reads: dict[bytes, Callable[[Coordination], None]] = {}
+        self._failed_commands: set[str] = set()
+
+    def apply(self, data: bytes) -> bytes:
+        if self.entry_is_from_leader:
+            # A later release changes the version with such an entry. A client cannot propose one.
+            raise ConfigError(
+                f"the entry does not belong to version {protocol.VERSION} of the coordination "
+                "service: install the release of the other members, or check the data directory"
+            )
+        name, arguments = protocol.decode_request(data, protocol.COMMANDS)
+        try:
+            result = protocol.encode(getattr(self._with_clock(), name)(*arguments))
+        except protocol.ERRORS as error:
+            result = protocol.encode_error(error)
+        except (MemoryError, RecursionError):
+            raise  # other members can succeed, so this one must stop
+        except Exception as error:
+            # All members have the same defect, so a stop would end the cluster at each start.
+            if name not in self._failed_commands:
+                self._failed_commands.add(name)
+                logging.getLogger("raftify").exception("%s failed at %d", name, self.entry_index)
+            result = protocol.encode_error(CommandFailed(f"{name} raised {type(error).__name__}"))
+        self._changed()
+        return result
+
+    def query(self, data: bytes) -> bytes:
+        if (read := self.local_reads.get(data)) is not None:
+            read(self._with_clock())
+            return b""
+        name, arguments = protocol.decode_request(data, protocol.QUERIES)
+        try:
+            return protocol.encode(getattr(self._with_clock(), name)(*arguments))
+        except protocol.ERRORS as error:
+            return protocol.encode_error(error)
+
+    def digest(self) -> bytes:
+        return self.state.digest()
+
+    def write_snapshot(self, file: BinaryWriter) -> Callable[[], None]:
+        return snapshot.write_snapshot(self.state, file)
+
+    def read_snapshot(self, file: BinaryIO) -> None:
+        self.state = snapshot.read_snapshot(file)
+        self._changed()
+
+    def _with_clock(self) -> Coordination:
+        self.state.clock = EntryClock(
+            self.entry_index, self.entry_time, self.entry_elapsed, self.entry_recoveries
+        )
+        return self.state
+
+    def _changed(self) -> None:
+        self.last_index = self.entry_index
+        if (notify := self.on_change) is not None:
+            self.on_change = None
+            notify()

@@ -1,0 +1,149 @@
+"""The bytes of the requests to `Coordination`, and of their results.
+
+A request is `coordination/VERSION/METHOD`, a space, and a MessagePack array of all arguments. A
+result is a MessagePack value, or `_FAILURE` and an error. The type hints of the method select the
+types, so the bytes select no code.
+"""
+
+from __future__ import annotations
+
+import inspect
+from collections.abc import Mapping, Sequence
+from types import GenericAlias
+from typing import Any, Final, get_type_hints
+
+from msgspec import MsgspecError, Raw, msgpack
+
+from raftify import errors
+from raftify.coordination.store import operations
+from raftify.coordination.store.operations import RevisionCompacted, Txn
+from raftify.coordination.store.state import Coordination
+
+#: The version of the requests, of their effects, and of snapshots; see decision 31.
+VERSION: Final = 1
+#: No MessagePack value begins with this byte.
+_FAILURE: Final = b"\xc1"
+#: The exceptions that reach a caller as themselves.
+ERRORS: Final = (
+    errors.CommandFailed,
+    errors.ConfigError,
+    operations.InvalidRequest,
+    operations.LeaseExists,
+    operations.LeaseNotFound,
+    operations.OutOfRange,
+    RevisionCompacted,
+)
+_skip: Final = msgpack.Decoder(Raw).decode
+_ERROR: Final = msgpack.Decoder(tuple[str, str, int])
+
+
+def decode(decoder: msgpack.Decoder[Any], data: bytes) -> Any:
+    """Return the value in foreign bytes, or raise MalformedMessage."""
+    try:
+        _skip(data)  # the decoder allocates the announced length of an array before it reads it
+        return decoder.decode(data)
+    except (MsgspecError, ValueError, OverflowError, RecursionError) as error:
+        raise errors.MalformedMessage(str(error)) from None
+
+
+def _base_value(value: object) -> object:
+    for base in (int, float, str):
+        if isinstance(value, base):
+            return base(value)
+    raise TypeError(f"the type {type(value).__name__} is not supported")
+
+
+#: A subclass of a number or a string loses its class.
+encode: Final = msgpack.Encoder(enc_hook=_base_value).encode
+
+
+class StoreMethod:
+    """A command or a query of `Coordination`."""
+
+    def __init__(self, name: str) -> None:
+        self.name = name
+        self.key = f"coordination/{VERSION}/{name}".encode()
+        function = getattr(Coordination, name)
+        self._signature = inspect.signature(function)
+        hints = get_type_hints(function)
+        self._result = msgpack.Decoder(hints.pop("return"))
+        self._arguments = msgpack.Decoder(GenericAlias(tuple, (*hints.values(),)))
+        self._count = len(hints)
+        self._takes_txn = Txn in hints.values()
+
+    def encode_request(self, args: Sequence[object], kwargs: Mapping[str, object]) -> bytes:
+        """Raise ConfigError if an argument cannot be encoded."""
+        try:
+            if kwargs or len(args) != self._count:
+                bound = self._signature.bind(None, *args, **kwargs)
+                bound.apply_defaults()
+                args = bound.args[1:]
+            return b"%s %s" % (self.key, encode(args))
+        except (TypeError, ValueError, OverflowError) as error:
+            raise errors.ConfigError(f"invalid argument of {self.name}: {error}") from None
+
+    def decode_arguments(self, data: bytes) -> tuple[Any, ...] | None:
+        """Return None if they are invalid.
+
+        The reason is omitted, because it can differ between members: a deep transaction causes a
+        RecursionError on one, and only exceeds `MAX_TXN_DEPTH` on another.
+        """
+        try:
+            arguments: tuple[Any, ...] = decode(self._arguments, data)
+        except errors.MalformedMessage:
+            return None
+        return None if self._takes_txn and arguments[0].is_too_deep else arguments
+
+    def decode_result(self, data: bytes, failed: type[errors.RaftifyError]) -> Any:
+        """Return the result, or raise the error in `data`. Raise `failed` if it has neither."""
+        try:
+            if not data.startswith(_FAILURE):
+                return decode(self._result, data)
+            name, message, revision = decode(_ERROR, data[1:])
+        except errors.MalformedMessage as error:
+            raise failed(
+                f"the response to {self.name} is invalid ({error}): check that the addresses are "
+                "those of the coordination service"
+            ) from None
+        if name == RevisionCompacted.__name__:
+            raise RevisionCompacted(revision)
+        raise next((kind for kind in ERRORS if kind.__name__ == name), failed)(message)
+
+
+def _by_key(names: str) -> dict[bytes, StoreMethod]:
+    return {method.key: method for method in map(StoreMethod, names.split())}
+
+
+COMMANDS: Final = _by_key(
+    "put delete txn compact grant renew revoke expire set_gateway "
+    "request_lock renew_locks release_lock write_item enqueue take finish"
+)
+#: The etcd API runs in the process of a member, so its reads need no encoding.
+QUERIES: Final = _by_key("range current_revision lock_position contenders page")
+
+
+def decode_request(data: bytes, methods: Mapping[bytes, StoreMethod]) -> tuple[str, Sequence[Any]]:
+    """Return the name of one of `methods` and its arguments, or raise RejectEntry."""
+    key, _, encoded = data.partition(b" ")
+    if (method := methods.get(key)) is None:
+        raise errors.RejectEntry(
+            f"version {VERSION} of the coordination service has no request {key[:60]!r}: check the "
+            "addresses, and upgrade the members before their clients"
+        )
+    if (arguments := method.decode_arguments(encoded)) is None:
+        raise errors.RejectEntry(f"the arguments of {method.name} are invalid or too deep")
+    return method.name, arguments
+
+
+def encode_error(error: errors.RaftifyError) -> bytes:
+    revision = error.revision if isinstance(error, RevisionCompacted) else 0
+    return _FAILURE + encode((type(error).__name__, str(error), revision))
+
+
+def entry_text(data: bytes) -> str | None:
+    """Return a command as text, or None if it is invalid."""
+    try:
+        name, arguments = decode_request(data, COMMANDS)
+    except errors.RejectEntry:
+        return None
+    return f"{name}({', '.join(map(repr, arguments))})"

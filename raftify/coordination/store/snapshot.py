@@ -1,0 +1,160 @@
+"""The snapshot of `Coordination`. It contains only data, and no index that can be computed.
+
+After `_MAGIC` and the version follow lists of records: the header, the gateways, the leases, the
+heap of deadlines, the keys and the history. Each list consists of MessagePack arrays with their
+length before them, and ends with an empty array. Small arrays let other threads run between them.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Iterator
+from itertools import starmap
+from types import GenericAlias
+from typing import BinaryIO, Final, TypeVar
+
+from msgspec import Struct, msgpack
+
+from raftify.coordination.store.operations import KeyEvent, StoredKey
+from raftify.coordination.store.protocol import VERSION, decode, encode
+from raftify.coordination.store.state import Coordination
+from raftify.errors import (
+    ConfigError,
+    MalformedMessage,
+    StorageCorrupted,
+    UnsupportedStorageVersion,
+)
+from raftify.raft.state_machine import BinaryWriter
+
+T = TypeVar("T")
+
+_MAGIC: Final = b"raftify coordination "
+#: An array ends after the record that reaches this size. A record counts with `_RECORD_BYTES` more.
+_ARRAY_BYTES: Final = 1 << 20
+_RECORD_BYTES: Final = 1024
+
+
+class _Record(Struct, array_like=True, forbid_unknown_fields=True):
+    pass
+
+
+class _Header(_Record):
+    revision: int
+    history_start: int
+    compacted: int
+    recoveries: int
+    digest: bytes
+
+
+class _Lease(_Record):
+    id: int
+    ttl: float
+    deadline: float
+
+
+class _Undo(_Record):
+    """An event without its new value, which the key's next event or the store has."""
+
+    key: bytes
+    revision: int
+    previous: StoredKey | None
+
+
+def write_snapshot(state: Coordination, file: BinaryWriter) -> Callable[[], None]:
+    """Copy the references to the data. Return a function that writes it while `state` changes."""
+    header = _Header(
+        state.revision, state.history_start, state.compacted, state.recoveries, state.digest()
+    )
+    leases = [(lease_id, lease.ttl, lease.deadline) for lease_id, lease in state.leases.items()]
+    gateways, deadlines = [*state.gateways.items()], state.deadlines.copy()
+    keys, values, history = state.sorted_keys.copy(), state.values.copy(), state.history.copy()
+
+    def write() -> None:
+        file.write(b"%s%d\n" % (_MAGIC, VERSION))
+        for records in ([header], gateways, starmap(_Lease, leases), deadlines):
+            _write_list(file, records, lambda _: 0)
+        _write_list(file, (values[key] for key in keys), _size_of)
+        undos = (_Undo(new.key, new.mod_revision, old) for new, old in reversed(history))
+        _write_list(file, undos, lambda undo: len(undo.key) + _size_of(undo.previous))
+
+    return write
+
+
+def _size_of(kv: StoredKey | None) -> int:
+    return len(kv.key) + len(kv.value) if kv else 0
+
+
+def _write_list(file: BinaryWriter, records: Iterable[T], size_of: Callable[[T], int]) -> None:
+    def write(array: list[T]) -> None:
+        data = encode(array)
+        file.write(len(data).to_bytes(4) + data)
+
+    array, size = list[T](), 0
+    for record in records:
+        array.append(record)
+        if (size := size + size_of(record) + _RECORD_BYTES) >= _ARRAY_BYTES:
+            write(array)
+            array, size = [], 0
+    if array:
+        write(array)
+    write([])
+
+
+def read_snapshot(file: BinaryIO) -> Coordination:
+    """Return the state in a snapshot.
+
+    Raises:
+        ConfigError: another state machine wrote it.
+        UnsupportedStorageVersion: it has another version.
+        StorageCorrupted: its content is invalid.
+    """
+    while file.read(_ARRAY_BYTES):  # the node verifies the checksum at the end of the file
+        pass
+    size = file.tell()
+    file.seek(0)
+    if file.read(len(_MAGIC)) != _MAGIC:
+        raise ConfigError(
+            "the snapshot is not that of the coordination service: check the data directory"
+        )
+    if (version := file.readline(20)) != b"%d\n" % VERSION:
+        raise UnsupportedStorageVersion(
+            f"the snapshot has version {version.strip()!r} of the coordination service, and this "
+            f"release of raftify has version {VERSION}: install the release that wrote it"
+        )
+    try:
+        return _read_state(file, size)
+    except MalformedMessage as error:
+        raise StorageCorrupted(
+            f"the snapshot of the coordination service is invalid: {error}"
+        ) from None
+
+
+def _read_state(file: BinaryIO, size: int) -> Coordination:
+    def read(kind: type[T]) -> Iterator[T]:
+        decoder = msgpack.Decoder(GenericAlias(list, kind))
+        while array := decode(decoder, file.read(min(int.from_bytes(file.read(4)), size))):
+            yield from array
+
+    if len(headers := [*read(_Header)]) != 1:
+        raise MalformedMessage("it needs one header")
+    header, state = headers[0], Coordination()
+    state.revision, state.recoveries = header.revision, header.recoveries
+    state.history_start, state.compacted = header.history_start, header.compacted
+    state.gateways = dict(read(tuple[int, str]))
+    for lease in read(_Lease):
+        state.add_lease(lease.id, lease.ttl, lease.deadline)
+    state.deadlines = [*read(tuple[float, int])]
+    for kv in read(StoredKey):
+        is_sorted = not state.sorted_keys or state.sorted_keys[-1] < kv.key
+        if not is_sorted or not kv.version or (kv.lease and kv.lease not in state.leases):
+            raise MalformedMessage("a key is out of order, or lacks its version or its lease")
+        state.append_key(kv)
+    events, earlier = list[KeyEvent](), dict[bytes, StoredKey | None]()
+    for undo in read(_Undo):
+        current = earlier.get(undo.key, state.values.get(undo.key))
+        deletion = StoredKey(undo.key, mod_revision=undo.revision)
+        events.append(KeyEvent(current or deletion, undo.previous))
+        earlier[undo.key] = undo.previous
+    state.set_history(events[::-1])
+    if file.read(1) or state.digest() != header.digest:
+        raise MalformedMessage("its records do not match its digest")
+    return state
