@@ -8,7 +8,9 @@ import sys
 from collections import defaultdict
 from collections.abc import Iterator
 from graphlib import TopologicalSorter
+from importlib import import_module
 from pathlib import Path
+from pkgutil import resolve_name
 
 import pytest
 
@@ -108,6 +110,21 @@ def test_imports_lead_to_lower_layers(folder: str, graphs: dict[str, dict[str, s
     rank = {entry: number for number, layer in enumerate(layers) for entry in layer.split()}
     for entry, imported in graphs[folder].items():
         assert {name for name in imported if rank[name] >= rank[entry]} == set(), entry
+
+
+@pytest.mark.parametrize("folder", ["coordination"])
+def test_the_upper_layers_use_only_public_names_of_the_raft_layer(folder: str) -> None:
+    """They import each name from its own module, because the package `raftify` is above them."""
+    listed = Path(__file__).with_name("public_names.txt").read_text().split("\n\n")
+    public = [
+        getattr(import_module(module), name)
+        for module, *names in map(str.split, listed)
+        for name in names
+    ]
+    used = {name for path in IMPORTS if path.is_relative_to(folder) for name in IMPORTS[path]}
+    lower = {name for name in used if name.startswith(("raftify.raft.", "raftify.core."))}
+    assert lower
+    assert {name for name in lower if resolve_name(name) not in public} == set()
 
 
 def test_libraries_are_imported_only_where_allowed() -> None:

@@ -15,9 +15,7 @@ from raftify.coordination.store import operations
 from raftify.coordination.store.callers import MemberCaller
 from raftify.coordination.store.key_values import KeyValueStore
 from raftify.coordination.store.watches import WatchHub
-from raftify.raft.transport.incoming.services import CallContext, StatusCode, StatusError
-from raftify.raft.wire.codec import decode_with
-from raftify.raft.wire.framing import check_all_fields
+from raftify.raft.transport.services import CallContext, StatusCode, StatusError, decode_protobuf
 
 #: The release of etcd that clients are told. They select features by it.
 VERSION: Final = "3.5.0"
@@ -107,8 +105,7 @@ class EtcdCall:
     def decode(self, data: bytes) -> Any:
         if len(data) > operations.MAX_REQUEST_BYTES:
             raise operations.InvalidRequest("request is too large")
-        check_all_fields(data, MAX_FIELDS, self.request_type.DESCRIPTOR)
-        return decode_with(self.request_type.FromString, data, self.request_type.__name__)
+        return decode_protobuf(self.request_type, data, max_fields=MAX_FIELDS)
 
     def encode(self, response: Any) -> bytes:
         data: bytes = response.SerializeToString()

@@ -26,7 +26,7 @@ from raftify.coordination.store.operations import (
 )
 from raftify.coordination.store.watches import WatchHub
 from raftify.errors import RaftifyError
-from raftify.raft.transport.incoming.services import StatusCode, StatusError
+from raftify.raft.transport.services import StatusCode, StatusError
 
 #: Seconds of the lease for a request without one, as in etcd.
 _DEFAULT_TTL: Final = 60.0

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import json
 import ssl
-from contextlib import AbstractAsyncContextManager, suppress
+from contextlib import suppress
 from functools import partial
 from typing import Final
 
@@ -17,12 +17,7 @@ from raftify.coordination.etcd.json_mapping import from_json, to_json
 from raftify.coordination.etcd.methods import METHODS, UNSUPPORTED
 from raftify.coordination.store.operations import MAX_REQUEST_BYTES
 from raftify.errors import MalformedMessage, PermissionDenied, RaftifyError
-from raftify.raft.peers import Address
-from raftify.raft.transport.connection.channel import max_connections
-from raftify.raft.transport.connection.rpc_errors import status_of
-from raftify.raft.transport.http_listener import listen, server_options
-from raftify.raft.transport.incoming.admission import read_single
-from raftify.raft.transport.incoming.services import StatusCode, StatusError
+from raftify.raft.transport.services import StatusCode, StatusError, read_single, status_of
 
 _METHODS: Final = {f"/v3/{method.url}": method for method in METHODS} | {
     f"/v3/kv/{method.url}": method for method in METHODS if method.url.startswith("lease/")
@@ -33,15 +28,6 @@ _HTTP_STATUS: Final = {3: 400, 4: 504, 5: 404, 7: 403, 8: 429, 9: 400, 11: 400, 
 _MAX_INLINE_BYTES: Final = 64 << 10
 #: aiohttp reads the chunks of a body without a pause, so many of them block the event loop.
 _MAX_CHUNKS: Final = 4096
-#: Seconds, as for gRPC.
-_IDLE_TIMEOUT: Final = 120.0
-
-
-def serve_gateway(member: EtcdMember, address: Address) -> AbstractAsyncContextManager[None]:
-    """Listen on `address` inside the block. Raises ConfigError or AddressInUse."""
-    options = server_options(idle_seconds=_IDLE_TIMEOUT)
-    server = web.Server(partial(_handle, member), max_headers=32, max_field_size=2048, **options)
-    return listen(server, address, member.config.tls, max_connections(member.config))
 
 
 class _HttpCall:
@@ -101,7 +87,7 @@ class _HttpCall:
         return convert() if len(message) <= _MAX_INLINE_BYTES else await asyncio.to_thread(convert)
 
 
-async def _handle(member: EtcdMember, request: web.BaseRequest) -> web.StreamResponse:
+async def handle_request(member: EtcdMember, request: web.BaseRequest) -> web.StreamResponse:
     response = await _respond_or_reject(member, _HttpCall(request))
     if request.content_length is None and not request.content.is_eof():
         await response.prepare(request)

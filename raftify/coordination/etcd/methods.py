@@ -10,7 +10,7 @@ from raftify.coordination.etcd import etcd_pb2 as pb
 from raftify.coordination.etcd.call import GATEWAY, VERSION, EtcdCall
 from raftify.coordination.etcd.watch import watch
 from raftify.coordination.store.key_values import KeyValueStore
-from raftify.raft.transport.incoming.services import StatusCode, StatusError
+from raftify.raft.transport.services import StatusCode, StatusError
 
 
 async def _member_list(call: EtcdCall, request: pb.MemberListRequest) -> pb.MemberListResponse:

@@ -18,11 +18,12 @@ from raftify.coordination.store.watches import WatchHub
 from raftify.errors import DeadlineExceeded, NoLeader, RaftifyError
 from raftify.errors.arguments import require_extra
 from raftify.raft.peers import Address
-from raftify.raft.transport.incoming.services import (
+from raftify.raft.transport.services import (
     CallContext,
     ServiceMethod,
     StatusCode,
     StatusError,
+    serve_gateway,
 )
 
 #: Seconds between two checks for a leader, and between two attempts to publish the gateway.
@@ -60,9 +61,10 @@ async def serve_etcd(
         if address:
             require_extra("http", "aiohttp", "the gateway")
             await asyncio.to_thread(import_module, "aiohttp.web")  # it would delay heartbeats
-            from raftify.coordination.etcd.gateway import serve_gateway  # noqa: PLC0415
+            from raftify.coordination.etcd.gateway import handle_request  # noqa: PLC0415
 
-            await stack.enter_async_context(serve_gateway(member, address))
+            handle = partial(handle_request, member)
+            await stack.enter_async_context(serve_gateway(handle, address, member.config))
         await stack.enter_async_context(member.router.serve(methods))
         stack.push_async_callback(settle, asyncio.create_task(_publish(member.node, address)))
         yield

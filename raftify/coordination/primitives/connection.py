@@ -8,6 +8,7 @@ from contextlib import AbstractAsyncContextManager, asynccontextmanager, suppres
 from random import Random
 from typing import Any, Concatenate, Final
 
+from raftify.concurrency.backoff import Backoff
 from raftify.coordination.store.callers import P, R, StoreCaller
 from raftify.coordination.store.operations import KeyEvent, RevisionCompacted
 from raftify.coordination.store.state import Coordination
@@ -24,7 +25,6 @@ from raftify.errors import (
     is_retryable,
 )
 from raftify.errors.arguments import MAX_SECONDS, short_repr
-from raftify.raft.client.leader_call import Backoff
 
 Backend = Callable[[], AbstractAsyncContextManager[tuple[StoreCaller, EventSource]]]
 

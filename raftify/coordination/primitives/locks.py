@@ -12,6 +12,7 @@ from inspect import isawaitable
 from itertools import groupby
 from typing import Any, Final
 
+from raftify.concurrency.backoff import Backoff
 from raftify.coordination.primitives.connection import (
     MIN_TTL,
     RETRY_INTERVAL,
@@ -27,7 +28,6 @@ from raftify.coordination.store.operations import StoredKey, prefix_end
 from raftify.coordination.store.state import RESERVED_NAMES, Coordination, LockPosition, lock_of
 from raftify.errors import ConfigError, LeaseLost, RaftifyError
 from raftify.errors.arguments import check_int, text
-from raftify.raft.client.leader_call import Backoff
 
 _LOGGER: Final = logging.getLogger("raftify")
 

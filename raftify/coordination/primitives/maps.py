@@ -11,6 +11,7 @@ from typing import Final, Generic, Literal, TypeVar, overload
 
 import msgspec
 
+from raftify.concurrency.backoff import Backoff
 from raftify.coordination.primitives.connection import (
     MIN_TTL,
     Connection,
@@ -22,7 +23,6 @@ from raftify.coordination.store.operations import Range, RevisionCompacted, Stor
 from raftify.coordination.store.state import Coordination
 from raftify.errors import ChangesLost, ConfigError, ProposalTooLarge, VersionConflict
 from raftify.errors.arguments import check_int, check_plain_function, text
-from raftify.raft.client.leader_call import Backoff
 
 V = TypeVar("V")
 D = TypeVar("D")

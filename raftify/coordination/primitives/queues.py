@@ -8,6 +8,7 @@ from contextlib import asynccontextmanager
 from dataclasses import dataclass
 from typing import Generic, Literal
 
+from raftify.concurrency.backoff import Backoff
 from raftify.coordination.primitives.connection import (
     MIN_TTL,
     Connection,
@@ -20,7 +21,6 @@ from raftify.coordination.store.operations import Range, prefix_end
 from raftify.coordination.store.state import Coordination, Delivery, prefix_of
 from raftify.errors import ConfigError, LeaseLost
 from raftify.errors.arguments import check_int, text
-from raftify.raft.client.leader_call import Backoff
 
 
 @dataclass(frozen=True)

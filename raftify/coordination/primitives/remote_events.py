@@ -24,9 +24,7 @@ from raftify.errors import (
 )
 from raftify.raft.client import RaftServiceClient
 from raftify.raft.config import Config
-from raftify.raft.transport.outgoing.service_stream import run_stream
-from raftify.raft.transport.protocol.handshake import caller_metadata
-from raftify.raft.wire import codec
+from raftify.raft.transport.services import decode_protobuf, run_stream
 
 _METHOD: Final = "/etcdserverpb.Watch/Watch"
 #: A watch with more unread bytes pauses, and later receives its events from the history.
@@ -130,16 +128,21 @@ class RemoteEvents:
         if failed >= {*addresses}:
             failed.clear()
         failed.add(address := next(a for a in addresses if a not in failed))
-        cluster = caller_metadata(
-            view.cluster_id, 0, view.membership.cluster_uid, None, forward=True
-        )
         self._requests.put_nowait(_PROGRESS)
         # A member that is cut off from the leader ends the stream.
-        metadata = (*cluster, ("hasleader", "true"))
-        await run_stream(address, self._config, _METHOD, metadata, self._requests, self._receive)
+        metadata = (("hasleader", "true"),)
+        await run_stream(
+            address,
+            self._config,
+            _METHOD,
+            self._requests,
+            self._receive,
+            cluster=view,
+            metadata=metadata,
+        )
 
     def _receive(self, data: bytes) -> None:
-        response = codec.parse(pb.WatchResponse, data)
+        response = decode_protobuf(pb.WatchResponse, data)
         watch = self._watches.get(response.watch_id)
         if response.created and response.canceled:
             # The response has no id, so it is not clear which of the new watches was refused.

@@ -7,6 +7,7 @@ import random
 from collections.abc import Awaitable, Callable, Generator, Iterable, Mapping, Sequence
 from typing import Self, TypeVar, cast
 
+from raftify.concurrency.backoff import Backoff
 from raftify.concurrency.tasks import Deadline
 from raftify.core.types import INVALID_ID, Message
 from raftify.errors import (
@@ -19,7 +20,7 @@ from raftify.errors import (
 from raftify.errors.arguments import as_list, check_bool, text
 from raftify.errors.arguments import seconds as checked_seconds
 from raftify.raft.client.endpoints import PROBE_TIMEOUT, Connect, EndpointTracker
-from raftify.raft.client.leader_call import Backoff, LeaderCall, NodeRequest
+from raftify.raft.client.leader_call import LeaderCall, NodeRequest
 from raftify.raft.client.membership import MembershipChanges, first_members
 from raftify.raft.client.payloads import message as checked_message
 from raftify.raft.client.payloads import payload, payloads

@@ -8,6 +8,7 @@ from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from typing import Final, NoReturn, TypeVar
 
+from raftify.concurrency.backoff import MAX_DELAY, Backoff
 from raftify.errors import (
     DeadlineExceeded,
     LeaderTransferring,
@@ -24,32 +25,14 @@ from raftify.errors import (
 from raftify.raft.client.endpoints import PROBE_TIMEOUT, EndpointTracker
 from raftify.raft.transport.interface import RemoteNode
 
-#: The first retry delay in seconds, about one round trip: a new leader may be ready immediately.
-FIRST_DELAY: Final = 0.02
-#: The longest retry delay in seconds, shorter than a usual election.
-MAX_DELAY: Final = 0.5
-#: The same while there is no leader, in the first seconds of a call. It adds to the failover time.
+#: The longest retry delay in seconds while there is no leader, in the first seconds of a call.
+#: It adds to the failover time.
 _ELECTION_DELAY: Final = 0.1
 _ELECTION_SECONDS: Final = 3.0
 
 T = TypeVar("T")
 #: Sends a request to a node, with the remaining time in seconds.
 NodeRequest = Callable[[RemoteNode, float], Awaitable[T]]
-
-
-class Backoff:
-    """Exponential retry delays with jitter, so that the clients of a lost leader spread out."""
-
-    __slots__ = ("_delay", "_random")
-
-    def __init__(self, source: random.Random) -> None:
-        self._random = source
-        self._delay = FIRST_DELAY
-
-    def next_delay(self, limit: float = MAX_DELAY) -> float:
-        """Return the next delay in seconds. Half of it is random."""
-        delay, self._delay = self._delay, min(2 * self._delay, max(limit, MAX_DELAY))
-        return min(delay, limit) * (0.5 + 0.5 * self._random.random())
 
 
 class LeaderCall:

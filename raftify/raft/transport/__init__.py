@@ -2,6 +2,7 @@
 
 `interface.py` is the contract with the node, and `grpc_transport.py` implements it. `outgoing/`
 makes calls and `incoming/` answers them, by the rules of `protocol/` and over a `connection/`.
+`services.py` lets a program add its own gRPC methods.
 """
 
 from __future__ import annotations

@@ -7,6 +7,7 @@ from collections.abc import Callable
 
 import pytest
 
+from raftify.concurrency.backoff import MAX_DELAY
 from raftify.errors import (
     ConfChangeRejected,
     DeadlineExceeded,
@@ -29,7 +30,6 @@ from raftify.errors import (
 )
 from raftify.raft.client import RaftServiceClient
 from raftify.raft.client.endpoints import PROBE_TIMEOUT, RETIREMENT, STOPPING_TIME
-from raftify.raft.client.leader_call import MAX_DELAY
 from raftify.testing.simulation import virtual_time
 from tests.support.fake_cluster import FakeCluster, address_of, now
 

@@ -71,6 +71,7 @@ _CODES: Final[dict[type[BaseException], grpc.StatusCode]] = {
 
 
 def status_of(error: BaseException) -> grpc.StatusCode:
+    """Return the status with which a node reports `error` to a caller."""
     for kind in type(error).__mro__:
         code = _CODES.get(kind)
         if code is not None:

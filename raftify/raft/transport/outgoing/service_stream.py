@@ -12,9 +12,10 @@ import grpc
 from raftify.concurrency.tasks import settle
 from raftify.errors import CallNotImplemented, PeerUnreachable, PermissionDenied
 from raftify.raft.config import Config
+from raftify.raft.peers import ClusterView
 from raftify.raft.transport.connection.channel import Dialer
 from raftify.raft.transport.connection.rpc_errors import StreamEnded, describe, write
-from raftify.raft.transport.protocol.handshake import Metadata
+from raftify.raft.transport.protocol.handshake import caller_metadata
 
 _ERRORS = {
     grpc.StatusCode.UNIMPLEMENTED: CallNotImplemented,
@@ -26,11 +27,21 @@ async def run_stream(
     address: str,
     config: Config,
     method: str,
-    metadata: Metadata,
     requests: asyncio.Queue[bytes],
     on_response: Callable[[bytes], None],
+    *,
+    cluster: ClusterView,
+    metadata: tuple[tuple[str, str], ...] = (),
 ) -> NoReturn:
     """Send `requests` on a new connection, and pass on the responses, until the stream fails.
+
+    Cancelling the call closes the connection.
+
+    Args:
+        method: "/package.Service/Method".
+        cluster: from `RaftServiceClient.get_cluster_view`. A node of another cluster refuses the
+            stream.
+        metadata: further gRPC metadata of the call.
 
     Raises:
         CallNotImplemented, PermissionDenied: the node does not serve `method` to this caller.
@@ -43,11 +54,12 @@ async def run_stream(
             while True:
                 await write(call, await requests.get())
 
+    identity = caller_metadata(cluster.cluster_id, 0, cluster.membership.cluster_uid)
     dialer, kind, reason = Dialer(address, config), None, "it was closed"
     try:
         channel = await dialer.channel(timeout=config.request_timeout)
         call: grpc.aio.StreamStreamCall[bytes, bytes] = channel.stream_stream(method)(
-            metadata=metadata
+            metadata=identity + metadata
         )
         sending = asyncio.create_task(send())
         try:
