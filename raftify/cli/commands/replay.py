@@ -1,26 +1,23 @@
-"""`raftify-cli replay`: shows an earlier state, or tests a new version of a `State` class."""
+"""`raftify-cli replay`: shows an earlier state of the coordination service."""
 
 from __future__ import annotations
 
 import argparse
 import asyncio
-import sys
-from collections.abc import Iterator
-from contextlib import redirect_stdout
-from dataclasses import asdict, fields
 from pathlib import Path
 from typing import TYPE_CHECKING
 
 from raftify.cli.commands.describe_directory import warn_unregistered_reader
-from raftify.cli.format import Decoders, import_callable
+from raftify.cli.commands.replay_class import replay_class
+from raftify.cli.format import Decoders, bytes_content, preview
 from raftify.cli.options import Commands, add_command, log_index
 from raftify.cli.output import print_json, print_warning
-from raftify.errors import Rejected
-from raftify.errors.text import printable
+from raftify.cli.stored_log import StoredLog
+from raftify.errors import ConfigError
 from raftify.raft.storage import LogReader
 
 if TYPE_CHECKING:
-    from raftify.model.debugging.replay import VersionComparison
+    from raftify.coordination.store.state import Coordination
 
 _EPILOG = """\
 exit codes:
@@ -42,7 +39,7 @@ def add_replay(commands: Commands) -> None:
     replay.epilog = _EPILOG
     add = replay.add_argument
     add("path", type=Path, metavar="DATA_DIR", help="of a node, which may be running")
-    add("state", metavar="MODULE:CLASS", help="the class, for example bank:Bank")
+    add("state", nargs="?", metavar="MODULE:CLASS", help="default: the coordination service")
     add("--until", type=log_index, metavar="INDEX", help="the last entry to apply")
     add("--compare", metavar="MODULE:CLASS", help="compare with this version, and try its upgrade")
     add = replay.add_mutually_exclusive_group().add_argument
@@ -51,57 +48,52 @@ def add_replay(commands: Commands) -> None:
 
 
 def _replay(arguments: argparse.Namespace, _decoders: Decoders) -> None:
-    # Other commands start faster without these modules.
-    from raftify.model.debugging.replay import json_value, replay  # noqa: PLC0415
-    from raftify.model.debugging.stored_log import StoredLog  # noqa: PLC0415
-
     with LogReader.open(arguments.path) as reader:
         warn_unregistered_reader(reader)
         log = StoredLog(reader, arguments.archive, from_snapshot=arguments.from_snapshot)
     if arguments.archive and log.snapshot:
         print_warning("the archive and the log do not contain the complete history")
     index = log.last_index if arguments.until is None else arguments.until
-    with redirect_stdout(sys.stderr):  # the user's code can print
-        old = import_callable(arguments.state)
-        new = None if arguments.compare is None else import_callable(arguments.compare)
-        replica, comparison = asyncio.run(replay(log, index, old, new))
-    state = {field.name: getattr(replica.state, field.name) for field in fields(replica.state)}
-    start, version = log.start_index if log.snapshot else None, replica.schema.version
-    if arguments.raw:
-        values = {"snapshot_index": start, "index": index, "version": version}
-        if comparison:
-            print_json({**values, "comparison": asdict(comparison)})
-        else:
-            print_json({**values, "state": {name: json_value(v) for name, v in state.items()}})
+    if arguments.state is not None:
+        replay_class(arguments, log, index)
+    elif arguments.compare is not None:
+        raise ConfigError("--compare needs two classes: add the current one")
     else:
-        origin = f"the snapshot at index {start}" if start else "the beginning"
-        print(f"replayed {arguments.state} (version {version}) from {origin} to index {index}")
-        for line in _lines(comparison) if comparison else (f"{n} = {state[n]!r}" for n in state):
-            print(printable(line))
+        _replay_service(log, index, raw=arguments.raw)
     if arguments.until is None and log.undecided:
         print_warning(
             f"the log ends at index {index + log.undecided}, but the node has not stored yet "
             f"whether the entries after {index} take effect. This is normal for a running node"
         )
-    if comparison and comparison.has_problems:
-        raise Rejected(f"{arguments.compare} cannot safely replace {arguments.state}")
 
 
-def _lines(comparison: VersionComparison) -> Iterator[str]:
-    if difference := comparison.first_difference:
-        yield f"results: the first difference is at index {difference.index}: {difference.command}"
-        yield f"  old: {difference.old}"
-        yield f"  new: {difference.new}"
-    if comparison.replay_error:
-        yield f"the new class failed: {comparison.replay_error}"
+def _replay_service(log: StoredLog, index: int, *, raw: bool) -> None:
+    from raftify.coordination.store.machine import CoordinationMachine  # noqa: PLC0415 - slow
+
+    machine, start = CoordinationMachine(), log.start_index if log.snapshot else None
+    asyncio.run(log.replay(machine, index))
+    if not machine.last_index:
+        raise ConfigError(f"the log has no data of the coordination service up to index {index}")
+    state = machine.state
+    if raw:
+        print_json({"snapshot_index": start, "index": index, "state": _as_json(state)})
         return
-    if not difference:
-        yield "results: equal"
-    names = ", ".join(comparison.different_fields)
-    yield f"common fields: {f'different in {names}' if names else 'equal before the migration'}"
-    yield f"upgrade to version {comparison.version}: {comparison.upgrade_error or 'succeeded'}"
-    if comparison.changed:
-        yield "the upgrade changes (the first places in each field):"
-        yield from (f"  {change}" for change in comparison.changed)
-    if comparison.removed:
-        yield f"the upgrade deletes: {', '.join(comparison.removed)}"
+    origin = f"the snapshot at index {start}" if start else "the beginning"
+    print(f"replayed the coordination service from {origin} to index {index}")
+    print(f"revision {state.revision}")
+    for lease_id, lease in state.leases.items():
+        print(f"lease {lease_id:x} with a TTL of {lease.ttl:g} s")
+    for _, kv in sorted(state.values.items()):
+        owner = f", lease {kv.lease:x}" if kv.lease else ""
+        print(f"{preview(kv.key)} = {preview(kv.value)} (revision {kv.mod_revision}{owner})")
+
+
+def _as_json(state: Coordination) -> dict[str, object]:
+    return {
+        "revision": state.revision,
+        "leases": [{"id": lease_id, "ttl": lease.ttl} for lease_id, lease in state.leases.items()],
+        "keys": [
+            kv._asdict() | {"key": bytes_content(kv.key), "value": bytes_content(kv.value)}
+            for _, kv in sorted(state.values.items())
+        ],
+    }

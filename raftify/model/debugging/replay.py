@@ -24,7 +24,6 @@ from raftify.model.debugging.second_process import (
     result_digest,
 )
 from raftify.model.debugging.state_diff import ValueChange, changed_values
-from raftify.model.debugging.stored_log import StoredLog
 from raftify.model.replica.digest import digest_of
 from raftify.model.replica.replica import Replica
 from raftify.model.schema.definition import ROOT, Schema, command_name
@@ -66,7 +65,7 @@ class VersionComparison:
 
 
 async def replay(
-    log: StoredLog, until: int, kind: Any, new_kind: Any = None
+    log: Any, until: int, kind: Any, new_kind: Any = None
 ) -> tuple[Replica[Any], VersionComparison | None]:
     """Return a replica of `kind` after entry `until`, and its comparison with `new_kind`.
 
@@ -119,7 +118,7 @@ async def replay(
 class _Player:
     """Runs one class as a node does. It applies no entry after an `error`."""
 
-    def __init__(self, kind: Any, log: StoredLog, executors: Executors) -> None:
+    def __init__(self, kind: Any, log: Any, executors: Executors) -> None:
         self.replica: Replica[Any] = Replica(kind, _QUIET)
         self._log = log
         self.error: StateMachineError | None = None

@@ -49,9 +49,7 @@ async def test_a_start_a_stop_and_the_exit_codes(tmp_path: Path, cli: CliProcess
         assert (log.identity.cluster_id, log.membership.peers[1].name) == ("bank", "alpha")
 
     config.write_text('cluster_id = "bank"')
-    code, _, error = await cli.run(
-        *serve, "tests.tools.cli.test_replay:Notes", f"--config={config}"
-    )
+    code, _, error = await cli.run(*serve, "tests.model.test_replay:Notes", f"--config={config}")
     assert (code, "lacks fields or commands" in error) == (1, True), error
 
 

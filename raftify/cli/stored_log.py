@@ -2,11 +2,14 @@
 
 from __future__ import annotations
 
+import io
+import logging
 from collections.abc import Iterator
 from itertools import chain
 from pathlib import Path
 from typing import Final
 
+from raftify.concurrency.threads import Executors
 from raftify.core.types import Entry
 from raftify.errors import (
     Compacted,
@@ -14,6 +17,8 @@ from raftify.errors import (
     SnapshotOutOfDate,
 )
 from raftify.raft.node.apply.applier import state_machine_payload
+from raftify.raft.node.apply.runner import StateMachineRunner
+from raftify.raft.state_machine import AbstractStateMachine
 from raftify.raft.storage import LogReader
 from raftify.raft.storage.history.log_archive import ArchiveReader
 from raftify.raft.storage.log_state import BOOTSTRAP_INDEX, RECOVERY_TERM_STEP
@@ -53,6 +58,31 @@ class StoredLog:
         if not from_snapshot and self._is_complete():
             self.snapshot, self.start_index = b"", BOOTSTRAP_INDEX
         self.undecided = reader.last_index - self.last_index
+
+    async def replay(self, machine: AbstractStateMachine, until: int) -> None:
+        """Apply the entries up to the index `until` to a new `machine`, as a node does.
+
+        Raises:
+            ConfigError: the log has no state at `until`.
+            StateMachineError: `machine` cannot restore the snapshot or apply an entry.
+            StorageError: the snapshot or the archive cannot be read.
+        """
+        if not self.start_index <= until <= self.last_index:
+            raise ConfigError(
+                f"only the states from index {self.start_index} to {self.last_index} are available"
+                + (": earlier ones need a complete --archive" if until < self.start_index else "")
+            )
+        executors = Executors.threads()
+        try:
+            runner = StateMachineRunner(machine, executors)
+            if self.snapshot:
+                await runner.restore(self.start_index, io.BytesIO(self.snapshot))
+            for first, payloads in self.batches(until):
+                count = 0
+                while count < len(payloads):
+                    count += len(await runner.apply(first + count, payloads[count:]))
+        finally:
+            await executors.close(timeout=1, logger=logging.getLogger("raftify"))
 
     def batches(self, until: int) -> Iterator[tuple[int, list[bytes | None]]]:
         """Yield the arguments of `StateMachineRunner.apply` for the entries up to `until`."""
