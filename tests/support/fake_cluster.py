@@ -26,8 +26,8 @@ from raftify.raft.peers import (
     ReservedId,
 )
 from raftify.raft.transport.grpc_transport import GrpcTransport
-from raftify.raft.transport.interface import Caller, CallerRole, Handshake, Health, NodeApi
 from raftify.raft.wire.records import BackupChunk, SnapshotSink
+from raftify.raft.transport.interface import CallerRole, Handshake, Health, NodeApi, VerifiedCaller
 from raftify.raft.wire.report import NodeReport
 from tests.support.reports import report
 
@@ -262,8 +262,10 @@ class FakeService(FakeRemote):
     def is_member(self, node_id: int) -> bool:
         return False
 
-    def identify(self, certified: Caller, handshake: Handshake | None) -> Caller:
-        return Caller(CallerRole.MEMBER, node_id=handshake.from_id) if handshake else certified
+    def identify(self, certified: VerifiedCaller, handshake: Handshake | None) -> VerifiedCaller:
+        return (
+            VerifiedCaller(CallerRole.MEMBER, node_id=handshake.from_id) if handshake else certified
+        )
 
     def check_join(self, machine_name: str, change: ConfChangeV2) -> None: ...
 

@@ -320,7 +320,7 @@ class PeerService(Protocol):
         """
         ...
 
-    def identify(self, certified: Caller, handshake: Handshake | None) -> Caller:
+    def identify(self, certified: VerifiedCaller, handshake: Handshake | None) -> VerifiedCaller:
         """Return a caller with its current role in the cluster.
 
         Args:
@@ -428,7 +428,7 @@ class CallerRole(StrEnum):
 
 
 @dataclass(frozen=True, slots=True)
-class Caller:
+class VerifiedCaller:
     """The verified facts about a caller. Without TLS, each caller is an administrator.
 
     Attributes:

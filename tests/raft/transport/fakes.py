@@ -33,12 +33,12 @@ from raftify.raft.peers import (
 )
 from raftify.raft.transport.grpc_transport import GrpcTransport
 from raftify.raft.transport.interface import (
-    Caller,
     CallerRole,
     Handshake,
     Health,
     LeaderApi,
     NodeApi,
+    VerifiedCaller,
 )
 from raftify.raft.wire.records import BackupChunk, SnapshotDescriptor, SnapshotSink
 from raftify.raft.wire.report import NodeReport
@@ -180,11 +180,11 @@ class FakeNode:
     def is_member(self, node_id: int) -> bool:
         return node_id in self.known
 
-    def identify(self, certified: Caller, handshake: Handshake | None) -> Caller:
+    def identify(self, certified: VerifiedCaller, handshake: Handshake | None) -> VerifiedCaller:
         if handshake is None:
             return certified
         self.check_handshake(handshake)
-        return Caller(CallerRole.MEMBER, certified.machine_name, handshake.from_id)
+        return VerifiedCaller(CallerRole.MEMBER, certified.machine_name, handshake.from_id)
 
     def check_join(self, machine_name: str, change: ConfChangeV2) -> None: ...
 

@@ -9,7 +9,7 @@ from raftify.core.types import INVALID_ID
 from raftify.errors import NodeRemoved, PeerRejected, PermissionDenied, StoreIdMismatch
 from raftify.raft.node.shared.context import NodeContext
 from raftify.raft.peers import MAX_FEATURE_LEVEL, Peer
-from raftify.raft.transport.interface import Caller, CallerRole, Handshake
+from raftify.raft.transport.interface import CallerRole, Handshake, VerifiedCaller
 from raftify.raft.transport.protocol.handshake import (
     is_same_secret,
     receiver_proof,
@@ -134,7 +134,7 @@ class Authenticator:
                 f"far as {self._state.label} knows: it must join before it sends messages"
             )
 
-    def identify(self, certified: Caller, handshake: Handshake | None) -> Caller:
+    def identify(self, certified: VerifiedCaller, handshake: Handshake | None) -> VerifiedCaller:
         """See `PeerService.identify`."""
         name = certified.machine_name
         if handshake is None:
@@ -151,7 +151,7 @@ class Authenticator:
                 "was removed, or has not joined yet"
             )
         self.check_sender(handshake)
-        return Caller(CallerRole.MEMBER, name, member.node_id)
+        return VerifiedCaller(CallerRole.MEMBER, name, member.node_id)
 
     def _check_not_blocked(self, name: str) -> None:
         """Raise PermissionDenied if the machine `name` is blocked and no longer a member."""

@@ -21,7 +21,7 @@ from raftify.raft.config import TlsConfig
 from raftify.raft.peers import Address
 from raftify.raft.transport.connection.rpc_errors import classify_connection_error
 from raftify.raft.transport.connection.tls import files_of
-from raftify.raft.transport.interface import Caller, CallerRole
+from raftify.raft.transport.interface import CallerRole, VerifiedCaller
 
 _LOGGER: Final = logging.getLogger("raftify.tls")
 #: Minimum seconds between two reads of a revocation list.
@@ -30,7 +30,7 @@ _RELOAD_INTERVAL: Final = 1.0
 _CONNECT_TIMEOUT: Final = 2.0
 
 
-def identify(auth: Mapping[str, Iterable[bytes]], tls: TlsConfig) -> Caller:
+def identify(auth: Mapping[str, Iterable[bytes]], tls: TlsConfig) -> VerifiedCaller:
     """Return the caller according to its certificate. `auth` is gRPC's `auth_context()`.
 
     Raises:
@@ -43,26 +43,26 @@ def identify(auth: Mapping[str, Iterable[bytes]], tls: TlsConfig) -> Caller:
 
 
 @lru_cache(maxsize=1024)
-def _caller_with(dns_names: tuple[bytes, ...], tls: TlsConfig) -> Caller:
+def _caller_with(dns_names: tuple[bytes, ...], tls: TlsConfig) -> VerifiedCaller:
     names = [name.decode("ascii", "replace").lower() for name in dns_names if b"*" not in name]
     machines = tls.machines_in(names)
     if len(machines) > 1:
         raise PermissionDenied(f"the caller's certificate names several machines: {machines}")
     if machines:
         # The membership decides about further rights, so that a removal ends them.
-        return Caller(CallerRole.NON_MEMBER, machines[0])
+        return VerifiedCaller(CallerRole.NON_MEMBER, machines[0])
     for role, patterns in (
         (CallerRole.ADMINISTRATOR, tls.admin_names),
         (CallerRole.READ_ONLY, tls.read_only_names),
         (CallerRole.CLIENT, tls.client_names),
     ):
         if any(fnmatchcase(name, pattern.lower()) for name in names for pattern in patterns):
-            return Caller(role)
+            return VerifiedCaller(role)
     if tls.client_names:
         raise PermissionDenied(
             f"the DNS names of the caller's certificate have no role in this cluster: {names}"
         )
-    return Caller(CallerRole.CLIENT if tls.admin_names else CallerRole.ADMINISTRATOR)
+    return VerifiedCaller(CallerRole.CLIENT if tls.admin_names else CallerRole.ADMINISTRATOR)
 
 
 class Revocations:

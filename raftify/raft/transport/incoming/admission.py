@@ -14,7 +14,7 @@ import grpc
 from raftify.errors import MalformedMessage, Overloaded, RaftifyError, TransportError
 from raftify.raft.transport.connection.channel import MESSAGES_METHOD
 from raftify.raft.transport.connection.rpc_errors import RpcContext, abort
-from raftify.raft.transport.interface import Caller
+from raftify.raft.transport.interface import VerifiedCaller
 from raftify.raft.transport.protocol.rpcs import RPCS
 from raftify.raft.wire import codec
 from raftify.raft.wire.framing import check_fields
@@ -40,12 +40,12 @@ class ConcurrencyLimiter:
 
     def __init__(self, max_client_calls: int) -> None:
         self._max_client_calls = max_client_calls
-        self._calls: Counter[Caller] = Counter()
+        self._calls: Counter[VerifiedCaller] = Counter()
         self._streams: dict[tuple[str, int], list[asyncio.Task[object]]] = {}
         self._preempted: set[asyncio.Task[object]] = set()
 
     @contextmanager
-    def call(self, caller: Caller) -> Iterator[None]:
+    def call(self, caller: VerifiedCaller) -> Iterator[None]:
         """Count a call while it runs.
 
         Raises:

@@ -26,7 +26,13 @@ from raftify.raft.transport.incoming.health_service import health_methods
 from raftify.raft.transport.incoming.propose_server import ProposeSession
 from raftify.raft.transport.incoming.services import CallContext, ServiceRouter
 from raftify.raft.transport.incoming.snapshot_receiver import SnapshotReceiver
-from raftify.raft.transport.interface import Caller, CallerRole, Handshake, LeaderApi, PeerService
+from raftify.raft.transport.interface import (
+    CallerRole,
+    Handshake,
+    LeaderApi,
+    PeerService,
+    VerifiedCaller,
+)
 from raftify.raft.transport.protocol.authorization import authorize, check_request
 from raftify.raft.transport.protocol.handshake import (
     ACCEPTED_KEY,
@@ -147,11 +153,11 @@ class RaftServicer(RaftServiceServicer):
 
     # -- callers ----------------------------------------------------------------------------
 
-    def _certified(self, context: CallContext) -> Caller:
+    def _certified(self, context: CallContext) -> VerifiedCaller:
         tls = self._config.tls
-        return Caller() if tls is None else identify(context.auth_context(), tls)
+        return VerifiedCaller() if tls is None else identify(context.auth_context(), tls)
 
-    def _authorize(self, rpc: Rpc[Any, Any], context: CallContext) -> Caller:
+    def _authorize(self, rpc: Rpc[Any, Any], context: CallContext) -> VerifiedCaller:
         metadata = context.invocation_metadata()
         caller = authorize(self._service, rpc, metadata, self._certified(context))
         if self._is_peer_port and caller.role is not CallerRole.MEMBER and not rpc.any_cluster:
@@ -195,7 +201,7 @@ class RaftServicer(RaftServiceServicer):
         finally:
             timer.cancel()
 
-    def _leader_for(self, caller: Caller, context: RpcContext) -> LeaderApi | None:
+    def _leader_for(self, caller: VerifiedCaller, context: RpcContext) -> LeaderApi | None:
         """Return the object that forwards the call to the leader; None if it is not forwarded.
 
         The leader accepts all calls of this member. It must check a machine itself, because this

@@ -6,7 +6,7 @@ from dataclasses import replace
 from typing import Any
 
 from raftify.errors import PermissionDenied
-from raftify.raft.transport.interface import Caller, CallerRole, PeerService
+from raftify.raft.transport.interface import CallerRole, PeerService, VerifiedCaller
 from raftify.raft.transport.protocol.handshake import (
     ReceivedMetadata,
     check_caller,
@@ -23,8 +23,8 @@ from raftify.raft.wire import codec
 
 
 def authorize(
-    service: PeerService, rpc: Rpc[Any, Any], metadata: ReceivedMetadata, certified: Caller
-) -> Caller:
+    service: PeerService, rpc: Rpc[Any, Any], metadata: ReceivedMetadata, certified: VerifiedCaller
+) -> VerifiedCaller:
     """Return the caller if its role allows `rpc`. The request need not be read yet.
 
     Args:
@@ -54,7 +54,9 @@ def authorize(
     return caller
 
 
-def check_request(service: PeerService, rpc: Rpc[Any, Any], request: Any, caller: Caller) -> None:
+def check_request(
+    service: PeerService, rpc: Rpc[Any, Any], request: Any, caller: VerifiedCaller
+) -> None:
     """Raise PermissionDenied if the caller makes a request in the name of another node."""
     if rpc is CHANGE_CONFIG and caller.role is CallerRole.NON_MEMBER:
         if request.force:

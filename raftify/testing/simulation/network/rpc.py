@@ -18,7 +18,13 @@ from raftify.errors import (
     RaftifyError,
 )
 from raftify.raft.config import Config
-from raftify.raft.transport.interface import Caller, Handshake, LeaderApi, NodeApi, PeerService
+from raftify.raft.transport.interface import (
+    Handshake,
+    LeaderApi,
+    NodeApi,
+    PeerService,
+    VerifiedCaller,
+)
 from raftify.raft.transport.outgoing.remote_node import GrpcRemoteNode
 from raftify.raft.transport.protocol.authorization import authorize, check_request
 from raftify.raft.transport.protocol.handshake import caller_metadata, wants_forwarding
@@ -187,7 +193,7 @@ class CallServer:
             if self._closing:
                 raise NodeStopped("this node is stopping")
             rpc = RPCS[name]
-            caller = authorize(self._service, rpc, metadata, Caller())
+            caller = authorize(self._service, rpc, metadata, VerifiedCaller())
             request = codec.parse(rpc.request, data)
             check_request(self._service, rpc, request, caller)
             leader = self._service.leader if wants_forwarding(metadata) else None

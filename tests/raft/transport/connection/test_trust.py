@@ -13,7 +13,7 @@ from raftify.raft.transport.connection.rpc_errors import (
     is_tls_failure,
 )
 from raftify.raft.transport.connection.trust import identify
-from raftify.raft.transport.interface import Caller, CallerRole
+from raftify.raft.transport.interface import CallerRole, VerifiedCaller
 from tests.support.certificates import DAY, Authority
 
 _FAILED = "failed to connect to all addresses; last error: "
@@ -146,11 +146,11 @@ def test_the_own_certificate_is_checked(tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     ("names", "caller"),
     [
-        ([b"localhost", b"A.member.raft"], Caller(CallerRole.NON_MEMBER, "a")),
-        ([b"a.member.raft", b"a.admin.raft"], Caller(CallerRole.NON_MEMBER, "a")),
-        ([b"a.admin.raft"], Caller(CallerRole.ADMINISTRATOR)),
-        ([b"a.admin.raft.client.raft"], Caller(CallerRole.CLIENT)),
-        ([b"reader.client.raft"], Caller(CallerRole.READ_ONLY)),
+        ([b"localhost", b"A.member.raft"], VerifiedCaller(CallerRole.NON_MEMBER, "a")),
+        ([b"a.member.raft", b"a.admin.raft"], VerifiedCaller(CallerRole.NON_MEMBER, "a")),
+        ([b"a.admin.raft"], VerifiedCaller(CallerRole.ADMINISTRATOR)),
+        ([b"a.admin.raft.client.raft"], VerifiedCaller(CallerRole.CLIENT)),
+        ([b"reader.client.raft"], VerifiedCaller(CallerRole.READ_ONLY)),
         ([b"a.member.raft", b"b.member.raft"], None),
         ([b"*.member.raft", b"*.admin.raft"], None),
         ([b"member.raft", b"admin.raft", b"xadmin.raft", b"a.member.raft.x"], None),
@@ -158,7 +158,7 @@ def test_the_own_certificate_is_checked(tmp_path: Path) -> None:
         ([], None),
     ],
 )
-def test_roles_of_names(names: list[bytes], caller: Caller | None) -> None:
+def test_roles_of_names(names: list[bytes], caller: VerifiedCaller | None) -> None:
     tls = TlsConfig(
         node_name="{name}.member.raft",
         admin_names=("*.Admin.raft",),
@@ -171,4 +171,4 @@ def test_roles_of_names(names: list[bytes], caller: Caller | None) -> None:
             identify(auth, tls)
     else:
         assert identify(auth, tls) == caller
-    assert identify(auth, TlsConfig()) == Caller(CallerRole.ADMINISTRATOR)
+    assert identify(auth, TlsConfig()) == VerifiedCaller(CallerRole.ADMINISTRATOR)
