@@ -51,6 +51,7 @@ from raftify.errors import (
 from raftify.raft.api.leader_tasks import LeaderTask
 from raftify.raft.api.monitor import NodeMonitor
 from raftify.raft.api.raft import Raft
+from raftify.raft.api.service_calls import Leadership
 from raftify.raft.api.wait import Wait, Watch
 from raftify.raft.client import RaftServiceClient, create_client
 from raftify.raft.client.session import Session
@@ -65,6 +66,7 @@ from raftify.raft.peers import (
     Peers,
     ReservedId,
 )
+from raftify.raft.service import Caller, Service
 from raftify.raft.state_machine import (
     AbstractLogEntry,
     AbstractStateMachine,
@@ -133,6 +135,7 @@ __all__ = [
     "AbstractStateMachine",
     "Address",
     "BinaryWriter",
+    "Caller",
     "Change",
     "ChangesLost",
     "Client",
@@ -159,6 +162,7 @@ __all__ = [
     "Job",
     "LatencyHistogram",
     "LeaderTask",
+    "Leadership",
     "Lease",
     "LeaseLost",
     "LmdbStorage",
@@ -193,6 +197,7 @@ __all__ = [
     "ReservedId",
     "Role",
     "RunningState",
+    "Service",
     "Session",
     "StableStorage",
     "State",

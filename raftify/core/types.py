@@ -212,8 +212,9 @@ class Message:
     `reject_hint` is the index at which the leader should continue to look for a matching entry.
     `request_snapshot` is the minimum index of a requested snapshot.
 
-    raft-rs does not have the last two fields. The driver sets them in responses (decision 25).
+    raft-rs does not have the last three fields. The driver sets them in responses (decision 25).
     `available_bytes` is the sender's space for entries, or None if it has no limit.
+    `reserve_bytes` is its further space for entries that may use the reserve.
     `pause_appends` asks the leader to send no append in reply to a heartbeat response.
     """
 
@@ -234,3 +235,4 @@ class Message:
     priority: int = 0
     available_bytes: int | None = None
     pause_appends: bool = False
+    reserve_bytes: int = 0

@@ -48,6 +48,8 @@ OPEN_ENTRY: Final = REQUEST.pack(SESSION_PREFIX, _OPEN, 0, 0)
 CLOCK_ENTRY: Final = REQUEST.pack(SESSION_PREFIX, _TICK, 0, 0)
 #: Precedes data that only the leader can propose; see `AbstractStateMachine.entry_is_from_leader`.
 LEADER_HEADER: Final = REQUEST.pack(SESSION_PREFIX, _LEADER, 0, 0)
+#: The same for an entry that may use a part of the storage reserve.
+RESERVE_HEADER: Final = REQUEST.pack(SESSION_PREFIX, _LEADER, 1, 0)
 
 # These limits are not settings, because they must be equal on all members.
 #: Seconds of elapsed time after which an unused session expires.

@@ -83,9 +83,11 @@ class AbstractStateMachine(ABC):
     #: How often the data was recovered or restored into a new cluster until then.
     entry_recoveries: int = 0
     #: True if the leader's own program proposed the entry that `apply` receives, with
-    #: `raft.propose(raftify.raft.sessions.LEADER_HEADER + data, term=term)`. Clients cannot
-    #: do this.
+    #: `Leadership.append`. Clients cannot do this.
     entry_is_from_leader: bool = False
+    #: Up to 256 bytes that identify the release of the program. Set it before the node is created.
+    #: The leader sees it in `Leadership.versions`, and prefers a successor with its own version.
+    program_version: bytes = b""
     #: Replaces the name of this class in error messages, for example if it wraps another class.
     name_in_errors: str = ""
 

@@ -16,8 +16,10 @@ from raftify.core.types import Message, MessageType
 from raftify.errors import AddressInUse, NodeStopped, PeerRejected, PeerUnreachable, RaftifyError
 from raftify.raft.config import Config
 from raftify.raft.peers import Peer
+from raftify.raft.service import Caller
 from raftify.raft.transport.interface import (
     Handshake,
+    NodeApi,
     PeerService,
     RemoteNode,
     Transport,
@@ -46,8 +48,16 @@ class MemoryRemote(RpcClient):
             return 0  # the connection was cut after the response
 
     def propose(self, data: bytes, *, timeout: float) -> asyncio.Future[bytes]:
+        return self._start(lambda node: node.propose(data, timeout=timeout))
+
+    def request(
+        self, data: bytes, *, timeout: float, caller: Caller | None = None
+    ) -> asyncio.Future[bytes]:
+        return self._start(lambda node: node.request(data, timeout=timeout, caller=caller))
+
+    def _start(self, call: Callable[[NodeApi], asyncio.Future[bytes]]) -> asyncio.Future[bytes]:
         try:
-            return self._find_service().api.propose(data, timeout=timeout)
+            return call(self._find_service().api)
         except RaftifyError as error:
             future: asyncio.Future[bytes] = asyncio.get_running_loop().create_future()
             future.set_exception(error)

@@ -22,8 +22,8 @@ MAX_ENTRIES = 12
 ORDER = {
     "": "errors version < concurrency core < raft < model coordination < monitoring testing "
     "< blocking cli < __init__",
-    "raft": "latency peers state_machine < config wire < sessions storage transport < client node "
-    "< api",
+    "raft": "latency peers service state_machine < config wire < sessions storage transport "
+    "< client node < api",
     "raft/node": "shared < leader < apply < loop < membership snapshots status < start < service "
     "< node",
 }

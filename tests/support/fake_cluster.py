@@ -25,9 +25,10 @@ from raftify.raft.peers import (
     Peers,
     ReservedId,
 )
+from raftify.raft.service import Caller
 from raftify.raft.transport.grpc_transport import GrpcTransport
-from raftify.raft.wire.records import BackupChunk, SnapshotSink
 from raftify.raft.transport.interface import CallerRole, Handshake, Health, NodeApi, VerifiedCaller
+from raftify.raft.wire.records import BackupChunk, SnapshotSink, StreamPart
 from raftify.raft.wire.report import NodeReport
 from tests.support.reports import report
 
@@ -120,6 +121,14 @@ class FakeRemote:
 
     def propose(self, data: bytes, *, timeout: float) -> asyncio.Future[bytes]:
         return asyncio.ensure_future(self._propose(data, timeout))
+
+    def request(
+        self, data: bytes, *, timeout: float, caller: Caller | None = None
+    ) -> asyncio.Future[bytes]:
+        raise NotImplementedError
+
+    async def read_stream(self, stream_id: str, data: bytes, *, timeout: float) -> StreamPart:
+        raise NotImplementedError
 
     async def _propose(self, data: bytes, timeout: float) -> bytes:
         await self.node.enter("propose", timeout)

@@ -1,4 +1,4 @@
-"""Checks for the arguments of `Raft.bootstrap` and `Raft.open`. They raise ConfigError."""
+"""Checks for the arguments of `Raft`, mostly of `bootstrap` and `open`. They raise ConfigError."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ from collections.abc import Iterable
 from random import Random
 
 from raftify.errors import ConfigError
-from raftify.errors.arguments import check_bool, check_int
+from raftify.errors.arguments import check_bool, check_int, short_repr
 from raftify.raft.config import Config
 from raftify.raft.node.start.discovery import ClusterSettings
 from raftify.raft.peers import Address, check_machine_name
@@ -15,6 +15,7 @@ from raftify.raft.state_machine import AbstractStateMachine
 from raftify.raft.storage.interface import StableStorage
 from raftify.raft.transport.grpc_transport import GrpcTransport
 from raftify.raft.transport.interface import Transport
+from raftify.raft.transport.protocol.handshake import MAX_VERSION_BYTES
 
 
 def check_bootstrap(
@@ -51,6 +52,12 @@ def check_machine(
     if not isinstance(machine, AbstractStateMachine):
         raise ConfigError(
             f"{machine_name} must be an instance of an AbstractStateMachine, not {machine!r:.60}"
+        )
+    version: object = machine.program_version
+    if not isinstance(version, bytes) or len(version) > MAX_VERSION_BYTES:
+        raise ConfigError(
+            f"program_version must be at most {MAX_VERSION_BYTES} bytes, because each connection "
+            f"carries it, not {short_repr(version)}"
         )
     return parsed
 
@@ -131,3 +138,11 @@ def machine_name(name: str, config: Config) -> str:
             "certificate of this machine, or omit `name`"
         )
     return certified or name
+
+
+def check_term(term: object) -> int:
+    if isinstance(term, bool) or not isinstance(term, int) or term < 1:
+        raise ConfigError(
+            f"term must be the term in which this node leads, at least 1, not {short_repr(term)}"
+        )
+    return term

@@ -31,18 +31,20 @@ from raftify.errors import (
     RaftifyError,
     is_retryable,
 )
-from raftify.errors.arguments import check_bool, check_int, seconds, short_repr
+from raftify.errors.arguments import check_bool, check_int, seconds
 from raftify.errors.text import line_logger
 from raftify.raft.api import join_leave
 from raftify.raft.api.arguments import (
     check_bootstrap,
     check_machine,
+    check_term,
     cluster_settings,
     create_transport,
     machine_name,
 )
 from raftify.raft.api.leader_tasks import LeaderCallback, LeaderTask
 from raftify.raft.api.monitor import NodeMonitor
+from raftify.raft.api.service_calls import ServiceCalls
 from raftify.raft.api.wait import Wait, Watch
 from raftify.raft.client import create_client
 from raftify.raft.client.membership import MembershipChanges, first_members
@@ -76,7 +78,7 @@ from raftify.raft.wire.report import Metrics, NodeReport, RunningState
 T = TypeVar("T")
 
 
-class Raft(MembershipChanges, Generic[Machine_co]):
+class Raft(MembershipChanges, ServiceCalls, Generic[Machine_co]):
     """A node of a Raft cluster.
 
     Create it with `bootstrap`, and run it with `run` in a task or with `async with`. If the node
@@ -89,7 +91,7 @@ class Raft(MembershipChanges, Generic[Machine_co]):
     """
 
     def __init__(self, node: RaftNode[Machine_co]) -> None:
-        self._node = node
+        self._node: RaftNode[Machine_co] = node
         self._monitor = NodeMonitor(str(node.state.address), node.config, node)
         self._task: asyncio.Task[None] | None = None
         self._block: InterruptedBlock | None = None
@@ -527,7 +529,7 @@ class Raft(MembershipChanges, Generic[Machine_co]):
         timeout = seconds(timeout, node.config.proposal_timeout)
         loop = node.state.check_loop()
         if term is not None:
-            return await node.api.propose(wanted, timeout=timeout, term=_check_term(term))
+            return await node.api.propose(wanted, timeout=timeout, term=check_term(term))
         last_error = None
         if node.state.is_leader:
             # Optimized: the first attempt of a leader needs no closure and no further coroutine.
@@ -971,11 +973,3 @@ def _owned(storage: StableStorage) -> Iterator[None]:
         storage.close()
         release_storage(storage)
         raise
-
-
-def _check_term(term: object) -> int:
-    if isinstance(term, bool) or not isinstance(term, int) or term < 1:
-        raise ConfigError(
-            f"term must be the term in which this node leads, at least 1, not {short_repr(term)}"
-        )
-    return term

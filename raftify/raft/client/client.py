@@ -4,7 +4,15 @@ from __future__ import annotations
 
 import asyncio
 import random
-from collections.abc import Awaitable, Callable, Generator, Iterable, Mapping, Sequence
+from collections.abc import (
+    AsyncGenerator,
+    Awaitable,
+    Callable,
+    Generator,
+    Iterable,
+    Mapping,
+    Sequence,
+)
 from typing import Self, TypeVar, cast
 
 from raftify.concurrency.backoff import Backoff
@@ -131,6 +139,8 @@ class RaftServiceClient(MembershipChanges):
         self._timeout = timeout
         self._attempt_timeout = attempt_timeout
         self._random = source
+        #: The addresses that the next stream avoids.
+        self._failed_streams: set[str] = set()
 
     def __await__(self) -> Generator[object, None, Self]:
         return self.__aenter__().__await__()
@@ -198,6 +208,59 @@ class RaftServiceClient(MembershipChanges):
     def session(self) -> Session:
         """Return a new `Session`, whose `propose` retries after failures without duplicates."""
         return Session(self.propose, self._timeout)
+
+    async def request(self, data: bytes, *, timeout: float | None = None) -> bytes:
+        """Send `data` to the leader's `Service`; return its result. `data` is not appended.
+
+        It needs the role for `propose`, and is repeated in the same cases.
+
+        Raises:
+            UnsupportedCommand: the leader's program has no service.
+            RaftifyError: an error of the service, or one of those of `propose`.
+        """
+        wanted = data if type(data) is bytes else payload(data, "a request")
+        return await self._on_leader(
+            lambda node, remaining: node.request(wanted, timeout=remaining), timeout
+        )
+
+    def stream(self, data: bytes) -> AsyncGenerator[bytes, None]:
+        """Iterate over the messages of `Service.stream` on any member. Read-only clients may do so.
+
+        The member sends a message only when the iteration asks for it. It closes the stream after
+        30 s without such a step. Nothing is repeated: after an error, open a new stream with
+        `data` that says where to continue. That stream uses another member.
+
+        Raises:
+            ConfigError: `data` is not bytes. It can have up to 250 KiB.
+            PeerUnreachable, DeadlineExceeded, NodeStopped, NoLeader, ProposalDropped, Overloaded:
+                during the iteration. This member cannot serve the stream now.
+            UnsupportedCommand: the member's program has no service.
+            RaftifyError: an error of the service.
+        """
+        return self._stream(payload(data, "the request of a stream"))
+
+    async def _stream(self, data: bytes) -> AsyncGenerator[bytes, None]:
+        endpoints, timeout = self._endpoints, self._attempt_timeout
+        endpoints.enter()
+        if endpoints.leader is None:
+            # The search finds the client's cluster and its members.
+            await endpoints.find_leader(PROBE_TIMEOUT)
+        addresses = endpoints.addresses()
+        self._failed_streams.intersection_update(addresses)
+        if len(self._failed_streams) == len(addresses):
+            self._failed_streams.clear()
+        address = next(a for a in addresses if a not in self._failed_streams)
+        try:
+            part = await endpoints.node(address).read_stream("", data, timeout=timeout)
+            while part.stream_id:
+                if part.message is not None:
+                    yield part.message
+                node = endpoints.node(address)
+                part = await node.read_stream(part.stream_id, b"", timeout=timeout)
+        except RaftifyError:
+            self._failed_streams.add(address)
+            endpoints.forget_leader(address)
+            raise
 
     async def query(
         self, data: bytes, *, stale: bool = False, timeout: float | None = None

@@ -49,6 +49,7 @@ from raftify.raft.node.membership.removal import VoterRemoval
 from raftify.raft.node.service.authentication import Authenticator
 from raftify.raft.node.service.node_service import NodeService
 from raftify.raft.node.service.peer_service import PeerServiceImpl
+from raftify.raft.node.service.service_host import ServiceHost
 from raftify.raft.node.shared.context import NodeContext, PeerAddresses
 from raftify.raft.node.shared.loop_queue import RaftLoopExecutor, RaftLoopQueue
 from raftify.raft.node.shared.state import NodeState, PeerActivity
@@ -122,6 +123,7 @@ class RaftNode(Generic[Machine_co]):
             raise ConfigError("the storage was not initialized")
         state = NodeState(identity, address, self.storage.membership(), cluster.name)
         state.state_machine, state.peer_address = self.state_machine, cluster.peer_address
+        state.program_version = self.state_machine.program_version
         return state
 
     def _create_context(
@@ -165,10 +167,10 @@ class RaftNode(Generic[Machine_co]):
     def _create_loop_parts(self, log: WriteBehindLog) -> None:
         """Create the parts that an entry passes, from its proposal to the state machine."""
         context, storage, runner, logger = self.context, self.storage, self._runner, self.logger
-        self._quota = StorageQuota(context)
+        self.quota = StorageQuota(context)
         self._clock = LeaderClock(context, runner.sessions)
         self._broadcaster = CommitBroadcaster(context)
-        self._requests = RequestQueue(context, self._quota, self._clock, self._broadcaster)
+        self._requests = RequestQueue(context, self.quota, self._clock, self._broadcaster)
         self._writer = LogWriter(
             storage, context.executors.storage, self._on_persisted, context.latencies
         )
@@ -185,7 +187,7 @@ class RaftNode(Generic[Machine_co]):
             applier=self._applier,
             conf_changes=self._conf_changes,
             requests=self._requests,
-            quota=self._quota,
+            quota=self.quota,
             pacer=CatchUpPacer(context),
             broadcaster=self._broadcaster,
         )
@@ -198,11 +200,9 @@ class RaftNode(Generic[Machine_co]):
         self.reads = ReadBatcher(context, leader, runner)
         self._comparison = StateComparison(context, runner, leader)
         self._turns = SnapshotTurns(context, runner, leader, transfer)
-        self._snapshots = SnapshotManager(context, runner, self._quota, self._turns)
+        self._snapshots = SnapshotManager(context, runner, self.quota, self._turns)
         self._removal = VoterRemoval(context, transfer, leader)
-        self._membership = MembershipService(
-            context, self._conf_changes, self._quota, self._removal
-        )
+        self._membership = MembershipService(context, self._conf_changes, self.quota, self._removal)
         self._joining = JoiningMembers(context, self._membership)
         self._monitor = MembershipMonitor(context, leader)
         self._discovery = Discovery(context, cluster, self.random)
@@ -223,18 +223,20 @@ class RaftNode(Generic[Machine_co]):
         self.metrics = MetricsCollector(context)
         self.readiness = Readiness(context, self.leader, self.metrics)
         self._health = HealthMonitor(
-            context, self._runner, self._writer.stalled_for, self._quota.problem
+            context, self._runner, self._writer.stalled_for, self.quota.problem
         )
         self._timeline = NodeTimeline(context)
 
     def _create_services(self) -> None:
         """Create the parts that answer callers and peers."""
         context, discovery = self.context, self._discovery
+        self.service = ServiceHost(context, self._runner)
         self.api = self.leader.local = NodeService(
             context,
             raft_loop=self._raft_loop,
             requests=self._requests,
             runner=self._runner,
+            service=self.service,
             membership=self._membership,
             transfer=self._transfer,
             snapshots=self._snapshots,
@@ -269,7 +271,7 @@ class RaftNode(Generic[Machine_co]):
         metrics = self.metrics.read()
         return node_report(
             self.context,
-            self._quota,
+            self.quota,
             self._requests,
             self._conf_changes,
             metrics,
@@ -319,6 +321,7 @@ class RaftNode(Generic[Machine_co]):
         if self.state.running is RunningState.NEW:
             self._quit_before_run = True
             await run_shielded(self._shut_down())
+        self.state.is_quitting = True
         try:
             if handover and self.state.running is RunningState.RUNNING:
                 await self._transfer.transfer_before_shutdown()
@@ -376,7 +379,7 @@ class RaftNode(Generic[Machine_co]):
         if not snapshot.is_empty():
             await self._applier.restore_initial_snapshot(snapshot)
             self.state.conf_applied_index = snapshot.metadata.index
-        await self._quota.measure()
+        await self.quota.measure()
         await self.context.transport.start(self._peer_service)
         self.context.addresses.publish()
         if not self.state.rival_uid and can_campaign_at_start(
@@ -392,6 +395,7 @@ class RaftNode(Generic[Machine_co]):
             self._monitor.on_tick,
             self._joining.on_tick,
             self._clock.on_tick,
+            self.service.on_tick,
             self._comparison.on_tick,
             self._health.on_tick,
             self.context.latencies.on_tick,
@@ -405,8 +409,8 @@ class RaftNode(Generic[Machine_co]):
             "ticker": run_ticker(self.config.tick_interval, on_tick),
             "finder": run_ticker(_FINDER_INTERVAL, (self._finder.on_tick,)),
         }
-        if self._quota.is_enabled:
-            coroutines["quota"] = self._quota.run(self._transfer)
+        if self.quota.is_enabled:
+            coroutines["quota"] = self.quota.run(self._transfer)
         check = self.storage.directory_check()
         if check is not None:
             coroutines["directory-check"] = watch_log_directory(
@@ -457,6 +461,7 @@ class RaftNode(Generic[Machine_co]):
         self._raft_loop.reject_pending(self.state.stopped_error)
         self.context.loop_executor.fail_all(self.state.stopped_error)
         self._snapshots.fail_requests(self.state.stopped_error)
+        self.service.close()
         self.readiness.close()
         self.state.notify()
 
@@ -514,7 +519,7 @@ class RaftNode(Generic[Machine_co]):
     # -- events of the parts ----------------------------------------------------------------
 
     def _on_persisted(self, number: int) -> None:
-        self._quota.on_persisted(number)
+        self.quota.on_persisted(number)
         self.context.queue.put_persisted(number)
 
     def _on_applied(self, entries: Sequence[Entry], results: Sequence[bytes]) -> None:

@@ -26,7 +26,8 @@ from raftify.raft.peers import (
     Peer,
     Peers,
 )
-from raftify.raft.wire.records import BackupChunk, SnapshotSink
+from raftify.raft.service import Caller
+from raftify.raft.wire.records import BackupChunk, SnapshotSink, StreamPart
 from raftify.raft.wire.report import NodeReport
 
 T = TypeVar("T")
@@ -46,6 +47,7 @@ class Handshake:
         from_name: the machine name in the caller's certificate. It is not sent: the transport of
             the receiver sets it.
         to_name: the machine name that the receiver's certificate must have. It is not sent.
+        program_version: that of the caller's state machine.
     """
 
     cluster_id: str
@@ -59,6 +61,7 @@ class Handshake:
     receiver_proof: str = field(default="", repr=False)
     from_name: str = ""
     to_name: str = ""
+    program_version: bytes = b""
 
 
 def check_cluster_uid(theirs: str, ours: str, cluster_id: str) -> None:
@@ -93,6 +96,26 @@ class NodeApi(Protocol):
 
         If the node does not lead, the future fails with NotLeader immediately. This is not a
         coroutine, so that a proposal does not need a task.
+        """
+        ...
+
+    def request(
+        self, data: bytes, *, timeout: float, caller: Caller | None = None
+    ) -> asyncio.Future[bytes]:
+        """Like `propose`, but pass `data` to the `Service` of the leader's program.
+
+        Args:
+            caller: the client whose request a member forwards. None: the sender of this call.
+        """
+        ...
+
+    async def read_stream(self, stream_id: str, data: bytes, *, timeout: float) -> StreamPart:
+        """Return the next message of a stream of this node's `Service`. An error ends the stream.
+
+        It waits for a message for half of `timeout`, so that the caller notices a silent node.
+
+        Args:
+            stream_id: that of the previous part; empty to open a stream with `data`.
         """
         ...
 
@@ -275,6 +298,12 @@ class LeaderApi(Protocol):
         """
         ...
 
+    def request(
+        self, data: bytes, *, timeout: float, caller: Caller | None = None
+    ) -> asyncio.Future[bytes]:
+        """Do the same for a request; see `NodeApi.request`."""
+        ...
+
 
 class Health(NamedTuple):
     """For each health check, why it fails, or "". Each check includes the earlier ones."""
@@ -434,8 +463,15 @@ class VerifiedCaller:
     Attributes:
         machine_name: the name in a member certificate; empty for other callers.
         node_id: the id of a member; 0 for other callers.
+        client_name: the first DNS name in a client's certificate. It is not compared, because the
+            clients of one role share their limits.
     """
 
     role: CallerRole = CallerRole.ADMINISTRATOR
     machine_name: str = ""
     node_id: int = 0
+    client_name: str = field(default="", compare=False)
+
+    def for_service(self) -> Caller:
+        is_administrator = self.role in (CallerRole.MEMBER, CallerRole.ADMINISTRATOR)
+        return Caller(self.machine_name or self.client_name, is_administrator)

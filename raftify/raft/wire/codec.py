@@ -265,6 +265,7 @@ def add_message(batch: pb.MessageBatch, message: Message) -> pb.RawMessage:
         priority=message.priority,
         available_bytes=message.available_bytes,
         pause_appends=message.pause_appends,
+        reserve_bytes=message.reserve_bytes,
     )
     setattr(wire, "from", message.from_)
     if message.snapshot is not None:
@@ -298,6 +299,7 @@ def message_from_wire(wire: pb.RawMessage) -> Message:
         priority=wire.priority,
         available_bytes=wire.available_bytes if wire.HasField("available_bytes") else None,
         pause_appends=wire.pause_appends,
+        reserve_bytes=wire.reserve_bytes,
     )
 
 

@@ -11,7 +11,7 @@ class Empty(_message.Message):
     def __init__(self) -> None: ...
 
 class RawMessage(_message.Message):
-    __slots__ = ("msg_type", "to", "term", "log_term", "index", "entries", "commit", "snapshot", "reject", "reject_hint", "context", "request_snapshot", "commit_term", "priority", "available_bytes", "pause_appends")
+    __slots__ = ("msg_type", "to", "term", "log_term", "index", "entries", "commit", "snapshot", "reject", "reject_hint", "context", "request_snapshot", "commit_term", "priority", "available_bytes", "pause_appends", "reserve_bytes")
     MSG_TYPE_FIELD_NUMBER: _ClassVar[int]
     TO_FIELD_NUMBER: _ClassVar[int]
     FROM_FIELD_NUMBER: _ClassVar[int]
@@ -29,6 +29,7 @@ class RawMessage(_message.Message):
     PRIORITY_FIELD_NUMBER: _ClassVar[int]
     AVAILABLE_BYTES_FIELD_NUMBER: _ClassVar[int]
     PAUSE_APPENDS_FIELD_NUMBER: _ClassVar[int]
+    RESERVE_BYTES_FIELD_NUMBER: _ClassVar[int]
     msg_type: _eraftpb_pb2.MessageType
     to: int
     term: int
@@ -45,7 +46,8 @@ class RawMessage(_message.Message):
     priority: int
     available_bytes: int
     pause_appends: bool
-    def __init__(self, msg_type: _Optional[_Union[_eraftpb_pb2.MessageType, str]] = ..., to: _Optional[int] = ..., term: _Optional[int] = ..., log_term: _Optional[int] = ..., index: _Optional[int] = ..., entries: _Optional[_Iterable[bytes]] = ..., commit: _Optional[int] = ..., snapshot: _Optional[_Union[_eraftpb_pb2.Snapshot, _Mapping]] = ..., reject: bool = ..., reject_hint: _Optional[int] = ..., context: _Optional[bytes] = ..., request_snapshot: _Optional[int] = ..., commit_term: _Optional[int] = ..., priority: _Optional[int] = ..., available_bytes: _Optional[int] = ..., pause_appends: bool = ..., **kwargs) -> None: ...
+    reserve_bytes: int
+    def __init__(self, msg_type: _Optional[_Union[_eraftpb_pb2.MessageType, str]] = ..., to: _Optional[int] = ..., term: _Optional[int] = ..., log_term: _Optional[int] = ..., index: _Optional[int] = ..., entries: _Optional[_Iterable[bytes]] = ..., commit: _Optional[int] = ..., snapshot: _Optional[_Union[_eraftpb_pb2.Snapshot, _Mapping]] = ..., reject: bool = ..., reject_hint: _Optional[int] = ..., context: _Optional[bytes] = ..., request_snapshot: _Optional[int] = ..., commit_term: _Optional[int] = ..., priority: _Optional[int] = ..., available_bytes: _Optional[int] = ..., pause_appends: bool = ..., reserve_bytes: _Optional[int] = ..., **kwargs) -> None: ...
 
 class MessageBatch(_message.Message):
     __slots__ = ("messages", "crc32", "piece", "is_last_piece")
@@ -266,14 +268,20 @@ class ProposeResponse(_message.Message):
     def __init__(self, result: _Optional[bytes] = ..., applied_index: _Optional[int] = ...) -> None: ...
 
 class ProposeItem(_message.Message):
-    __slots__ = ("request_id", "data", "timeout_ms")
+    __slots__ = ("request_id", "data", "timeout_ms", "is_request", "client_name", "client_is_administrator")
     REQUEST_ID_FIELD_NUMBER: _ClassVar[int]
     DATA_FIELD_NUMBER: _ClassVar[int]
     TIMEOUT_MS_FIELD_NUMBER: _ClassVar[int]
+    IS_REQUEST_FIELD_NUMBER: _ClassVar[int]
+    CLIENT_NAME_FIELD_NUMBER: _ClassVar[int]
+    CLIENT_IS_ADMINISTRATOR_FIELD_NUMBER: _ClassVar[int]
     request_id: int
     data: bytes
     timeout_ms: int
-    def __init__(self, request_id: _Optional[int] = ..., data: _Optional[bytes] = ..., timeout_ms: _Optional[int] = ...) -> None: ...
+    is_request: bool
+    client_name: str
+    client_is_administrator: bool
+    def __init__(self, request_id: _Optional[int] = ..., data: _Optional[bytes] = ..., timeout_ms: _Optional[int] = ..., is_request: bool = ..., client_name: _Optional[str] = ..., client_is_administrator: bool = ...) -> None: ...
 
 class ProposeBatch(_message.Message):
     __slots__ = ("items",)
@@ -326,6 +334,24 @@ class QueryResponse(_message.Message):
     RESULT_FIELD_NUMBER: _ClassVar[int]
     result: bytes
     def __init__(self, result: _Optional[bytes] = ...) -> None: ...
+
+class ReadStreamRequest(_message.Message):
+    __slots__ = ("stream_id", "data", "timeout_ms")
+    STREAM_ID_FIELD_NUMBER: _ClassVar[int]
+    DATA_FIELD_NUMBER: _ClassVar[int]
+    TIMEOUT_MS_FIELD_NUMBER: _ClassVar[int]
+    stream_id: str
+    data: bytes
+    timeout_ms: int
+    def __init__(self, stream_id: _Optional[str] = ..., data: _Optional[bytes] = ..., timeout_ms: _Optional[int] = ...) -> None: ...
+
+class ReadStreamResponse(_message.Message):
+    __slots__ = ("stream_id", "message")
+    STREAM_ID_FIELD_NUMBER: _ClassVar[int]
+    MESSAGE_FIELD_NUMBER: _ClassVar[int]
+    stream_id: str
+    message: bytes
+    def __init__(self, stream_id: _Optional[str] = ..., message: _Optional[bytes] = ...) -> None: ...
 
 class InitialMember(_message.Message):
     __slots__ = ("peer", "role")

@@ -97,6 +97,14 @@ class BackupChunk:
 
 
 @dataclass(frozen=True, slots=True)
+class StreamPart:
+    """The next message of a stream, or None. `stream_id` is for the next read; "" at the end."""
+
+    stream_id: str
+    message: bytes | None
+
+
+@dataclass(frozen=True, slots=True)
 class ReserveId:
     """Internal command: reserve a node id for the joining node that sent `identity`."""
 

@@ -41,6 +41,12 @@ ROWS: Final = {
 #: Why a call has no row, by name or pattern.
 REASONS: Final = {
     "Abstract*": "implemented by users, called by the node",
+    "Service*": "implemented by users, called by the node",
+    **dict.fromkeys(["Caller", "Leadership"], "created by the node"),
+    **dict.fromkeys(
+        ["Raft.serve", "Raft*.request", "Raft.leadership", "Leadership.*", "Raft*.stream"],
+        "they need a service; tested in test_service.py",
+    ),
     "StreamingStateMachine*": "implemented by users, called by the node",
     "StableStorage.*": "implemented by users, called by the node",
     "LmdbStorage.*": "called by the node; tested in tests/raft/storage",

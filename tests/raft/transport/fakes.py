@@ -31,6 +31,7 @@ from raftify.raft.peers import (
     Peers,
     ReservedId,
 )
+from raftify.raft.service import Caller
 from raftify.raft.transport.grpc_transport import GrpcTransport
 from raftify.raft.transport.interface import (
     CallerRole,
@@ -40,7 +41,12 @@ from raftify.raft.transport.interface import (
     NodeApi,
     VerifiedCaller,
 )
-from raftify.raft.wire.records import BackupChunk, SnapshotDescriptor, SnapshotSink
+from raftify.raft.wire.records import (
+    BackupChunk,
+    SnapshotDescriptor,
+    SnapshotSink,
+    StreamPart,
+)
 from raftify.raft.wire.report import NodeReport
 from tests.support.ports import free_port
 from tests.support.reports import report
@@ -252,6 +258,15 @@ class FakeNode:
         else:
             future.set_result(b"re:" + data)
         return future
+
+    def request(
+        self, data: bytes, *, timeout: float, caller: Caller | None = None
+    ) -> asyncio.Future[bytes]:
+        raise NotImplementedError
+
+    async def read_stream(self, stream_id: str, data: bytes, *, timeout: float) -> StreamPart:
+        self._called("read_stream", stream_id, data, timeout=timeout)
+        return StreamPart(stream_id + "+", data or None)
 
     def _called(self, *call: object, timeout: float) -> None:
         self.calls.append(call)

@@ -75,6 +75,7 @@ Call = Callable[[RemoteNode, float], Awaitable[object]]
 CALLS: dict[str, tuple[Call, bool]] = {
     "change_config": (lambda n, t: n.change_config(CHANGE, timeout=t), True),
     "query": (lambda n, t: n.query(b"?", timeout=t), False),
+    "read_stream": (lambda n, t: n.read_stream("", b"?", timeout=t), False),
     "wait_for_member": (lambda n, t: n.wait_for_member(4, timeout=t), False),
     "initialize": (lambda n, t: n.initialize(INITIAL_PEERS, timeout=t), True),
     "read_state": (lambda n, t: n.read_state(timeout=t), False),

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import copy
 import inspect
+from collections.abc import Awaitable, Callable
 from dataclasses import dataclass, field
 from functools import partial
 from typing import Any, Final
@@ -46,10 +47,17 @@ class ReadBatcher:
         self._limit = context.config.max_pending_requests
         self._leader = leader
         self._runner = runner
-        self._query_is_async = inspect.iscoroutinefunction(runner.state_machine.query)
+        #: None if the queries are answered together, on the state machine's thread.
+        self._answer: Callable[[bytes], Awaitable[bytes]] | None = (
+            runner.query if inspect.iscoroutinefunction(runner.state_machine.query) else None
+        )
         #: The batches that still accept reads, by their timeout.
         self._open: dict[float, _Batch] = {}
         self._waiting = 0
+
+    def answer_with(self, answer: Callable[[bytes], Awaitable[bytes]]) -> None:
+        """Let `answer` replace the state machine's `query`."""
+        self._answer = answer
 
     async def read(self, query: bytes | None, timeout: float) -> Any:
         """Return the result of `Raft.query` or, without a query, of `Raft.read_index`."""
@@ -57,8 +65,8 @@ class ReadBatcher:
         if self._waiting >= self._limit:
             raise Overloaded(f"{self._limit} reads are pending already; retry more slowly")
         batch = self._open.get(timeout // _TIMEOUT_STEP) or self._open_batch(timeout)
-        future = loop.create_future()
-        if query is None or self._query_is_async:
+        future, answer = loop.create_future(), self._answer
+        if query is None or answer is not None:
             batch.index_reads.append(future)
         else:
             batch.queries.append((future, query))
@@ -66,11 +74,11 @@ class ReadBatcher:
         batch.waiting += 1
         try:
             result = await future
-            if query is None or not self._query_is_async:
+            if query is None or answer is None:
                 return result
             # A coroutine runs in the task of its caller, so that the caller can cancel it.
             async with asyncio.timeout_at(batch.deadline):
-                return await self._runner.query(query)
+                return await answer(query)
         except TimeoutError:
             raise DeadlineExceeded(f"no response to the query within {timeout:g} s") from None
         finally:

@@ -23,6 +23,7 @@ from raftify.errors import (
 )
 from raftify.raft.node.shared.context import NodeContext
 from raftify.raft.peers import Membership
+from raftify.raft.service import Caller
 from raftify.raft.transport.interface import NodeApi, RemoteNode
 
 T = TypeVar("T")
@@ -199,14 +200,29 @@ class LeaderClient:
         """See `LeaderApi.propose`."""
         if self._state.is_leader:
             return self.local.propose(data, timeout=timeout)  # without a task for each entry
-        task = asyncio.get_running_loop().create_task(
-            self.forward(
-                lambda leader, remaining: leader.propose(data, timeout=remaining),
-                timeout=timeout,
-                what="the proposal",
-                repeatable=False,
-            )
+        return self._forward_write(
+            lambda leader, remaining: leader.propose(data, timeout=remaining),
+            timeout,
+            "the proposal",
         )
+
+    def request(
+        self, data: bytes, *, timeout: float, caller: Caller | None = None
+    ) -> asyncio.Future[bytes]:
+        """See `LeaderApi.request`."""
+        if self._state.is_leader:
+            return self.local.request(data, timeout=timeout, caller=caller)
+        return self._forward_write(
+            lambda leader, remaining: leader.request(data, timeout=remaining, caller=caller),
+            timeout,
+            "the request",
+        )
+
+    def _forward_write(
+        self, send: Callable[[NodeApi, float], Awaitable[bytes]], timeout: float, what: str
+    ) -> asyncio.Future[bytes]:
+        forwarding = self.forward(send, timeout=timeout, what=what, repeatable=False)
+        task = asyncio.get_running_loop().create_task(forwarding)
         self._background.add(task)
         return task
 

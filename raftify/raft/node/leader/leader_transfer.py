@@ -20,7 +20,7 @@ class LeaderTransfer:
         self._state = context.state
         self._raw = context.raw
         self._executor = context.loop_executor
-        self._is_inactive = context.activity.is_inactive
+        self._activity = context.activity
         #: Seconds. The core aborts a transfer after one election timeout, and the next election may
         #: take another one.
         self._transfer_timeout = 2 * config.election_timeout
@@ -84,17 +84,17 @@ class LeaderTransfer:
             i: progress.matched
             for i, progress in self._raw.status().progress.items()
             if i in voters and i != own_id and (among is None or i in among)
-            if not self._is_inactive(i)
+            if not self._activity.is_inactive(i)
         }  # fmt: skip
 
-    @staticmethod
-    def _most_up_to_date(matched: dict[int, int]) -> int:
+    def _most_up_to_date(self, matched: dict[int, int]) -> int:
+        """Prefer this node's `program_version`: another release may be unable to serve yet."""
         if not matched:
             raise TransferRejected(
                 "no other voter was active within the last election timeout, so none can become "
                 "leader: start or add one first"
             )
-        return max(matched, key=lambda node_id: (matched[node_id], -node_id))
+        return max(matched, key=lambda i: (self._activity.has_own_version(i), matched[i], -i))
 
     async def _transfer(self, choose: Callable[[], int], timeout: float) -> int:
         state = self._state

@@ -30,7 +30,7 @@ from raftify.raft.node.loop.commit_broadcaster import CommitBroadcaster
 from raftify.raft.node.loop.quota import StorageQuota
 from raftify.raft.node.shared.context import NodeContext
 from raftify.raft.node.shared.loop_queue import Proposal
-from raftify.raft.sessions import Rejection
+from raftify.raft.sessions import RESERVE_HEADER, Rejection
 
 T = TypeVar("T")
 
@@ -149,8 +149,10 @@ class RequestQueue:
             # If nothing else is uncommitted, the core accepts a batch of any size.
             self._propose_halves(proposals)
             return
+        # A batch that needs the reserve is split. Only this node's program can set a term.
+        use_reserve = len(terms) == 1 and terms[0] > 0 and payloads[0].startswith(RESERVE_HEADER)
         try:
-            self._quota.check(size, len(proposals))
+            self._quota.check(size, len(proposals), use_reserve=use_reserve)
             term, index = self._propose_entries(self._clock.stamp(payloads, terms), futures)
         except (Overloaded, QuotaExceeded) as error:
             if len(proposals) == 1:

@@ -65,6 +65,8 @@ class StorageQuota:
         #: The space that the other nodes have reported in the term `_reports_term`.
         self._reports: dict[int, int] = {}
         self._reports_term = 0
+        #: The same, for entries that may use the reserve.
+        self._reports_with_reserve: dict[int, int] = {}
         self._wake = asyncio.Event()
 
     # -- the space of this node -------------------------------------------------------------
@@ -87,6 +89,11 @@ class StorageQuota:
         # The leader admits entries on the basis of older reports. If a majority refused them, no
         # later entry of the framework could be committed.
         return self._available + self._reserve // 4
+
+    @property
+    def _available_with_reserve(self) -> int:
+        # Half of the followers' margin, so that they accept what the leader admits.
+        return self._available + self._reserve // 8
 
     @property
     def _is_short(self) -> bool:
@@ -167,8 +174,11 @@ class StorageQuota:
         self._in_flight.append((number, self._admitted))
         for message in messages:
             if message.msg_type in REPORTS:
-                takes_nothing = self._is_full or (self._is_behind and self._is_short)
-                message.available_bytes = 0 if takes_nothing else max(self._available, 0)
+                is_behind = self._is_behind and self._is_short
+                space = 0 if self._is_full or is_behind else max(self._available, 0)
+                message.available_bytes = space
+                if not is_behind:
+                    message.reserve_bytes = max(self._available_with_reserve - space, 0)
                 message.pause_appends = (
                     message.msg_type is MessageType.HEARTBEAT_RESPONSE
                     and self._wanted > self._available_to_follower
@@ -189,29 +199,48 @@ class StorageQuota:
         if message.term != self._raw.term:
             return
         if message.term != self._reports_term:
-            self._reports, self._reports_term = {}, message.term
+            self._reports, self._reports_with_reserve = {}, {}
+            self._reports_term = message.term
         if self._raw.is_member(message.from_):
-            space = message.available_bytes
-            self._reports[message.from_] = UNLIMITED if space is None else space
+            space = UNLIMITED if message.available_bytes is None else message.available_bytes
+            self._reports[message.from_] = space
+            self._reports_with_reserve[message.from_] = space + message.reserve_bytes
 
-    def _peers_with(self, size: int) -> set[int]:
+    def _peers_with(self, size: int, *, use_reserve: bool = False) -> set[int]:
         """Return the other active nodes that have reported at least this space."""
         is_inactive = self._context.activity.is_inactive
-        return {i for i, space in self._reports.items() if space >= size and not is_inactive(i)}
+        reports = self._reports_with_reserve if use_reserve else self._reports
+        return {i for i, space in reports.items() if space >= size and not is_inactive(i)}
 
-    def check(self, size: int, count: int) -> None:
+    def _uncommitted_bytes(self) -> int:
+        """Return the size of the entries that the reports of a quorum may not include yet."""
+        raw = self._raw
+        return raw.uncommitted_size + (raw.last_index - raw.committed) * _ENTRY_OVERHEAD
+
+    def available_for_entries(self) -> int:
+        """Return the size of the largest entry that `check` accepts without the reserve."""
+        own_id, uncommitted = self._context.state.node_id, self._uncommitted_bytes()
+        space = 0 if self._is_full else self._available
+        if space + uncommitted > min(self._reports.values(), default=UNLIMITED):
+            for size in sorted({space + uncommitted, *self._reports.values()}, reverse=True):
+                if self._raw.has_quorum({own_id, *self._peers_with(size)}):
+                    space = min(space, size - uncommitted)
+                    break
+        return max(space - _ENTRY_OVERHEAD, 0)
+
+    def check(self, size: int, count: int, *, use_reserve: bool = False) -> None:
         """Raise QuotaExceeded unless this leader and a quorum have space for `count` entries."""
         raw, own_id = self._raw, self._context.state.node_id
         size += count * _ENTRY_OVERHEAD
-        if self._is_full or size > self._available:
+        space = 0 if self._is_full else self._available
+        if size > (self._available_with_reserve if use_reserve else space):
             # A compaction cannot help an entry that is larger than the space of the whole log.
             if count == 1 and size <= self._measured + self._space.log_bytes:
                 self._refuse(size, is_proposal=True)
             raise self._exceeded({own_id}, self._remedy)
-        # The reports of a quorum include all committed entries.
-        size += raw.uncommitted_size + (raw.last_index - raw.committed) * _ENTRY_OVERHEAD
+        size += self._uncommitted_bytes()
         if size > min(self._reports.values(), default=UNLIMITED):
-            active, fitting = self._peers_with(0), self._peers_with(size)
+            active, fitting = self._peers_with(0), self._peers_with(size, use_reserve=use_reserve)
             if raw.has_quorum({own_id, *active}) and not raw.has_quorum({own_id, *fitting}):
                 # The reports do not contain the cause.
                 raise self._exceeded(active - fitting, "see the cause in `raftify-cli status`")

@@ -19,6 +19,7 @@ from raftify.raft.node.leader.leader_transfer import LeaderTransfer
 from raftify.raft.node.loop.proposals import RequestQueue
 from raftify.raft.node.loop.raft_loop import RaftLoop
 from raftify.raft.node.membership.changes import MembershipService
+from raftify.raft.node.service.service_host import ServiceHost
 from raftify.raft.node.shared.context import NodeContext
 from raftify.raft.node.snapshots.backups import BackupSource
 from raftify.raft.node.snapshots.manager import SnapshotManager
@@ -42,6 +43,7 @@ class NodeService:
         raft_loop: RaftLoop,
         requests: RequestQueue,
         runner: StateMachineRunner,
+        service: ServiceHost,
         membership: MembershipService,
         transfer: LeaderTransfer,
         snapshots: SnapshotManager,
@@ -59,11 +61,14 @@ class NodeService:
         self._raft_loop = raft_loop
         self._requests = requests
         self._runner = runner
+        self._service = service
         self._snapshots = snapshots
         self._turns = turns
         self._discovery = discovery
         self._report = report
         # Other parts implement these calls completely.
+        self.request = service.request
+        self.read_stream = service.read_stream
         self.change_config = membership.change_config
         self.leave_joint = membership.leave_joint
         self.raise_feature_level = membership.raise_feature_level
@@ -101,7 +106,7 @@ class NodeService:
                 if not stale:
                     index = await self.read_index(timeout=timeout)
                     await self._state.wait_for_applied(index, timeout=timeout)
-                return await self._runner.query(data)
+                return await self._service.query(data)
         except TimeoutError:
             raise DeadlineExceeded(f"no response to the query within {timeout:g} s") from None
 

@@ -104,7 +104,9 @@ class PeerServiceImpl:
             self._verify(handshake)
             self._authenticator.record_verified(handshake)
         if handshake.from_id in self._state.membership.peers:
-            self._context.activity.feature_levels[handshake.from_id] = handshake.max_feature_level
+            activity = self._context.activity
+            activity.feature_levels[handshake.from_id] = handshake.max_feature_level
+            activity.program_versions[handshake.from_id] = handshake.program_version
         if handshake.from_address:
             self._context.addresses.record_address(handshake.from_id, handshake.from_address)
 
@@ -145,6 +147,8 @@ class PeerServiceImpl:
         await self._queue.put_messages(messages)
 
     def report_unreachable(self, node_id: int) -> None:
+        if self.is_member(node_id):
+            self._context.activity.program_versions[node_id] = None
         self._call_if_running(lambda: self._context.raw.report_unreachable(node_id))
 
     def report_snapshot(self, node_id: int, *, success: bool) -> None:

@@ -102,6 +102,9 @@ class NodeState:
         self.failure: BaseException | None = None
         #: The user's state machine.
         self.state_machine: object = None
+        self.program_version = b""
+        #: True after a call of `quit`, while the node still runs.
+        self.is_quitting = False
         #: From `HealthMonitor`: the text and the start time of each problem, by its kind.
         self.problems: dict[str, tuple[str, float]] = {}
         #: Number of `leave` calls in progress. Being removed is not an error then.
@@ -302,6 +305,19 @@ class PeerActivity:
         #: its current process. The membership does not contain it: it would be wrong while a member
         #: is down, because it may return with an older release.
         self.feature_levels: dict[int, int] = {}
+        #: Likewise, the `program_version` of each member. None after its connection has failed.
+        self.program_versions: dict[int, bytes | None] = {}
+
+    def version_of(self, node_id: int) -> bytes | None:
+        """Return a member's `program_version`; b"" if it is unknown, None if it is unreachable."""
+        if node_id == self._state.node_id:
+            return self._state.program_version
+        return self.program_versions.get(node_id, b"")
+
+    def has_own_version(self, node_id: int) -> bool:
+        """Return True if a member runs this node's program, or that program has no version."""
+        own = self._state.program_version
+        return not own or self.version_of(node_id) == own
 
     def record_contact(self, node_id: int, now: float) -> None:
         """Record that a message from `node_id` arrived."""
@@ -310,6 +326,8 @@ class PeerActivity:
     def on_become_leader(self, now: float) -> None:
         """Record that this node became leader. Earlier messages do not support its leadership."""
         self.leader_since = now
+        # Followers do not notice that another follower has returned.
+        self.program_versions = {i: v for i, v in self.program_versions.items() if v is not None}
 
     def last_contact_seconds(self, node_id: int, now: float) -> float | None:
         """Return the seconds since the last message from `node_id`, or None if there was none."""

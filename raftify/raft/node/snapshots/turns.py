@@ -165,7 +165,7 @@ class SnapshotTurns:
 
     async def _transfer_leadership(self) -> None:
         """Prefer the member with the newest snapshot: it does not need another one soon."""
-        if self._last_finished:
+        if self._last_finished and self._activity.has_own_version(self._last_finished):
             await self._leader_transfer.transfer_to_best(among={self._last_finished})
         if self._state.is_leader:
             await self._leader_transfer.transfer_to_best()

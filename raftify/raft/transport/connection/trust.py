@@ -51,18 +51,20 @@ def _caller_with(dns_names: tuple[bytes, ...], tls: TlsConfig) -> VerifiedCaller
     if machines:
         # The membership decides about further rights, so that a removal ends them.
         return VerifiedCaller(CallerRole.NON_MEMBER, machines[0])
+    first = next(iter(names), "")
     for role, patterns in (
         (CallerRole.ADMINISTRATOR, tls.admin_names),
         (CallerRole.READ_ONLY, tls.read_only_names),
         (CallerRole.CLIENT, tls.client_names),
     ):
         if any(fnmatchcase(name, pattern.lower()) for name in names for pattern in patterns):
-            return VerifiedCaller(role)
+            return VerifiedCaller(role, client_name=first)
     if tls.client_names:
         raise PermissionDenied(
             f"the DNS names of the caller's certificate have no role in this cluster: {names}"
         )
-    return VerifiedCaller(CallerRole.CLIENT if tls.admin_names else CallerRole.ADMINISTRATOR)
+    role = CallerRole.CLIENT if tls.admin_names else CallerRole.ADMINISTRATOR
+    return VerifiedCaller(role, client_name=first)
 
 
 class Revocations:

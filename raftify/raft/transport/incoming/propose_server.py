@@ -1,4 +1,4 @@
-"""The server side of the proposal stream: proposes the entries of one client."""
+"""The server side of the proposal stream: passes on the entries and requests of one caller."""
 
 from __future__ import annotations
 
@@ -11,7 +11,8 @@ from raftify.concurrency.tasks import settle
 from raftify.errors import NodeStopped, OutcomeUnknown, RaftifyError
 from raftify.raft.config import Config
 from raftify.raft.transport.connection.channel import max_payload_bytes
-from raftify.raft.transport.interface import LeaderApi, NodeApi
+from raftify.raft.transport.interface import LeaderApi, NodeApi, VerifiedCaller
+from raftify.raft.transport.protocol.authorization import caller_of
 from raftify.raft.wire import raft_service_pb2 as pb
 from raftify.raft.wire.codec import error_to_wire
 
@@ -43,6 +44,7 @@ class ProposeSession:
         config: Config,
         write: Callable[[pb.ProposeResults], Awaitable[None]],
         message_bytes: int,
+        caller: VerifiedCaller,
         leader: LeaderApi | None = None,
     ) -> None:
         """Create a session.
@@ -53,6 +55,8 @@ class ProposeSession:
         """
         self._node = node
         self._propose = (leader or node).propose
+        self._request = (leader or node).request
+        self._sender, self._is_member = caller.for_service(), bool(caller.node_id)
         self._default_timeout = config.proposal_timeout
         self._message_limit = max_payload_bytes(message_bytes)
         self._max_bytes = config.max_send_queue_bytes
@@ -112,9 +116,13 @@ class ProposeSession:
         propose, default = self._propose, self._default_timeout
         requests: list[_Request] = []
         for item in items:
-            data = item.data
+            data, timeout = item.data, item.timeout_ms / 1000 or default
             try:
-                future = propose(data, timeout=item.timeout_ms / 1000 or default)
+                if item.is_request:
+                    caller = caller_of(item, self._sender, is_member=self._is_member)
+                    future = self._request(data, timeout=timeout, caller=caller)
+                else:
+                    future = propose(data, timeout=timeout)
             except RaftifyError as error:
                 future = asyncio.get_running_loop().create_future()
                 future.set_exception(error)

@@ -300,6 +300,7 @@ class RaftServicer(RaftServiceServicer):
                     self._config,
                     write_to_node if caller.node_id else context.write,
                     limit,
+                    caller,
                     leader=self._leader_for(caller, context),
                 )
                 self._sessions.add(session)

@@ -9,9 +9,9 @@ import asyncio
 import copy
 import math
 from collections import deque
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping
 from contextlib import suppress
-from typing import Final
+from typing import Any, Final
 
 import grpc
 
@@ -26,6 +26,7 @@ from raftify.errors import (
     RaftifyError,
 )
 from raftify.raft.config import Config
+from raftify.raft.service import Caller
 from raftify.raft.transport.connection.channel import Dialer, max_payload_bytes
 from raftify.raft.transport.connection.rpc_errors import (
     StreamEnded,
@@ -57,8 +58,18 @@ _DRAIN_SECONDS: Final = 1.0
 CANCEL_SECONDS: Final = 0.005
 
 _Call = grpc.aio.StreamStreamCall[pb.ProposeBatch, pb.ProposeResults | None]
-#: The data of a proposal, its deadline as a time of the event loop, and the future of its result.
-_Proposal = tuple[bytes, float, asyncio.Future[bytes]]
+#: The data of a proposal, its deadline as a time of the event loop, the future of its result, and
+#: the further fields of a request.
+_Proposal = tuple[bytes, float, asyncio.Future[bytes], Mapping[str, Any] | None]
+_OWN_REQUEST: Final = {"is_request": True}
+
+
+def request_fields(caller: Caller | None) -> Mapping[str, Any]:
+    """Return the fields of `ProposeItem` that make it a request; see `NodeApi.request`."""
+    if caller is None:
+        return _OWN_REQUEST
+    name, is_administrator = caller
+    return {**_OWN_REQUEST, "client_name": name, "client_is_administrator": is_administrator}
 
 
 class ProposalStream:
@@ -89,8 +100,10 @@ class ProposalStream:
         self._sweep_time = math.inf
         self._closed = False
 
-    def propose(self, data: bytes, *, timeout: float) -> asyncio.Future[bytes]:
-        """Return the future result of proposing `data`; see `NodeApi.propose`."""
+    def propose(
+        self, data: bytes, timeout: float, fields: Mapping[str, Any] | None = None
+    ) -> asyncio.Future[bytes]:
+        """Return the future result of a proposal or, with `request_fields`, of a request."""
         loop, size = self._loop, len(data)
         future: asyncio.Future[bytes] = loop.create_future()
         is_full = self._unsent_bytes > self._config.max_send_queue_bytes
@@ -103,7 +116,7 @@ class ProposalStream:
             self._wake.set()
             self._task = loop.create_task(self._run(), name=f"raftify-propose-{self._address}")
         deadline = loop.time() + timeout
-        self._unsent.append((data, deadline, future))
+        self._unsent.append((data, deadline, future, fields))
         self._unsent_bytes += size + _PER_WAITING_BYTES
         if deadline < self._sweep_time:
             self._schedule_sweep(deadline)
@@ -228,7 +241,7 @@ class ProposalStream:
         room = min(_BATCH_BYTES, limit)
         add, now, id_before = batch.items.add, self._loop.time(), self._last_id
         while unsent:
-            data, deadline, future = proposal = unsent[0]
+            data, deadline, future, fields = proposal = unsent[0]
             size = len(data)
             if size > room and self._last_id > id_before:
                 break
@@ -245,7 +258,10 @@ class ProposalStream:
                 self._last_id = request_id = self._last_id + 1
                 self._sent[request_id] = proposal
                 timeout_ms = min(int((deadline - now) * 1000) + 1, 0xFFFFFFFF)
-                add(request_id=request_id, data=data, timeout_ms=timeout_ms)
+                if fields is None:
+                    add(request_id=request_id, data=data, timeout_ms=timeout_ms)
+                else:
+                    add(request_id=request_id, data=data, timeout_ms=timeout_ms, **fields)
         return batch
 
     async def _read(self, call: _Call) -> None:
@@ -264,7 +280,7 @@ class ProposalStream:
                     proposal = self._sent.pop(result.request_id, None)
                     if proposal is None:
                         continue
-                    _, _, future = proposal
+                    future = proposal[2]
                     if future.done():
                         continue
                     if result.HasField("error"):
@@ -310,14 +326,14 @@ class ProposalStream:
 
     def _expire(self) -> None:
         self._sweep, self._sweep_time, now = None, math.inf, self._loop.time()
-        late = [i for i, (_, deadline, _) in self._sent.items() if deadline <= now]
+        late = [i for i, (_, deadline, _, _) in self._sent.items() if deadline <= now]
         _fail(
             map(self._sent.pop, late),
             DeadlineExceeded(f"{self._address} did not respond to a proposal before its deadline"),
         )
-        deadlines = [deadline for _, deadline, _ in self._sent.values()]
+        deadlines = [deadline for _, deadline, _, _ in self._sent.values()]
         # Expired proposals stay in the queue. `_take_batch` skips them.
-        for _, deadline, future in self._unsent:
+        for _, deadline, future, _ in self._unsent:
             if deadline > now:
                 deadlines.append(deadline)
             elif not future.done():
@@ -331,6 +347,6 @@ class ProposalStream:
 
 def _fail(proposals: Iterable[_Proposal], error: RaftifyError) -> None:
     # A shared exception would collect the tracebacks of all futures.
-    for _, _, future in proposals:
+    for _, _, future, _ in proposals:
         if not future.done():
             future.set_exception(copy.copy(error))

@@ -28,10 +28,15 @@ from raftify.raft.peers import (
     Peers,
     ReservedId,
 )
+from raftify.raft.service import Caller
 from raftify.raft.transport.connection.channel import Dialer, check_process
 from raftify.raft.transport.connection.rpc_errors import error_of_call, is_being_cancelled
 from raftify.raft.transport.interface import Handshake
-from raftify.raft.transport.outgoing.propose_client import CANCEL_SECONDS, ProposalStream
+from raftify.raft.transport.outgoing.propose_client import (
+    CANCEL_SECONDS,
+    ProposalStream,
+    request_fields,
+)
 from raftify.raft.transport.protocol import rpcs
 from raftify.raft.transport.protocol.handshake import caller_metadata
 from raftify.raft.transport.protocol.rpcs import A, Q, Rpc
@@ -40,6 +45,7 @@ from raftify.raft.wire import eraftpb_pb2 as epb
 from raftify.raft.wire import raft_service_pb2 as pb
 from raftify.raft.wire.records import (
     BackupChunk,
+    StreamPart,
     initial_peers_to_wire,
     membership_from_wire,
     peer_from_wire,
@@ -75,6 +81,11 @@ class RpcClient(ABC):
     async def query(self, data: bytes, *, timeout: float, stale: bool = False) -> bytes:
         request = pb.QueryRequest(data=data, stale=stale)
         return (await self._call(rpcs.QUERY, request, timeout=timeout)).result
+
+    async def read_stream(self, stream_id: str, data: bytes, *, timeout: float) -> StreamPart:
+        request = pb.ReadStreamRequest(stream_id=stream_id, data=data)
+        part = await self._call(rpcs.READ_STREAM, request, timeout=timeout)
+        return StreamPart(part.stream_id, part.message if part.HasField("message") else None)
 
     async def read_index(self, *, timeout: float) -> int:
         return (await self._call(rpcs.READ_INDEX, pb.ReadIndexRequest(), timeout=timeout)).index
@@ -277,7 +288,13 @@ class GrpcRemoteNode(RpcClient):
 
     def propose(self, data: bytes, *, timeout: float) -> asyncio.Future[bytes]:
         self._enter_loop()
-        return self._proposals.propose(data, timeout=timeout)
+        return self._proposals.propose(data, timeout)
+
+    def request(
+        self, data: bytes, *, timeout: float, caller: Caller | None = None
+    ) -> asyncio.Future[bytes]:
+        self._enter_loop()
+        return self._proposals.propose(data, timeout, request_fields(caller))
 
     async def _send(self, rpc: Rpc[Q, A], request: Q, timeout: float) -> A:
         self._enter_loop()

@@ -6,6 +6,7 @@ from dataclasses import replace
 from typing import Any
 
 from raftify.errors import PermissionDenied
+from raftify.raft.service import Caller
 from raftify.raft.transport.interface import CallerRole, PeerService, VerifiedCaller
 from raftify.raft.transport.protocol.handshake import (
     ReceivedMetadata,
@@ -20,6 +21,7 @@ from raftify.raft.transport.protocol.rpcs import (
     Rpc,
 )
 from raftify.raft.wire import codec
+from raftify.raft.wire import raft_service_pb2 as pb
 
 
 def authorize(
@@ -52,6 +54,13 @@ def authorize(
             f"{', '.join(roles)}. See docs/operations/security.md"
         )
     return caller
+
+
+def caller_of(item: pb.ProposeItem, sender: Caller, *, is_member: bool) -> Caller:
+    """Return the caller of a request from `sender`. Only a member can name another one."""
+    if is_member and item.HasField("client_name"):
+        return Caller(item.client_name, item.client_is_administrator)
+    return sender
 
 
 def check_request(

@@ -6,7 +6,7 @@ import hmac
 from collections.abc import Iterable, Sequence
 from functools import lru_cache
 from typing import Final
-from urllib.parse import quote, unquote
+from urllib.parse import quote, unquote, unquote_to_bytes
 
 import grpc
 
@@ -38,6 +38,9 @@ FORWARD_KEY: Final = "raftify-forward"
 #: The lowest and the highest feature level with which the caller communicates (decision 22).
 PROTOCOL_KEY: Final = "raftify-protocol"
 MAX_PROTOCOL_KEY: Final = "raftify-protocol-max"
+#: The `program_version` of the caller's state machine, with percent-encoding.
+VERSION_KEY: Final = "raftify-program-version"
+MAX_VERSION_BYTES: Final = 256
 #: In the initial metadata of the response: the id of the node that accepted the handshake.
 ACCEPTED_KEY: Final = "raftify-accepted-by"
 #: Likewise: the size of the largest message that it accepts (`Config.max_grpc_message_bytes`).
@@ -96,6 +99,7 @@ def peer_metadata(handshake: Handshake) -> Metadata:
         (TO_KEY, str(handshake.to_id)),
         (ADDRESS_KEY, quote(handshake.from_address)),
         (CLUSTER_UID_KEY, quote(handshake.cluster_uid)),
+        (VERSION_KEY, quote(handshake.program_version)),
     )
 
 
@@ -167,6 +171,7 @@ def read_handshake(metadata: ReceivedMetadata) -> Handshake:
         max_feature_level=max_feature_level,
         sender_proof=fields.get(SENDER_PROOF_KEY, "")[:_MAX_PROOF_LENGTH],
         receiver_proof=fields.get(RECEIVER_PROOF_KEY, "")[:_MAX_PROOF_LENGTH],
+        program_version=unquote_to_bytes(fields.get(VERSION_KEY, ""))[:MAX_VERSION_BYTES],
     )
 
 

@@ -12,7 +12,8 @@
    Add its roles to the table in docs/operations/security.md.
 
 The streaming RPCs (Messages, InstallSnapshot, ProposeStream) are in separate modules. The first two
-are for nodes of the cluster. ProposeStream has the roles of Propose.
+are for nodes of the cluster. ProposeStream has the roles of Propose. It also carries the requests
+for a `Service`.
 """
 
 from __future__ import annotations
@@ -139,6 +140,13 @@ async def _read_index(
 async def _query(node: NodeApi, request: pb.QueryRequest, timeout: float) -> pb.QueryResponse:
     result = await node.query(request.data, timeout=timeout, stale=request.stale)
     return pb.QueryResponse(result=result)
+
+
+async def _read_stream(
+    node: NodeApi, request: pb.ReadStreamRequest, timeout: float
+) -> pb.ReadStreamResponse:
+    part = await node.read_stream(request.stream_id, request.data, timeout=timeout)
+    return pb.ReadStreamResponse(stream_id=part.stream_id, message=part.message)
 
 
 async def _initialize(
@@ -317,6 +325,13 @@ QUERY = Rpc(
     is_mutation=False,
     has_payload=True,
     for_leader=True,
+)
+READ_STREAM = Rpc(
+    "ReadStream",
+    _read_stream,
+    "request_timeout",
+    _READ,
+    is_mutation=False,
 )
 INITIALIZE = Rpc(
     "Initialize",

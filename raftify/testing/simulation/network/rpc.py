@@ -18,15 +18,16 @@ from raftify.errors import (
     RaftifyError,
 )
 from raftify.raft.config import Config
+from raftify.raft.service import Caller
 from raftify.raft.transport.interface import (
     Handshake,
     LeaderApi,
-    NodeApi,
     PeerService,
     VerifiedCaller,
 )
+from raftify.raft.transport.outgoing.propose_client import request_fields
 from raftify.raft.transport.outgoing.remote_node import GrpcRemoteNode
-from raftify.raft.transport.protocol.authorization import authorize, check_request
+from raftify.raft.transport.protocol.authorization import authorize, caller_of, check_request
 from raftify.raft.transport.protocol.handshake import caller_metadata, wants_forwarding
 from raftify.raft.transport.protocol.rpcs import RPCS, A, Q, Rpc
 from raftify.raft.wire import codec
@@ -42,6 +43,8 @@ from raftify.testing.simulation.trace import describe_result
 
 #: The first byte of a response: it contains either the result or an encoded error.
 _RESULT, _ERROR = b"+", b"-"
+#: The call for a request, which gRPC sends on the proposal stream.
+_REQUEST = "Request"
 
 
 class SimulatedRemote(GrpcRemoteNode):
@@ -86,11 +89,21 @@ class SimulatedRemote(GrpcRemoteNode):
                 future.exception()
 
     def propose(self, data: bytes, *, timeout: float) -> asyncio.Future[bytes]:
+        request = pb.ProposeRequest(data=data, timeout_ms=min(int(timeout * 1000) + 1, 0xFFFFFFFF))
+        return self._submit("Propose", request, timeout)
+
+    def request(
+        self, data: bytes, *, timeout: float, caller: Caller | None = None
+    ) -> asyncio.Future[bytes]:
+        return self._submit(_REQUEST, pb.ProposeItem(data=data, **request_fields(caller)), timeout)
+
+    def _submit(
+        self, name: str, request: pb.ProposeRequest | pb.ProposeItem, timeout: float
+    ) -> asyncio.Future[bytes]:
         loop = asyncio.get_running_loop()
         result: asyncio.Future[bytes] = loop.create_future()
-        request = pb.ProposeRequest(data=data, timeout_ms=min(int(timeout * 1000) + 1, 0xFFFFFFFF))
-        packed = request.SerializeToString()
-        response = self._request("Propose", packed, timeout, f"Propose {describe_result(data)}")
+        what = f"{name} {describe_result(request.data)}"
+        response = self._request(name, request.SerializeToString(), timeout, what)
         timer = loop.call_later(timeout, self._expire, response)
 
         def on_response(response: asyncio.Future[bytes]) -> None:
@@ -192,13 +205,18 @@ class CallServer:
         try:
             if self._closing:
                 raise NodeStopped("this node is stopping")
-            rpc = RPCS[name]
+            rpc = RPCS["Propose" if name == _REQUEST else name]
             caller = authorize(self._service, rpc, metadata, VerifiedCaller())
-            request = codec.parse(rpc.request, data)
+            request: Any = codec.parse(pb.ProposeItem if name == _REQUEST else rpc.request, data)
             check_request(self._service, rpc, request, caller)
             leader = self._service.leader if wants_forwarding(metadata) else None
+            node = leader or self._service.api
             if name == "Propose":
-                self._propose(leader or self._service.api, request, timeout, reply)
+                self._reply_later(node.propose(request.data, timeout=timeout), reply)
+                return
+            if name == _REQUEST:
+                client = caller_of(request, caller.for_service(), is_member=bool(caller.node_id))
+                self._reply_later(node.request(request.data, timeout=timeout, caller=client), reply)
                 return
         except RaftifyError as error:
             reply(_ERROR + encode_error(error))
@@ -209,13 +227,7 @@ class CallServer:
         self._tasks[task] = None
         task.add_done_callback(self._tasks.pop)
 
-    def _propose(
-        self,
-        node: NodeApi | LeaderApi,
-        request: Any,
-        timeout: float,
-        reply: Callable[[bytes], None],
-    ) -> None:
+    def _reply_later(self, result: asyncio.Future[bytes], reply: Callable[[bytes], None]) -> None:
         # No task is created for a proposal, as in the proposal stream of the gRPC transport.
         def on_done(done: asyncio.Future[bytes]) -> None:
             error = None if done.cancelled() else done.exception()
@@ -227,7 +239,7 @@ class CallServer:
                 )
                 reply(_RESULT + answer.SerializeToString())
 
-        node.propose(request.data, timeout=timeout).add_done_callback(on_done)
+        result.add_done_callback(on_done)
 
     async def _serve(
         self,

@@ -41,7 +41,9 @@ def make_transfer(executor: RejectingExecutor, matched: dict[int, int] = MATCHED
     )
     conf = SimpleNamespace(voters=(1, 2, 3, 4, 6))
     state = SimpleNamespace(is_leader=True, node_id=1, membership=SimpleNamespace(conf_state=conf))
-    activity = SimpleNamespace(is_inactive=lambda node_id: node_id == 6)
+    activity = SimpleNamespace(
+        is_inactive=lambda node_id: node_id == 6, has_own_version=lambda _: True
+    )
     context = SimpleNamespace(
         state=state, raw=raw, activity=activity, config=CONFIG, loop_executor=executor
     )

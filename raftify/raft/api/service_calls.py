@@ -1,0 +1,143 @@
+"""The calls of `Raft` for a program that computes its entries on the leader."""
+
+from __future__ import annotations
+
+import asyncio
+from typing import Any
+
+from raftify.errors import ConfigError, RaftifyError, is_retryable
+from raftify.errors.arguments import check_bool, seconds, short_repr
+from raftify.raft.api.arguments import check_term
+from raftify.raft.client.payloads import payload
+from raftify.raft.node.node import RaftNode
+from raftify.raft.service import Service
+from raftify.raft.sessions import LEADER_HEADER, RESERVE_HEADER
+
+
+class Leadership:
+    """This node as the leader of one term; see `Raft.leadership`. Use it on the event loop."""
+
+    def __init__(self, node: RaftNode[Any], term: int) -> None:
+        self._node = node
+        #: The term in which `append` works.
+        self.term = term
+
+    def append(self, data: bytes, *, use_reserve: bool = False) -> asyncio.Future[bytes]:
+        """Replicate an entry that no client can propose; return the future result of `apply`.
+
+        `apply` recognizes it by `entry_is_from_leader`. Entries are appended in the order of the
+        calls, but a later one can be appended although an earlier one was refused. The future has
+        no deadline: it fails when the leadership ends, with the errors of `Raft.propose` with
+        `term`. Cancelling it does not remove an entry that is appended already.
+
+        Args:
+            use_reserve: the entry may exceed the storage quota, up to an eighth of
+                `Config.storage_reserve_bytes`. Use it for entries that do not enlarge the state,
+                so that users can delete data when the storage is full.
+
+        Raises:
+            ConfigError: an argument is invalid.
+        """
+        header = RESERVE_HEADER if check_bool("use_reserve", use_reserve) else LEADER_HEADER
+        loop = self._node.state.check_loop()
+        queue = self._node.context.queue
+        return queue.put_proposal(header + payload(data), loop, float("inf"), self.term)
+
+    @property
+    def available_bytes(self) -> int:
+        """The size of entries that the quota admits now, on this leader and on a quorum.
+
+        It does not include the reserve. The calls of `append` in the current iteration of the
+        event loop are not yet subtracted.
+        """
+        return self._node.quota.available_for_entries()
+
+    @property
+    def is_transferring(self) -> bool:
+        """True while this node transfers its leadership or stops. `append` may be refused then."""
+        return bool(self._node.context.raw.lead_transferee) or self._node.state.is_quitting
+
+    async def wait_until_not_transferring(self) -> None:
+        """Wait until the transfer has succeeded or failed, which takes an election timeout at most.
+
+        Raises:
+            NodeStopped: the node has stopped.
+        """
+        await self._node.state.wait_forever_until(lambda: not self.is_transferring)
+
+    def versions(self) -> dict[int, bytes]:
+        """Return the `program_version` of each reachable member, also of this one, by its id.
+
+        A member is missing when its connection has failed, or after an election timeout without a
+        message. Its version is empty until its first message, so that a new leader does not
+        overlook it.
+        """
+        activity = self._node.context.activity
+        members = sorted(self._node.state.membership.member_ids())
+        versions = {i: activity.version_of(i) for i in members if not activity.is_inactive(i)}
+        return {i: version for i, version in versions.items() if version is not None}
+
+
+class ServiceCalls:
+    """The part of `Raft` that works with a `Service`."""
+
+    _node: RaftNode[Any]
+
+    def serve(self, service: Service) -> None:
+        """Let `service` answer `request`, `query` and the streams of clients on this node.
+
+        Call it on each member, before or directly after its start. Calls that arrive in the first
+        second after the start wait for the service.
+
+        Raises:
+            ConfigError: `service` lacks a method, or this node has a service already.
+        """
+        if not all(callable(getattr(service, n, None)) for n in ("request", "query", "stream")):
+            raise ConfigError(
+                f"service must have the methods request, query and stream: {short_repr(service)}"
+            )
+        node = self._node
+        node.service.serve(service)
+        node.reads.answer_with(node.service.query)
+
+    async def request(self, data: bytes, *, timeout: float | None = None) -> bytes:
+        """Send `data` to the leader's `Service`; return its result. `data` is not appended.
+
+        A follower forwards the request like a proposal, and waits until it has applied all entries
+        that the leader had applied with the result.
+
+        Args:
+            timeout: seconds; by default `Config.proposal_timeout`.
+
+        Raises:
+            UnsupportedCommand: the leader's program has no service.
+            RaftifyError: an error of the service, or one of those of `propose`.
+        """
+        wanted, node = data if type(data) is bytes else payload(data, "a request"), self._node
+        timeout = seconds(timeout, node.config.proposal_timeout)
+        loop = node.state.check_loop()
+        last_error = None
+        if node.state.is_leader:
+            # Optimized: the first attempt of a leader needs no closure and no further coroutine.
+            deadline = loop.time() + timeout
+            try:
+                return await node.service.request(wanted, timeout=timeout)
+            except RaftifyError as error:
+                if not is_retryable(error):
+                    raise
+                last_error, timeout = error, deadline - loop.time()
+        return await node.leader.call(
+            lambda leader, remaining: leader.request(wanted, timeout=remaining),
+            timeout=timeout,
+            what="the request",
+            wait_for_apply=True,
+            last_error=last_error,
+        )
+
+    def leadership(self, term: int) -> Leadership:
+        """Return the calls that only the leader of `term` can make, for `on_leader_change`.
+
+        Raises:
+            ConfigError: `term` is not a term.
+        """
+        return Leadership(self._node, check_term(term))

@@ -1,0 +1,246 @@
+"""ServiceHost: passes requests, queries and streams to the program's `Service`, within limits."""
+
+from __future__ import annotations
+
+import asyncio
+import secrets
+from collections import deque
+from collections.abc import AsyncIterator
+from contextlib import suppress
+from dataclasses import dataclass
+from typing import Final
+
+from raftify.errors import (
+    ConfigError,
+    DeadlineExceeded,
+    NoLeader,
+    OutcomeUnknown,
+    Overloaded,
+    PeerUnreachable,
+    ProposalDropped,
+    ProposalTooLarge,
+    QueryFailed,
+    RaftifyError,
+    UnsupportedCommand,
+)
+from raftify.raft.node.apply.runner import StateMachineRunner
+from raftify.raft.node.shared.context import NodeContext
+from raftify.raft.service import Caller, Service
+from raftify.raft.state_machine import AbstractStateMachine
+from raftify.raft.wire.records import StreamPart
+
+#: Seconds after the start of the node in which its program can still be about to call `serve`.
+_START_SECONDS: Final = 1.0
+#: Seconds for which a stream remains open while its client does not read.
+_IDLE_SECONDS: Final = 30.0
+
+
+@dataclass(slots=True)
+class _Stream:
+    messages: AsyncIterator[bytes]
+    #: Takes the next message. It continues between two reads.
+    step: asyncio.Task[bytes | None] | None = None
+    last_read: float = 0.0
+
+
+class ServiceHost:
+    """Calls the service, and enforces the deadlines and the limits of its callers."""
+
+    def __init__(self, context: NodeContext, runner: StateMachineRunner) -> None:
+        self._context = context
+        self._state = context.state
+        self._config = config = context.config
+        self._runner = runner
+        self._service: Service | None = None
+        has_certificate = config.tls is not None and config.tls.node_name
+        name = context.state.name if has_certificate else ""
+        self._own_program = Caller(name, is_administrator=True)
+        self._is_starting = True
+        self._first_tick: float | None = None
+        #: The future, the deadline and the size of each request. Optimized: a finished request is
+        #: removed later, so that it needs no callback.
+        self._requests: deque[tuple[asyncio.Future[bytes], float, int]] = deque()
+        self._request_bytes = 0
+        #: The streams that wait for their client, the oldest first, and the number of the others.
+        self._idle: dict[str, _Stream] = {}
+        self._reading = 0
+
+    def serve(self, service: Service) -> None:
+        if self._service is not None:
+            raise ConfigError("this node has a service already: call `serve` only once")
+        self._service, self._is_starting = service, False
+        self._state.notify()
+
+    def on_tick(self) -> None:
+        """Fail the requests whose deadline has passed, and close the streams without a reader."""
+        now = asyncio.get_running_loop().time()
+        if self._first_tick is None:
+            self._first_tick = now
+        elif self._is_starting and now - self._first_tick >= _START_SECONDS:
+            self._is_starting = False
+            self._state.notify()
+        for future, deadline, _ in self._requests:
+            if deadline <= now and not future.done():
+                late = "the leader did not answer the request before its deadline"
+                future.set_exception(DeadlineExceeded(f"{late}; it may still take effect"))
+        self._requests = deque(request for request in self._requests if not request[0].done())
+        self._request_bytes = sum(size for _, _, size in self._requests)
+        for name in [n for n, s in self._idle.items() if now - s.last_read > _IDLE_SECONDS]:
+            _close(self._idle.pop(name))
+
+    def close(self) -> None:
+        """Fail the pending requests, and close the streams: the node stops."""
+        while self._requests:
+            future, _, _ = self._requests.popleft()
+            if not future.done():
+                future.set_exception(self._state.stopped_error())
+        while self._idle:
+            _close(self._idle.popitem()[1])
+
+    def _no_service(self) -> RaftifyError:
+        if self._is_starting:
+            return ProposalDropped(f"{self._state.label} is starting, and has no service yet")
+        return UnsupportedCommand(
+            f"the program of {self._state.label} has no service for this call: it runs a plain "
+            "state machine. Check the addresses, or call `Raft.serve` there"
+        )
+
+    def _failure(self, method: str, kind: type[RaftifyError], error: Exception) -> RaftifyError:
+        """Return the error for the caller. The text of other exceptions may be confidential."""
+        if isinstance(error, RaftifyError):
+            return error
+        self._context.logger.error("`%s` of the service failed", method, exc_info=error)
+        return kind(f"`{method}` of the service failed: see the log of {self._state.label}")
+
+    # -- requests ---------------------------------------------------------------------------
+
+    def request(
+        self, data: bytes, *, timeout: float, caller: Caller | None = None
+    ) -> asyncio.Future[bytes]:
+        """See `NodeApi.request`."""
+        loop = self._state.loop or asyncio.get_running_loop()
+        deadline = loop.time() + timeout
+        try:
+            future = self._admit(len(data)).request(data, caller or self._own_program, deadline)
+        except Exception as error:  # noqa: BLE001 - passed to the caller
+            future = loop.create_future()
+            future.set_exception(self._failure("request", OutcomeUnknown, error))
+        else:
+            self._requests.append((future, deadline, len(data)))
+            self._request_bytes += len(data)
+        return future
+
+    def _admit(self, size: int) -> Service:
+        config, requests = self._config, self._requests
+        if size > config.max_proposal_bytes:
+            raise ProposalTooLarge(
+                f"the request has {size} bytes; Config.max_proposal_bytes allows "
+                f"{config.max_proposal_bytes}"
+            )
+        if not self._state.is_leader:
+            raise self._context.loop_executor.not_leader()
+        if self._service is None:
+            raise self._no_service()
+        while requests and requests[0][0].done():
+            self._request_bytes -= requests.popleft()[2]
+        if (
+            len(requests) >= config.max_pending_requests
+            or self._request_bytes >= config.max_send_queue_bytes
+        ):
+            raise Overloaded(
+                f"{len(requests)} requests with {self._request_bytes} bytes are pending already; "
+                "retry more slowly"
+            )
+        return self._service
+
+    # -- queries ----------------------------------------------------------------------------
+
+    async def query(self, data: bytes) -> bytes:
+        """Return the response of the service, or without one that of the state machine."""
+        if self._is_starting and not self._has_machine_query():
+            await self._state.wait_forever_until(lambda: not self._is_starting)
+        if self._service is None:
+            return await self._runner.query(data)
+        try:
+            return await self._service.query(data)
+        except RaftifyError:
+            raise
+        except Exception as error:
+            raise self._failure("query", QueryFailed, error) from error
+
+    def _has_machine_query(self) -> bool:
+        return type(self._runner.state_machine).query is not AbstractStateMachine.query
+
+    # -- streams ----------------------------------------------------------------------------
+
+    async def read_stream(self, stream_id: str, data: bytes, *, timeout: float) -> StreamPart:
+        """See `NodeApi.read_stream`."""
+        loop = asyncio.get_running_loop()
+        stream = self._idle.pop(stream_id, None) if stream_id else self._open(data)
+        if stream is None:
+            raise PeerUnreachable(
+                f"{self._state.label} has closed the stream: it has restarted, or the client did "
+                "not read for a long time"
+            )
+        if stream.step is None:
+            stream.step = loop.create_task(self._next(stream.messages), name="raftify-stream")
+            self._context.background.add(stream.step)
+        step = stream.step
+        self._reading += 1
+        try:
+            await asyncio.wait([step], timeout=timeout / 2)
+            message = self._take(stream)
+        except BaseException:
+            _close(stream)
+            raise
+        finally:
+            self._reading -= 1
+        if message is None and step.done():
+            return StreamPart("", None)
+        # A new id for each part: another client cannot guess it, and a repeated read is an error.
+        stream_id, stream.last_read = secrets.token_hex(16), loop.time()
+        self._idle[stream_id] = stream
+        return StreamPart(stream_id, message)
+
+    def _take(self, stream: _Stream) -> bytes | None:
+        step = stream.step
+        assert step is not None
+        if step.cancelled():
+            raise self._state.stopped_error()
+        if step.done():
+            stream.step = None
+            return step.result()
+        if not self._state.leader_id:
+            # This member may be cut off, so that it learns of no changes.
+            raise NoLeader(f"{self._state.label} has no leader: continue on another member")
+        return None
+
+    def _open(self, data: bytes) -> _Stream:
+        if self._service is None:
+            raise self._no_service()
+        # Each stream keeps a call waiting, and other calls need capacity, too.
+        limit = max(self._config.max_client_calls // 2, 1)
+        if self._reading >= limit:
+            raise Overloaded(
+                f"{self._state.label} has {limit} streams already, half of "
+                "Config.max_client_calls: share one stream in each process"
+            )
+        if self._reading + len(self._idle) >= limit:
+            _close(self._idle.pop(next(iter(self._idle))))
+        try:
+            return _Stream(self._service.stream(data))
+        except Exception as error:  # noqa: BLE001 - passed to the caller
+            raise self._failure("stream", QueryFailed, error) from None
+
+    async def _next(self, messages: AsyncIterator[bytes]) -> bytes | None:
+        try:
+            with suppress(StopAsyncIteration):
+                return await anext(messages)
+        except Exception as error:  # noqa: BLE001 - passed to the caller
+            raise self._failure("stream", QueryFailed, error) from None
+        return None
+
+
+def _close(stream: _Stream) -> None:
+    if stream.step is not None:
+        stream.step.cancel()

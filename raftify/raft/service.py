@@ -1,0 +1,65 @@
+"""`Service`: the part of a program that answers requests which are not log entries."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator
+from typing import NamedTuple, Protocol
+
+
+class Caller(NamedTuple):
+    """The sender of a request. A member that forwards the request does not change it.
+
+    Attributes:
+        name: the machine name in a member's certificate, or the first DNS name in a client's. It
+            is empty without TLS.
+        is_administrator: True for administrators and members, and for each caller without TLS.
+    """
+
+    name: str
+    is_administrator: bool
+
+
+class Service(Protocol):
+    """Answers requests, queries and streams beside the state machine; see `Raft.serve`.
+
+    The methods run on the node's event loop, and must not block it. They receive any bytes that a
+    client sends. The caller receives an exception of `raftify.errors` with its class. Any other
+    exception is logged, and fails only this call.
+    """
+
+    def request(self, data: bytes, caller: Caller, deadline: float, /) -> asyncio.Future[bytes]:
+        """Start the work for `Raft.request`; return a new future for its result.
+
+        It is called only while this node leads, and never for a read-only client. To change the
+        state, append an entry with `Raft.leadership`, and set the result when it is applied. The
+        request is sent again after an error for which `raftify.errors.is_retryable` is true, so
+        use such an error only if the request had no effect.
+
+        Check `done()` before you set the result: the node fails the future at `deadline` and when
+        it stops, and a caller in this process can cancel it.
+
+        Args:
+            deadline: a time of the event loop.
+        """
+        ...
+
+    async def query(self, data: bytes, /) -> bytes:
+        """Answer `Raft.query` instead of the state machine, while `apply` continues.
+
+        Unless the query is stale, the state machine has applied all writes that were acknowledged
+        before it. The call is cancelled at the caller's deadline.
+
+        Raises:
+            RaftifyError: for the caller. After any other exception it receives QueryFailed.
+        """
+        ...
+
+    def stream(self, data: bytes, /) -> AsyncIterator[bytes]:
+        """Return the messages for `RaftServiceClient.stream`. It is called on any member.
+
+        The node takes the next message when the client asks for it, which costs a round trip. So
+        put all available data into one message, up to `Config.max_proposal_bytes`. If the client
+        has gone, the node cancels the iterator's current step and releases the iterator.
+        """
+        ...

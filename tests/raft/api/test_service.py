@@ -1,0 +1,230 @@
+"""`Service` and `Leadership`: requests, queries, streams and entries of the leader's program."""
+
+from __future__ import annotations
+
+import asyncio
+from typing import Any, cast
+
+import pytest
+
+from raftify import Caller, Raft
+from raftify.errors import (
+    ConfigError,
+    DeadlineExceeded,
+    LeadershipLost,
+    LeaderTransferring,
+    NodeStopped,
+    NotLeader,
+    OutcomeUnknown,
+    Overloaded,
+    ProposalTooLarge,
+    QueryFailed,
+    QuotaExceeded,
+    RaftifyError,
+    SessionExpired,
+    UnsupportedCommand,
+    is_retryable,
+)
+from raftify.testing.simulation import SimulatedCluster
+from tests.support.service import Journal, JournalService
+from tests.support.simulation import follower, simulated
+
+
+def serve_all(cluster: SimulatedCluster) -> dict[int, JournalService]:
+    return {node.raft.get_id(): JournalService(node.raft) for node in cluster.running()}
+
+
+def journal(raft: Raft) -> list[bytes]:
+    machine = raft.state_machine()
+    assert isinstance(machine, Journal)
+    return machine.entries
+
+
+@simulated(machine=Journal)
+async def test_a_request_reaches_the_leader_from_each_caller(cluster: SimulatedCluster) -> None:
+    services, leader = serve_all(cluster), await cluster.leader()
+    other = await follower(cluster)
+    other.apply_latency = 0.5
+    assert await leader.raft.request(b"a") == b"1"
+    assert await other.raft.request(b"b") == b"2"
+    assert journal(other.raft) == [b"A", b"B"]
+    async with cluster.client() as client:
+        assert await client.request(b"c") == b"3"
+        assert await client.query(b"?") == b"?ABC"
+    assert await other.raft.query(b"!") == b"!ABC"
+    assert services[leader.raft.get_id()].callers == [Caller("", is_administrator=True)] * 3
+
+
+@pytest.mark.parametrize("kind", [SessionExpired, QuotaExceeded, UnsupportedCommand, Overloaded])
+@simulated(machine=Journal)
+async def test_an_error_keeps_its_class(cluster: SimulatedCluster, kind: type[Exception]) -> None:
+    services, leader = serve_all(cluster), await cluster.leader()
+    services[leader.raft.get_id()].errors = [NotLeader(), LeaderTransferring(), kind("reason")]
+    with pytest.raises(kind, match="reason"):
+        await (await follower(cluster)).raft.request(b"a")
+
+
+@simulated(machine=Journal)
+async def test_another_exception_fails_only_its_call(cluster: SimulatedCluster) -> None:
+    services, raft = serve_all(cluster), (await cluster.leader()).raft
+    services[raft.get_id()].errors = [KeyError("secret") for _ in range(3)]
+    async with cluster.client() as client:
+        with pytest.raises(OutcomeUnknown, match="`request` of the service failed: see the log"):
+            await client.request(b"a")
+        with pytest.raises(QueryFailed, match="`query` of the service failed: see the log"):
+            await client.query(b"")
+        with pytest.raises(QueryFailed, match="`stream` of the service failed: see the log"):
+            await anext(client.stream(b"0"))
+        assert await client.request(b"a") == b"1"
+
+
+@simulated(1, machine=Journal)
+async def test_calls_wait_for_a_service_only_at_the_start(cluster: SimulatedCluster) -> None:
+    node = await cluster.leader()
+    await node.stop()
+    node.start()
+    raft = (await cluster.leader()).raft
+    async with cluster.client() as client:
+        early = asyncio.gather(client.request(b"a"), client.query(b"?", stale=True))
+        await asyncio.sleep(0.3)
+        JournalService(raft)
+        assert list(await early) == [b"1", b"?"]
+    with pytest.raises(ConfigError, match="only once"):
+        JournalService(raft)
+
+
+@simulated(1, machine=Journal)
+async def test_a_node_without_a_service_says_so(cluster: SimulatedCluster) -> None:
+    async with cluster.client() as client:
+        with pytest.raises(UnsupportedCommand, match="has no service"):
+            await client.request(b"a")
+        with pytest.raises(UnsupportedCommand, match="has no service"):
+            await anext(client.stream(b"0"))
+
+
+@simulated(1, machine=Journal, max_pending_requests=2, max_send_queue_bytes=1 << 20)
+async def test_pending_requests_have_limits_and_an_end(cluster: SimulatedCluster) -> None:
+    node = await cluster.leader()
+    raft, service = node.raft, JournalService(node.raft)
+    service.is_holding = True
+    with pytest.raises(ProposalTooLarge):
+        await raft.request(bytes(5 << 20))
+    for sizes in ([1, 1, 1], [1 << 20, 1]):
+        calls = [raft.request(bytes(size), timeout=1) for size in sizes]
+        *held, last = map(type, await asyncio.gather(*calls, return_exceptions=True))
+        assert (set(held), last) == ({DeadlineExceeded}, Overloaded)
+    cancelled, stopped = (asyncio.create_task(raft.request(b"")) for _ in range(2))
+    await cluster.until(lambda: len(service.held) == 5)
+    cancelled.cancel()
+    assert sorted(future.cancelled() for future in service.held[3:]) == [False, True]
+    await node.stop()
+    with pytest.raises(NodeStopped):
+        await stopped
+
+
+@simulated(1, machine=Journal)
+async def test_invalid_arguments(cluster: SimulatedCluster) -> None:
+    raft, client, text = (await cluster.leader()).raft, cluster.client(), cast("Any", "text")
+    for call in (raft.serve, raft.leadership, raft.leadership(1).append, client.stream):
+        with pytest.raises(ConfigError):
+            call(text)
+    for request in (raft.request(text), client.request(text), raft.request(b"", timeout=-1)):
+        with pytest.raises(ConfigError):
+            await request
+
+
+@simulated(machine=Journal)
+async def test_only_the_leader_of_the_term_appends(cluster: SimulatedCluster) -> None:
+    leader, other = await cluster.leader(), await follower(cluster)
+    term = leader.raft.metrics().term
+    for raft, wrong in ((other.raft, term), (leader.raft, term + 1)):
+        with pytest.raises(NotLeader):
+            await raft.leadership(wrong).append(b"x")
+    leadership = leader.raft.leadership(term)
+    assert list(await asyncio.gather(*map(leadership.append, (b"a", b"b")))) == [b"1", b"2"]
+    cluster.network.isolate(leader.name)
+    with pytest.raises(LeadershipLost):
+        await leadership.append(b"c")
+
+
+@simulated(machine=Journal)
+async def test_the_program_sees_a_transfer_and_its_end(cluster: SimulatedCluster) -> None:
+    raft, other = (await cluster.leader()).raft, await follower(cluster)
+    leadership = raft.leadership(raft.metrics().term)
+    cluster.network.isolate(other.name)
+    transfer = asyncio.create_task(raft.transfer_leader(other.raft.get_id()))
+    await raft.wait().until(lambda _: leadership.is_transferring)
+    await leadership.wait_until_not_transferring()
+    assert await leadership.append(b"a") == b"1"
+    await asyncio.gather(transfer, return_exceptions=True)
+
+
+@simulated(0, machine=Journal)
+async def test_the_leader_knows_the_versions_and_prefers_its_own(
+    cluster: SimulatedCluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(Journal, "program_version", b"\xff old")
+    await cluster.start(3)
+    leader = await cluster.leader()
+    upgraded, same = (node for node in cluster.running() if node is not leader)
+    old = {node.raft.get_id(): b"\xff old" for node in (leader, same)}
+    leadership = leader.raft.leadership(leader.raft.metrics().term)
+    await upgraded.stop()
+    await asyncio.sleep(0.1)
+    assert leadership.versions() == old
+    monkeypatch.setattr(Journal, "program_version", b"new")
+    upgraded.start()
+    await upgraded.raft.ready()
+    await leadership.append(b"a")
+    await asyncio.sleep(1)
+    assert leadership.versions() == old | {upgraded.raft.get_id(): b"new"}
+    await leader.stop()
+    assert await cluster.leader() is same
+
+
+@pytest.mark.parametrize("fault", ["crash", "stop", "cut off"])
+@simulated(machine=Journal)
+async def test_a_stream_continues_on_another_member(cluster: SimulatedCluster, fault: str) -> None:
+    services, leader = serve_all(cluster), await cluster.leader()
+    async with cluster.client() as client:
+        await client.request(b"a")
+        messages = client.stream(b"0")
+        assert await anext(messages) == b"A"
+        waiting = asyncio.ensure_future(anext(messages))
+        await asyncio.sleep(100)
+        await client.request(b"b")
+        assert await waiting == b"B"
+        assert services[leader.raft.get_id()].open_streams == 1
+        if fault == "cut off":
+            for node in cluster.running():
+                cluster.network.cut(leader.name, node.name, both_ways=True)
+        elif fault == "stop":
+            await leader.stop()
+        else:
+            leader.crash()
+        with pytest.raises(RaftifyError) as failure:
+            await anext(messages)
+        assert is_retryable(failure.value) or failure.type is NodeStopped
+        await client.read_index()
+        assert await anext(client.stream(b"1")) == b"B"
+
+
+@simulated(1, machine=Journal, max_client_calls=4)
+async def test_streams_have_limits(cluster: SimulatedCluster) -> None:
+    service = JournalService((await cluster.leader()).raft)
+    async with cluster.client() as client:
+        await client.request(b"a")
+        unread = [client.stream(b"0") for _ in range(3)]
+        for messages in unread:
+            await anext(messages)
+        assert service.open_streams == 2
+        with pytest.raises(RaftifyError, match="has closed the stream"):
+            await anext(unread[0])
+        reading = [asyncio.ensure_future(anext(messages)) for messages in unread[1:]]
+        await asyncio.sleep(1)
+        with pytest.raises(Overloaded, match="2 streams already"):
+            await anext(client.stream(b"0"))
+        await client.request(b"b")
+        assert await asyncio.gather(*reading) == [b"B", b"B"]
+        await asyncio.sleep(31)
+        assert service.open_streams == 0
