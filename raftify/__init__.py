@@ -71,6 +71,7 @@ from raftify.raft.state_machine import (
     AbstractLogEntry,
     AbstractStateMachine,
     BinaryWriter,
+    PersistentStateMachine,
     StreamingStateMachine,
 )
 from raftify.raft.storage import LmdbStorage, MemStorage, StableStorage
@@ -183,6 +184,7 @@ __all__ = [
     "Peer",
     "PeerMetrics",
     "Peers",
+    "PersistentStateMachine",
     "QueryFailed",
     "Queue",
     "Raft",

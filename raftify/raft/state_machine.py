@@ -4,8 +4,9 @@ from __future__ import annotations
 
 import inspect
 from abc import ABC, abstractmethod
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Mapping
 from io import BytesIO
+from types import MappingProxyType
 from typing import TYPE_CHECKING, Any, BinaryIO, Final, Protocol, Self, cast
 
 from raftify.errors import ConfigError
@@ -90,6 +91,9 @@ class AbstractStateMachine(ABC):
     program_version: bytes = b""
     #: Replaces the name of this class in error messages, for example if it wraps another class.
     name_in_errors: str = ""
+    #: Problems for `raftify-cli status` and the log, by a short name such as "cache". To change
+    #: them, assign another mapping, because the node reads it on another thread.
+    problems: Mapping[str, str] = MappingProxyType({})
 
     @abstractmethod
     def apply(self, data: bytes) -> bytes | Awaitable[bytes]:
@@ -217,6 +221,66 @@ class StreamingStateMachine(AbstractStateMachine):
 
     def restore(self, data: bytes) -> None:
         self.read_snapshot(BytesIO(data))
+
+
+class PersistentStateMachine(StreamingStateMachine):
+    """A state machine that keeps a large state in its own files, and writes them without syncs.
+
+    The node uses the files again only after a clean stop, and then it replays no entry. After a
+    crash, or if they belong to another log, it builds the state from its snapshot and its log. A
+    state machine whose files survive a crash can implement `applied_index` instead.
+
+    - A snapshot is due only when the log since the last one is larger than `size_bytes`. The
+      storage quota keeps space for two snapshots and a second copy of the state.
+    - If `apply`, `read_snapshot` or `reset` raises StorageFull, it must have changed nothing. The
+      node repeats the call until there is space, and skips no entry.
+    - If a method finds damaged data, it sets `damage` and raises StorageCorrupted. The node then
+      builds the state again, and takes no snapshot meanwhile.
+
+    All methods are plain functions, and run on the state machine's thread.
+    """
+
+    #: The current size of the state on the disk. The state machine keeps it up to date.
+    size_bytes: int = 0
+    #: Why the state is wrong, or "". Any thread can set it. The node also sets it if the digest
+    #: differs from that of the other members, and it clears it when the state is correct again.
+    damage: str = ""
+    #: The message of the StorageFull after which the node waits for space, or "". The node sets it.
+    lack_of_space: str = ""
+
+    @property
+    def is_usable(self) -> bool:
+        """False while the state is damaged or waits for space. A leader then transfers its role."""
+        return not (self.damage or self.lack_of_space)
+
+    @abstractmethod
+    def read_checkpoint(self) -> bytes | None:
+        """Return the bytes that `close` has stored, or None. Do not open the state's files.
+
+        This is the first call at a start. `resume` follows if the checkpoint matches the cluster,
+        the node and its log. Otherwise `reset` follows.
+        """
+
+    @abstractmethod
+    def resume(self) -> None:
+        """Delete the checkpoint, sync the deletion, and then open the files."""
+
+    @abstractmethod
+    def reset(self) -> None:
+        """Delete the checkpoint and the files without opening them, and create an empty state."""
+
+    @abstractmethod
+    def close(self, checkpoint: bytes | None) -> None:
+        """Close the files. If there is a `checkpoint`, sync them, and after that store it."""
+
+    def start_digest(self) -> Callable[[], bytes]:
+        """Fix the current state in a short time, and return a function that computes its digest.
+
+        This method is optional, and replaces `digest`. The function runs on another thread while
+        `apply` continues. The longer it takes, the more rarely the members compare their digests. A
+        member that differs from the majority installs the leader's snapshot.
+        """
+        raise NotImplementedError(f"{type(self).__name__} has no start_digest method")
 
 
 def _write_to(buffer: BytesIO, machine: StreamingStateMachine) -> bytes:

@@ -29,6 +29,7 @@ from raftify.errors.text import line_logger
 from raftify.raft.config import Config
 from raftify.raft.latency import Latencies
 from raftify.raft.node.apply.applier import Applier
+from raftify.raft.node.apply.persistence import PersistentState
 from raftify.raft.node.apply.reads import ReadBatcher
 from raftify.raft.node.apply.runner import StateMachineRunner
 from raftify.raft.node.apply.state_comparison import StateComparison
@@ -167,7 +168,7 @@ class RaftNode(Generic[Machine_co]):
     def _create_loop_parts(self, log: WriteBehindLog) -> None:
         """Create the parts that an entry passes, from its proposal to the state machine."""
         context, storage, runner, logger = self.context, self.storage, self._runner, self.logger
-        self.quota = StorageQuota(context)
+        self.quota = StorageQuota(context, runner.persistent)
         self._clock = LeaderClock(context, runner.sessions)
         self._broadcaster = CommitBroadcaster(context)
         self._requests = RequestQueue(context, self.quota, self._clock, self._broadcaster)
@@ -199,6 +200,7 @@ class RaftNode(Generic[Machine_co]):
         transfer = self._transfer = LeaderTransfer(context)
         self.reads = ReadBatcher(context, leader, runner)
         self._comparison = StateComparison(context, runner, leader)
+        self._persistent = PersistentState(context, runner, self._applier, transfer)
         self._turns = SnapshotTurns(context, runner, leader, transfer)
         self._snapshots = SnapshotManager(context, runner, self.quota, self._turns)
         self._removal = VoterRemoval(context, transfer, leader)
@@ -376,7 +378,9 @@ class RaftNode(Generic[Machine_co]):
         """Start the state machine and the transport. Campaign if no other node could lead."""
         snapshot = self.storage.latest_snapshot()
         await self._runner.load(self.storage.last_index())
-        if not snapshot.is_empty():
+        if checkpoint := await self._persistent.open():
+            self._snapshots.on_resumed(checkpoint.applied, checkpoint.log_bytes)
+        elif not snapshot.is_empty():
             await self._applier.restore_initial_snapshot(snapshot)
             self.state.conf_applied_index = snapshot.metadata.index
         await self.quota.measure()
@@ -397,6 +401,7 @@ class RaftNode(Generic[Machine_co]):
             self._clock.on_tick,
             self.service.on_tick,
             self._comparison.on_tick,
+            self._persistent.on_tick,
             self._health.on_tick,
             self.context.latencies.on_tick,
             self._timeline.on_tick,
@@ -478,6 +483,7 @@ class RaftNode(Generic[Machine_co]):
                 except Exception:
                     self.logger.exception("node %d did not stop cleanly", self.state.node_id)
             await self.context.background.end(timeout=self.config.shutdown_timeout)
+            await self._persistent.close(self._snapshots.log_bytes)
             await self._close_storage()
         finally:
             if self.state.failure is None:

@@ -16,6 +16,7 @@ from raftify.errors import (
     LogTemporarilyUnavailable,
     SnapshotOutOfDate,
     StateMachineError,
+    StorageCorrupted,
     StorageError,
 )
 from raftify.raft.latency import Latencies
@@ -133,6 +134,15 @@ class Applier:
         self._pending_snapshot_index = snapshot.metadata.index
         await self._restore(snapshot)
 
+    def resume(self, index: int) -> None:
+        """Continue after `index`, whose state a `PersistentStateMachine` has kept, before `run`."""
+        self._finish_restore(self._storage.latest_snapshot())
+        self.applied = self._target = index
+
+    def wake(self) -> None:
+        """Check whether the state is damaged."""
+        self._wake.set()
+
     async def run(self, on_command: Callable[[int, StateCommand], Awaitable[None]]) -> None:
         """Apply entries until cancelled.
 
@@ -150,13 +160,34 @@ class Applier:
             while self._snapshot is not None or self._can_apply():
                 snapshot, self._snapshot = self._snapshot, None
                 if snapshot is None:
-                    await self._apply_batch()
+                    await (self._rebuild() if self._runner.damage else self._apply_batch())
                 elif snapshot.metadata.index >= self.applied:
                     # A requested snapshot also replaces the state at the same index.
                     await self._restore(snapshot)
 
     def _can_apply(self) -> bool:
-        return self.applied < self._target and not self.expects_snapshot
+        has_work = self.applied < self._target or bool(self._runner.damage)
+        return has_work and not self.expects_snapshot
+
+    async def _rebuild(self) -> None:
+        """Build the state at `applied` again from the latest snapshot and the log."""
+        runner, snapshot = self._runner, self._storage.latest_snapshot()
+        self._logger.error("this node builds its state again; check the disk: %s", runner.damage)
+        index = snapshot.metadata.index
+        try:
+            await runner.restore(0, None)
+            if SnapshotDescriptor.decode(snapshot.data).file_id:
+                with await self._open(snapshot) as file:
+                    await runner.restore(index, file)
+            while index < self.applied:
+                entries = self._storage.entries(index + 1, self.applied + 1, _BATCH_BYTES)
+                while entries:
+                    results = await runner.apply(index + 1, [*map(state_machine_payload, entries)])
+                    index, entries = index + len(results), entries[len(results) :]
+        except (Compacted, SnapshotOutOfDate, LogTemporarilyUnavailable):
+            await asyncio.sleep(FETCH_RETRY_INTERVAL)  # usually, there is a newer snapshot
+        else:
+            runner.end_damage()
 
     async def _apply_batch(self) -> None:
         low = self.applied + 1
@@ -188,6 +219,8 @@ class Applier:
         try:
             results = await self._runner.apply(low, payloads)
         except StateMachineError as error:
+            if self._runner.damage and isinstance(error.__cause__, StorageCorrupted):
+                return  # the rebuild ends before this batch
             raise StateMachineError(
                 f"{error}. This entry of term {entries[error.index - low].term} is committed and "
                 "cannot be skipped. If it fails on all nodes, make `apply` raise RejectEntry for "
@@ -239,6 +272,7 @@ class Applier:
                 raise
             with file:
                 await self._runner.restore(index, file)
+            self._runner.end_damage()
         self._finish_restore(snapshot)
 
     async def _open(self, snapshot: Snapshot) -> BinaryIO:

@@ -10,6 +10,7 @@ from collections.abc import Awaitable, Callable, Sequence
 from functools import partial
 from hashlib import blake2b
 from pathlib import Path
+from threading import Event
 from typing import BinaryIO, Final, ParamSpec, TypeVar
 
 from raftify.concurrency.threads import Executors
@@ -20,7 +21,9 @@ from raftify.errors import (
     QueryFailed,
     RejectEntry,
     StateMachineError,
+    StorageCorrupted,
     StorageError,
+    StorageFull,
 )
 from raftify.raft.node.shared.state import StateMachineCall
 from raftify.raft.sessions import (
@@ -32,6 +35,7 @@ from raftify.raft.sessions import (
 )
 from raftify.raft.state_machine import (
     AbstractStateMachine,
+    PersistentStateMachine,
     StreamingStateMachine,
     has_default_encode,
 )
@@ -49,6 +53,8 @@ _BATCH_SECONDS: Final = 0.02
 _LOOP_SHARE_SECONDS: Final = 0.002
 #: Seconds after which `query_some` starts no further query.
 _QUERY_SECONDS: Final = 0.002
+#: Seconds until a call is repeated after StorageFull. A call that takes long is repeated later.
+_SPACE_RETRY_SECONDS: Final = 0.2
 
 
 class StateMachineRunner:
@@ -60,6 +66,11 @@ class StateMachineRunner:
 
     def __init__(self, state_machine: AbstractStateMachine, executors: Executors) -> None:
         self.state_machine = state_machine
+        self.persistent = (
+            state_machine if isinstance(state_machine, PersistentStateMachine) else None
+        )
+        #: Ends the wait for disk space.
+        self.is_stopping = Event()
         #: Seconds for which the latest snapshot stopped `apply`, and that it took in total. None if
         #: they are not known.
         self.snapshot_pause: float | None = None
@@ -104,8 +115,8 @@ class StateMachineRunner:
             results.append(self.sessions.omit(payload or b""))
         return results
 
-    async def restore(self, index: int, file: BinaryIO) -> None:
-        """Replace the state by the one in `file`."""
+    async def restore(self, index: int, file: BinaryIO | None) -> None:
+        """Replace the state by the one in `file`. None resets a persistent state machine."""
         async with self._lock:
             self._begin_change("restore")
             self.state_machine.entry_index = index
@@ -131,10 +142,7 @@ class StateMachineRunner:
         """
         if type(self.state_machine).applied_index is AbstractStateMachine.applied_index:
             return
-        async with self._lock:
-            self._set_call("applied_index")
-            load = self._run(self.state_machine.applied_index)
-            index: object = await self._guard("applied_index", last_index, load) or 0
+        index: object = await self.call("applied_index", self.state_machine.applied_index) or 0
         if not isinstance(index, int):
             error = TypeError(f"it returned {type(index).__name__}, not an index")
             raise self._failure("applied_index", last_index, error)
@@ -147,6 +155,12 @@ class StateMachineRunner:
                 operation="applied_index",
             )
         self.stored_index = index
+
+    async def call(self, name: str, method: Callable[[], T]) -> T:
+        """Call a method of the state machine on its thread. Raises StateMachineError."""
+        async with self._lock:
+            self._set_call(name)
+            return await self._guard(name, self.state_machine.entry_index, self._run(method))
 
     def _begin_change(self, name: str) -> None:
         """Mark the state machine as inconsistent until the caller has completed its change.
@@ -181,7 +195,22 @@ class StateMachineRunner:
 
         return self._worker.run(run)
 
+    @property
+    def is_consistent(self) -> bool:
+        """True if the state is correct, and no change of it was interrupted or is running."""
+        return not (self._is_inconsistent or self.damage)
+
+    @property
+    def damage(self) -> str:
+        return "" if self.persistent is None else self.persistent.damage
+
+    def end_damage(self) -> None:
+        if self.persistent is not None:
+            self.persistent.damage = ""
+
     def _check_consistent(self) -> None:
+        if damage := self.damage:
+            raise QueryFailed(f"this node builds its state again: {damage}")
         if self._is_inconsistent:
             raise NodeStopped("the state machine was stopped in the middle of an entry")
 
@@ -226,6 +255,8 @@ class StateMachineRunner:
         # `loop.time` of uvloop must not be called from another thread.
         clock = self._worker.clock
         machine, apply, sessions = self.state_machine, self.state_machine.apply, self.sessions
+        if self.persistent is not None:
+            apply = partial(self._with_space, apply)
         end = clock() + _BATCH_SECONDS
         results: list[bytes] = []
         for index, payload in enumerate(payloads, first_index):
@@ -260,10 +291,35 @@ class StateMachineRunner:
         error = TypeError(f"apply returned {type(result).__name__}, not bytes")
         raise self._failure("apply", index, error)
 
-    async def _restore(self, file: BinaryIO) -> None:
+    def _with_space(self, function: Callable[..., T], *args: object) -> T:
+        """Call `function`. Repeat it while a persistent state machine has no space on its disk."""
+        if (machine := self.persistent) is None:
+            return function(*args)
+        while True:
+            start = self._worker.clock()
+            try:
+                result = function(*args)
+            except StorageFull as error:
+                machine.lack_of_space = str(error)
+                if self.is_stopping.wait(max(_SPACE_RETRY_SECONDS, self._worker.clock() - start)):
+                    raise
+            else:
+                machine.lack_of_space = ""
+                return result
+
+    def _read_snapshot(self, machine: StreamingStateMachine, file: BinaryIO) -> None:
+        file.seek(0)  # the call can be a repetition
+        machine.read_snapshot(self._read_sessions(file))
+
+    async def _restore(self, file: BinaryIO | None) -> None:
         machine = self.state_machine
+        if file is None:
+            assert self.persistent is not None
+            self.sessions.restore(b"")
+            await self._run(self._with_space, self.persistent.reset)
+            return
         if isinstance(machine, StreamingStateMachine):
-            await self._run(lambda: machine.read_snapshot(self._read_sessions(file)))
+            await self._run(self._with_space, self._read_snapshot, machine, file)
             return
         data = await self._worker.run(lambda: _read_all(self._read_sessions(file)))
         if inspect.iscoroutinefunction(machine.restore):
@@ -286,6 +342,8 @@ class StateMachineRunner:
         file = _SnapshotWriter(sink)
         try:
             async with self._lock:
+                if self.damage:
+                    return None
                 self._check_consistent()
                 metadata = get_metadata()
                 if metadata is None or metadata.index < self.stored_index:
@@ -307,7 +365,7 @@ class StateMachineRunner:
         finally:
             file.stop()
         self.snapshot_seconds = loop.time() - start
-        return metadata
+        return None if self.damage else metadata
 
     async def _snapshot_bytes(self, index: int) -> bytes:
         machine = self.state_machine
@@ -326,7 +384,9 @@ class StateMachineRunner:
         """Await `call`; convert the state machine's exceptions to StateMachineError."""
         try:
             return await call
-        except (StorageError, NodeStopped):
+        except (StorageError, NodeStopped) as error:
+            if operation == "snapshot" and isinstance(error, StorageCorrupted):
+                raise self._failure(operation, index, error) from error  # the log is intact
             raise  # from the file of the snapshot
         except Exception as error:
             raise self._failure(operation, index, error) from error

@@ -14,6 +14,7 @@ from raftify.errors import QuotaExceeded, StorageFull
 from raftify.raft.node.apply.applier import EMPTY_PROPOSAL
 from raftify.raft.node.leader.leader_transfer import LeaderTransfer
 from raftify.raft.node.shared.context import NodeContext
+from raftify.raft.state_machine import PersistentStateMachine
 from raftify.raft.storage.backend import UNLIMITED, StorageSpace
 from raftify.raft.wire.records import SnapshotDescriptor, SnapshotSink
 
@@ -42,8 +43,9 @@ class StorageQuota:
     entries that it has admitted. Entries of the framework are always admitted: they use a reserve.
     """
 
-    def __init__(self, context: NodeContext) -> None:
+    def __init__(self, context: NodeContext, persistent: PersistentStateMachine | None) -> None:
         self._context = context
+        self._persistent = persistent
         self._raw = context.raw
         self._reserve = context.config.storage_reserve_bytes
         self._check = context.storage.space_check() if self._reserve else None
@@ -149,10 +151,19 @@ class StorageQuota:
         self._counted = self._written
         reserve = self._reserve = space.reserve(context.config.storage_reserve_bytes)
         snapshot = SnapshotDescriptor.decode(context.storage.latest_snapshot().data)
-        # An entry needs space in the log. It may also enlarge the state, which is on the disk twice
-        # while one snapshot replaces another.
-        disk = space.disk_free_bytes - reserve - snapshot.size_bytes - 2 * space.log_bytes
-        on_disk = min((disk + space.reusable_bytes) // 3, disk // 2)
+        disk = space.disk_free_bytes - reserve
+        if self._persistent is None:
+            # An entry needs space in the log. It may also enlarge the state, which is on the disk
+            # twice while one snapshot replaces another.
+            disk -= snapshot.size_bytes + 2 * space.log_bytes
+            copies = 2
+        else:
+            # The state is on the disk already. It needs two snapshots, of which one exists, and a
+            # second copy while a snapshot is installed.
+            size = self._persistent.size_bytes
+            disk -= 2 * size + max(size - snapshot.size_bytes, 0)
+            copies = 4
+        on_disk = min((disk + space.reusable_bytes) // (copies + 1), disk // copies)
         in_map = space.max_log_bytes - reserve - space.log_bytes
         self._measured, self._is_limited_by_map = min(on_disk, in_map), in_map < on_disk
         # With a single limit, each small change of the free space could change the state.

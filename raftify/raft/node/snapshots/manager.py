@@ -38,6 +38,8 @@ from raftify.raft.wire.records import SnapshotDescriptor, SnapshotSink
 _RETRY_SECONDS: Final = 10.0
 #: Maximum size of the entries that are read and archived together.
 _ARCHIVE_BATCH_BYTES: Final = 16 << 20
+#: Replaying any entry takes about as long as restoring this many bytes of a persistent state.
+_ENTRY_COST_BYTES: Final = 4096
 
 
 class SnapshotManager:
@@ -133,6 +135,15 @@ class SnapshotManager:
         self._sizes.add(entries[-1].index, sum([len(entry.data) for entry in entries]))
         self.on_tick()
 
+    def on_resumed(self, index: int, log_bytes: int) -> None:
+        """Record that the entries up to `index` were applied before the start; see `log_bytes`."""
+        self._sizes.add(index, log_bytes)
+
+    @property
+    def log_bytes(self) -> int:
+        """The size of the entries that were applied since the latest snapshot."""
+        return self._sizes.total - self._bytes_before_snapshot
+
     def on_tick(self) -> None:
         if self._is_due() or self._can_reclaim():
             self._wake.set()
@@ -141,7 +152,7 @@ class SnapshotManager:
         config, applied = self._config, self._state.applied
         snapshot = self._storage.latest_snapshot()
         latest = snapshot.metadata.index
-        if self._state.membership.index > applied:
+        if self._state.membership.index > applied or self._runner.damage:
             return False
         now = asyncio.get_running_loop().time()
         if now < self._retry_time:
@@ -151,10 +162,15 @@ class SnapshotManager:
         if applied <= latest:
             return False
         by_entries = 0 < config.snapshot_entries <= applied - latest
-        new_bytes = self._sizes.total - self._bytes_before_snapshot
-        by_bytes = 0 < config.snapshot_bytes <= new_bytes
+        by_bytes = 0 < config.snapshot_bytes <= self.log_bytes
         by_time = 0 < config.snapshot_interval <= now - self._last_snapshot_time
-        return by_entries or by_bytes or by_time or self._frees_space(latest)
+        by_size = (by_entries or by_bytes) and self._has_outgrown_state(applied - latest)
+        return by_size or by_time or self._frees_space(latest)
+
+    def _has_outgrown_state(self, entries: int) -> bool:
+        """Return False while a snapshot of a persistent state costs more than the log saves."""
+        machine = self._runner.persistent
+        return machine is None or self.log_bytes + entries * _ENTRY_COST_BYTES >= machine.size_bytes
 
     def _frees_space(self, latest: int) -> bool:
         """Return True if space is short, and a new snapshot would free most of the log."""

@@ -106,6 +106,8 @@ class HealthMonitor:
                 ),
                 now - seconds,
             )
+        for kind, text in self._problems_of_state().items():
+            found[kind] = text, self._first_seen(kind, now)
         if (stalled := self._disk_stalled_for(now)) > _SLOW_CALL:
             found["disk"] = (
                 f"a write to the log has not finished for {stalled:.0f} s",
@@ -116,6 +118,14 @@ class HealthMonitor:
         is_running = state.running is RunningState.RUNNING
         if is_running and state.membership.is_member(state.node_id):
             found |= self._problems_of_cluster(now)
+        return found
+
+    def _problems_of_state(self) -> dict[str, str]:
+        found, machine = dict(self._runner.state_machine.problems), self._runner.persistent
+        if machine is not None and (cause := machine.lack_of_space):
+            found["state machine"] = f"no entry is applied until there is disk space: {cause}"
+        elif damage := self._runner.damage:
+            found["state machine"] = f"the state is wrong, and this node replaces it: {damage}"
         return found
 
     def _first_seen(self, kind: str, now: float) -> float:

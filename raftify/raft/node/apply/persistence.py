@@ -1,0 +1,138 @@
+"""PersistentState: opens, watches and closes the files of a `PersistentStateMachine`."""
+
+from __future__ import annotations
+
+import asyncio
+from contextlib import suppress
+from hashlib import blake2b
+from io import BytesIO
+from struct import Struct
+from typing import Final, NamedTuple
+
+from raftify.errors import StorageCorrupted, StorageError
+from raftify.raft.node.apply.applier import Applier
+from raftify.raft.node.apply.runner import StateMachineRunner
+from raftify.raft.node.leader.leader_transfer import LeaderTransfer
+from raftify.raft.node.shared.context import NodeContext
+from raftify.raft.state_machine import PersistentStateMachine
+
+_CHECKPOINT: Final = Struct("<16sQQQQ")
+
+
+class Checkpoint(NamedTuple):
+    """The position of a state in the log. In its encoding, the `SessionTable` follows."""
+
+    #: A hash of the ids of the cluster, the node and the store. The store id is secret.
+    owner: bytes
+    applied: int
+    term: int
+    #: The entries up to `applied` are not read again, so the stored membership must contain them.
+    membership_index: int
+    #: The size of the entries since the latest snapshot.
+    log_bytes: int
+
+
+class PersistentState:
+    """Does nothing for other state machines."""
+
+    def __init__(
+        self,
+        context: NodeContext,
+        runner: StateMachineRunner,
+        applier: Applier,
+        transfer: LeaderTransfer,
+    ) -> None:
+        self._context = context
+        self._state = context.state
+        self._storage = context.storage
+        self._runner = runner
+        self._applier = applier
+        self._transfer = transfer
+        self._is_open = False
+        self._transferring: asyncio.Task[None] | None = None
+
+    async def open(self) -> Checkpoint | None:
+        """Continue with the stored state and return its checkpoint, or reset the state machine."""
+        machine, runner, logger = self._runner.persistent, self._runner, self._context.logger
+        if machine is None:
+            return None
+        data = await runner.call("read_checkpoint", machine.read_checkpoint) or b""
+        reason = "there was no clean stop"
+        if len(data) >= _CHECKPOINT.size:
+            checkpoint = Checkpoint(*_CHECKPOINT.unpack_from(data))
+            reason = self._mismatch(checkpoint)
+            try:
+                if not reason:
+                    await self._resume(machine, checkpoint, data[_CHECKPOINT.size :])
+                    return checkpoint
+            except StorageCorrupted as error:
+                reason = str(error)
+        if self._storage.last_index():
+            logger.info("%s builds its state from the log: %s", self._state.label, reason)
+        self._is_open = True
+        await runner.restore(0, None)
+        runner.end_damage()
+        return None
+
+    def _mismatch(self, checkpoint: Checkpoint) -> str:
+        storage, index = self._storage, checkpoint.applied
+        if checkpoint.owner != self._owner():
+            return "the stored state belongs to another log"
+        if index < storage.latest_snapshot().metadata.index:
+            return "the stored state is older than the snapshot"
+        if (
+            index > storage.last_index()
+            or storage.term(index) != checkpoint.term
+            or storage.membership().index < checkpoint.membership_index
+        ):
+            return f"the log does not have entry {index} of the stored state"
+        return ""
+
+    def _owner(self) -> bytes:
+        identity, uid = self._storage.identity(), self._storage.membership().cluster_uid
+        ids = identity and (identity.cluster_id, identity.node_id, identity.store_id, uid)
+        return blake2b(repr(ids).encode(), digest_size=16).digest()
+
+    async def _resume(
+        self, machine: PersistentStateMachine, checkpoint: Checkpoint, sessions: bytes
+    ) -> None:
+        index = checkpoint.applied
+        await self._runner.restore_only_sessions(BytesIO(sessions))
+        self._is_open, machine.entry_index = True, index
+        await self._runner.call("resume", machine.resume)
+        self._context.raw.resume_applied(index)
+        self._applier.resume(index)
+        self._state.applied = self._state.conf_applied_index = index
+
+    def on_tick(self) -> None:
+        """Start a rebuild after damage. A leader with an unusable state transfers leadership."""
+        machine = self._runner.persistent
+        if machine is None or machine.is_usable:
+            return
+        self._applier.wake()
+        if self._state.is_leader and (self._transferring is None or self._transferring.done()):
+            voters = set(self._state.membership.conf_state.voters)
+            self._transferring = asyncio.create_task(
+                self._transfer.transfer_unless_recent(timeout=float("inf"), among=voters)
+            )
+            self._context.background.add(self._transferring, "transfer leadership")
+
+    async def close(self, log_bytes: int) -> None:
+        """Close the state machine, with a checkpoint if its state is that of `applied`."""
+        machine, state, runner = self._runner.persistent, self._state, self._runner
+        if machine is None or not self._is_open:
+            return
+        runner.is_stopping.set()
+        data = None
+        if runner.is_consistent and state.applied:
+            with suppress(StorageError):  # a received snapshot has replaced the log
+                term = self._storage.term(state.applied)
+                checkpoint = self._owner(), state.applied, term, state.membership.index, log_bytes
+                data = _CHECKPOINT.pack(*checkpoint) + runner.sessions.encode()
+        try:
+            async with asyncio.timeout(self._context.config.shutdown_timeout):
+                await asyncio.shield(self._context.executors.machine.run(machine.close, data))
+        except Exception as error:  # noqa: BLE001 - the storage must still be closed
+            self._context.logger.warning(
+                "closing the state failed, so the next start may build it again: %r", error
+            )
