@@ -34,7 +34,7 @@ USERS = {
     "google": ["raft/wire", "coordination/etcd"],
     "grpc": ["raft/transport"],
     "hypothesis": ["testing"],
-    "lmdb": ["raft/storage/lmdb"],
+    "lmdb": ["raft/storage/lmdb", "objects/store"],
     "msgspec": ["model", "coordination", "monitoring", "testing"],
     "prometheus_client": ["monitoring"],
     "pytest": ["testing"],

@@ -21,6 +21,9 @@ COUNT: Final = FRAMEWORK + b"n"
 #: The sessions and their results.
 SESSIONS: Final = FRAMEWORK + b"s"
 
+#: The message of the StorageError that a closed `StoreReader` raises.
+CLOSED: Final = "the view of the records is closed"
+
 #: The term, and a counter that never goes back within it. It is unique for each execution.
 EntryId = tuple[int, int]
 
@@ -52,7 +55,7 @@ class StoreReader(Reader, Protocol):
     """A `Reader` of the store at one moment. It keeps old pages, so it must be closed soon."""
 
     def close(self) -> None:
-        """End the view. Any thread can call it, also twice. Each later access raises an error."""
+        """End the view, on any thread and also twice. Later accesses raise StorageError."""
 
 
 class Head(Struct, array_like=True, frozen=True):

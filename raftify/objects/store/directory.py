@@ -1,0 +1,169 @@
+"""RecordDirectory: the files of the records, and the marker of a clean stop.
+
+    CURRENT       the name of the file that is in use, for readers in other processes
+    1f0c9e2a.mdb  the records; LMDB adds a file with the suffix "-lock"
+    CLEAN         exists only between a clean stop and the next start
+
+A new file has a new name. So an open reader keeps its old file, together with the reader table.
+"""
+
+from __future__ import annotations
+
+import errno
+import os
+import secrets
+import sys
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import contextmanager, suppress
+from pathlib import Path
+from threading import Lock
+from typing import Final
+from zlib import crc32
+
+from raftify.errors import StorageError, StorageFull
+from raftify.objects.store.lmdb_file import FILE_MODE, LOCK_SUFFIX, LmdbRecords
+from raftify.objects.store.records import StoreReader
+
+_CURRENT: Final = "CURRENT"
+_CLEAN: Final = "CLEAN"
+_FULL_ERRORS: Final = (errno.ENOSPC, errno.EFBIG, errno.EDQUOT)
+#: A new file is synced each time after this number of bytes. Otherwise the next sync of the log can
+#: wait until the kernel has written the whole file.
+_SYNC_BYTES: Final = 8 << 20
+
+
+class RecordDirectory:
+    """Its methods raise StorageFull if the disk is full, and otherwise StorageError."""
+
+    def __init__(self, path: Path) -> None:
+        self.path = path
+
+    def read_checkpoint(self) -> bytes | None:
+        """Return the argument of the last `close`, unless the file has changed since."""
+        try:
+            data = (self.path / _CLEAN).read_bytes()
+            is_valid = data[:4] == _checksum(_current_file(self.path), data[4:])
+        except (OSError, ValueError):
+            return None
+        return data[4:] if is_valid else None
+
+    def resume(self) -> LmdbRecords:
+        """Open the file of the checkpoint."""
+        with self._errors():
+            self._remove_checkpoint()
+            return LmdbRecords(_current_file(self.path))
+
+    def clear(self) -> None:
+        """Delete all files without opening them."""
+        with self._errors():
+            self.path.mkdir(0o700, parents=True, exist_ok=True)
+            self._remove_checkpoint()
+        self._remove_files(except_for=())
+
+    def create(self, blocks: Iterable[list[tuple[bytes, bytes]]]) -> LmdbRecords:
+        """Write sorted records to a new file, which then replaces the current one."""
+        path = self.path / f"{secrets.token_hex(4)}.mdb"
+        lock_file, temporary = Path(f"{path}{LOCK_SUFFIX}"), self.path / f"{_CURRENT}.new"
+        records, synced = None, 0
+        try:
+            records = LmdbRecords(path)
+            for block in blocks:
+                records.append(block)
+                if records.size_bytes > synced + _SYNC_BYTES:
+                    records.sync()
+                    synced = records.size_bytes
+            with self._errors():
+                temporary.touch(FILE_MODE)
+                temporary.write_text(path.name)
+                temporary.replace(self.path / _CURRENT)
+        except BaseException:
+            if records is not None:
+                records.close()
+            _remove(path, lock_file)
+            raise
+        self._remove_files(except_for=(_CURRENT, path.name, lock_file.name))
+        return records
+
+    def close(self, file: Path, checkpoint: bytes) -> None:
+        """Sync the closed `file`, and then store `checkpoint`."""
+        marker = self.path / _CLEAN
+        with self._errors():
+            _sync(file)
+            _sync(self.path / _CURRENT)
+            marker.touch(FILE_MODE)
+            marker.write_bytes(_checksum(file, checkpoint) + checkpoint)
+            _sync(marker)
+            _sync(self.path)
+
+    def _remove_checkpoint(self) -> None:
+        (self.path / _CLEAN).unlink(missing_ok=True)
+        _sync(self.path)
+
+    def _remove_files(self, except_for: tuple[str, ...]) -> None:
+        with self._errors():
+            _remove(*(file for file in self.path.iterdir() if file.name not in except_for))
+
+    @contextmanager
+    def _errors(self) -> Iterator[None]:
+        try:
+            yield
+        except OSError as error:
+            kind = StorageFull if error.errno in _FULL_ERRORS else StorageError
+            raise kind(f"cannot write to {self.path}: {error}") from error
+
+
+def open_readers(path: Path) -> Callable[[], StoreReader]:
+    """Return a function that works like `Replica.reader`, for another process than the member's.
+
+    Each reader uses the file that is current when it is opened. A bad record raises
+    StorageCorrupted, which the caller must pass on to `Replica.damage`.
+
+    Args:
+        path: `Replica.path`.
+    """
+    opened: LmdbRecords | None = None
+    lock = Lock()
+
+    def reader() -> StoreReader:
+        nonlocal opened
+        with lock:
+            try:
+                while (file := _current_file(path)) != (opened and opened.path):
+                    try:
+                        opened = LmdbRecords(file, readonly=True)
+                    except StorageError:
+                        if file == _current_file(path):  # otherwise it was replaced meanwhile
+                            raise
+            except OSError as error:
+                raise StorageError(f"cannot read the records in {path}: {error}") from error
+            assert opened is not None
+            return opened.reader()
+
+    return reader
+
+
+def _current_file(directory: Path) -> Path:
+    return directory / Path((directory / _CURRENT).read_text()).name
+
+
+def _checksum(file: Path, checkpoint: bytes) -> bytes:
+    stat = file.stat()
+    identity = f"{file.name} {stat.st_size} {stat.st_mtime_ns}"
+    return crc32(checkpoint, crc32(identity.encode())).to_bytes(4)
+
+
+def _remove(*files: Path) -> None:
+    for file in files:
+        with suppress(OSError):  # Windows cannot delete an open file; the next new file does it
+            file.unlink()
+
+
+def _sync(path: Path) -> None:
+    is_directory = path.is_dir()
+    if is_directory and sys.platform == "win32":
+        return
+    descriptor = os.open(path, os.O_RDONLY if is_directory else os.O_RDWR)
+    try:
+        os.fsync(descriptor)
+    finally:
+        os.close(descriptor)

@@ -1,0 +1,288 @@
+"""LmdbRecords: records with checksums in one LMDB file, which is written without syncs."""
+
+from __future__ import annotations
+
+import shutil
+import sys
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from pathlib import Path
+from threading import Lock
+from typing import TYPE_CHECKING, Final
+from weakref import WeakSet
+from zlib import crc32
+
+import lmdb
+
+from raftify.errors import StorageCorrupted, StorageError, StorageFull
+from raftify.objects.store.records import CLOSED, Changes, StoreReader
+
+if TYPE_CHECKING:
+    from lmdb import _StatDict
+
+FILE_MODE: Final = 0o600
+LOCK_SUFFIX: Final = "-lock"
+#: The number of open readers in all processes, and an upper limit for the size of their table.
+_MAX_READERS: Final = 4096
+_LOCK_FILE_BYTES: Final = (_MAX_READERS + 64) * 64
+_MIN_MAP_BYTES: Final = 64 << 20
+_MAX_MAP_BYTES: Final = min(8 << 40, sys.maxsize // 2)
+#: A stored value ends with the CRC-32 of its key and itself. The CRC-32 of all three is this.
+_RESIDUE: Final = 0x2144DF1C
+#: A scan reads few records at first, because many callers need only one. Then it reads more.
+_FIRST_BATCH: Final = 2
+_MAX_BATCH: Final = 256
+_BATCH_BYTES: Final = 1 << 18
+_DAMAGE: Final = (
+    lmdb.CorruptedError,
+    lmdb.PageNotFoundError,
+    lmdb.InvalidError,
+    lmdb.PanicError,
+    lmdb.CursorFullError,
+    lmdb.PageFullError,
+    lmdb.BadTxnError,
+)
+
+
+class LmdbRecords:
+    """One thread writes, and any thread or process reads.
+
+    The file is closed by `close`, or when this object and all of its readers are gone.
+
+    Args:
+        on_damage: receives the description of a bad record, before StorageCorrupted is raised.
+    """
+
+    def __init__(
+        self, path: Path, on_damage: Callable[[str], None] | None = None, *, readonly: bool = False
+    ) -> None:
+        self.path = path
+        self.on_damage = on_damage
+        self._readers: WeakSet[_LmdbReader] = WeakSet()
+        self._lock = Lock()
+        with self._errors("open", StorageError if readonly else StorageFull):
+            if not readonly:
+                _allocate_lock_file(Path(f"{path}{LOCK_SUFFIX}"))
+            self._environment = _open_environment(path, readonly=readonly)
+        #: The size of the pages that are in use. The file can have more.
+        self.size_bytes = _size_of(self._environment.stat())
+
+    def reader(self) -> StoreReader:
+        with self._lock:
+            try:
+                reader = _LmdbReader(self, self._environment.begin())
+            except lmdb.Error as error:
+                raise self.translate(error, "read") from error
+            self._readers.add(reader)
+        return reader
+
+    def write(self, *changes: Changes) -> None:
+        """Apply `changes` in their order, in one transaction.
+
+        Raises:
+            StorageFull: the disk refused the write. Nothing has changed.
+            StorageCorrupted: the file is damaged.
+        """
+        try:
+            with self._environment.begin(write=True) as transaction:
+                cursor = transaction.cursor()
+                merged: dict[bytes, bytes | None] = {}
+                for change in changes:
+                    for low, high in change.ranges:
+                        _update(cursor, merged)
+                        merged = {}
+                        _delete_range(cursor, low, high)
+                    merged |= change.records
+                _update(cursor, merged)
+                size = _size_of(transaction.stat())
+        except lmdb.Error as error:
+            raise self.translate(error, "write to", StorageFull) from error
+        self.size_bytes = size
+
+    def append(self, items: list[tuple[bytes, bytes]]) -> None:
+        """Add sorted records after all others. This is faster than `write`, and fills the pages."""
+        sealed = [(k, v + crc32(v, crc32(k)).to_bytes(4, "little")) for k, v in items]
+        with self._errors("write to"), self._environment.begin(write=True) as transaction:
+            transaction.cursor().putmulti(sealed, append=True)
+            self.size_bytes = _size_of(transaction.stat())
+
+    def sync(self) -> None:
+        with self._errors("sync"):
+            self._environment.sync(force=True)
+
+    def clear_dead_readers(self) -> None:
+        """Release the old pages that the readers of ended processes keep."""
+        with self._lock, self._errors("check the readers of", StorageError):
+            self._environment.reader_check()
+
+    def close(self) -> None:
+        """Close all readers and the file."""
+        with self._lock:
+            for reader in [*self._readers]:
+                reader.close()
+            self._environment.close()
+
+    def damaged(self, problem: str) -> StorageCorrupted:
+        """Report a damage, and return its error."""
+        text = f"{self.path} is damaged: {problem}"
+        if (report := self.on_damage) is not None:
+            report(text)
+        return StorageCorrupted(text)
+
+    def translate(
+        self, error: Exception, action: str, kind: type[StorageError] = StorageError
+    ) -> StorageError:
+        """Return the error for a failed call. `kind` is its class if the file is not damaged.
+
+        LMDB reports a partial write to a full disk as an I/O error. So any failed write counts as
+        StorageFull, and is repeated.
+        """
+        if isinstance(error, _DAMAGE):
+            return self.damaged(str(error))
+        if isinstance(error, lmdb.MapFullError):
+            return kind(
+                f"{self.path} has outgrown its memory map: increase the limit `ulimit -v` if there "
+                "is one, and restart the node"
+            )
+        return kind(f"cannot {action} {self.path}: {error}")
+
+    @contextmanager
+    def _errors(self, action: str, kind: type[StorageError] = StorageFull) -> Iterator[None]:
+        try:
+            yield
+        except (lmdb.Error, OSError) as error:
+            raise self.translate(error, action, kind) from error
+
+
+def _allocate_lock_file(path: Path) -> None:
+    """LMDB writes to it through a memory map. On a full disk, that would end with SIGBUS."""
+    path.touch(FILE_MODE)
+    with path.open("ab") as file:
+        file.write(bytes(max(_LOCK_FILE_BYTES - file.tell(), 0)))
+
+
+def _open_environment(path: Path, *, readonly: bool) -> lmdb.Environment:
+    """Open the file with a map that is larger than its disk, because a map in use cannot grow."""
+    size = min(max(4 * shutil.disk_usage(path.parent).total, _MIN_MAP_BYTES), _MAX_MAP_BYTES)
+    while True:
+        try:
+            return lmdb.Environment(
+                str(path),
+                map_size=size,
+                subdir=False,
+                readonly=readonly,
+                create=False,
+                sync=False,
+                metasync=False,
+                mode=FILE_MODE,
+                max_readers=_MAX_READERS,
+            )
+        except lmdb.MemoryError:  # the address space is limited
+            if size <= _MIN_MAP_BYTES:
+                raise
+            size //= 4
+
+
+def _size_of(stat: _StatDict) -> int:
+    return stat["psize"] * (stat["branch_pages"] + stat["leaf_pages"] + stat["overflow_pages"])
+
+
+def _update(cursor: lmdb.Cursor[bytes], records: dict[bytes, bytes | None]) -> None:
+    sealed = []
+    for key, value in records.items():
+        if value is not None:
+            sealed.append((key, value + crc32(value, crc32(key)).to_bytes(4, "little")))
+        elif cursor.set_key(key):
+            cursor.delete()
+    cursor.putmulti(sealed)
+
+
+def _delete_range(cursor: lmdb.Cursor[bytes], low: bytes, high: bytes) -> None:
+    """LMDB uses an emptied page again at once, so the memory does not grow with the range."""
+    if cursor.set_range(low):
+        while b"" < cursor.key() < high:  # the key is empty after the last record
+            cursor.delete()
+
+
+class _LmdbReader:
+    """A read transaction. The lock keeps `close` from freeing it during a call of LMDB."""
+
+    def __init__(self, records: LmdbRecords, transaction: lmdb.Transaction[bytes]) -> None:
+        self._open: tuple[LmdbRecords, lmdb.Transaction[bytes]] | None = records, transaction
+        self._lock = Lock()
+
+    def get(self, key: bytes, /) -> bytes | None:
+        with self._lock:
+            if self._open is None:
+                raise StorageError(CLOSED)
+            records, transaction = self._open
+            try:
+                stored = transaction.get(key)
+            except lmdb.Error as error:
+                raise records.translate(error, "read") from error
+        if stored is None:
+            return None
+        if crc32(stored, crc32(key)) != _RESIDUE:
+            raise _bad_record(records, key)
+        return stored[:-4]
+
+    def scan(
+        self, low: bytes, high: bytes, /, *, reverse: bool = False
+    ) -> Iterator[tuple[bytes, bytes]]:
+        count, is_complete = _FIRST_BATCH, False
+        while not is_complete:
+            items, is_complete = self._read(low, high, count, reverse=reverse)
+            for item in items:
+                if self._open is None:
+                    raise StorageError(CLOSED)
+                yield item
+            if items:
+                low, high = (low, items[-1][0]) if reverse else (items[-1][0] + b"\0", high)
+            count = min(4 * count, _MAX_BATCH)
+
+    def _read(
+        self, low: bytes, high: bytes, count: int, *, reverse: bool
+    ) -> tuple[list[tuple[bytes, bytes]], bool]:
+        """Return the first records of a range, and True if it has no others."""
+        items: list[tuple[bytes, bytes]] = []
+        size = 0
+        with self._lock:
+            if self._open is None:
+                raise StorageError(CLOSED)
+            records, transaction = self._open
+            try:
+                for key, stored in _iterate(transaction.cursor(), low, high, reverse=reverse):
+                    # First the checksum: a damaged key must not end the scan.
+                    if crc32(stored, crc32(key)) != _RESIDUE:
+                        raise _bad_record(records, key)
+                    if not low <= key < high:
+                        break
+                    items.append((key, stored[:-4]))
+                    size += len(stored)
+                    if size > _BATCH_BYTES or len(items) == count:
+                        return items, False
+            except lmdb.Error as error:
+                raise records.translate(error, "read") from error
+        return items, True
+
+    def close(self) -> None:
+        with self._lock:
+            opened, self._open = self._open, None
+            if opened is not None:
+                opened[1].abort()
+
+
+def _iterate(
+    cursor: lmdb.Cursor[bytes], low: bytes, high: bytes, *, reverse: bool
+) -> Iterator[tuple[bytes, bytes]]:
+    """Iterate from one end of a range on. An unpositioned cursor would start at the first key."""
+    if not reverse:
+        return cursor.iternext() if cursor.set_range(low) else iter(())
+    is_found = cursor.prev() if cursor.set_range(high) else cursor.last()
+    return cursor.iterprev() if is_found else iter(())
+
+
+def _bad_record(records: LmdbRecords, key: bytes) -> StorageCorrupted:
+    # The rest of the key is the user's data, which does not belong into the log.
+    field = key.partition(b"\0")[0].decode(errors="replace")
+    return records.damaged(f"a record of {field or 'the framework'!r:.60} has a wrong checksum")

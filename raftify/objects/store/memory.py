@@ -1,0 +1,101 @@
+"""MemoryRecords: sorted records in memory, with views that later writes do not change."""
+
+from __future__ import annotations
+
+from bisect import bisect_left, bisect_right
+from collections import defaultdict
+from collections.abc import Iterator, Mapping
+from typing import Final, NamedTuple
+
+from raftify.errors import StorageError
+from raftify.objects.store.records import CLOSED, Changes, StoreReader
+
+#: A page with twice as many records is split.
+_PAGE_RECORDS: Final = 128
+
+
+class _Pages(NamedTuple):
+    """One version of the records. It is never changed: a write copies the pages that it touches."""
+
+    #: Page `i` has the keys from `starts[i]` on. The first start is empty.
+    starts: list[bytes]
+    #: Each page is in key order.
+    pages: list[dict[bytes, bytes]]
+
+
+class MemoryRecords:
+    """Behaves like `LmdbRecords`. One thread writes, and any thread reads."""
+
+    #: The records need no space on a disk.
+    size_bytes = 0
+
+    def __init__(self) -> None:
+        self._current = _Pages([b""], [{}])
+
+    def reader(self) -> StoreReader:
+        return _MemoryReader(self._current)
+
+    def write(self, *changes: Changes) -> None:
+        """Apply `changes` in their order. A reader sees all of them or none."""
+        new = _Pages([*self._current.starts], [*self._current.pages])
+        for change in changes:
+            for low, high in change.ranges:
+                _delete_range(new, low, high)
+            _update(new, change.records)
+        self._current = new
+
+
+def _delete_range(version: _Pages, low: bytes, high: bytes) -> None:
+    first, end = bisect_right(version.starts, low) - 1, bisect_left(version.starts, high)
+    if first < end:
+        outer = version.pages[first] | version.pages[end - 1]
+        _replace(version, first, end, [item for item in outer.items() if not low <= item[0] < high])
+
+
+def _update(version: _Pages, records: Mapping[bytes, bytes | None]) -> None:
+    by_page: dict[int, dict[bytes, bytes | None]] = defaultdict(dict)
+    for key, value in records.items():
+        by_page[bisect_right(version.starts, key) - 1][key] = value
+    for number in sorted(by_page, reverse=True):  # a split moves the later pages
+        merged = version.pages[number] | by_page[number]
+        items = sorted([(key, value) for key, value in merged.items() if value is not None])
+        _replace(version, number, number + 1, items)
+
+
+def _replace(version: _Pages, first: int, end: int, items: list[tuple[bytes, bytes]]) -> None:
+    """Replace the pages from `first` to before `end` by pages with the sorted `items`."""
+    step = _PAGE_RECORDS if len(items) >= 2 * _PAGE_RECORDS else 2 * _PAGE_RECORDS
+    offsets = range(0, len(items) if first else max(len(items), 1), step)
+    version.pages[first:end] = [dict(items[offset : offset + step]) for offset in offsets]
+    start = version.starts[first]
+    version.starts[first:end] = [items[offset][0] if offset else start for offset in offsets]
+
+
+class _MemoryReader:
+    def __init__(self, version: _Pages) -> None:
+        self._version: _Pages | None = version
+
+    def _open(self) -> _Pages:
+        version = self._version
+        if version is None:
+            raise StorageError(CLOSED)
+        return version
+
+    def get(self, key: bytes, /) -> bytes | None:
+        starts, pages = self._open()
+        return pages[bisect_right(starts, key) - 1].get(key)
+
+    def scan(
+        self, low: bytes, high: bytes, /, *, reverse: bool = False
+    ) -> Iterator[tuple[bytes, bytes]]:
+        starts, pages = self._open()
+        numbers = range(bisect_right(starts, low) - 1, bisect_left(starts, high))
+        for number in reversed(numbers) if reverse else numbers:
+            keys = [*pages[number]]
+            keys = keys[bisect_left(keys, low) : bisect_left(keys, high)]
+            for key in reversed(keys) if reverse else keys:
+                self._open()
+                yield key, pages[number][key]
+
+    def close(self) -> None:
+        self._version = None

@@ -1,0 +1,161 @@
+"""Replica: the state machine that stores the changed records of each entry."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable
+from contextlib import closing
+from hashlib import sha256
+from pathlib import Path
+from threading import Lock
+from typing import BinaryIO, Final, Self
+
+from msgspec import msgpack
+
+from raftify.errors import RejectEntry, StorageCorrupted
+from raftify.objects.store.directory import RecordDirectory
+from raftify.objects.store.lmdb_file import LmdbRecords
+from raftify.objects.store.memory import MemoryRecords
+from raftify.objects.store.records import HEAD, SHAPE, Changes, Entry, Head, StoreReader, read_head
+from raftify.objects.store.snapshot import read_records, write_records
+from raftify.raft.state_machine import BinaryWriter, PersistentStateMachine
+
+_decode_entry: Final = msgpack.Decoder(Entry).decode
+
+
+class Replica(PersistentStateMachine):
+    """The records of one member. It knows no class of the user.
+
+    Args:
+        directory: the member's data directory. The node opens and closes the records in its
+            subdirectory `records`. None keeps them in memory.
+    """
+
+    def __init__(self, directory: Path | None) -> None:
+        #: The argument for `open_readers`.
+        self.path = None if directory is None else directory.absolute() / "records"
+        self._directory = None if self.path is None else RecordDirectory(self.path)
+        self.records: LmdbRecords | MemoryRecords = MemoryRecords()
+        #: The head and the encoded shape of the applied state. Any thread can read them.
+        self.head = Head()
+        self.shape: bytes | None = None
+        #: Is called on the state machine's thread with the previous head, after each accepted
+        #: entry. The entry is None if the records were replaced.
+        self.on_applied: Callable[[Head, Entry | None], None] = lambda _head, _entry: None
+        self._problems_lock = Lock()
+
+    # -- for the member ---------------------------------------------------------------------
+
+    def reader(self) -> StoreReader:
+        """Return a view of the applied records. Any thread can call it.
+
+        Raises:
+            StorageCorrupted: the records are damaged, and not yet rebuilt. The reader raises it for
+                a bad record.
+        """
+        records = self.records  # first, because a rebuild can begin at any moment
+        if damage := self.damage:
+            raise StorageCorrupted(f"this member rebuilds its records: {damage}")
+        return records.reader()
+
+    def warn(self, key: str, text: str) -> None:
+        """Show a problem in the status and in the log, or end it with "", on any thread."""
+        with self._problems_lock:
+            self.problems = {k: v for k, v in {**self.problems, key: text}.items() if v}
+
+    def clear_dead_readers(self) -> None:
+        """Release the old pages that the readers of a killed child process keep."""
+        if isinstance(records := self.records, LmdbRecords):
+            records.clear_dead_readers()
+
+    # -- entries ----------------------------------------------------------------------------
+
+    def apply(self, data: bytes) -> bytes:
+        if not self.entry_is_from_leader:
+            raise RejectEntry("only the leader can propose changes of a State class")
+        entry, previous = _decode_entry(data), self.head
+        if entry.base != previous.id:
+            raise RejectEntry("the entry was computed on another state")
+        changes = [transaction.changes for transaction in entry.transactions]
+        self.records.write(*changes, entry.sessions, Changes({HEAD: msgpack.encode(entry.head)}))
+        for change in changes:
+            if SHAPE in change.records:
+                self.shape = change.records[SHAPE]
+        self.head, self.size_bytes = entry.head, self.records.size_bytes
+        self.on_applied(previous, entry)
+        return b""
+
+    # -- snapshots and digests --------------------------------------------------------------
+
+    def write_snapshot(self, file: BinaryWriter) -> Callable[[], None]:
+        reader = self.reader()
+
+        def write() -> None:
+            with closing(reader):
+                write_records(reader, file.write)
+
+        return write
+
+    def start_digest(self) -> Callable[[], bytes]:
+        reader = self.reader()
+
+        def compute() -> bytes:
+            digest = sha256()
+            with closing(reader):
+                write_records(reader, digest.update)
+            return digest.digest()
+
+        return compute
+
+    def read_snapshot(self, file: BinaryIO) -> None:
+        self._fill(read_records(file))
+
+    @classmethod
+    def decode(cls, data: bytes) -> Self:
+        replica = cls(None)
+        replica.restore(data)
+        return replica
+
+    def _fill(self, blocks: Iterable[list[tuple[bytes, bytes]]]) -> None:
+        if self._directory is not None:
+            self._use(self._directory.create(blocks))
+            return
+        records = MemoryRecords()
+        for block in blocks:
+            records.write(Changes(dict(block)))
+        self._use(records)
+
+    def _use(self, records: LmdbRecords | MemoryRecords) -> None:
+        """Replace the records. Open readers keep the old ones."""
+        with closing(records.reader()) as reader:
+            head, shape = read_head(reader), reader.get(SHAPE)
+        if isinstance(records, LmdbRecords):
+            records.on_damage = self._on_damage
+        previous, old = self.head, self.records
+        self.records, self.head, self.shape = records, head, shape
+        self.size_bytes = records.size_bytes
+        if isinstance(old, LmdbRecords):
+            old.on_damage = None
+        self.on_applied(previous, None)
+
+    def _on_damage(self, text: str) -> None:
+        self.damage = self.damage or text
+
+    # -- start and stop ---------------------------------------------------------------------
+
+    def read_checkpoint(self) -> bytes | None:
+        return None if self._directory is None else self._directory.read_checkpoint()
+
+    def resume(self) -> None:
+        assert self._directory is not None
+        self._use(self._directory.resume())
+
+    def reset(self) -> None:
+        if self._directory is not None:
+            self._directory.clear()
+        self._fill(())
+
+    def close(self, checkpoint: bytes | None) -> None:
+        if self._directory is not None and isinstance(self.records, LmdbRecords):
+            self.records.close()
+            if checkpoint is not None:
+                self._directory.close(self.records.path, checkpoint)

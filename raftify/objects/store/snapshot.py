@@ -1,0 +1,91 @@
+"""The snapshot of the records. Equal records have equal bytes, so it is also their digest's input.
+
+A line with the format is followed by blocks. Each has its size in four bytes, and a MessagePack
+list of keys and values in key order. The size 0 ends the snapshot.
+"""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable, Iterator
+from itertools import pairwise
+from typing import Annotated, BinaryIO, Final
+
+from msgspec import DecodeError, Meta, msgpack
+
+from raftify.errors import ConfigError, StorageCorrupted
+from raftify.objects.store.records import MAX_KEY_BYTES, Reader
+
+MAGIC: Final = b"raftify records 1\n"
+#: A block takes about half a millisecond, during which the other threads wait for the GIL.
+_BLOCK_RECORDS: Final = 400
+_BLOCK_BYTES: Final = 1 << 18
+_READ_BYTES: Final = 1 << 20
+_END: Final = b"\xff" * (MAX_KEY_BYTES + 1)
+_decode_block: Final = msgpack.Decoder(
+    list[tuple[Annotated[bytes, Meta(min_length=1, max_length=MAX_KEY_BYTES)], bytes]]
+).decode
+
+
+def write_records(reader: Reader, write: Callable[[bytes], object]) -> None:
+    """Pass the snapshot of all records to `write`, in parts."""
+
+    def write_block() -> None:
+        data = msgpack.encode(block)
+        write(len(data).to_bytes(4) + data)
+        _release_gil()
+
+    write(MAGIC)
+    block: list[tuple[bytes, bytes]] = []
+    size = 0
+    for item in reader.scan(b"", _END):
+        if size > _BLOCK_BYTES or len(block) == _BLOCK_RECORDS:
+            write_block()
+            block, size = [], 0
+        block.append(item)
+        size += len(item[1])
+    if block:
+        write_block()
+    write(bytes(4))
+
+
+def read_records(file: BinaryIO) -> Iterator[list[tuple[bytes, bytes]]]:
+    """Yield the blocks of a snapshot. They are valid only if the iteration ends without an error.
+
+    Raises:
+        ConfigError: another state machine has written the snapshot.
+        StorageCorrupted: it is damaged.
+    """
+    if file.read(len(MAGIC)) != MAGIC:
+        while file.read(_READ_BYTES):  # the file verifies its checksum at its end
+            pass
+        raise ConfigError("the snapshot is not that of a State class: check the data directory")
+    last = b""
+    while size := int.from_bytes(_read(file, 4)):
+        try:
+            block = _decode_block(_read(file, size))
+        except DecodeError as error:
+            raise StorageCorrupted(f"the snapshot of the records is damaged: {error}") from None
+        keys = [last, *[key for key, _ in block]]
+        if any(before >= after for before, after in pairwise(keys)):
+            raise StorageCorrupted("the records in the snapshot are not in key order")
+        last = keys[-1]
+        yield block
+        _release_gil()
+    if file.read(1):
+        raise StorageCorrupted("the snapshot has data after its last record")
+
+
+def _read(file: BinaryIO, size: int) -> bytes:
+    parts = []
+    while size and (part := file.read(min(size, _READ_BYTES))):  # a damaged size can be huge
+        parts.append(part)
+        size -= len(part)
+    if size:
+        raise StorageCorrupted("the snapshot of the records is truncated")
+    return b"".join(parts)
+
+
+def _release_gil() -> None:
+    """Otherwise each of the many thread switches of a write would wait for 5 ms."""
+    time.sleep(0)
