@@ -109,9 +109,8 @@ def read_snapshot(file: BinaryIO) -> Coordination:
     """
     while file.read(_ARRAY_BYTES):  # the node verifies the checksum at the end of the file
         pass
-    size = file.tell()
     file.seek(0)
-    if file.read(len(_MAGIC)) != _MAGIC:
+    if _read(file, len(_MAGIC)) != _MAGIC:
         raise ConfigError(
             "the snapshot is not that of the coordination service: check the data directory"
         )
@@ -121,17 +120,26 @@ def read_snapshot(file: BinaryIO) -> Coordination:
             f"release of raftify has version {VERSION}: install the release that wrote it"
         )
     try:
-        return _read_state(file, size)
+        return _read_state(file)
     except MalformedMessage as error:
         raise StorageCorrupted(
             f"the snapshot of the coordination service is invalid: {error}"
         ) from None
 
 
-def _read_state(file: BinaryIO, size: int) -> Coordination:
+def _read(file: BinaryIO, size: int) -> bytes:
+    """Return `size` bytes, or fewer at the end of the file. A damaged size can be huge."""
+    parts = []
+    while part := file.read(min(size, _ARRAY_BYTES)):
+        parts.append(part)
+        size -= len(part)
+    return b"".join(parts)
+
+
+def _read_state(file: BinaryIO) -> Coordination:
     def read(kind: type[T]) -> Iterator[T]:
         decoder = msgpack.Decoder(GenericAlias(list, kind))
-        while array := decode(decoder, file.read(min(int.from_bytes(file.read(4)), size))):
+        while array := decode(decoder, _read(file, int.from_bytes(_read(file, 4)))):
             yield from array
 
     if len(headers := [*read(_Header)]) != 1:

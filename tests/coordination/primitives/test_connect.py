@@ -6,11 +6,13 @@ import asyncio
 import signal
 from asyncio.subprocess import Process
 from contextlib import AsyncExitStack, aclosing
+from functools import partial
 from pathlib import Path
+from typing import Any, cast
 
 import pytest
 
-from raftify import ChangesLost, Cluster, Lease, WaitTimeout, connect, create_client, serve
+from raftify import ChangesLost, Cluster, Config, Lease, WaitTimeout, connect, create_client, serve
 from raftify.cli.main import main
 from raftify.coordination.primitives import remote_events as remote
 from raftify.coordination.store import key_values as store
@@ -59,6 +61,16 @@ def test_invalid_arguments() -> None:
         connect("a:1,b:2")
     with pytest.raises(ConfigError, match="timeout"):
         connect("host:1", timeout=0)
+    place: dict[str, Any] = {"address": "host:1", "cluster": "host:1", "data_dir": "unused"}
+    for start in (partial(connect, "host:1"), partial(serve, **place)):
+        with pytest.raises(ConfigError, match="config"):
+            start(config=cast("Config", "file.toml"))
+    with pytest.raises(ConfigError, match="port"):
+        serve(**place, gateway="host")
+    with pytest.raises(TypeError, match="intial_size"):
+        serve(**place, intial_size=3)
+    with pytest.raises(NodeStopped):
+        serve(**place).raft.get_id()
 
 
 class Service(AsyncExitStack):

@@ -7,6 +7,7 @@ import sys
 from collections import Counter
 from contextlib import suppress
 from copy import deepcopy
+from functools import cache
 from random import Random
 from typing import Any
 
@@ -28,6 +29,7 @@ from raftify.coordination.store.operations import (
     TxnOp,
 )
 from raftify.coordination.store.state import Coordination, Delivery, lock_key
+from raftify.testing import StateMachineSuite
 from tests.support.coordination import ServiceMembers, simulated_service
 
 METHODS = {m.name: m for m in (*protocol.COMMANDS.values(), *protocol.QUERIES.values())}
@@ -47,12 +49,13 @@ class Replicas:
         self.state = self.machines[0].state
         self.index, self.elapsed, self.recoveries = 0, 0.0, 0
         self.jobs = [Delivery(0)]
-        self.succeeded = set[str]()
+        self.succeeded, self.requests = set[str](), list[bytes]()
 
     def run(self, name: str, *args: object) -> Any:
         data, results = request(name, *args), set[bytes]()
         is_command = METHODS[name].key in protocol.COMMANDS
         self.index += 1
+        self.requests.append(data)
         for machine in self.machines:
             machine.entry_index, machine.entry_elapsed = self.index, self.elapsed
             machine.entry_recoveries = self.recoveries
@@ -181,6 +184,25 @@ def test_generated_calls_keep_the_invariants_and_survive_snapshots(
             second.restore(second.snapshot())
             assert (second.state, second.digest()) == (first.state, first.digest())
     assert replicas.succeeded == METHODS.keys()
+
+
+@pytest.mark.long
+class TestCoordinationMachine(StateMachineSuite):
+    """It also applies the entries in processes with other hash seeds."""
+
+    def make(self) -> CoordinationMachine:
+        return CoordinationMachine()
+
+    def entries(self) -> list[bytes]:
+        return generated_requests()
+
+    def queries(self) -> list[bytes]:
+        return [request("range", Range(ALL, ALL)), request("contenders", "a")]
+
+
+@cache
+def generated_requests() -> list[bytes]:
+    return Replicas(1, is_hostile=True).steps(200).requests
 
 
 def test_a_snapshot_has_the_state_of_its_start() -> None:
