@@ -8,6 +8,7 @@ from typing import Any, cast
 import pytest
 
 from raftify import Caller, Raft
+from raftify.concurrency.tasks import settle
 from raftify.errors import (
     ConfigError,
     DeadlineExceeded,
@@ -115,7 +116,7 @@ async def test_pending_requests_have_limits_and_an_end(cluster: SimulatedCluster
         assert (set(held), last) == ({DeadlineExceeded}, Overloaded)
     cancelled, stopped = (asyncio.create_task(raft.request(b"")) for _ in range(2))
     await cluster.until(lambda: len(service.held) == 5)
-    cancelled.cancel()
+    await settle(cancelled)
     assert sorted(future.cancelled() for future in service.held[3:]) == [False, True]
     await node.stop()
     with pytest.raises(NodeStopped):
