@@ -1,0 +1,344 @@
+"""Forms of values with named fields: dataclasses, pydantic models, named tuples and typed dicts.
+
+The plain data is a map from stored names to values. An instance is built without its constructor,
+because `__post_init__` and validators have run when it was created, and can change a value again.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable
+from copy import deepcopy
+from dataclasses import dataclass
+from enum import Enum
+from functools import cached_property
+from inspect import signature
+from typing import Any, Final
+
+from msgspec.msgpack import Ext
+
+from raftify.objects.values.aliases import class_name
+from raftify.objects.values.forms import Form, Layout, Mismatch, deeper, pack, wire_of
+from raftify.objects.values.scalars import Extension
+
+MISSING: Final[Any] = object()
+#: Keys of the map that are not fields. The fields of a model that are not in `model_fields_set`:
+UNSET: Final = 0
+#: The fields of an argument that have their default. A leader that lacks one can ignore it.
+_IGNORABLE: Final = 1
+#: The name of the field for the extra values of a model.
+EXTRA: Final = "__pydantic_extra__"
+
+_set: Final = object.__setattr__
+
+
+class Purpose(Enum):
+    """Decides what happens with fields that only one of two releases has."""
+
+    #: An unknown field is ignored, and a missing one needs a constant default.
+    RECORD = 1
+    #: An unknown field is an error unless it has its default. Validators run on a copy.
+    ARGUMENT = 2
+    #: An unknown field is ignored, and a missing one can have any default.
+    RESULT = 3
+
+
+@dataclass(slots=True)
+class Attribute:
+    """A field of a class, or a parameter.
+
+    Attributes:
+        factory: returns the default.
+        is_constant: `factory` returns the same value in each process.
+        is_optional: a typed dict can lack this key.
+        default: the plain data of a constant default.
+    """
+
+    name: str
+    stored_name: str
+    form: Form
+    factory: Callable[[], Any] | None = None
+    is_constant: bool = False
+    is_optional: bool = False
+    default: Any = MISSING
+
+
+class FieldsForm(Form):
+    """A typed dict, or the arguments of a call. The subclasses build other classes."""
+
+    kind = "class"
+    wires = (dict,)
+    is_immutable = False
+
+    def __init__(self, owner: Any, purpose: Purpose) -> None:
+        self.owner, self.purpose = owner, purpose
+        self.label, self.tag, self.types = owner.__name__, class_name(owner), (dict,)
+        self.attributes: list[Attribute] = []
+        #: True after the form has read the data of another release.
+        self.has_read_other_fields = False
+        self.validates = False
+
+    def define(self, attributes: list[Attribute]) -> None:
+        """Set the fields. This is a step of its own, because a class can contain itself."""
+        self.attributes = attributes
+        self._by_name = {a.name: a for a in attributes}
+        self._names = {*self._by_name}
+        self._stored_names = {a.stored_name for a in attributes}
+        self._readers = [(a.name, a.stored_name, a.form.read) for a in attributes]
+        # The order of the fields in the class has no effect on the bytes.
+        self._sorted = sorted(attributes, key=lambda a: a.stored_name)
+        self._writers = [(a.name, a.stored_name, a.form.write) for a in self._sorted]
+        self._with_default: list[Attribute] = []
+
+    def encode_defaults(self) -> None:
+        """Encode the constant defaults. All forms of the hint must be defined."""
+        for attribute in self.attributes:
+            if attribute.factory and attribute.is_constant:
+                try:
+                    plain = attribute.form.write(attribute.factory(), 0)
+                except Mismatch:
+                    continue
+                if self.purpose is not Purpose.RECORD or not is_volatile(plain):
+                    attribute.default = plain
+        if self.purpose is Purpose.ARGUMENT:
+            self._with_default = [a for a in self.attributes if a.default is not MISSING]
+
+    def take_apart(self, value: Any) -> dict[str, Any]:
+        values: dict[str, Any] = value
+        return values
+
+    def build(self, values: dict[str, Any], plain: dict[Any, Any]) -> Any:
+        return values
+
+    def validate(self, values: dict[str, Any], plain: dict[Any, Any]) -> None:
+        """Run the validators of the class on `values`."""
+
+    def write(self, value: Any, depth: int) -> Any:
+        if type(value) not in self.types:
+            raise self.wrong(value)
+        values, depth = self.take_apart(value), deeper(depth)
+        plain: dict[Any, Any] = {}
+        for name, stored_name, write in self._writers:
+            try:
+                plain[stored_name] = write(values[name], depth)
+            except KeyError:
+                if not self._by_name[name].is_optional:
+                    raise Mismatch("the field has no value").inside(f".{name}") from None
+            except Mismatch as error:
+                raise error.inside(f".{name}") from None
+        if len(values) != len(plain):
+            self._check_names(values)
+        if self._with_default:
+            same = [a.stored_name for a in self._with_default if _has_default(a, plain)]
+            if same:
+                plain[_IGNORABLE] = same
+        return plain
+
+    def _check_names(self, values: dict[str, Any]) -> None:
+        for name in sorted(map(str, values.keys() - self._names)):
+            is_cache = isinstance(getattr(self.owner, name, None), cached_property)
+            if not is_cache and name != "__orig_class__":
+                problem = f"{self.label} has no such field, so the value would be lost"
+                raise Mismatch(problem).inside(f".{name}")
+
+    def read(self, plain: Any, depth: int) -> Any:
+        if type(plain) is not dict:
+            # In another release, the hint can be a union.
+            if wire_of(plain) != self.tag.encode() or type(plain[1]) is not dict:
+                raise self.unreadable(plain)
+            plain = plain[1]
+        values, depth = {}, deeper(depth)
+        is_complete = True
+        for name, stored_name, read in self._readers:
+            try:
+                if stored_name in plain:
+                    values[name] = read(plain[stored_name], depth)
+                else:
+                    is_complete = False
+                    self._read_missing(name, values)
+            except Mismatch as error:
+                raise error.inside(f".{name}") from None
+        if not is_complete or len(plain) != len(values):
+            self._check_unknown(plain, is_complete=is_complete)
+        if self.validates:
+            try:
+                self.validate(deepcopy(values), plain)
+            except Exception as error:  # noqa: BLE001 - a validator can raise any
+                raise Mismatch(f"{self.label} does not accept its fields: {error}") from None
+        return self.build(values, plain)
+
+    def _read_missing(self, name: str, values: dict[str, Any]) -> None:
+        attribute = self._by_name[name]
+        if attribute.default is not MISSING:
+            values[name] = attribute.form.read(attribute.default, 0)
+        elif attribute.factory and self.purpose is not Purpose.RECORD:
+            values[name] = attribute.factory()
+        elif not attribute.is_optional:
+            raise Mismatch("the value is missing, and has no constant default")
+
+    def _check_unknown(self, plain: dict[Any, Any], *, is_complete: bool) -> None:
+        unknown = plain.keys() - self._stored_names - {UNSET, _IGNORABLE}
+        if unknown or not is_complete:
+            self.has_read_other_fields = True
+        if unknown and self.purpose is Purpose.ARGUMENT:
+            unknown -= {*_listed(plain, _IGNORABLE), *_listed(plain, UNSET)}
+            if unknown:
+                name = f".{min(map(str, unknown)):.60}"
+                raise Mismatch("this release does not have it").inside(name)
+
+    def fits(self, plain: dict[Any, Any]) -> bool:
+        required = {a.stored_name for a in self.attributes if not a.factory and not a.is_optional}
+        return required <= plain.keys() - {UNSET, _IGNORABLE} <= self._stored_names
+
+    def layout(self, position: Callable[[Form], int]) -> Layout:
+        return Layout(
+            self.kind,
+            {a.stored_name: position(a.form) for a in self._sorted},
+            defaults={
+                a.stored_name: b"" if a.is_optional else pack(a.default)
+                for a in self._sorted
+                if a.is_optional or a.default is not MISSING
+            },
+        )
+
+
+class NamedTupleForm(FieldsForm):
+    def __init__(self, owner: Any, purpose: Purpose) -> None:
+        super().__init__(owner, purpose)
+        self.types = (owner,)
+
+    def define(self, attributes: list[Attribute]) -> None:
+        super().define(attributes)
+        self.is_immutable = all(a.form.is_immutable for a in attributes)
+
+    def take_apart(self, value: Any) -> dict[str, Any]:
+        return dict(zip(value._fields, value, strict=True))
+
+    def build(self, values: dict[str, Any], plain: dict[Any, Any]) -> Any:
+        return tuple.__new__(self.owner, values.values())
+
+
+class DataclassForm(FieldsForm):
+    def __init__(self, owner: Any, purpose: Purpose) -> None:
+        super().__init__(owner, purpose)
+        self.types = (owner,)
+        self._has_slots = any(vars(base).get("__slots__") for base in owner.__mro__)
+        self._is_pydantic = hasattr(owner, "__pydantic_validator__")
+
+    def define(self, attributes: list[Attribute]) -> None:
+        super().define(attributes)
+        is_frozen = self.owner.__dataclass_params__.frozen
+        self.is_immutable = is_frozen and all(a.form.is_immutable for a in attributes)
+        if self.purpose is Purpose.ARGUMENT:
+            self._parameters = signature(self.owner).parameters.keys()
+            # The value of an `InitVar` is not known.
+            can_create = hasattr(self.owner, "__post_init__") and self._parameters <= self._names
+            self.validates = self._is_pydantic or can_create
+
+    def take_apart(self, value: Any) -> dict[str, Any]:
+        values: dict[str, Any] = getattr(value, "__dict__", {})
+        if self._has_slots or not values.keys() >= self._names:
+            # A field with `init=False` can have its default only in the class.
+            found = {n: v for n in self._names if (v := getattr(value, n, MISSING)) is not MISSING}
+            return values | found
+        return values
+
+    def build(self, values: dict[str, Any], plain: dict[Any, Any]) -> Any:
+        instance = object.__new__(self.owner)
+        if self._has_slots:
+            for name, value in values.items():
+                _set(instance, name, value)
+        else:
+            _set(instance, "__dict__", values)
+        return instance
+
+    def validate(self, values: dict[str, Any], plain: dict[Any, Any]) -> None:
+        if self._is_pydantic:
+            given = [a.name for a in self.attributes if not _has_default(a, plain)]
+            _run_pydantic(self.owner, {name: values[name] for name in given})
+        else:
+            self.owner(**{name: values[name] for name in self._parameters})
+
+
+class ModelForm(FieldsForm):
+    """A pydantic model. `model_construct` would run `model_post_init` and default factories.
+
+    Args:
+        private: returns the private attributes that have a constant default.
+    """
+
+    def __init__(self, owner: Any, purpose: Purpose, private: Callable[[], dict[str, Any]]) -> None:
+        super().__init__(owner, purpose)
+        self.types = (owner,)
+        self._private = private if owner.__private_attributes__ else None
+        self.validates = purpose is Purpose.ARGUMENT
+
+    def take_apart(self, value: Any) -> dict[str, Any]:
+        if self._private and value.__pydantic_private__ != (initial := self._private()):
+            found = value.__pydantic_private__ or {}
+            names = [n for n in (*found, *initial) if found.get(n, ...) != initial.get(n, ...)]
+            if names:
+                problem = "a private attribute is not stored: make it a field"
+                raise Mismatch(problem).inside(f".{names[0]}")
+        values: dict[str, Any] = value.__dict__
+        return values | {EXTRA: value.__pydantic_extra__} if EXTRA in self._names else values
+
+    def write(self, value: Any, depth: int) -> Any:
+        plain = super().write(value, depth)
+        given = value.__pydantic_fields_set__
+        unset = [a.stored_name for a in self._sorted if a.name not in given and a.name != EXTRA]
+        if unset:
+            plain[UNSET] = unset
+        return plain
+
+    def _given(self, plain: dict[Any, Any]) -> set[str]:
+        unset = _listed(plain, UNSET)
+        names = {n for n, stored, _ in self._readers if stored in plain and stored not in unset}
+        return names - {EXTRA}
+
+    def build(self, values: dict[str, Any], plain: dict[Any, Any]) -> Any:
+        instance = object.__new__(self.owner)
+        extra = values.pop(EXTRA, None)
+        _set(instance, "__dict__", values)
+        _set(instance, "__pydantic_fields_set__", self._given(plain).union(extra or ()))
+        if not self.owner.__pydantic_root_model__:
+            _set(instance, EXTRA, extra)
+            _set(instance, "__pydantic_private__", self._private() if self._private else None)
+        return instance
+
+    def validate(self, values: dict[str, Any], plain: dict[Any, Any]) -> None:
+        given = {name: values[name] for name in self._given(plain)} | values.get(EXTRA, {})
+        _run_pydantic(self.owner, values["root"] if self.owner.__pydantic_root_model__ else given)
+
+
+def _run_pydantic(owner: Any, values: object) -> None:
+    try:
+        owner.__pydantic_validator__.validate_python(values, by_alias=False, by_name=True)
+    except (TypeError, AttributeError):
+        return  # a validator expects raw input, such as a text that it splits
+    except ValueError as error:
+        # The text of the error has the input, which can be a secret.
+        found: Any = error
+        problems = [f"{'.'.join(map(str, e['loc']))}: {e['msg']}" for e in found.errors()]
+        raise ValueError("; ".join(problems)) from None
+
+
+def _listed(plain: dict[Any, Any], key: int) -> Iterable[str]:
+    names = plain.get(key)
+    return {name for name in names if type(name) is str} if type(names) is list else ()
+
+
+def _has_default(attribute: Attribute, plain: dict[Any, Any]) -> bool:
+    return bool(plain.get(attribute.stored_name, attribute.default) == attribute.default)
+
+
+def is_volatile(plain: Any) -> bool:
+    """Return True for a default that looks like `uuid4()` or `now()`, evaluated at the import.
+
+    It differs in each process, so it cannot be part of a shape.
+    """
+    if type(plain) is Ext:
+        is_generated = plain.code == Extension.UUID and plain.data[6] >> 4 in (1, 4, 6, 7)
+        return is_generated or (plain.code == Extension.DATETIME and any(plain.data[7:11]))
+    if type(plain) is dict:
+        plain = [*plain.values()]
+    return type(plain) is list and any(map(is_volatile, plain))

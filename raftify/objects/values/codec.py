@@ -1,0 +1,100 @@
+"""Codec: encodes the values of one type hint as MessagePack, and decodes them exactly."""
+
+from __future__ import annotations
+
+from functools import cached_property
+from typing import Any, Final
+
+from msgspec import MsgspecError, Raw, msgpack
+
+from raftify.errors import MalformedMessage
+from raftify.objects.values.classes import Purpose
+from raftify.objects.values.forms import Form, Mismatch, pack
+from raftify.objects.values.hints import FormBuilder
+
+_unpack: Final = msgpack.Decoder().decode
+_skip: Final = msgpack.Decoder(Raw).decode
+
+
+def unpack(data: bytes | Raw) -> Any:
+    """Return the plain data of any bytes, or raise Mismatch."""
+    try:
+        # This pass allocates nothing. The decoder would allocate each size that the bytes claim.
+        _skip(data)
+        return _unpack(data)
+    except (MsgspecError, ValueError, TypeError, OverflowError, RecursionError) as error:
+        raise Mismatch(f"the bytes are not valid: {error}") from None
+
+
+def write_bytes(form: Form, value: object) -> bytes:
+    """Return the bytes of `value`, or raise Mismatch."""
+    try:
+        return pack(form.write(value, 0))
+    except UnicodeEncodeError as error:
+        raise Mismatch(f"a string is not valid Unicode: {error}") from None
+
+
+class Codec:
+    """Encodes and decodes the records of a field or a table.
+
+    Args:
+        place: names the field in errors, such as "Bank.accounts".
+
+    Raises:
+        ConfigError: `hint` is not supported.
+    """
+
+    def __init__(self, hint: Any, place: str, purpose: Purpose = Purpose.RECORD) -> None:
+        builder = FormBuilder(purpose, checks_limits=purpose is Purpose.RECORD)
+        self.hint, self.place = hint, place
+        self.form = builder.form(hint, place)
+        builder.finish()
+        self._classes = builder.classes
+        #: True if a value cannot be changed in place.
+        self.is_immutable = self.form.is_immutable
+
+    def encode(self, value: object) -> bytes:
+        """Return the bytes of `value`. Raise TypeError if it would not return exactly."""
+        try:
+            return write_bytes(self.form, value)
+        except Mismatch as error:
+            raise TypeError(error.at(self.place)) from None
+
+    def decode(self, data: bytes) -> Any:
+        """Return a new value, without any code of its class, or raise MalformedMessage."""
+        try:
+            return self.form.read(unpack(data), 0)
+        except Mismatch as error:
+            raise MalformedMessage(f"cannot decode {error.at(self.place)}") from None
+
+    def changed(self, value: object, old: bytes | None) -> bytes | None:
+        """Return `encode(value)`, or None if `value` equals the record `old`."""
+        try:
+            data = write_bytes(self.form, value)
+        except Mismatch as error:
+            if self._equals(value, old):  # the record is older than a limit in the hint
+                return None
+            raise TypeError(error.at(self.place)) from None
+        if data == old:
+            return None
+        # Equal values have equal bytes, unless the class had other fields when it was stored.
+        for form in self._classes:
+            if form.has_read_other_fields:
+                return None if self._equals(value, old) else data
+        return data
+
+    def _equals(self, value: object, old: bytes | None) -> bool:
+        form = self._form_without_limits
+        try:
+            return old is not None and write_bytes(form, value) == write_bytes(
+                form, form.read(unpack(old), 0)
+            )
+        except Mismatch:
+            return False
+
+    @cached_property
+    def _form_without_limits(self) -> Form:
+        builder = FormBuilder(Purpose.RECORD, checks_limits=False)
+        form = builder.form(self.hint, self.place)
+        builder.finish()
+        return form

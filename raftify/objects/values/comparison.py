@@ -1,0 +1,174 @@
+"""Compares the stored layout of a field with that of a new release.
+
+A switch rewrites no record of a table. So the new layout must read each record that any earlier
+layout has written, and the stored layouts remember the fields that were added and removed.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterator
+from dataclasses import dataclass, field
+from typing import Any, Final
+
+from raftify.objects.values.codec import unpack
+from raftify.objects.values.forms import SCALARS, Layout, pack
+from raftify.objects.values.keys import KeyLayout
+
+_SCALAR_KINDS: Final = frozenset(form.kind for form in SCALARS.values())
+_NEW_FIELD: Final = "add a field with another name, and fill it with a command"
+
+
+@dataclass
+class Obstacles:
+    """What prevents a switch of the shape. Each item is a phrase that names a field.
+
+    Attributes:
+        forbidden: changes after which a record would be unreadable, or change its meaning.
+        losses: changes that need `removes` or an operator.
+    """
+
+    forbidden: list[str] = field(default_factory=list)
+    losses: list[str] = field(default_factory=list)
+
+    def __bool__(self) -> bool:
+        return bool(self.forbidden or self.losses)
+
+    def lose(self, path: str, removes: Collection[str]) -> None:
+        if path not in removes:
+            self.losses.append(f"the data of `{path}` would be lost")
+
+    def reuse(self, path: str) -> None:
+        name = path.rpartition(".")[2]
+        self.forbidden.append(
+            f"`{path}` was removed earlier, and its name cannot be used again: give it another "
+            f'stored name, such as StoredAs("{name}2")'
+        )
+
+
+class LayoutComparison:
+    """Adds the obstacles of one field to `obstacles`, and the history of `old` to `new`."""
+
+    def __init__(
+        self, old: list[Layout], new: list[Layout], removes: Collection[str], obstacles: Obstacles
+    ) -> None:
+        self._old, self._new, self._removes, self._obstacles = old, new, removes, obstacles
+        self._seen: set[tuple[int, int]] = set()
+
+    def compare(self, old_position: int, new_position: int, path: str) -> None:
+        if (old_position, new_position) in self._seen:
+            return
+        self._seen.add((old_position, new_position))
+        if self._new[new_position].kind == "Any":
+            if not self._is_plain(old_position, set()):
+                self._forbid(path, f"has changed its type to Any: {_NEW_FIELD}")
+            return
+        members = [*_members(self._new, new_position)]
+        for tag, position in _members(self._old, old_position):
+            old = self._old[position]
+            found = [p for t, p in members if t == tag and _includes(self._new[p].kind, old.kind)]
+            if found:
+                self._compare_parts(old, self._new[found[0]], path)
+            elif not tag and any(self._new[p].kind == old.kind for _, p in members):
+                self._forbid(
+                    path, 'has become a union: mark the class of its records with StoredAs("")'
+                )
+            else:
+                self._forbid(path, f"does not accept its stored type {tag or old.kind}: keep it")
+
+    def _compare_parts(self, old: Layout, new: Layout, path: str) -> None:
+        if old.kind == "class":
+            self._compare_fields(old, new, path)
+        elif new.names and not old.names and old.kind in _SCALAR_KINDS:
+            self._forbid(path, f"no longer accepts each {old.kind}: {_NEW_FIELD}")
+        elif (new.names or old.kind not in _SCALAR_KINDS) and {*old.names} - {*new.names}:
+            lost = ", ".join(name for name in old.names if name not in new.names)
+            self._forbid(path, f"lacks the value {lost}: keep it, or rename it with StoredAs")
+        else:
+            for name, position in old.parts.items():
+                self.compare(position, new.parts[name], path)
+
+    def _compare_fields(self, old: Layout, new: Layout, path: str) -> None:
+        for name, position in new.parts.items():
+            inner = f"{path}.{name}"
+            if name in old.removed:
+                self._obstacles.reuse(inner)
+            elif name not in old.parts:
+                if name not in new.defaults:
+                    self._forbid(inner, "is new, so it needs a constant default, such as None")
+            else:
+                self.compare(old.parts[name], position, inner)
+                is_in_all_records = name not in old.added and old.defaults.get(name) != b""
+                if not is_in_all_records and not self._has_same_default(old, new, name):
+                    self._forbid(inner, "must keep its default, because old records lack the field")
+        gone = [name for name in old.parts if name not in new.parts]
+        for name in gone:
+            self._obstacles.lose(f"{path}.{name}", self._removes)
+        added = [name for name in new.parts if name not in old.parts or name in old.added]
+        new.added = sorted({*new.added, *added})
+        new.removed = sorted({*new.removed, *old.removed, *gone})
+
+    def _has_same_default(self, old: Layout, new: Layout, name: str) -> bool:
+        before, after = old.defaults.get(name), new.defaults.get(name)
+        if not before or not after:
+            return before == after
+        return self._is_same(unpack(before), unpack(after), new.parts[name])
+
+    def _is_same(self, before: Any, after: Any, position: int) -> bool:
+        """Compare plain data. A class in it can have gained or lost fields."""
+        classes = [self._new[p] for tag, p in _members(self._new, position) if not tag]
+        layout = next((layout for layout in classes if layout.kind == "class"), None)
+        if layout is None or type(before) is not dict or type(after) is not dict:
+            return pack(before) == pack(after)
+        return all(
+            self._is_same(before[name], after[name], part)
+            if name in before
+            else pack(after[name]) == layout.defaults.get(name)
+            for name, part in layout.parts.items()
+            if name in after
+        )
+
+    def _is_plain(self, position: int, seen: set[int]) -> bool:
+        """Return True if `Any` reads the values of the old layout as they were stored."""
+        old = self._old[position]
+        if position in seen or old.kind in _SCALAR_KINDS or old.kind == "Any":
+            return True
+        return (
+            old.kind in ("list", "dict", "union")
+            and all(not tag for tag, _ in _members(self._old, position))
+            and all(self._is_plain(part, {*seen, position}) for part in old.parts.values())
+        )
+
+    def _forbid(self, path: str, problem: str) -> None:
+        self._obstacles.forbidden.append(f"`{path}` {problem}")
+
+
+def _members(layouts: list[Layout], position: int) -> Iterator[tuple[str, int]]:
+    """Yield the tags and positions of the members of a union. Another layout is its only member."""
+    if layouts[position].kind != "union":
+        yield "", position
+        return
+    for tag, part in layouts[position].parts.items():
+        yield ("" if tag.startswith(":") else tag), part
+
+
+def _includes(new_kind: str, old_kind: str) -> bool:
+    return new_kind == old_kind or (old_kind, new_kind) == ("int", "float")
+
+
+def reads_keys(new: KeyLayout, old: KeyLayout) -> bool:
+    """Return True if the stored keys keep their meaning. An enum can gain members."""
+    return (
+        (new.kind, len(new.parts)) == (old.kind, len(old.parts))
+        and old.members.items() <= new.members.items()
+        and all(map(reads_keys, new.parts, old.parts))
+    )
+
+
+def accepts_keys(new: KeyLayout, layouts: list[Layout], position: int) -> bool:
+    """Return True if each key of a stored dict is a key of a table."""
+    old = layouts[position]
+    if new.kind == "tuple":
+        return old.kind == f"tuple of {len(new.parts)}" and all(
+            accepts_keys(part, layouts, old.parts[str(n)]) for n, part in enumerate(new.parts)
+        )
+    return new.kind == old.kind and (new.kind != "enum" or {*old.names} <= new.members.keys())

@@ -1,0 +1,68 @@
+"""Checks the limits in a hint, such as `Field(ge=0)` of pydantic or `Meta(ge=0)` of msgspec."""
+
+from __future__ import annotations
+
+import operator
+from collections.abc import Callable, Iterable, Iterator
+from typing import Any, Final
+
+from raftify.objects.values.forms import Form, Mismatch
+
+_CHECKS: Final[dict[str, Callable[[Any, Any], bool]]] = {
+    "gt": operator.gt,
+    "ge": operator.ge,
+    "lt": operator.lt,
+    "le": operator.le,
+    "min_length": lambda value, limit: len(value) >= limit,
+    "max_length": lambda value, limit: len(value) <= limit,
+}
+
+
+def limits_in(notes: Iterable[Any]) -> Iterator[tuple[str, Any]]:
+    """Yield the names and values of the limits in the metadata of `Annotated`."""
+    for note in notes:
+        if type(note).__module__.partition(".")[0] in ("annotated_types", "pydantic", "msgspec"):
+            yield from limits_in(getattr(note, "metadata", ()))
+            for name in _CHECKS:
+                if (limit := getattr(note, name, None)) is not None:
+                    yield name, limit
+
+
+class LimitedForm(Form):
+    """Checks limits when a value is written. pydantic does not check an assignment by default.
+
+    Args:
+        checks_reads: True for arguments. A stored record stays readable after a limit has changed.
+    """
+
+    def __init__(self, inner: Form, limits: list[tuple[str, Any]], *, checks_reads: bool) -> None:
+        self._inner, self._limits, self._checks_reads = inner, limits, checks_reads
+        #: pydantic accepts a default that violates the limits of its field.
+        self.exempt: list[object] = []
+        self.kind, self.label, self.tag = inner.kind, inner.label, inner.tag
+        self.types, self.wires, self.is_immutable = inner.types, inner.wires, inner.is_immutable
+
+    def write(self, value: Any, depth: int) -> Any:
+        plain = self._inner.write(value, depth)
+        self._check(value)
+        return plain
+
+    def read(self, plain: Any, depth: int) -> Any:
+        value = self._inner.read(plain, depth)
+        if self._checks_reads:
+            self._check(value)
+        return value
+
+    def _check(self, value: object) -> None:
+        for name, limit in self._limits:
+            try:
+                is_valid = _CHECKS[name](value, limit)
+            except TypeError:  # such as None in an optional field
+                continue
+            except ArithmeticError:  # Decimal("NaN")
+                is_valid = False
+            if not is_valid and value not in self.exempt:
+                raise Mismatch(f"the value violates {name}={limit!r}")
+
+    def unwrap(self) -> Form:
+        return self._inner.unwrap()

@@ -1,0 +1,492 @@
+"""A `Form` converts the values of one hint to plain data for MessagePack, and back.
+
+Both directions check each type exactly. No form converts one type to another, so a value returns as
+it was stored. The plain data of a hint stays valid when the hint is widened.
+"""
+
+from __future__ import annotations
+
+import struct
+from collections import deque
+from collections.abc import Callable, Hashable, Iterable, Mapping, Sequence
+from enum import Enum, Flag
+from functools import reduce
+from operator import or_
+from types import NoneType
+from typing import Any, Final
+
+from msgspec import Struct, msgpack
+from msgspec.msgpack import Ext
+
+from raftify.errors.arguments import short_repr
+from raftify.objects.values.scalars import CONVERSIONS, Conversion, Extension, pack_large_int
+
+#: A fixed limit, so that each process can decode what another one has encoded.
+MAX_DEPTH: Final = 100
+_MIN_INT: Final = -(1 << 63)
+_MAX_INT: Final = (1 << 64) - 1
+_PAIRS: Final = Ext(Extension.PAIRS.value, b"")
+
+pack: Final = msgpack.Encoder().encode
+
+
+class Mismatch(Exception):
+    """A value or plain data does not match its form. Each enclosing form extends `path`."""
+
+    path = ""
+
+    def inside(self, step: str) -> Mismatch:
+        self.path = step + self.path
+        return self
+
+    def at(self, place: str) -> str:
+        path = self.path if len(self.path) < 200 else f"{self.path[:200]}..."
+        return f"{place}{path}: {self}"
+
+
+class Layout(Struct, omit_defaults=True):
+    """Describes a form in a stored shape. The layouts of a field refer to each other by position.
+
+    Attributes:
+        parts: the items of a container, the fields of a class, or the members of a union.
+        names: the members of an enum, or the values of a `Literal`.
+        defaults: the encoded constant defaults of a class. Empty bytes: the key is optional.
+        added: fields of a class that old records lack. Only a stored shape has them.
+        removed: former fields of a class, which old records have. Only a stored shape has them.
+    """
+
+    kind: str
+    parts: dict[str, int] = {}
+    names: list[str] = []
+    defaults: dict[str, bytes] = {}
+    added: list[str] = []
+    removed: list[str] = []
+
+
+class Form:
+    """The base class. `depth` is the number of containers around a value."""
+
+    #: For `Layout.kind`.
+    kind = ""
+    #: For messages.
+    label = ""
+    #: The classes of the values, and the results of `wire_of` for their plain data.
+    types: tuple[type, ...] = ()
+    wires: tuple[Hashable, ...] = ()
+    #: The stored name in a union in which another member has the same wire.
+    tag = ""
+    #: Values of this class are their own plain data.
+    native: type | None = None
+    is_immutable = True
+
+    def write(self, value: Any, depth: int) -> Any:
+        raise NotImplementedError
+
+    def read(self, plain: Any, depth: int) -> Any:
+        raise NotImplementedError
+
+    def layout(self, position: Callable[[Form], int]) -> Layout:
+        return Layout(self.kind)
+
+    def fits(self, plain: dict[Any, Any]) -> bool:
+        """Return True if this is the form of a class, and `plain` has its fields."""
+        return False
+
+    def unwrap(self) -> Form:
+        """Return the form that determines the plain data."""
+        return self
+
+    def wrong(self, value: object) -> Mismatch:
+        found = "None" if value is None else type(value).__name__
+        return Mismatch(f"expected {self.label}, not {found}")
+
+    def unreadable(self, plain: object) -> Mismatch:
+        wire = wire_of(plain)
+        if isinstance(wire, bytes):
+            return Mismatch(f"expected {self.label}, not {wire.decode(errors='replace'):.60}")
+        return self.wrong(plain)
+
+
+def layouts_of(root: Form) -> list[Layout]:
+    """Return the layouts of `root` and of all forms in it. That of `root` is the first."""
+    forms: list[Form] = []
+
+    def position(form: Form) -> int:
+        if (form := form.unwrap()) not in forms:
+            forms.append(form)
+        return forms.index(form)
+
+    position(root)
+    return [form.layout(position) for form in forms]  # the list grows in this loop
+
+
+def wire_of(plain: Any) -> Hashable:
+    """Return what selects the member of a union: a class, the code of an extension, or a tag."""
+    kind = type(plain)
+    if kind is Ext:
+        return int(plain.code)
+    if kind is list and plain and type(first := plain[0]) is Ext:
+        if first.code == Extension.TAG and len(plain) == 2:
+            return bytes(first.data)
+        if first.code == Extension.PAIRS:
+            return dict
+    return kind
+
+
+def deeper(depth: int) -> int:
+    if depth >= MAX_DEPTH:
+        raise Mismatch(f"the value has more than {MAX_DEPTH} levels, or contains itself")
+    return depth + 1
+
+
+class _Native(Form):
+    def __init__(self, native: type) -> None:
+        self.native = native
+        self.kind = self.label = "None" if native is NoneType else native.__name__
+        self.types = self.wires = (native,)
+
+    def write(self, value: Any, depth: int) -> Any:
+        if type(value) is not self.native:
+            raise self.wrong(value)
+        return value
+
+    read = write
+
+
+class _Number(Form):
+    """An `int` is valid for `float`, as for type checkers, and stays an `int`."""
+
+    def __init__(self, *types: type) -> None:
+        self.native = types[0]
+        self.kind = self.label = types[0].__name__
+        self.types, self.wires = types, (*types, Extension.LARGE_INT)
+
+    def write(self, value: Any, depth: int) -> Any:
+        if type(value) is int:
+            if _MIN_INT <= value <= _MAX_INT:
+                return value
+            return Ext(Extension.LARGE_INT.value, pack_large_int(value))
+        if type(value) is not self.native:
+            raise self.wrong(value)
+        return value
+
+    def read(self, plain: Any, depth: int) -> Any:
+        if type(plain) in self.types:
+            return plain
+        if wire_of(plain) != Extension.LARGE_INT:
+            raise self.unreadable(plain)
+        return int.from_bytes(plain.data, signed=True)
+
+
+class ExtensionForm(Form):
+    def __init__(self, value_type: type, conversion: Conversion, kind: str = "") -> None:
+        self.kind = self.label = self.tag = kind or value_type.__name__
+        self._code, self._pack, self._unpack = conversion.code.value, *conversion[1:]
+        self.types, self.wires = (value_type,), (self._code,)
+        self.is_immutable = value_type is not bytearray
+
+    def write(self, value: Any, depth: int) -> Any:
+        if type(value) not in self.types:
+            raise self.wrong(value)
+        try:
+            return Ext(self._code, self._pack(value))
+        except ValueError as error:
+            raise Mismatch(str(error)) from None
+
+    def read(self, plain: Any, depth: int) -> Any:
+        if type(plain) is not Ext or plain.code != self._code:
+            raise self.unreadable(plain)
+        try:
+            return self._unpack(plain.data)
+        except (ValueError, ArithmeticError, LookupError, OSError, struct.error) as error:
+            raise Mismatch(f"invalid {self.label}: {error!s:.200}") from None
+
+
+SCALARS: Final[dict[type, Form]] = {
+    **{kind: _Native(kind) for kind in (NoneType, bool, str, bytes)},
+    int: _Number(int),
+    float: _Number(float, int),
+    **{kind: ExtensionForm(kind, conversion) for kind, conversion in CONVERSIONS.items()},
+}
+
+
+class LiteralForm(Form):
+    """Some values of one scalar class."""
+
+    def __init__(self, base: Form, values: Iterable[object]) -> None:
+        self._base, self._values = base, frozenset(values)
+        self.kind, self.types, self.wires = base.kind, base.types, base.wires
+        self._names = sorted(map(ascii, self._values))
+        self.label = " or ".join(self._names)
+
+    def write(self, value: Any, depth: int) -> Any:
+        plain = self._base.write(value, depth)
+        self._check(value)
+        return plain
+
+    def read(self, plain: Any, depth: int) -> Any:
+        return self._check(self._base.read(plain, depth))
+
+    def _check(self, value: object) -> object:
+        if value not in self._values:
+            raise Mismatch(f"expected {self.label}, not {short_repr(value)}")
+        return value
+
+    def layout(self, position: Callable[[Form], int]) -> Layout:
+        return Layout(self.kind, names=self._names)
+
+
+class EnumForm(Form):
+    """Members are stored by name, because `auto()` changes values when a member is inserted."""
+
+    kind = "enum"
+    wires = (Extension.MEMBER,)
+
+    def __init__(self, enum: type[Enum], members: Mapping[str, Enum], tag: str) -> None:
+        self.label, self.types, self.tag = enum.__name__, (enum,), tag
+        self._enum = enum
+        self._members = {name.encode(): members[name] for name in sorted(members)}
+        self._plain = {m.name: Ext(Extension.MEMBER.value, n) for n, m in self._members.items()}
+
+    def write(self, value: Any, depth: int) -> Any:
+        if type(value) is not self._enum:
+            raise self.wrong(value)
+        if (plain := self._plain.get(value._name_)) is not None:
+            return plain
+        if isinstance(value, Flag):
+            flags: dict[bytes, Any] = self._members
+            names = b"|".join(name for name, flag in flags.items() if flag and flag in value)
+            if self._combine(names) == value:
+                return Ext(Extension.MEMBER.value, names)
+        raise Mismatch(f"{value!r:.60} is not one of the members that the hint allows")
+
+    def read(self, plain: Any, depth: int) -> Any:
+        if type(plain) is not Ext or plain.code != Extension.MEMBER:
+            raise self.unreadable(plain)
+        member = self._members.get(plain.data)
+        return self._combine(plain.data) if member is None else member
+
+    def _combine(self, joined: bytes) -> Any:
+        names = {*joined.split(b"|")} - {b""}
+        if not issubclass(self._enum, Flag) or not names <= self._members.keys():
+            raise Mismatch(f"{self.label} has no member {joined.decode(errors='replace'):.60}")
+        return reduce(or_, [self._members[name] for name in names], self._enum(0))
+
+    def layout(self, position: Callable[[Form], int]) -> Layout:
+        kind = "flag" if issubclass(self._enum, Flag) else "enum"
+        return Layout(kind, names=[name.decode() for name in self._members])
+
+
+def _each(convert: Callable[[Any, int], Any], items: Iterable[Any], depth: int) -> list[Any]:
+    depth = deeper(depth)
+    done: list[Any] = []
+    try:
+        for item in items:
+            done.append(convert(item, depth))  # noqa: PERF401 - an error needs the position
+    except Mismatch as error:
+        raise error.inside(f"[{len(done)}]") from None
+    return done
+
+
+def _write_all(form: Form, values: Iterable[Any], depth: int) -> list[Any]:
+    items = list(values)
+    if form.native and {*map(type, items)} == {form.native}:
+        is_small = form.native is not int or _MIN_INT <= min(items) <= max(items) <= _MAX_INT
+        if is_small and deeper(depth):
+            return items
+    return _each(form.write, items, depth)
+
+
+def _read_all(form: Form, items: list[Any], depth: int) -> list[Any]:
+    if form.native and {*map(type, items)} == {form.native}:
+        return items.copy()  # a default is read many times
+    return _each(form.read, items, depth)
+
+
+class _Container(Form):
+    wires: tuple[Hashable, ...] = (list,)
+
+    def __init__(self, container: type, *parts: Form) -> None:
+        self._container, self._parts = container, parts
+        self.types = (container,)
+        self.kind = self.label = container.__name__
+        self.tag = "" if container in (list, dict) else self.kind
+        self.is_immutable = container in (tuple, frozenset) and all(p.is_immutable for p in parts)
+
+    def layout(self, position: Callable[[Form], int]) -> Layout:
+        return Layout(self.kind, {str(n): position(part) for n, part in enumerate(self._parts)})
+
+
+class ItemsForm(_Container):
+    """A list, a set, a deque, or a tuple of any length."""
+
+    def write(self, value: Any, depth: int) -> Any:
+        container = type(value)
+        if container is not self._container:
+            raise self.wrong(value)
+        items = _write_all(self._parts[0], value, depth)
+        if container is set or container is frozenset:
+            items.sort(key=pack)  # the order of a set depends on the process
+        elif container is deque and value.maxlen is not None:
+            items.insert(0, Ext(Extension.MAXLEN.value, pack_large_int(value.maxlen)))
+        return items
+
+    def read(self, plain: Any, depth: int) -> Any:
+        if type(plain) is not list:
+            raise self.unreadable(plain)
+        try:
+            if self._container is deque and plain and wire_of(plain[0]) == Extension.MAXLEN:
+                maxlen = int.from_bytes(plain[0].data)
+                return deque(_read_all(self._parts[0], plain[1:], depth), maxlen)
+            return self._container(_read_all(self._parts[0], plain, depth))
+        except (TypeError, ValueError, OverflowError) as error:
+            raise Mismatch(f"invalid {self.label}: {error}") from None
+
+
+class TupleForm(_Container):
+    """A tuple with a fixed length."""
+
+    def __init__(self, *parts: Form) -> None:
+        super().__init__(tuple, *parts)
+        self.kind = self.label = f"tuple of {len(parts)}"
+
+    def write(self, value: Any, depth: int) -> Any:
+        if type(value) is not tuple or len(value) != len(self._parts):
+            raise self.wrong(value)
+        parts = iter(self._parts)
+        return _each(lambda item, level: next(parts).write(item, level), value, depth)
+
+    def read(self, plain: Any, depth: int) -> Any:
+        if type(plain) is not list or len(plain) != len(self._parts):
+            raise self.unreadable(plain)
+        parts = iter(self._parts)
+        return tuple(_each(lambda item, level: next(parts).read(item, level), plain, depth))
+
+
+class DictForm(_Container):
+    """A map if all keys are strings or numbers. Other keys need an array of keys and values."""
+
+    wires = (dict,)
+
+    def write(self, value: Any, depth: int) -> Any:
+        if type(value) is not self._container:
+            raise self.wrong(value)
+        try:
+            keys = _write_all(self._parts[0], value, depth)
+        except Mismatch as error:
+            raise Mismatch(f"invalid key: {error}") from None
+        try:
+            values = _write_all(self._parts[1], value.values(), depth)
+        except Mismatch as error:
+            position, _, rest = error.path[1:].partition("]")
+            error.path = f"[{short_repr([*value][int(position)])}]{rest}" if position else ""
+            raise
+        if {*map(type, keys)} <= {str, int}:
+            return dict(zip(keys, values, strict=True))
+        return [_PAIRS, *(item for pair in zip(keys, values, strict=True) for item in pair)]
+
+    def read(self, plain: Any, depth: int) -> Any:
+        if wire_of(plain) is not dict:
+            raise self.unreadable(plain)
+        keys, values = split_pairs(plain)
+        keys = _read_all(self._parts[0], keys, depth)
+        values = _read_all(self._parts[1], values, depth)
+        try:
+            items = dict(zip(keys, values, strict=True))
+        except (TypeError, ValueError) as error:
+            raise Mismatch(f"invalid {self.label}: {error}") from None
+        return items if self._container is dict else self._container(items)
+
+
+def split_pairs(plain: Any) -> tuple[list[Any], list[Any]]:
+    """Return the plain keys and the plain values of a dict."""
+    return ([*plain], [*plain.values()]) if type(plain) is dict else (plain[1::2], plain[2::2])
+
+
+class UnionForm(Form):
+    """The plain data of a member selects it. Only members that are alike need a tag.
+
+    Args:
+        guesses: if True, data without a tag is valid if exactly one member can read it. It comes
+            from a release in which the hint was not a union.
+    """
+
+    kind = "union"
+
+    def __init__(self, members: Sequence[tuple[str, Form]] = (), *, guesses: bool = False) -> None:
+        self._guesses = guesses
+        self._members: dict[str, Form] = {}
+        self._writers: dict[type, list[tuple[Ext | None, Form]]] = {}
+        self._readers: dict[Hashable, Form] = {}
+        self.extend(members)
+
+    def extend(self, members: Sequence[tuple[str, Form]]) -> None:
+        """Add members with their tags. The order of a union can differ between processes."""
+        for tag, form in sorted(members, key=lambda member: (member[0], member[1].kind)):
+            self._members[tag or f":{form.kind}"] = form
+            marker = Ext(Extension.TAG.value, tag.encode()) if tag else None
+            for kind in form.types:
+                self._writers.setdefault(kind, []).append((marker, form))
+            self._readers.update(dict.fromkeys([tag.encode()] if tag else form.wires, form))
+        self.label = " or ".join(form.label for form in self._members.values())
+        self.is_immutable = all(form.is_immutable for form in self._members.values())
+
+    def write(self, value: Any, depth: int) -> Any:
+        problem = None
+        for marker, form in self._writers.get(type(value), ()):
+            try:
+                plain = form.write(value, depth)
+            except Mismatch as error:
+                problem = error
+            else:
+                return plain if marker is None else [marker, plain]
+        raise problem or self.wrong(value)
+
+    def read(self, plain: Any, depth: int) -> Any:
+        wire = wire_of(plain)
+        form = self._readers.get(wire)
+        if form is not None:
+            return form.read(plain[1] if type(wire) is bytes else plain, depth)
+        if self._guesses and type(plain) is dict:
+            fitting = [form for form in self._members.values() if form.fits(plain)]
+            if len(fitting) == 1:
+                return fitting[0].read(plain, depth)
+        raise self.unreadable(plain)
+
+    def layout(self, position: Callable[[Form], int]) -> Layout:
+        return Layout(self.kind, {tag: position(form) for tag, form in self._members.items()})
+
+
+class _AnyForm(UnionForm):
+    """Scalars, and the built-in containers of them. Another class would need its name as data."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.is_immutable = False
+        containers: list[Form] = [ItemsForm(kind, self) for kind in (list, tuple, set, frozenset)]
+        containers.append(DictForm(dict, self, self))
+        scalars = [form for kind, form in SCALARS.items() if kind is not int]
+        self.extend([("", form) for form in scalars] + [(form.tag, form) for form in containers])
+        self.kind, self.label = "Any", "plain data (a class needs a hint that names it)"
+
+    def layout(self, position: Callable[[Form], int]) -> Layout:
+        return Layout(self.kind)
+
+
+ANY: Final = _AnyForm()
+
+
+class LaterForm(Form):
+    """Stands for a recursive alias inside of itself."""
+
+    is_immutable = False
+    target: Form
+
+    def write(self, value: Any, depth: int) -> Any:
+        return self.target.write(value, depth)
+
+    def read(self, plain: Any, depth: int) -> Any:
+        return self.target.read(plain, depth)
+
+    def unwrap(self) -> Form:
+        return self.target.unwrap()

@@ -1,0 +1,410 @@
+"""Builds the form of a type hint. pydantic is recognized by its attributes, and never imported."""
+
+from __future__ import annotations
+
+import dataclasses
+import sys
+import typing
+from collections import Counter, OrderedDict, abc, deque
+from collections.abc import Callable, Iterator
+from copy import deepcopy
+from datetime import date, datetime
+from decimal import Decimal
+from enum import Enum
+from functools import partial
+from ipaddress import IPv4Address, IPv6Address
+from pathlib import Path, PurePath
+from types import FunctionType, NoneType, UnionType
+from typing import Annotated, Any, Final, Literal, NamedTuple, TypeVar, get_args, get_origin
+
+from raftify.errors import ConfigError
+from raftify.objects.values import classes, forms
+from raftify.objects.values.aliases import (
+    StoredAs,
+    annotate,
+    check_unique,
+    class_name,
+    member_names,
+    split_alias,
+)
+from raftify.objects.values.classes import EXTRA, MISSING, Attribute, FieldsForm, Purpose
+from raftify.objects.values.constraints import LimitedForm, limits_in
+from raftify.objects.values.forms import ANY, SCALARS, Form
+from raftify.objects.values.scalars import Conversion, Extension, text_conversion
+
+#: Hints of pydantic whose values have another class.
+_PYDANTIC_HINTS: Final[dict[str, Any]] = {
+    "EmailStr": str,
+    "JsonValue": Any,
+    "IPvAnyAddress": IPv4Address | IPv6Address,
+    **dict.fromkeys(["PastDate", "FutureDate"], date),
+    **dict.fromkeys(["AwareDatetime", "NaiveDatetime", "PastDatetime", "FutureDatetime"], datetime),
+}
+_ABSTRACT: Final[dict[Any, tuple[Any, ...]]] = {
+    abc.Mapping: (dict,),
+    abc.MutableMapping: (dict,),
+    abc.MutableSequence: (list,),
+    abc.Set: (set, frozenset),
+    abc.Sequence: (list, tuple),
+    abc.Collection: (list, tuple, set, frozenset),
+    abc.Iterable: (list, tuple, set, frozenset),
+}
+_EMPTY: Final = (list, dict, set, frozenset, tuple, deque, OrderedDict, Counter, Decimal)
+_QUALIFIERS: Final = ("Required", "NotRequired", "ReadOnly", "Final")
+
+
+class _Option(NamedTuple):
+    """A member of a union, or a hint that is not a union, with the metadata of `Annotated`."""
+
+    hint: Any
+    notes: tuple[Any, ...]
+
+
+def hints_of(owner: Any, place: str) -> dict[str, Any]:
+    """Return the evaluated hints of a class or a function; raise ConfigError if one is invalid."""
+    try:
+        try:
+            return typing.get_type_hints(owner, include_extras=True)
+        except NameError:  # a class in a function can name itself
+            return typing.get_type_hints(owner, None, {owner.__name__: owner}, include_extras=True)
+    except (NameError, TypeError, AttributeError, SyntaxError) as error:
+        raise ConfigError(
+            f"{place} has a hint that cannot be evaluated: {error}. Define or import each class of "
+            "a hint at the top level of the module, and not only for type checkers"
+        ) from None
+
+
+class FormBuilder:
+    """Builds forms for one purpose. Call `finish` before they are used."""
+
+    def __init__(self, purpose: Purpose, *, checks_limits: bool = True) -> None:
+        self.purpose = purpose
+        self.classes: list[FieldsForm] = []
+        self._checks_limits = checks_limits
+        self._known: list[tuple[object, FieldsForm]] = []
+        self._open: list[tuple[object, forms.LaterForm]] = []
+        self._allows_enum_values = False
+
+    def finish(self) -> None:
+        for form in reversed(self.classes):
+            form.encode_defaults()
+
+    def form(self, hint: Any, place: str) -> Form:
+        """Return the form of `hint`; raise ConfigError if it is not supported."""
+        if len(self._open) > 60:
+            raise ConfigError(f"{place:.200} has a hint with too many levels")
+        for other, later in self._open:
+            if other is hint and _is_alias(get_origin(hint) or hint):
+                return later
+        later = forms.LaterForm()
+        self._open.append((hint, later))
+        later.target = self._union(hint, place)
+        self._open.pop()
+        return later.target
+
+    def _union(self, hint: Any, place: str) -> Form:
+        members: list[tuple[str | None, Form]] = []
+        literals: dict[type, list[Any]] = {}
+        for option, notes in _options(hint, (), place):
+            if get_origin(option) is Literal:
+                for value in get_args(option):
+                    literals.setdefault(type(value), []).append(value)
+                continue
+            form = self._single(option, place)
+            if self._allows_enum_values and isinstance(form, forms.EnumForm):
+                for member in option:
+                    literals.setdefault(type(member.value), []).append(member.value)
+            if self._checks_limits and (limits := [*limits_in(notes)]):
+                form = LimitedForm(form, limits, checks_reads=self.purpose is Purpose.ARGUMENT)
+            aliases = [note.name for note in notes if isinstance(note, StoredAs)]
+            members.append((aliases[0] if aliases else None, form))
+        members += [(None, _literal(kind, values, place)) for kind, values in literals.items()]
+        if any(form.unwrap() is ANY for _, form in members):
+            if all(form.unwrap() in (ANY, *SCALARS.values()) for _, form in members):
+                return ANY
+            raise ConfigError(f"{place} has a union with Any: name each class, or use only Any")
+        tagged = _with_tags(_without_repetitions(members), place)
+        if len(tagged) == 1:
+            return tagged[0][1]
+        return forms.UnionForm(tagged, guesses=self.purpose is not Purpose.RECORD)
+
+    def _single(self, hint: Any, place: str) -> Form:
+        kind, arguments = get_origin(hint) or hint, get_args(hint)
+        if kind is Any or kind is object:
+            return ANY
+        if not isinstance(kind, type):
+            raise _unsupported(hint, place)
+        if kind in SCALARS:
+            return SCALARS[kind]
+        if issubclass(kind, Enum):
+            return forms.EnumForm(kind, member_names(kind), class_name(kind))
+        if kind is tuple and hasattr(hint, "__args__") and arguments[1:] != (...,):
+            return forms.TupleForm(*(self.form(part, place) for part in arguments))
+        if kind in (list, tuple, set, frozenset, deque):
+            return forms.ItemsForm(kind, self.form(arguments[0] if arguments else Any, place))
+        if kind in (dict, OrderedDict, Counter):
+            key, value, *_ = (*(arguments or [Any]), int if kind is Counter else Any)
+            return forms.DictForm(kind, self.form(key, place), self.form(value, place))
+        return _library_class(kind) or self._class(kind, arguments, place)
+
+    def _class(self, kind: Any, arguments: tuple[Any, ...], place: str) -> Form:
+        for key, known in self._known:
+            if key == (kind, arguments):
+                return known
+        form: FieldsForm
+        if hasattr(kind, "__pydantic_root_model__"):
+            form = classes.ModelForm(kind, self.purpose, partial(_private_defaults, kind))
+        elif dataclasses.is_dataclass(kind) and not issubclass(kind, BaseException):  # type: ignore[arg-type] # it is a class
+            form = classes.DataclassForm(kind, self.purpose)
+        elif issubclass(kind, tuple) and hasattr(kind, "_fields"):
+            form = classes.NamedTupleForm(kind, self.purpose)
+        elif hasattr(kind, "__required_keys__"):
+            form = FieldsForm(kind, self.purpose)
+        else:
+            raise _unsupported(kind, place)
+        self._known.append(((kind, arguments), form))
+        outer = self._allows_enum_values
+        self._allows_enum_values = getattr(kind, "model_config", {}).get("use_enum_values", False)
+        self.define(form, _declarations(kind, _type_arguments(kind, arguments), place), place)
+        self._allows_enum_values = outer
+        return form
+
+    def define(self, form: FieldsForm, fields: abc.Iterable[Declaration], place: str) -> None:
+        """Give `form` its fields."""
+        self.classes.append(form)
+        attributes = []
+        for name, declared, default, factory, is_optional in fields:
+            hint, stored_name = split_alias(declared, name, f"{place}.{name}")
+            attribute = Attribute(name, stored_name, self.form(hint, f"{place}.{name}"))
+            attribute.factory = factory if default is MISSING else partial(_same, default)
+            attribute.is_constant = default is not MISSING or _is_constant(factory)
+            attribute.is_optional = is_optional
+            if (
+                isinstance(attribute.form, LimitedForm)
+                and attribute.is_constant
+                and attribute.factory
+            ):
+                attribute.form.exempt.append(attribute.factory())
+            attributes.append(attribute)
+        check_unique([attribute.stored_name for attribute in attributes], place)
+        form.define(attributes)
+
+
+class Declaration(NamedTuple):
+    """A field as its class declares it."""
+
+    name: str
+    hint: Any
+    default: Any = MISSING
+    factory: Callable[[], Any] | None = None
+    is_optional: bool = False
+
+
+def _same(value: object) -> object:
+    return value
+
+
+def _is_alias(hint: Any) -> bool:
+    return type(hint).__name__ == "TypeAliasType"
+
+
+def _is_from(hint: Any, package: str) -> bool:
+    return str(getattr(hint, "__module__", "")).partition(".")[0] == package
+
+
+def _options(hint: Any, notes: tuple[Any, ...], place: str) -> Iterator[_Option]:
+    """Yield the members of a union, without aliases and qualifiers."""
+    origin, arguments = get_origin(hint), get_args(hint)
+    inner: list[Any]
+    if origin is Annotated:
+        inner, notes = [arguments[0]], (*notes, *arguments[1:])
+    elif origin is typing.Union or origin is UnionType:
+        inner = [*arguments]
+    elif _is_from(hint, "pydantic") and getattr(hint, "__name__", "") in _PYDANTIC_HINTS:
+        inner = [_PYDANTIC_HINTS[hint.__name__]]
+    elif _is_alias(alias := origin or hint):
+        inner = [_substitute(alias.__value__, dict(zip(alias.__type_params__, arguments)))]  # noqa: B905 - a bare alias has no arguments
+    elif isinstance(hint, typing.NewType):
+        inner = [hint.__supertype__]
+    elif isinstance(hint, TypeVar):
+        inner = [*hint.__constraints__] or [hint.__bound__ or Any]
+    elif getattr(origin, "_name", "") in _QUALIFIERS:
+        inner = [arguments[0]]
+    elif isinstance(alias, type) and alias in _ABSTRACT:
+        inner = [
+            kind[(*arguments, ...) if kind is tuple else arguments] if arguments else kind
+            for kind in _ABSTRACT[alias]
+        ]
+    else:
+        yield _Option(NoneType if hint in (None, typing.NoReturn, typing.Never) else hint, notes)
+        return
+    for part in inner:
+        yield from _options(part, notes, place)
+
+
+def plain_hint(hint: Any, place: str) -> Any:
+    """Return `hint` without `Annotated`, `NewType` and aliases. A union stays as it is."""
+    options = [*_options(hint, (), place)]
+    return options[0].hint if len(options) == 1 else hint
+
+
+def _literal(kind: type, values: list[Any], place: str) -> Form:
+    if issubclass(kind, Enum):
+        members = {name: member for name, member in member_names(kind).items() if member in values}
+        return forms.EnumForm(kind, members, class_name(kind))
+    if kind not in SCALARS:
+        raise _unsupported(kind, place)
+    return SCALARS[kind] if kind is NoneType else forms.LiteralForm(SCALARS[kind], values)
+
+
+def _without_repetitions(members: list[tuple[str | None, Form]]) -> list[tuple[str | None, Form]]:
+    """Replace the members that are values of one scalar class, as in `int | float`, by it."""
+    for wide in (SCALARS[float], *SCALARS.values()):
+        alike = [m for m in members if m[1].types and {*m[1].types} <= {*wide.types}]
+        if len(alike) > 1 and any(form.kind == wide.kind for _, form in alike):
+            members = [*(member for member in members if member not in alike), (None, wide)]
+    return members
+
+
+def _with_tags(members: list[tuple[str | None, Form]], place: str) -> list[tuple[str, Form]]:
+    tagged = []
+    wires = Counter(form.wires[:1] for _, form in members)
+    for alias, form in members:
+        needs_tag = wires[form.wires[:1]] > 1
+        if alias is not None and not needs_tag:
+            raise ConfigError(
+                f"{place} has a StoredAs inside of its hint. To rename the field, put the whole "
+                'hint into Annotated: Annotated[int | None, StoredAs("old")]'
+            )
+        tagged.append(((form.tag if alias is None else alias) if needs_tag else "", form))
+    for name, count in Counter(tag or form.wires[:1] for tag, form in tagged).items():
+        if count > 1:
+            same = " and ".join(f.label for tag, f in tagged if (tag or f.wires[:1]) == name)
+            raise ConfigError(
+                f"{place} has a union in which {same} have the same stored name. Join them, as in "
+                'list[int | str], or name one: Annotated[list[int], StoredAs("numbers")]'
+            )
+    return tagged
+
+
+def _library_class(kind: Any) -> Form | None:
+    """Return the form of a path, an address, a URL or a secret."""
+    name = kind.__name__
+    if _is_from(kind, "pathlib") and issubclass(kind, PurePath):
+        concrete = type(kind()) if kind in (Path, PurePath) else kind
+        return forms.ExtensionForm(concrete, text_conversion(kind), name)
+    is_pydantic = _is_from(kind, "pydantic") or _is_from(kind, "pydantic_core")
+    if _is_from(kind, "ipaddress") or (is_pydantic and name.endswith(("Url", "Dsn"))):
+        return forms.ExtensionForm(kind, text_conversion(kind))
+    if is_pydantic and name in ("SecretStr", "SecretBytes"):
+        is_text = name == "SecretStr"
+
+        def pack(secret: Any) -> bytes:
+            value = secret.get_secret_value()
+            if type(value) is not (str if is_text else bytes):
+                raise ValueError(f"the {name} contains a {type(value).__name__}")
+            return value.encode() if isinstance(value, str) else bytes(value)
+
+        def unpack(data: bytes) -> object:
+            return kind(data.decode() if is_text else data)
+
+        return forms.ExtensionForm(kind, Conversion(Extension.SECRET, pack, unpack))
+    return None
+
+
+def _declarations(kind: Any, bound: dict[Any, Any], place: str) -> Iterator[Declaration]:
+    if hasattr(kind, "__pydantic_validator__"):
+        yield from _pydantic_declarations(kind, bound, place)
+        return
+    hints = {name: _substitute(hint, bound) for name, hint in hints_of(kind, place).items()}
+    if dataclasses.is_dataclass(kind):
+        for field in dataclasses.fields(kind):
+            default = MISSING if field.default is dataclasses.MISSING else field.default
+            factory = field.default_factory if callable(field.default_factory) else None
+            yield Declaration(field.name, hints[field.name], default, factory)
+    elif issubclass(kind, tuple):
+        named: Any = kind
+        for name in named._fields:
+            yield Declaration(name, hints.get(name, Any), named._field_defaults.get(name, MISSING))
+    else:
+        for name, hint in hints.items():
+            # `__required_keys__` is wrong if the hints are strings.
+            inner = hint.__origin__ if get_origin(hint) is Annotated else hint
+            qualifier = getattr(get_origin(inner), "_name", "")
+            is_optional = qualifier == "NotRequired" or (
+                qualifier != "Required" and name not in kind.__required_keys__
+            )
+            declared = get_args(hint)[0] if inner is hint and "Required" in qualifier else hint
+            yield Declaration(name, declared, is_optional=is_optional)
+
+
+def _pydantic_declarations(kind: Any, bound: dict[Any, Any], place: str) -> Iterator[Declaration]:
+    is_model = hasattr(kind, "model_rebuild")
+    if is_model and not kind.__pydantic_complete__ and not kind.model_rebuild(raise_errors=False):
+        raise ConfigError(f"{place}: a hint of {kind.__name__} names a class that is not defined")
+    for name, field in (kind.model_fields if is_model else kind.__pydantic_fields__).items():
+        hint = annotate(_substitute(field.annotation, bound), field.metadata)
+        has_default = not field.is_required() and field.default_factory is None
+        needs_data = getattr(field, "default_factory_takes_validated_data", False)
+        factory = None if needs_data else field.default_factory
+        yield Declaration(name, hint, field.default if has_default else MISSING, factory)
+    if is_model and kind.model_config.get("extra") == "allow":
+        yield Declaration(EXTRA, dict[str, Any], factory=dict)
+
+
+def _private_defaults(kind: Any) -> dict[str, Any]:
+    undefined = sys.modules["pydantic_core"].PydanticUndefined
+    return {
+        name: deepcopy(private.default) if private.default is not undefined else factory()
+        for name, private in kind.__private_attributes__.items()
+        if _is_constant(factory := private.default_factory) or private.default is not undefined
+    }
+
+
+def _type_arguments(kind: Any, arguments: tuple[Any, ...]) -> dict[Any, Any]:
+    """Return the values of the type variables of a generic class and of its bases."""
+    bound = dict(zip(getattr(kind, "__parameters__", ()), arguments, strict=False))
+    for base in getattr(kind, "__orig_bases__", ()):
+        inherited = tuple(_substitute(argument, bound) for argument in get_args(base))
+        bound = _type_arguments(get_origin(base), inherited) | bound
+    return bound
+
+
+def _substitute(hint: Any, bound: dict[Any, Any]) -> Any:
+    if isinstance(hint, TypeVar):
+        return bound.get(hint, hint)
+    if bound and get_origin(hint) and (variables := getattr(hint, "__parameters__", ())):
+        return hint[tuple(bound.get(variable, variable) for variable in variables)]
+    return hint
+
+
+def _is_constant(factory: Any) -> bool:
+    """Return True if the code of a default factory shows that its result is always the same.
+
+    Two equal results would not show it: `date.today` has them, too.
+    """
+    if isinstance(factory, FunctionType):
+        code = factory.__code__
+        has_inner_code = any(isinstance(constant, type(code)) for constant in code.co_consts)
+        return not (code.co_names or code.co_freevars or code.co_argcount or has_inner_code)
+    if not isinstance(factory, type) or hasattr(factory, "__post_init__"):
+        return (get_origin(factory) or factory) in _EMPTY
+    if dataclasses.is_dataclass(factory) or hasattr(factory, "__pydantic_root_model__"):
+        fields = _declarations(factory, {}, factory.__name__)
+        return not getattr(factory, "__pydantic_post_init__", None) and all(
+            field.default is not MISSING or _is_constant(field.factory) for field in fields
+        )
+    return factory in (*_EMPTY, str, bytes, bytearray, int, float, bool)
+
+
+def _unsupported(hint: Any, place: str) -> ConfigError:
+    name = hint.__name__ if isinstance(hint, type) else f"{hint!r:.80}"
+    advice = {
+        "defaultdict": "Its factory is code: use a dict with `setdefault`, or a Counter",
+        "Table": "A Table can only be a field of the State class: use a dict, or a tuple as key",
+    }.get(
+        name,
+        "Use a dataclass, a pydantic model, an enum, a built-in container, or a type such as int, "
+        "str, bytes, Decimal, UUID or datetime",
+    )
+    return ConfigError(f"{place} has the type {name}, which cannot be stored as data. {advice}")

@@ -1,0 +1,223 @@
+"""KeyCodec: encodes the keys of a table, so that the order of the bytes is the order of the keys.
+
+No encoded part is a prefix of another one, so the parts of a tuple are simply joined.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from datetime import UTC, date, datetime, timedelta
+from enum import Enum, Flag
+from typing import Any, Final, Literal, NamedTuple, get_args, get_origin
+from uuid import UUID
+
+from msgspec import Struct
+
+from raftify.errors import ConfigError, MalformedMessage
+from raftify.errors.arguments import short_repr
+from raftify.objects.values.aliases import member_names
+from raftify.objects.values.hints import hints_of, plain_hint
+
+_MICROSECOND: Final = timedelta(microseconds=1)
+_EPOCH: Final = datetime(1970, 1, 1, tzinfo=UTC)
+_NAIVE_EPOCH: Final = _EPOCH.replace(tzinfo=None)
+
+
+class KeyLayout(Struct, omit_defaults=True):
+    """Describes a key in a stored shape. `members` has the values of an enum by stored name."""
+
+    kind: str
+    parts: list[KeyLayout] = []
+    members: dict[str, int | str] = {}
+
+
+class _Part(NamedTuple):
+    kind: type
+    layout: KeyLayout
+    pack: Callable[[Any], bytes]
+    #: Takes the bytes and an offset. Returns the key and the offset after it.
+    unpack: Callable[[bytes, int], tuple[Any, int]]
+    parts: tuple[_Part, ...] = ()
+
+
+def _pack_bytes(key: bytes) -> bytes:
+    return key.replace(b"\0", b"\0\xff") + b"\0\0"
+
+
+def _unpack_bytes(data: bytes, offset: int) -> tuple[bytes, int]:
+    end = data.index(b"\0\0", offset)
+    return data[offset:end].replace(b"\0\xff", b"\0"), end + 2
+
+
+def _unpack_str(data: bytes, offset: int) -> tuple[str, int]:
+    key, end = _unpack_bytes(data, offset)
+    return key.decode(), end
+
+
+def _pack_int(key: int) -> bytes:
+    """The first byte has the sign and the length."""
+    size = (key.bit_length() + 7) >> 3
+    if size > 127:
+        raise ValueError("a number can have at most 127 bytes")
+    bits = size * 8
+    return (key + (128 + size << bits) if key >= 0 else key + (129 - size << bits)).to_bytes(
+        size + 1
+    )
+
+
+def _unpack_int(data: bytes, offset: int) -> tuple[int, int]:
+    size = data[offset] - 128
+    end = offset + 1 + abs(size)
+    number = int.from_bytes(data[offset + 1 : end])
+    return (number if size >= 0 else number - (1 << -size * 8)), end
+
+
+def _unpack_date(data: bytes, offset: int) -> tuple[date, int]:
+    day, end = _unpack_int(data, offset)
+    return date.fromordinal(day), end
+
+
+def _pack_datetime(key: datetime) -> bytes:
+    """Equal times are one key, as in a dict. So a key has no zone, and returns in UTC."""
+    if key.utcoffset() is None:
+        return b"n" + _pack_int((key - _NAIVE_EPOCH) // _MICROSECOND)
+    return b"u" + _pack_int((key.astimezone(UTC) - _EPOCH) // _MICROSECOND)
+
+
+def _unpack_datetime(data: bytes, offset: int) -> tuple[datetime, int]:
+    count, end = _unpack_int(data, offset + 1)
+    return (_NAIVE_EPOCH if data[offset] == ord("n") else _EPOCH) + count * _MICROSECOND, end
+
+
+_SIMPLE: Final = {
+    kind.__name__: _Part(kind, KeyLayout(kind.__name__), pack, unpack)
+    for kind, pack, unpack in list[tuple[type, Any, Any]](
+        [
+            (str, lambda key: _pack_bytes(key.encode()), _unpack_str),
+            (bytes, _pack_bytes, _unpack_bytes),
+            (int, _pack_int, _unpack_int),
+            (UUID, lambda key: key.bytes, lambda d, at: (UUID(bytes=d[at : at + 16]), at + 16)),
+            (date, lambda key: _pack_int(key.toordinal()), _unpack_date),
+            (datetime, _pack_datetime, _unpack_datetime),
+        ]
+    )
+}
+
+
+def _pack(part: _Part, key: object) -> bytes:
+    # A tuple equals a named tuple, so it finds the same key in a dict.
+    if type(key) is not part.kind and not (part.parts and isinstance(key, tuple)):
+        raise ValueError(f"expected {part.kind.__name__}, not {type(key).__name__}")
+    return part.pack(key)
+
+
+def _tuple_part(kind: type, parts: list[_Part]) -> _Part:
+    def pack(key: tuple[Any, ...]) -> bytes:
+        if len(key) != len(parts):
+            raise ValueError(f"expected {len(parts)} items, not {len(key)}")
+        return b"".join(map(_pack, parts, key))
+
+    def unpack(data: bytes, offset: int) -> tuple[Any, int]:
+        items = []
+        for part in parts:
+            item, offset = part.unpack(data, offset)
+            items.append(item)
+        return tuple.__new__(kind, items), offset
+
+    return _Part(kind, KeyLayout("tuple", [part.layout for part in parts]), pack, unpack, (*parts,))
+
+
+def _enum_part(kind: type, values: dict[str, int | str], members: dict[str, Any]) -> _Part:
+    base = _SIMPLE[type(next(iter(values.values()), "")).__name__]
+    packed = {members[name]: base.pack(value) for name, value in values.items()}
+    by_value = {value: members[name] for name, value in values.items()}
+
+    def unpack(data: bytes, offset: int) -> tuple[Any, int]:
+        value, end = base.unpack(data, offset)
+        return by_value[value], end
+
+    layout = KeyLayout("enum", members=dict(sorted(values.items())))
+    return _Part(kind, layout, packed.__getitem__, unpack)
+
+
+def _part_of(declared: Any, place: str) -> _Part:
+    hint = plain_hint(declared, place)
+    arguments = get_args(hint)
+    if get_origin(hint) is tuple and arguments and ... not in arguments:
+        return _tuple_part(tuple, [_part_of(argument, place) for argument in arguments])
+    if get_origin(hint) is Literal and len({*map(type, arguments)}) == 1:
+        return _part_of(type(arguments[0]), place)
+    if isinstance(hint, type):
+        if (part := _SIMPLE.get(hint.__name__)) and part.kind is hint:
+            return part
+        if issubclass(hint, tuple) and (hints := hints_of(hint, place)):
+            return _tuple_part(hint, [_part_of(field, place) for field in hints.values()])
+        if issubclass(hint, Enum) and not issubclass(hint, Flag):
+            members = member_names(hint)
+            has_order = {type(member.value) for member in members.values()} in ({int}, {str})
+            values = {name: member.value if has_order else name for name, member in members.items()}
+            return _enum_part(hint, values, members)
+    raise ConfigError(
+        f"{place} has keys of the type {getattr(hint, '__name__', hint)}, which have no stored "
+        "order. Use str, bytes, int, UUID, date, datetime, an enum, or a tuple of them with a "
+        "fixed length"
+    )
+
+
+def _stored_part(layout: KeyLayout) -> _Part:
+    if layout.kind == "tuple":
+        return _tuple_part(tuple, [_stored_part(part) for part in layout.parts])
+    if layout.kind == "enum":
+        return _enum_part(str, layout.members, {name: name for name in layout.members})
+    return _SIMPLE[layout.kind]
+
+
+class KeyCodec:
+    """Encodes and decodes the keys of a table. The members of an enum are ordered by value.
+
+    Args:
+        hint: the type of the keys. With a `KeyLayout`, a member of an enum is its stored name.
+        place: names the table in errors, such as "Bank.accounts".
+
+    Raises:
+        ConfigError: `hint` is not supported.
+    """
+
+    def __init__(self, hint: Any, place: str) -> None:
+        self.hint, self.place = hint, place
+        self._part = _stored_part(hint) if isinstance(hint, KeyLayout) else _part_of(hint, place)
+        self.layout = self._part.layout
+
+    def pack(self, key: object) -> bytes:
+        """Return the bytes of `key`. Raise TypeError if it does not match the hint."""
+        try:
+            return _pack(self._part, key)
+        except (ValueError, OverflowError, KeyError) as error:
+            raise TypeError(f"{self.place}: invalid key {short_repr(key)}: {error}") from None
+
+    def unpack(self, data: bytes, offset: int = 0) -> Any:
+        """Return the key that begins at `offset`, or raise MalformedMessage."""
+        try:
+            key, end = self._part.unpack(data, offset)
+        except (ValueError, OverflowError, LookupError):
+            end = -1
+        if end != len(data):
+            raise MalformedMessage(f"cannot decode the key {data[offset:]!r:.60} of {self.place}")
+        return key
+
+    def pack_prefix(self, *parts: object) -> bytes:
+        """Return the bytes with which all keys begin that begin with `parts`, or raise TypeError.
+
+        `parts` are the first items of a tuple, or the beginning of a `str` or `bytes`.
+        """
+        if self._part.kind in (str, bytes) and len(parts) == 1:
+            return self.pack(parts[0])[:-2]
+        if not 0 < len(parts) <= len(self._part.parts):
+            raise TypeError(
+                f"{self.place}: a prefix is the beginning of a str or bytes, or the first items of "
+                "a tuple. Use `scan` for other keys"
+            )
+        try:
+            return b"".join(map(_pack, self._part.parts, parts))
+        except (ValueError, OverflowError, KeyError) as error:
+            raise TypeError(f"{self.place}: invalid prefix {parts!r:.60}: {error}") from None

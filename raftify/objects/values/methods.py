@@ -1,0 +1,267 @@
+"""Method: encodes the calls, results and exceptions of one command or query.
+
+A call is an array of the name and a map of the arguments. A result is a value, or `_FAILURE` and a
+`_Failure`.
+"""
+
+from __future__ import annotations
+
+import inspect
+from collections.abc import Callable, Mapping, Sequence
+from contextlib import suppress
+from functools import cache
+from typing import Any, Final, Literal
+
+from msgspec import MsgspecError, Raw, Struct, convert, msgpack
+
+from raftify import errors
+from raftify.errors import ConfigError, RaftifyError, UnsupportedCommand
+from raftify.errors.text import short_line
+from raftify.objects.values.classes import MISSING, FieldsForm, Purpose
+from raftify.objects.values.codec import Codec, unpack, write_bytes
+from raftify.objects.values.forms import ANY, Form, Mismatch, pack
+from raftify.objects.values.hints import Declaration, FormBuilder, hints_of
+
+#: No MessagePack value begins with this byte.
+_FAILURE: Final = b"\xc1"
+_MAX_MESSAGE_BYTES: Final = 4000
+_ERRORS: Final[dict[str, type[RaftifyError]]] = {
+    name: kind
+    for name, kind in vars(errors).items()
+    if isinstance(kind, type) and issubclass(kind, RaftifyError)
+}
+_split: Final = msgpack.Decoder(tuple[str, Raw]).decode
+
+
+class _Failure(Struct, array_like=True):
+    """An exception. It is an `error` of raftify unless the caller declares one of `classes`.
+
+    Attributes:
+        classes: the names of the declared classes of the exception, the most specific first.
+        args: each is False and plain data, or True and the name of an attribute.
+    """
+
+    error: str
+    message: str
+    classes: list[str] = []
+    args: list[tuple[bool, Any]] = []
+    attributes: dict[str, Any] = {}
+
+
+def describe_error(error: BaseException) -> str:
+    """Return the class and the message. It does not fail, whatever `__str__` does."""
+    with suppress(Exception):
+        return short_line(f"{type(error).__name__}: {error}".removesuffix(": "))
+    return type(error).__name__
+
+
+def split_call(data: bytes) -> tuple[str, Raw]:
+    """Return the name and the encoded arguments. Raise UnsupportedCommand for other bytes."""
+    try:
+        return _split(data)
+    except (MsgspecError, ValueError, RecursionError) as error:
+        raise UnsupportedCommand(f"the request is not a call of a State class: {error}") from None
+
+
+def encode_failure(error: RaftifyError) -> bytes:
+    """Return a result for which `Method.decode_result` raises `error`."""
+    name = next(kind.__name__ for kind in type(error).__mro__ if kind in _ERRORS.values())
+    return _FAILURE + pack(_Failure(name, short_line(str(error), _MAX_MESSAGE_BYTES)))
+
+
+def is_failure(result: bytes) -> bool:
+    """Return True if `Method.decode_result` raises an exception for `result`."""
+    return result[:1] == _FAILURE
+
+
+class Method:
+    """A command or a query of a `State` class.
+
+    Args:
+        label: names the method in errors, such as "Bank.transfer".
+        raises: the exceptions that reach the caller as themselves.
+        time_limit: in seconds.
+
+    Raises:
+        ConfigError: a parameter has no hint, or a hint is not supported.
+    """
+
+    def __init__(
+        self,
+        function: Callable[..., Any],
+        kind: Literal["command", "query"],
+        label: str,
+        raises: tuple[type[Exception], ...] = (),
+        time_limit: float | None = None,
+    ) -> None:
+        self.function, self.kind, self.label = function, kind, label
+        self.raises, self.time_limit = raises, time_limit
+        self.name = function.__name__
+        _, *parameters = inspect.signature(function).parameters.values()
+        self._signature = inspect.Signature(parameters)
+        self._positional = [p.name for p in parameters if p.kind is not p.KEYWORD_ONLY]
+        #: The number of arguments if all can be passed by position.
+        self._count = len(parameters) if len(self._positional) == len(parameters) else -1
+        hints = hints_of(function, label)
+        for parameter in parameters:
+            place = f"the parameter `{parameter.name}` of {label}"
+            if parameter.kind in (parameter.VAR_POSITIONAL, parameter.VAR_KEYWORD):
+                raise ConfigError(f"{place} has a `*`: use a list or a dict")
+            if parameter.name not in hints:
+                raise ConfigError(f"{place} has no type hint: add one")
+        #: The hint of each parameter, and of the result.
+        self.parameters: dict[str, Any] = {p.name: hints[p.name] for p in parameters}
+        self.returns: Any = hints.get("return", Any)
+        builder = FormBuilder(Purpose.ARGUMENT)
+        self._arguments = FieldsForm(dict, Purpose.ARGUMENT)
+        declarations = [
+            Declaration(p.name, hints[p.name], MISSING if p.default is p.empty else p.default)
+            for p in parameters
+        ]
+        builder.define(self._arguments, declarations, label)
+        builder.finish()
+        self._defaults: dict[str, Any] = {}
+        for attribute in self._arguments.attributes:
+            # A default that does not match its hint, such as a sentinel, is not sent.
+            attribute.is_optional = attribute.factory is not None and attribute.default is MISSING
+            if attribute.factory and not attribute.is_optional:
+                self._defaults[attribute.name] = attribute.factory()
+        self._validates = any(form.validates for form in builder.classes)
+        self._result = Codec(self.returns, f"the result of {label}", Purpose.RESULT)
+        self._header = b"\x92" + pack(self.name)
+
+    def encode_call(self, args: Sequence[object], kwargs: Mapping[str, object]) -> bytes:
+        """Return the name and the arguments. Raise ConfigError if an argument is invalid."""
+        if not kwargs and len(args) == self._count:
+            values = dict(zip(self._positional, args, strict=True))
+        else:
+            values = self._defaults | self._bind(args, kwargs)
+        try:
+            data = write_bytes(self._arguments, values)
+            if self._validates:
+                self._arguments.read(unpack(data), 0)
+        except Mismatch as error:
+            raise ConfigError(self._invalid(error)) from None
+        return self._header + data
+
+    def _bind(self, args: Sequence[object], kwargs: Mapping[str, object]) -> dict[str, Any]:
+        try:
+            return self._signature.bind(*args, **kwargs).arguments
+        except TypeError as error:
+            options = ({"timeout", "stale"} & kwargs.keys()) - self.parameters.keys()
+            advice = f". Use with_options({min(options)}=...) before the call" if options else ""
+            raise ConfigError(f"invalid call of {self.label}: {error}{advice}") from None
+
+    def _invalid(self, error: Mismatch) -> str:
+        name = f" `{error.path[1:201]}`" if error.path else ""
+        return f"invalid argument{name} of {self.label}: {error}"
+
+    def decode_arguments(self, raw: bytes | Raw) -> tuple[Sequence[Any], dict[str, Any]]:
+        """Return `args` and `kwargs`. Raise UnsupportedCommand for an unknown or invalid one."""
+        try:
+            values = self._arguments.read(unpack(raw), 0)
+        except Mismatch as error:
+            raise UnsupportedCommand(
+                f"{self._invalid(error)}. The call had no effect. Deploy a new release to the "
+                "members before its callers use what it adds"
+            ) from None
+        if self._count >= 0:
+            return tuple(values.values()), {}
+        return tuple(values.pop(name) for name in self._positional), values
+
+    def encode_result(self, value: object) -> bytes:
+        """Return the bytes of a result. Raise TypeError if it would not return exactly."""
+        return self._result.encode(value)
+
+    def encode_exception(self, error: BaseException) -> bytes:
+        """Return a result for which `decode_result` raises `error`, if `raises` declares it."""
+        failed = "CommandFailed" if self.kind == "command" else "QueryFailed"
+        effect = "; nothing has changed" if self.kind == "command" else ""
+        failure = _Failure(
+            failed, f"{self.label} raised {describe_error(error)} (not in its `raises`{effect})"
+        )
+        if declared := [kind for kind in type(error).__mro__ if kind in self.raises]:
+            with suppress(Exception):  # the class of the exception can run any code
+                args, attributes = _take_apart(error, declared[0])
+                names = [kind.__name__ for kind in declared]
+                return _FAILURE + pack(_Failure(failed, failure.message, names, args, attributes))
+        return _FAILURE + pack(failure)
+
+    def decode_result(self, data: bytes) -> Any:
+        """Return the value that the method has returned, or raise its exception."""
+        try:
+            if data[:1] != _FAILURE:
+                return self._result.form.read(unpack(data), 0)
+            failure = convert(unpack(data[1:]), _Failure)
+        except (Mismatch, MsgspecError) as error:
+            problem = error.at("the result") if isinstance(error, Mismatch) else str(error)
+            # CommandFailed would mean that a repetition is safe.
+            kind = errors.OutcomeUnknown if self.kind == "command" else errors.QueryFailed
+            raise kind(
+                f"{self.label} has run, but this program cannot decode {problem}. Check that it "
+                "has the same release as the members"
+            ) from None
+        raise self._exception(failure)
+
+    def _exception(self, failure: _Failure) -> BaseException:
+        declared = {kind.__name__: kind for kind in self.raises}
+        if name := next((name for name in failure.classes if name in declared), None):
+            with suppress(Exception):  # the class of the exception can run any code
+                return _rebuild(declared[name], failure)
+        return _ERRORS.get(failure.error, RaftifyError)(failure.message)
+
+
+@cache
+def _attribute_forms(kind: type[BaseException]) -> dict[str, Form]:
+    """Return the forms of the attributes that the class or its constructor gives a hint."""
+    found = {}
+    for owner in (kind.__init__, kind):
+        with suppress(ConfigError):
+            for name, hint in hints_of(owner, kind.__name__).items():
+                with suppress(ConfigError):
+                    found[name] = Codec(hint, name, Purpose.RESULT).form
+    return found
+
+
+def _builtin_base(kind: type[BaseException]) -> Any:
+    return next(base for base in kind.__mro__ if base.__module__ == "builtins")
+
+
+def _take_apart(error: BaseException, kind: Any) -> tuple[list[tuple[bool, Any]], dict[str, Any]]:
+    """Return the plain `args` and attributes. Text replaces a value that is not data."""
+
+    def plain_of(form: Form, value: object) -> Any:
+        try:
+            return form.write(value, 0)
+        except Mismatch:
+            return short_line(repr(value))
+
+    known = _attribute_forms(kind)
+    values = {name: getattr(error, name) for name in known if hasattr(error, name)} | vars(error)
+    values = {name: value for name, value in values.items() if not name.startswith("__")}
+    attributes = {name: plain_of(known.get(name, ANY), value) for name, value in values.items()}
+    # Unlike `args`, this includes the file name of an OSError.
+    args = _builtin_base(kind).__reduce__(error)[1]
+    if type(error).__str__ is not kind.__str__:
+        args = (str(error),)
+    names = {id(value): name for name, value in values.items()}
+    return [(id(a) in names, names.get(id(a)) or plain_of(ANY, a)) for a in args], attributes
+
+
+def _rebuild(kind: Any, failure: _Failure) -> BaseException:
+    """Return the exception without its constructor, which often takes other values than `args`."""
+    known, values = _attribute_forms(kind), {}
+    for name, plain in failure.attributes.items():
+        with suppress(Mismatch):
+            if not name.startswith("__") and not callable(getattr(kind, name, None)):
+                values[name] = (ANY if type(plain) is str else known.get(name, ANY)).read(plain, 0)
+    args = [values.get(plain) if is_name else ANY.read(plain, 0) for is_name, plain in failure.args]
+    base = _builtin_base(kind)
+    error: BaseException = base.__new__(kind, *args)
+    base.__init__(error, *args)
+    for name, value in values.items():
+        if inspect.ismemberdescriptor(getattr(kind, name, None)):
+            object.__setattr__(error, name, value)
+        else:
+            vars(error)[name] = value
+    return error

@@ -1,0 +1,188 @@
+"""The fields of a `State` class, and its `Shape`: all that decides what its records mean."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator, Mapping
+from copy import deepcopy
+from hashlib import sha256
+from typing import ClassVar, Final, get_args, get_origin
+
+from msgspec import MsgspecError, Struct, convert
+
+from raftify.errors import ConfigError, MalformedMessage
+from raftify.objects.store.records import field_prefix
+from raftify.objects.values.aliases import check_unique, split_alias
+from raftify.objects.values.classes import MISSING, Purpose, is_volatile
+from raftify.objects.values.codec import Codec, unpack
+from raftify.objects.values.comparison import LayoutComparison, Obstacles, accepts_keys, reads_keys
+from raftify.objects.values.forms import Layout, Mismatch, layouts_of, pack, split_pairs
+from raftify.objects.values.hints import hints_of, plain_hint
+from raftify.objects.values.keys import KeyCodec, KeyLayout
+
+FINGERPRINT_BYTES: Final = 8
+
+
+class Field(Struct, frozen=True):
+    """A field of a `State` class. A table has a `key`, and each other field has a `default`."""
+
+    name: str
+    stored_name: str
+    prefix: bytes
+    key: KeyCodec | None
+    codec: Codec
+    default: bytes | None
+
+    def records_of_dict(self, data: bytes) -> Iterator[tuple[bytes, bytes]]:
+        """Yield the records of this table for the record of a dict that it replaces."""
+        assert self.key is not None
+        read_key = Codec(self.key.hint, self.key.place, Purpose.RESULT).form.read
+        for key, value in zip(*split_pairs(unpack(data)), strict=True):
+            yield self.prefix + self.key.pack(read_key(key, 0)), pack(value)
+
+
+def fields_of(kind: type, table_type: type) -> dict[str, Field]:
+    """Return the fields of a `State` class by name, or raise ConfigError."""
+    fields = {}
+    for name, declared in hints_of(kind, kind.__name__).items():
+        if ClassVar in (declared, get_origin(declared)) or name.startswith("_raftify"):
+            continue
+        place = f"{kind.__name__}.{name}"
+        hint, stored_name = split_alias(declared, name, place)
+        prefix, default = field_prefix(stored_name), getattr(kind, name, MISSING)
+        table = plain_hint(hint, place)
+        if table_type in (table, get_origin(table)):
+            if len(get_args(table)) != 2 or default is not MISSING:
+                raise ConfigError(
+                    f"{place} needs the types of its keys and values, and no default: "
+                    f"`{name}: Table[str, int]`"
+                )
+            key, value = get_args(table)
+            keys = KeyCodec(key, place)
+            fields[name] = Field(name, stored_name, prefix, keys, Codec(value, place), None)
+        else:
+            codec = Codec(hint, place)
+            fields[name] = Field(name, stored_name, prefix, None, codec, _default(codec, default))
+    check_unique([field.stored_name for field in fields.values()], kind.__name__)
+    return fields
+
+
+def _default(codec: Codec, default: object) -> bytes:
+    if default is MISSING:
+        raise ConfigError(f"{codec.place} needs a default, which a new cluster starts with")
+    if type(default).__name__ in ("Field", "FieldInfo"):
+        raise ConfigError(
+            f"{codec.place} needs a value as its default. A value such as `[]` is safe, because "
+            "each use gets a copy"
+        )
+    try:
+        return codec.encode(default)
+    except TypeError as error:
+        raise ConfigError(f"the default does not match the hint of {error}") from None
+
+
+class FieldLayout(Struct):
+    """Describes a field in a shape. A table has a `key`. The first of `value` is the record's."""
+
+    key: KeyLayout | None
+    value: list[Layout]
+    default: bytes | None
+
+
+class Shape(Struct):
+    """The fields, types, defaults and version of a class, without its code and its Python names.
+
+    Attributes:
+        fields: by stored name.
+        fingerprint: equal for two classes whose members can execute each other's commands.
+        removes: the paths of the fields whose loss the class accepts.
+        removed: the fields of earlier shapes. Only a stored shape has them.
+    """
+
+    version: int
+    fields: dict[str, FieldLayout]
+    fingerprint: bytes
+    removes: list[str] = []
+    removed: list[str] = []
+
+    @classmethod
+    def of(cls, fields: Mapping[str, Field], version: int, removes: Iterable[str]) -> Shape:
+        """Return the shape of a class. Raise ConfigError if it has a field that it removes."""
+        layouts = {}
+        for field in sorted(fields.values(), key=lambda field: field.stored_name):
+            is_constant = field.default is not None and not is_volatile(unpack(field.default))
+            layouts[field.stored_name] = FieldLayout(
+                field.key.layout if field.key else None,
+                layouts_of(field.codec.form),
+                field.default if is_constant else None,
+            )
+        paths = sorted(removes)
+        if present := layouts.keys() & paths:
+            raise ConfigError(f"`{min(present)}` is in `removes`, but it is still a field")
+        fingerprint = sha256(pack((version, layouts))).digest()[:FINGERPRINT_BYTES]
+        return cls(version, layouts, fingerprint, paths)
+
+    def encode(self) -> bytes:
+        return pack(self)
+
+    @classmethod
+    def decode(cls, data: bytes) -> Shape:
+        """Return a stored shape, or raise MalformedMessage."""
+        try:
+            return convert(unpack(data), cls)
+        except (Mismatch, MsgspecError, RecursionError) as error:
+            raise MalformedMessage(f"cannot decode the stored shape: {error}") from None
+
+    def can_read(self, stored: Shape) -> bool:
+        """Return True if this class decodes the records of `stored` with their meaning."""
+        return not self.obstacles(stored).forbidden
+
+    def obstacles(self, stored: Shape) -> Obstacles:
+        """Return what prevents a switch from `stored` to this shape."""
+        return self._compare(stored)[1]
+
+    def after(self, stored: Shape) -> Shape:
+        """Return the shape that a switch from `stored` stores: this one, with the history."""
+        return self._compare(stored)[0]
+
+    def _compare(self, stored: Shape) -> tuple[Shape, Obstacles]:
+        shape, obstacles = deepcopy(self), Obstacles()
+        if self.version < stored.version:
+            obstacles.losses.append(
+                f"the version would fall from {stored.version} to {self.version}"
+            )
+        for name, new in shape.fields.items():
+            if name in stored.removed:
+                obstacles.reuse(name)
+            elif old := stored.fields.get(name):
+                position = _position_of_values(name, old, new, obstacles)
+                if position is not None:
+                    comparison = LayoutComparison(old.value, new.value, self.removes, obstacles)
+                    comparison.compare(position, 0, name)
+        gone = [name for name in stored.fields if name not in self.fields]
+        for name in gone:
+            obstacles.lose(name, self.removes)
+        shape.removed = sorted({*stored.removed, *gone})
+        return shape, obstacles
+
+
+def _position_of_values(
+    name: str, old: FieldLayout, new: FieldLayout, obstacles: Obstacles
+) -> int | None:
+    """Compare the keys. Return the layout in `old` that the records of `new` continue."""
+    if old.key is None and new.key is None:
+        return 0
+    if new.key is None:
+        problem = "is stored as a Table"
+    elif old.key is not None:
+        if reads_keys(new.key, old.key):
+            return 0
+        problem = "has other keys in the store"
+    else:
+        root = old.value[0]
+        if root.kind == "dict" and accepts_keys(new.key, old.value, root.parts["0"]):
+            return root.parts["1"]
+        problem = "can become a Table only from a dict with the same keys"
+    obstacles.forbidden.append(
+        f"`{name}` {problem}: add a field with another name, and fill it with a command"
+    )
+    return None

@@ -1,0 +1,380 @@
+"""A value returns exactly as it was stored, or the error names its field."""
+
+from __future__ import annotations
+
+import enum
+import math
+from collections import Counter, OrderedDict, defaultdict, deque
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field
+from datetime import UTC, date, datetime, time, timedelta, timezone, tzinfo
+from decimal import Decimal
+from functools import cached_property
+from ipaddress import IPv4Address, IPv6Address
+from pathlib import Path
+from typing import (
+    Annotated,
+    Any,
+    Generic,
+    Literal,
+    NamedTuple,
+    NewType,
+    NotRequired,
+    TypedDict,
+    TypeVar,
+)
+from uuid import UUID, uuid4
+from zoneinfo import ZoneInfo
+
+import pydantic
+import pytest
+from hypothesis import given, settings
+from hypothesis import strategies as st
+from msgspec import msgpack
+from msgspec.msgpack import Ext
+from typing_extensions import TypeAliasType
+
+from raftify.errors import ConfigError, MalformedMessage
+from raftify.objects.values.aliases import StoredAs
+from raftify.objects.values.codec import Codec
+from raftify.objects.values.display import show_value
+from raftify.objects.values.forms import MAX_DEPTH
+from raftify.objects.values.scalars import Extension
+
+T = TypeVar("T")
+UserId = NewType("UserId", int)
+Nested = TypeAliasType("Nested", list[int])
+BERLIN = ZoneInfo("Europe/Berlin")
+
+
+@dataclass
+class Account:
+    balance: int
+
+
+@dataclass
+class Vip(Account):
+    level: int = 1
+
+
+@dataclass
+class Debt:
+    balance: int
+
+
+@dataclass(slots=True)
+class Taxed:
+    price: int
+
+    def __post_init__(self) -> None:
+        self.price *= 2
+
+
+@dataclass(frozen=True)
+class Point:
+    x: float
+    label: str = field(default="", init=False)
+
+    @cached_property
+    def double(self) -> float:
+        return self.x * 2
+
+
+@dataclass
+class Tree:
+    children: list[Tree] = field(default_factory=list)
+    next: Tree | None = None
+
+
+@dataclass
+class Page(Generic[T]):
+    items: list[T]
+
+
+@dataclass
+class AccountPage(Page[Account]):
+    pass
+
+
+class Pair(NamedTuple):
+    name: str
+    size: int = 0
+
+
+class Options(TypedDict):
+    size: int
+    note: NotRequired[str]
+
+
+class Color(enum.StrEnum):
+    RED = "red"
+    BLUE = "blue"
+
+
+class Size(enum.Enum):
+    RED = (1, 2)
+
+
+class Access(enum.Flag):
+    READ = 1
+    WRITE = 2
+
+
+class Order(pydantic.BaseModel):
+    model_config = pydantic.ConfigDict(extra="forbid")
+    user_name: str = pydantic.Field(default="", alias="userName", min_length=1)
+    cents: int = pydantic.Field(default=0, ge=0)
+    note: str = pydantic.Field(default="", exclude=True)
+    _cache: int = 0
+
+    @pydantic.field_validator("cents")
+    @classmethod
+    def to_cents(cls, amount: int) -> int:
+        return amount * 100
+
+
+class Profile(pydantic.BaseModel, extra="allow", use_enum_values=True):
+    orders: list[Order]
+    password: pydantic.SecretStr
+    site: pydantic.HttpUrl
+    at: pydantic.AwareDatetime
+    id: pydantic.UUID4
+    age: pydantic.PositiveInt | None
+    color: Color
+    data: pydantic.JsonValue
+    address: pydantic.IPvAnyAddress
+    parent: Profile | None = None
+
+
+class Box(pydantic.BaseModel, Generic[T]):
+    content: T
+
+
+@pydantic.dataclasses.dataclass
+class Checked:
+    size: int = pydantic.Field(default=1, gt=0)
+
+
+ORDER = Order(userName="ann", cents=2, note="x")
+PROFILE = Profile.model_validate(
+    {
+        "orders": [{}, {"cents": 1}],
+        "password": "secret",
+        "site": "https://example.org/a",
+        "at": "2026-01-01T10:00:00+02:00",
+        "id": uuid4(),
+        "age": 3,
+        "color": "red",
+        "data": {"a": [1, None]},
+        "address": "::1",
+        "more": [1],
+    }
+)
+EXACT: list[tuple[Any, Any]] = [
+    (int, -(1 << 63)),
+    (list[int], [1 << 64, -(1 << 63) - 1, 10**30, 0]),
+    (list[float], [1, 1.0, -0.0, math.inf, math.nan, 10**30]),
+    (tuple[bool, bytes, bytearray, None], (True, b"a", bytearray(b"b"), None)),
+    (tuple[()], ()),
+    (tuple[Decimal, ...], (Decimal("1.10"), Decimal("-0"), Decimal("1E+30"))),
+    (datetime, datetime(2026, 10, 25, 2, 30, tzinfo=BERLIN, fold=1)),
+    (datetime, datetime(2026, 1, 1, 0, 0, 0, 7, tzinfo=UTC)),
+    (datetime, datetime(1, 1, 1, tzinfo=timezone(timedelta(hours=-3), "Rio"))),
+    (list[date | datetime], [date.max, datetime.max]),  # noqa: DTZ901 - a naive one
+    (tuple[time, timedelta], (time(1, 2, tzinfo=timezone(timedelta(hours=1))), timedelta.min)),
+    (deque[int], deque([1, 2], maxlen=2)),
+    (deque[UUID], deque([uuid4()])),
+    (set[int], {1, 2}),
+    (frozenset[Point], frozenset([Point(1)])),
+    (OrderedDict[str, int], OrderedDict(b=1, a=2)),
+    (Counter[str], Counter("abb")),
+    (dict[tuple[int, Color], UUID] | list[int], {(1, Color.RED): uuid4()}),
+    (dict[str, Any], {"id": uuid4(), "at": (1, [2, {3}]), "n": {None: 10**30, 1.5: b""}}),
+    (list[Account | Debt | dict[str, int] | None], [Account(1), Debt(1), {"balance": 1}, None]),
+    (list[str | Color | Size], ["RED", Color.RED, Size.RED]),
+    (list[bool | int | float], [True, 1, 1.0]),
+    (list[Literal["a", 1, Color.RED] | Literal["b"] | None], ["a", "b", 1, Color.RED, None]),  # noqa: PYI030 - two literals
+    (list[Access], [Access(0), Access.READ, Access.READ | Access.WRITE]),
+    (list[Sequence[int]], [[1], (1,)]),
+    (Mapping[UserId, Annotated[Nested, "note"]], {1: [2]}),
+    (list[Path | IPv4Address | IPv6Address], [Path("/a"), IPv4Address(1), IPv6Address(1)]),
+    (Taxed, Taxed(1)),
+    (Tree, Tree([Tree(next=Tree())])),
+    (Page[Pair], Page([Pair("a")])),
+    (AccountPage, AccountPage([Account(1)])),
+    (list[Options], [{"size": 1}, {"size": 1, "note": ""}]),
+    (Order, ORDER),
+    (Profile, PROFILE),
+    (Box[Account], Box[Account](content=Account(1))),
+    (pydantic.RootModel[list[int]], pydantic.RootModel[list[int]]([1])),
+    (Checked, Checked()),
+]
+
+
+@pytest.mark.parametrize(("hint", "value"), EXACT, ids=lambda part: f"{part}"[:30].split("(")[0])
+def test_a_value_returns_exactly(hint: Any, value: Any) -> None:
+    codec = Codec(hint, "S.t")
+    data = codec.encode(value)
+    decoded = codec.decode(data)
+    assert repr(decoded) == repr(value)
+    assert decoded == value or "nan" in repr(value)
+    assert codec.changed(decoded, data) is None
+    show_value(data)
+
+
+def test_a_model_keeps_its_secret_its_unset_fields_and_its_private_defaults() -> None:
+    codec = Codec(Profile, "S.t")
+    profile = codec.decode(codec.encode(PROFILE))
+    assert profile.password.get_secret_value() == "secret"
+    assert profile.model_dump(exclude_unset=True) == PROFILE.model_dump(exclude_unset=True)
+    assert profile.orders[1].cents == 100
+    assert profile.orders[0]._cache == 0
+    assert show_value(codec.encode(PROFILE))["password"] == "**********"
+
+
+def changed(value: T, **attributes: object) -> T:
+    for name, attribute in attributes.items():
+        setattr(value, name, attribute)
+    return value
+
+
+class OwnZone(tzinfo):
+    utcoffset = dst = tzname = None  # type: ignore[assignment] # never called
+
+
+LOOP: list[Any] = []
+LOOP.append(LOOP)
+REFUSED: list[tuple[Any, Any, str]] = [
+    (Account, Vip(1), "S.t: expected Account, not Vip"),
+    (list[int], (1, 2), "S.t: expected list, not tuple"),
+    (list[Account], [Account(1), changed(Account(1), balance="1")], "S.t[1].balance: expected int"),
+    (dict[str, Account], {"a": changed(Account(1), balance=1.0)}, "S.t['a'].balance: expected"),
+    (dict[str, int], {1: 1}, "S.t: invalid key: expected str, not int"),
+    (int, True, "expected int, not bool"),
+    (str, Color.RED, "expected str, not Color"),
+    (str, "\ud800", "S.t: a string is not valid Unicode"),
+    (date, datetime.now(UTC), "expected date, not datetime"),
+    (datetime, datetime(2026, 1, 1, tzinfo=OwnZone()), "use ZoneInfo"),
+    (dict[str, int], defaultdict(int), "expected dict, not defaultdict"),
+    (dict[str, int], OrderedDict(), "expected dict, not OrderedDict"),
+    (dict[str, Any], {"a": Account(1)}, "S.t['a']: expected plain data"),
+    (Literal["a"], "b", "expected 'a', not 'b'"),
+    (Literal[Color.RED], Color.BLUE, "not one of the members"),
+    (tuple[int, int], (1,), "expected tuple of 2"),
+    (list[Any], LOOP, "contains itself"),
+    (Account, changed(Account(1), balanse=5), "S.t.balanse: Account has no such field"),
+    (Options, {"size": 1, "nose": ""}, "S.t.nose: Options has no such field"),
+    (Options, {}, "S.t.size: the field has no value"),
+    (Page[int], Page(["a"]), "S.t.items[0]: expected int"),
+    (Order, changed(Order(), _cache=1), "S.t._cache: a private attribute is not stored"),
+    (Order, changed(Order(), cents=-1), "S.t.cents: the value violates ge=0"),
+]
+
+
+@pytest.mark.parametrize(("hint", "value", "message"), REFUSED, ids=[case[2] for case in REFUSED])
+def test_another_value_fails_and_names_its_field(hint: Any, value: Any, message: str) -> None:
+    codec = Codec(hint, "S.t")
+    with pytest.raises(TypeError) as error:
+        codec.encode(value)
+    assert message in str(error.value)
+    with pytest.raises(TypeError):
+        codec.changed(value, msgpack.encode({"balance": 1}))
+
+
+@pytest.mark.parametrize(
+    ("hint", "message"),
+    [
+        (list[complex], "S.t has the type complex"),
+        (Page[type[int]], "S.t.items has the type type"),
+        (defaultdict[str, int], "use a dict with `setdefault`"),
+        (list[int] | list[str], "have the same stored name"),
+        (Annotated[int, StoredAs("old")] | None, "put the whole hint into Annotated"),
+        (Account | Any, "a union with Any"),
+    ],
+)
+def test_an_unsupported_hint_names_its_place(hint: Any, message: str) -> None:
+    with pytest.raises(ConfigError, match=message):
+        Codec(hint, "S.t")
+
+
+def test_only_a_different_value_is_a_change() -> None:
+    words = [str(number) for number in range(50)]
+    sets = Codec(set[str], "S.t")
+    shrunk = {*words, *map(str, range(50, 5000))}
+    shrunk.intersection_update(words)
+    assert sets.changed(shrunk, sets.encode(set(words))) is None
+    dicts = Codec(dict[str, float], "S.t")
+    old = dicts.encode({"a": 1, "b": 0.0})
+    for other in ({"b": 0.0, "a": 1}, {"a": 1.0, "b": 0.0}, {"a": 1, "b": -0.0}):
+        assert dicts.changed(other, old) == dicts.encode(other)
+
+
+def test_a_record_of_an_older_class_is_written_only_after_a_change() -> None:
+    codec, old = Codec(Vip, "S.t"), Codec(Account, "S.t").encode(Account(1))
+    assert codec.changed(codec.decode(old), old) is None
+    assert codec.changed(Vip(1, 2), old) == codec.encode(Vip(1, 2))
+    limited = Codec(list[pydantic.PositiveInt], "S.t")
+    old = Codec(list[int], "S.t").encode([0])
+    assert limited.changed(limited.decode(old), old) is None
+
+
+def test_a_cached_property_is_not_stored() -> None:
+    point, codec = Point(1), Codec(Point, "S.t")
+    assert point.double == 2
+    assert codec.encode(point) == codec.encode(Point(1))
+
+
+def test_only_values_without_mutable_parts_are_immutable() -> None:
+    hints: list[Any] = [int | None, Point, Pair, tuple[Color, ...], frozenset[UUID]]
+    assert all(Codec(hint, "").is_immutable for hint in hints)
+    hints = [Any, bytearray, Account, tuple[int, list[int]], Order, Options, int | list[int]]
+    assert not any(Codec(hint, "").is_immutable for hint in hints)
+
+
+def test_the_deepest_value_can_be_decoded() -> None:
+    codec, tree = Codec(Tree, "S.t"), Tree()
+    for _ in range(MAX_DEPTH - 2):
+        tree = Tree(next=tree)
+    assert codec.decode(codec.encode(tree)) == tree
+    with pytest.raises(TypeError, match="more than 100 levels"):
+        codec.encode(Tree(next=tree))
+
+
+@pytest.mark.parametrize(
+    "data",
+    [
+        b"",
+        b"\x91" * 200 + b"\x01",
+        b"\x91" * 200_000 + b"\x01",
+        b"\xdd\xff\xff\xff\xff" * 100,
+        b"\xdf\xff\xff\xff\xff",
+        b"\x81\x80\x01",
+        b"\xa1\xff",
+        msgpack.encode(datetime.now(UTC)),
+        msgpack.encode(Ext(Extension.DATETIME.value, b"\7\0\1\1" + bytes(8) + b"z../../passwd")),
+        msgpack.encode(Ext(Extension.DATETIME.value, b"\7\0\1\1" + bytes(8) + b"zEurope")),
+        msgpack.encode([Ext(Extension.TAG.value, b"set"), [[1]]]),
+        msgpack.encode([Ext(Extension.PAIRS.value, b""), 1]),
+    ],
+    ids=lambda data: data[-8:].hex(),
+)
+def test_foreign_bytes_cause_a_typed_error(data: bytes) -> None:
+    with pytest.raises(MalformedMessage):
+        Codec(Any, "S.t").decode(data)
+
+
+CODECS = [(codec := Codec(hint, "S.t"), codec.encode(value)) for hint, value in EXACT]
+
+
+@settings(max_examples=500, deadline=None, derandomize=True)
+@given(st.sampled_from(CODECS), st.integers(0, 400), st.binary(min_size=1, max_size=2))
+def test_damaged_records_cause_only_typed_errors(
+    case: tuple[Codec, bytes], position: int, damage: bytes
+) -> None:
+    codec, data = case
+    position %= len(data)
+    for decode in (codec.decode, show_value):
+        try:  # noqa: SIM105 - shows the only error that is allowed
+            decode(data[:position] + damage + data[position + len(damage) :])
+        except MalformedMessage:
+            pass

@@ -1,0 +1,240 @@
+"""Arguments, results and exceptions, also between two releases."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import dataclass, field
+from typing import Annotated, Any
+from uuid import UUID, uuid4
+
+import pydantic
+import pytest
+from msgspec import msgpack
+
+from raftify.errors import (
+    CommandFailed,
+    ConfigError,
+    OutcomeUnknown,
+    QuotaExceeded,
+    RaftifyError,
+    UnsupportedCommand,
+)
+from raftify.objects.values.aliases import StoredAs
+from raftify.objects.values.methods import Method, encode_failure, split_call
+
+
+def method(function: Callable[..., Any], *raises: type[Exception]) -> Method:
+    return Method(function, "command", "Bank.pay", raises, None)
+
+
+def taking(hint: Any) -> Method:
+    def pay(self: object, value: Any) -> Any:
+        return value
+
+    pay.__annotations__ = {"value": hint, "return": hint}
+    return method(pay)
+
+
+def call(caller: Method, leader: Method, *args: object, **kwargs: object) -> Any:
+    name, raw = split_call(caller.encode_call(args, kwargs))
+    assert name == caller.name
+    received, keywords = leader.decode_arguments(raw)
+    return caller.decode_result(leader.encode_result(leader.function(None, *received, **keywords)))
+
+
+class Price(pydantic.BaseModel):
+    cents: int = pydantic.Field(alias="euros")
+    tags: list[str] = []
+
+    @pydantic.field_validator("cents")
+    @classmethod
+    def to_cents(cls, euros: int) -> int:
+        if euros == 13:
+            raise ValueError("not this one")
+        return euros * 100
+
+    @pydantic.field_validator("tags", mode="before")
+    @classmethod
+    def split(cls, text: str) -> list[str]:
+        return text.split(",")
+
+
+@dataclass
+class Items:
+    names: list[str]
+
+    def __post_init__(self) -> None:
+        if not self.names:
+            raise ValueError("no names")
+        self.names.append("bag")
+
+
+def test_validators_do_not_change_an_argument_again() -> None:
+    assert call(taking(Price), taking(Price), Price(euros=2)).cents == 200
+    price = Price.model_validate({"euros": 2, "tags": "a,b"})
+    assert call(taking(Price), taking(Price), price) == price
+    assert call(taking(Items), taking(Items), Items(["tea"])).names == ["tea", "bag"]
+
+
+@pytest.mark.parametrize(
+    ("hint", "plain", "message"),
+    [
+        (Price, {"cents": 13}, "not this one"),
+        (Items, {"names": []}, "no names"),
+        (pydantic.PositiveInt, 0, "violates gt=0"),
+        (Annotated[str, pydantic.Field(max_length=1)], "ab", "violates max_length=1"),
+        (int, "1", "expected int, not str"),
+    ],
+)
+def test_the_leader_validates_arguments(hint: Any, plain: object, message: str) -> None:
+    with pytest.raises(UnsupportedCommand, match=f"`value` of Bank.pay: .*{message}"):
+        taking(hint).decode_arguments(msgpack.encode({"value": plain}))
+
+
+def test_the_caller_checks_arguments() -> None:
+    items = Items(["tea"])
+    items.names.clear()
+    with pytest.raises(ConfigError, match="no names"):
+        taking(Items).encode_call([items], {})
+    with pytest.raises(ConfigError, match=r"`value\[0\]` of Bank.pay: expected int, not str"):
+        taking(list[int]).encode_call([["1"]], {})
+    with pytest.raises(ConfigError, match=r"with_options\(timeout"):
+        taking(int).encode_call([1], {"timeout": 1})
+
+
+def old_pay(self: object, amount: int, fee: int = 1) -> list[object]:
+    return [amount, fee]
+
+
+def new_pay(
+    self: object, cents: Annotated[int, StoredAs("amount")], *, fee: int = 2, note: str = ""
+) -> list[object]:
+    return [cents, fee, note]
+
+
+def test_parameters_of_two_releases() -> None:
+    old, new = method(old_pay), method(new_pay)
+    assert call(old, new, 5) == call(old, new, 5, 1) == [5, 1, ""]
+    assert call(new, old, cents=5) == call(new, old, 5, note="") == [5, 2]
+    with pytest.raises(UnsupportedCommand, match=r"`note` of Bank\.pay: this release does not"):
+        call(new, old, 5, note="rent")
+
+
+def test_a_default_that_is_not_data_stays_on_the_leader() -> None:
+    unset: Any = object()
+
+    def pay(self: object, amount: int = unset, /) -> bool:
+        return amount is unset
+
+    assert call(method(pay), method(pay)) is True
+    assert call(method(pay), method(pay), 1) is False
+
+
+@dataclass
+class Card:
+    number: str
+
+
+@dataclass
+class NewCard:
+    digits: Annotated[str, StoredAs("number")]
+    tags: list[str] = field(default_factory=list)
+
+
+class CardModel(pydantic.BaseModel):
+    number: str
+    id: UUID = pydantic.Field(default_factory=uuid4)
+
+
+@dataclass
+class Cash:
+    cents: int
+
+
+def test_fields_of_arguments_and_results_of_two_releases() -> None:
+    old, new, model = taking(Card), taking(NewCard), taking(CardModel)
+    assert call(old, new, Card("1")) == call(old, model, Card("1")) == Card("1")
+    assert call(new, old, NewCard("1")) == NewCard("1")
+    assert call(model, old, CardModel(number="1")).number == "1"
+    with pytest.raises(UnsupportedCommand, match=r"`value\.tags`"):
+        call(new, old, NewCard("1", ["gold"]))
+    with pytest.raises(UnsupportedCommand, match=r"`value\.id`"):
+        call(model, old, CardModel(number="1", id=uuid4()))
+
+
+def test_a_parameter_becomes_a_union() -> None:
+    old, new = taking(Card), taking(Card | Cash)
+    assert call(old, new, Card("1")) == call(new, old, Card("1")) == Card("1")
+    with pytest.raises(UnsupportedCommand, match="expected Card, not Cash"):
+        call(new, old, Cash(1))
+
+
+def test_a_result_that_cannot_be_decoded_does_not_invite_a_repetition() -> None:
+    for data in (msgpack.encode("a"), b"\xc1\x01", b"\xc1" + b"\x91" * 100_000):
+        with pytest.raises(OutcomeUnknown, match=r"Bank\.pay has run"):
+            taking(int).decode_result(data)
+
+
+class Declined(Exception):
+    def __init__(self, card: Card, missing: int) -> None:
+        super().__init__(f"{missing} are missing", card)
+        self.card, self.missing, self.other = card, missing, object
+
+
+class Expired(Declined):
+    pass
+
+
+@dataclass(slots=True)
+class Closed(Exception):
+    card: Card
+
+
+def raised(error: Exception, leader: Method, caller: Method | None = None) -> Any:
+    with pytest.raises(Exception) as caught:  # noqa: PT011 - the test checks the class
+        (caller or leader).decode_result(leader.encode_exception(error))
+    return caught.value
+
+
+def test_a_declared_exception_arrives_as_itself() -> None:
+    pay = method(old_pay, Declined, Closed, LookupError, KeyError, OSError)
+    errors = [KeyError(("a", uuid4())), Declined(Card("1"), 5), Closed(Card("1")), OSError(5, "a")]
+    for error in errors:
+        assert repr(raised(error, pay)) == repr(error)
+    declined = raised(Expired(Card("1"), 5), pay)
+    assert type(declined) is Declined
+    assert vars(declined) == {"card": Card("1"), "missing": 5, "other": "<class 'object'>"}
+    assert type(raised(KeyError(1), pay, method(old_pay, LookupError))) is LookupError
+    assert raised(FileNotFoundError(2, "gone", "a.txt"), pay).filename == "a.txt"
+
+
+def test_a_validation_error_keeps_its_text() -> None:
+    with pytest.raises(pydantic.ValidationError) as error:
+        Price(euros=13)
+    assert "not this one" in str(raised(error.value, method(old_pay, ValueError)))
+
+
+def test_a_response_selects_only_declared_classes() -> None:
+    error = raised(KeyError("a"), method(old_pay, KeyError), method(old_pay, ValueError))
+    assert type(error) is CommandFailed
+    assert "Bank.pay raised KeyError: 'a'" in str(error)
+    forged = b"\xc1" + msgpack.encode(["SystemExit", "a", ["SystemExit"], [], {}])
+    with pytest.raises(RaftifyError):
+        method(old_pay, Exception).decode_result(forged)
+    forged = b"\xc1" + msgpack.encode(["", "", ["KeyError"], [], {"__class__": 1, "add_note": 1}])
+    with pytest.raises(KeyError) as caught:
+        method(old_pay, KeyError).decode_result(forged)
+    assert vars(caught.value) == {}
+
+
+def test_errors_of_the_framework_keep_their_class() -> None:
+    with pytest.raises(QuotaExceeded, match="full"):
+        method(old_pay).decode_result(encode_failure(QuotaExceeded("full")))
+
+
+@pytest.mark.parametrize(
+    "data", [b"", b"\x92\xa1\xff\x80", b"\x92\xa1a" + b"\x91" * 100_000], ids=len
+)
+def test_foreign_bytes_are_not_a_call(data: bytes) -> None:
+    with pytest.raises(UnsupportedCommand):
+        split_call(data)
