@@ -230,9 +230,9 @@ class ClusterFinder:
         return known is not None and store_of(known) not in ("", store_of(self._state.own_peer()))
 
     def _create_or_wait(self) -> None:
-        plan, missing = self._plan()
         if not self._settings.addresses:
             return
+        plan, missing = self._plan()
         loop, state, settings = asyncio.get_running_loop(), self._state, self._settings
         answers = self.discovery.answers(max_age=_LISTEN).values()
         callers = self._callers_with_data()
@@ -302,11 +302,10 @@ class ClusterFinder:
 
     def _planned_uid(self) -> str:
         """Return the UID of the cluster that this node is ready to create with the others."""
-        plan, _ = self._plan()
-        is_ready = self.discovery.is_new() and not self._settings.was_member
-        if plan is None or not is_ready or self._callers_with_data():
+        if not self.discovery.is_new() or self._settings.was_member or self._callers_with_data():
             return ""
-        return plan.cluster_uid
+        plan, _ = self._plan()
+        return "" if plan is None else plan.cluster_uid
 
     def _plan(self) -> tuple[Membership | None, str]:
         """Return the first membership of the cluster that this node would create.
