@@ -14,6 +14,8 @@ from typing import Any, Final, NamedTuple, TypeAlias
 #: `describe_result` shows only so many bytes of a value, followed by a hash of the whole value.
 _MAX_BYTES: Final = 24
 _MAX_ITEMS: Final = 4
+#: Events are hashed only when there are so many, because most runs never need their digest.
+_MAX_UNHASHED_EVENTS: Final = 50_000
 
 #: `sequence_diagram` draws only the last events: browsers are slow with larger pages.
 _MAX_DRAWN_EVENTS = 4000
@@ -196,14 +198,16 @@ class Trace:
         self._events: list[Event] = []
         self._keep = keep
         self._hash = sha256()
+        self._unhashed: list[Event] = []
         self.title = ""
         self.count = 0
 
     def add(self, event: Event) -> None:
         """Append `event`."""
         self.count += 1
-        # The repr of a plain tuple is four times as fast as that of a NamedTuple.
-        self._hash.update(tuple.__repr__(event).encode())
+        self._unhashed.append(event)
+        if len(self._unhashed) >= _MAX_UNHASHED_EVENTS:
+            self.digest()
         if self._keep == 0:
             return
         self._events.append(event)
@@ -225,6 +229,9 @@ class Trace:
         If it is equal for two runs, their nodes sent, persisted, applied and returned the same
         bytes at the same times.
         """
+        # The repr of a plain tuple is four times as fast as that of a NamedTuple.
+        self._hash.update("".join(map(tuple.__repr__, self._unhashed)).encode())
+        self._unhashed.clear()
         return self._hash.hexdigest()
 
     def text(self) -> str:
