@@ -20,14 +20,15 @@ from raftify.core.types import HardState
 from raftify.errors import StorageIdentityMismatch
 from raftify.raft.storage import MemStorage, StableStorage, StoreIdentity, WriteBatch
 from raftify.raft.wire.records import SnapshotDescriptor
-from raftify.testing.suites.log_cases import (
+from raftify.testing.suites.log_cases import Cases, StorageLocation
+from raftify.testing.suites.storage_data import (
     IDENTITY,
     MEMBERS,
-    Cases,
-    StorageLocation,
     contents,
+    describe,
     make_entries,
     make_snapshot,
+    take_step,
 )
 
 #: A writer is killed at a random time within the next steps, but after this many seconds at most.
@@ -218,59 +219,3 @@ def _check_equal(found: object, model: StableStorage, reported: int) -> None:
         assert found_part == expected_part, (
             f"wrong {name} after the writer completed step {reported} and was killed"
         )
-
-
-def take_step(storage: StableStorage, seed: int) -> None:
-    """Change the store in one of the ways in which a node does it.
-
-    The change depends only on the seed and the contents of the store, so the same seeds have the
-    same effect on a store in memory.
-    """
-    rng = random.Random(seed)
-    state = storage.initial_state().hard_state
-    last, latest = storage.last_index(), storage.latest_snapshot().metadata.index
-    file_id = f"file{seed}"
-    kind = rng.choice(["append"] * 6 + ["conflict", "vote", "save", "compact", "install", "peer"])
-    if kind == "conflict" and state.commit < last:
-        low = rng.randint(state.commit + 1, last)
-        entries = make_entries(low, low + rng.randint(1, 20), term=state.term + 1)
-        storage.write(WriteBatch(entries=entries, hard_state=HardState(state.term + 1, 2, low - 1)))
-    elif kind == "vote":
-        storage.write(WriteBatch(hard_state=HardState(state.term + 1, rng.randint(1, 3), 0)))
-    elif kind == "save" and state.commit > latest:
-        index = rng.randint(latest + 1, state.commit)
-        if index >= storage.first_index():
-            data = rng.randbytes(rng.randint(0, 20_000))
-            term = storage.term(index)
-            storage.save_snapshot(make_snapshot(storage, index, term, data, file_id=file_id))
-    elif kind == "compact" and storage.first_index() <= latest:
-        storage.compact(rng.randint(storage.first_index() + 1, latest + 1))
-    elif kind == "install":
-        index, term = last + rng.randint(1, 9), max(state.term, 1)
-        data = rng.randbytes(rng.randint(0, 20_000))
-        snapshot = make_snapshot(storage, index, term, data, file_id=file_id)
-        storage.write(WriteBatch(snapshot=snapshot))
-    elif kind == "peer":
-        storage.save_peer_store_id(rng.randint(2, 4), rng.choice(["", "a", "b"]))
-    else:
-        entries = make_entries(last + 1, last + 1 + rng.randint(1, 60), max(state.term, 1))
-        commit = rng.randint(state.commit, entries[-1].index)
-        batch = WriteBatch(entries=entries, membership=MEMBERS)
-        batch.hard_state = HardState(max(state.term, 1), state.vote, commit)
-        storage.write(batch)
-
-
-def describe(storage: StableStorage) -> object:
-    """Return all data of a store, including the snapshot file, to compare it with another store."""
-    first, last = storage.first_index(), storage.last_index()
-    snapshot = storage.latest_snapshot()
-    with storage.open_snapshot(snapshot) as file:
-        data = file.read()
-    return (
-        (first, storage.term(first - 1), last),
-        storage.entries(first, last + 1),
-        storage.initial_state(),
-        storage.membership(),
-        storage.known_store_ids(),
-        (snapshot.metadata, SnapshotDescriptor.decode(snapshot.data), data),
-    )

@@ -16,8 +16,8 @@ import sys
 from pathlib import Path
 
 from raftify.concurrency.subprocesses import load_class
-from raftify.testing.suites.crash_cases import take_step
 from raftify.testing.suites.log_cases import Cases
+from raftify.testing.suites.storage_data import take_step
 
 
 def main(argument: str) -> None:

@@ -16,7 +16,6 @@ from raftify.core.log.entry_size import limit_size
 from raftify.core.types import (
     NO_LIMIT,
     Entry,
-    EntryType,
     HardState,
     RaftState,
     Snapshot,
@@ -31,37 +30,16 @@ from raftify.errors import (
     Unavailable,
 )
 from raftify.raft.peers import Membership, Peer
-from raftify.raft.storage import StableStorage, StoreIdentity, WriteBatch
+from raftify.raft.storage import StableStorage, WriteBatch
 from raftify.raft.wire.codec import encode_entry
 from raftify.raft.wire.records import SnapshotDescriptor
-
-#: The identity and membership with which most tests initialize the store.
-IDENTITY = StoreIdentity("stores", 1, "store_id-1")
-MEMBERS = Membership.of({i: Peer(i, f"127.0.0.1:600{i}") for i in (1, 2, 3)}, index=1)
-
-
-def make_entries(low: int, high: int, term: int = 1, size: int = 20) -> list[Entry]:
-    """Return entries with the indices `[low, high)`. The data contains term and index."""
-    return [
-        Entry(EntryType.NORMAL, term, index, f"{term}/{index}/".encode().ljust(size, b"."))
-        for index in range(low, high)
-    ]
-
-
-def make_snapshot(
-    storage: StableStorage,
-    index: int,
-    term: int = 1,
-    data: bytes = b"state",
-    *,
-    membership: Membership = MEMBERS,
-    file_id: str = "",
-) -> Snapshot:
-    """Write `data` to a snapshot file of `storage`; return the snapshot that describes it."""
-    sink = storage.create_snapshot_sink(file_id)
-    sink.write(data)
-    descriptor = SnapshotDescriptor(*sink.finish(), membership)
-    return Snapshot(descriptor.encode(), SnapshotMetadata(membership.conf_state, index, term))
+from raftify.testing.suites.storage_data import (
+    IDENTITY,
+    MEMBERS,
+    contents,
+    make_entries,
+    make_snapshot,
+)
 
 
 class StorageLocation:
@@ -82,21 +60,6 @@ class StorageLocation:
         """Close all stores that the test did not close."""
         for storage in self._opened:
             storage.close()
-
-
-def contents(storage: StableStorage) -> object:
-    """Return all data of a store except snapshot files, to compare it with another state."""
-    first, last = storage.first_index(), storage.last_index()
-    return (
-        storage.identity(),
-        storage.initial_state(),
-        storage.membership(),
-        storage.latest_snapshot(),
-        storage.known_store_ids(),
-        first,
-        storage.term(first - 1),
-        storage.entries(first, last + 1),
-    )
 
 
 class Cases:

@@ -17,11 +17,10 @@ from raftify.errors import (
 from raftify.raft.peers import Membership
 from raftify.raft.storage import StableStorage, WriteBatch
 from raftify.raft.wire.records import SnapshotDescriptor
-from raftify.testing.suites.log_cases import (
+from raftify.testing.suites.log_cases import Cases, StorageLocation
+from raftify.testing.suites.storage_data import (
     IDENTITY,
     MEMBERS,
-    Cases,
-    StorageLocation,
     contents,
     make_entries,
     make_snapshot,

@@ -26,7 +26,7 @@ from typing import Final
 from raftify.errors import StorageError
 from raftify.raft.config import Config
 from raftify.raft.storage import LmdbStorage, LogReader, MemStorage, WriteBatch
-from raftify.testing.suites.crash_cases import describe, take_step
+from raftify.testing.suites.storage_data import describe, take_step
 from tests.raft.storage.making import IDENTITY, MEMBERS, make_entries
 from tests.support.arguments import directory_and_seeds
 

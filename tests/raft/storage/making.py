@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from raftify.core.types import HardState
 from raftify.raft.storage.interface import StableStorage, WriteBatch
-from raftify.testing.suites.log_cases import IDENTITY, MEMBERS, make_entries, make_snapshot
+from raftify.testing.suites.storage_data import IDENTITY, MEMBERS, make_entries, make_snapshot
 
 __all__ = ["IDENTITY", "MEMBERS", "fill", "make_entries", "make_snapshot"]
 

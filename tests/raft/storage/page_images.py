@@ -22,7 +22,7 @@ from random import Random
 from raftify.errors import NotALogDirectory, StorageCorrupted
 from raftify.raft.config import Config
 from raftify.raft.storage import LmdbStorage
-from raftify.testing.suites.crash_cases import describe, take_step
+from raftify.testing.suites.storage_data import describe, take_step
 from tests.raft.storage.damage import PLACE
 from tests.raft.storage.making import IDENTITY, MEMBERS
 from tests.support.arguments import directory_and_seeds

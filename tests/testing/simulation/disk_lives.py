@@ -16,8 +16,7 @@ from raftify.raft.config import Config
 from raftify.raft.storage import MemStorage, StableStorage
 from raftify.testing.simulation.disk.disk import SimulatedDisk
 from raftify.testing.simulation.disk.files import ProcessIsDead
-from raftify.testing.suites.crash_cases import describe, take_step
-from raftify.testing.suites.log_cases import IDENTITY, MEMBERS
+from raftify.testing.suites.storage_data import IDENTITY, MEMBERS, describe, take_step
 from tests.support.arguments import seeds
 
 STEPS = 120

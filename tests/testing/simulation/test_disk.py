@@ -15,8 +15,14 @@ from raftify.raft.storage import StableStorage, WriteBatch
 from raftify.testing import DurableStorageSuite
 from raftify.testing.simulation.disk.disk import SimulatedDisk
 from raftify.testing.simulation.disk.files import ProcessIsDead
-from raftify.testing.suites.crash_cases import describe, take_step
-from raftify.testing.suites.log_cases import IDENTITY, MEMBERS, make_entries, make_snapshot
+from raftify.testing.suites.storage_data import (
+    IDENTITY,
+    MEMBERS,
+    describe,
+    make_entries,
+    make_snapshot,
+    take_step,
+)
 
 
 class TestSimulatedDisk(DurableStorageSuite):

@@ -17,8 +17,14 @@ from raftify.raft.storage import StableStorage, WriteBatch
 from raftify.raft.storage.history.log_archive import ArchiveReader, LogArchive
 from raftify.raft.storage.records import format as schema
 from raftify.testing.simulation.disk.disk import SimulatedDisk
-from raftify.testing.suites.crash_cases import describe, take_step
-from raftify.testing.suites.log_cases import IDENTITY, MEMBERS, make_entries, make_snapshot
+from raftify.testing.suites.storage_data import (
+    IDENTITY,
+    MEMBERS,
+    describe,
+    make_entries,
+    make_snapshot,
+    take_step,
+)
 from tests.testing.simulation.disk_lives import StorageRun
 
 SEEDS = range(80)

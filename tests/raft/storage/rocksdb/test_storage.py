@@ -23,7 +23,7 @@ from raftify.raft.config import Config
 from raftify.raft.storage import LmdbStorage, LogReader, StableStorage, WriteBatch
 from raftify.raft.storage.rocksdb import RocksDbStorage
 from raftify.testing import CrashSafeStorageSuite, DurableStorageSuite
-from raftify.testing.suites.log_cases import contents
+from raftify.testing.suites.storage_data import contents
 from tests.raft.storage.making import IDENTITY, MEMBERS, make_entries
 
 pytestmark = pytest.mark.timeout(240)
