@@ -2,24 +2,18 @@
 
 from __future__ import annotations
 
-import json
-import os
 import random
-import subprocess
-import sys
-import time
 from collections.abc import Callable
 from dataclasses import replace
 from pathlib import Path
-from typing import Final
 
 import pytest
 
-from raftify.concurrency.subprocesses import class_reference, subprocess_environment
 from raftify.core.types import HardState
 from raftify.errors import StorageIdentityMismatch
 from raftify.raft.storage import MemStorage, StableStorage, StoreIdentity, WriteBatch
 from raftify.raft.wire.records import SnapshotDescriptor
+from raftify.testing.suites.crash_writer import killed_writers
 from raftify.testing.suites.log_cases import Cases, StorageLocation
 from raftify.testing.suites.storage_data import (
     IDENTITY,
@@ -30,10 +24,6 @@ from raftify.testing.suites.storage_data import (
     make_snapshot,
     take_step,
 )
-
-#: A writer is killed at a random time within the next steps, but after this many seconds at most.
-_MAX_STEPS_UNTIL_KILL: Final = 4
-_MAX_SECONDS_UNTIL_KILL: Final = 1.0
 
 
 class ReopeningCases(Cases):
@@ -103,36 +93,16 @@ class CrashCases(Cases):
 
     def test_writes_survive_a_kill_between_writes(self, location: StorageLocation) -> None:
         """No write is in progress, so the store must contain exactly the completed ones."""
-
-        def run_writer(first_seed: int, rng: random.Random) -> int:
-            count = rng.randint(1, 60)
-            return self._run_and_kill(
-                location.directory, first_seed, steps=count, pause=True, rng=rng
-            )
-
-        self._kill_repeatedly(location, run_writer, may_be_ahead=False)
+        self._kill_repeatedly(location, max_steps=60, pause=True)
 
     def test_writes_survive_a_kill_at_any_time(self, location: StorageLocation) -> None:
         """The write in progress must be stored completely or not at all."""
+        self._kill_repeatedly(location, max_steps=120, pause=False)
 
-        def run_writer(first_seed: int, rng: random.Random) -> int:
-            count = rng.randint(1, 120)
-            return self._run_and_kill(
-                location.directory, first_seed, steps=count, pause=False, rng=rng
-            )
-
-        self._kill_repeatedly(location, run_writer, may_be_ahead=True)
-
-    def _kill_repeatedly(
-        self,
-        location: StorageLocation,
-        run_writer: Callable[[int, random.Random], int],
-        *,
-        may_be_ahead: bool,
-    ) -> None:
+    def _kill_repeatedly(self, location: StorageLocation, *, max_steps: int, pause: bool) -> None:
         """Run and kill writers, and compare the store each time with one in memory.
 
-        With `may_be_ahead`, the store may contain one more step than the writer reported.
+        Without `pause`, the store may contain one more step than the writer reported.
         """
         storage = location.open()
         storage.initialize(IDENTITY, MEMBERS)
@@ -141,61 +111,18 @@ class CrashCases(Cases):
         model.initialize(IDENTITY, MEMBERS)
         rng = random.Random(3)
         seed = 0
-        for _ in range(self.kill_rounds):
-            reported = run_writer(seed, rng)
-            seed = _take_steps(model, seed, reported)
-            storage = location.open()
-            found = describe(storage)
-            if may_be_ahead and found != describe(model):
-                seed = _take_steps(model, seed, seed)
-            _check_equal(found, model, reported)
-            storage.close()
-            self.check_directory(location.directory)
+        with killed_writers(type(self), location.directory, pause=pause) as run_writer:
+            for _ in range(self.kill_rounds):
+                reported = run_writer(seed, rng.randint(1, max_steps))
+                seed = _take_steps(model, seed, reported)
+                storage = location.open()
+                found = describe(storage)
+                if not pause and found != describe(model):
+                    seed = _take_steps(model, seed, seed)
+                _check_equal(found, model, reported)
+                storage.close()
+                self.check_directory(location.directory)
         assert seed > self.kill_rounds
-
-    def _run_and_kill(
-        self, directory: Path, first_seed: int, *, steps: int, pause: bool, rng: random.Random
-    ) -> int:
-        """Start a writer process and kill it after at least `steps` steps.
-
-        With `pause`, the writer stops writing after `steps` steps and waits for the signal. Returns
-        the seed of the last step that the writer reported as completed.
-        """
-        arguments = {
-            "suite": class_reference(type(self)),
-            "directory": str(directory),
-            "first_seed": first_seed,
-            "pause_before": first_seed + steps if pause else None,
-        }
-        command = [
-            sys.executable,
-            "-m",
-            "raftify.testing.suites.crash_writer",
-            json.dumps(arguments),
-        ]
-        with subprocess.Popen(  # noqa: S603 - our own module
-            command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, env=subprocess_environment()
-        ) as writer:
-            try:
-                assert writer.stdout is not None
-                output, started = b"", time.monotonic()
-                while output.count(b"\n") < steps + pause:
-                    part = os.read(writer.stdout.fileno(), rng.randint(1, 4096))
-                    assert part, "the writer process failed; its error is on stderr"
-                    if not output:
-                        started = time.monotonic()
-                    output += part
-                if not pause:
-                    # Directly after a report, the next step has hardly started. Wait for a random
-                    # time, so that the kill hits any part of a step.
-                    step_seconds = (time.monotonic() - started) / steps
-                    delay = _MAX_STEPS_UNTIL_KILL * rng.random() * step_seconds
-                    time.sleep(min(delay, _MAX_SECONDS_UNTIL_KILL))
-            finally:
-                writer.kill()
-            output += writer.stdout.read()
-        complete_lines = output[: output.rindex(b"\n")].removesuffix(b"\nwaiting")
-        return int(complete_lines.split()[-1])
 
 
 def _take_steps(model: StableStorage, seed: int, last_seed: int) -> int:
