@@ -20,6 +20,9 @@ class Results:
         self.failed: dict[str, set[str]] = defaultdict(set)
         self.passed: dict[str, int] = defaultdict(int)
 
+    def pytest_configure(self, config: pytest.Config) -> None:
+        config.option.tbstyle = "no"  # otherwise pytest parses the source files of each traceback
+
     def pytest_runtest_logreport(self, report: pytest.TestReport) -> None:
         _, cls, case = report.nodeid.split("::")
         if report.failed:

@@ -5,6 +5,7 @@
 
 from __future__ import annotations
 
+import sys
 import threading
 from collections.abc import Callable, Iterator
 from dataclasses import replace
@@ -330,6 +331,15 @@ class LifetimeCases(Cases):
 class ReaderCases(Cases):
     """Tests of reads on other threads during writes."""
 
+    @pytest.fixture
+    def _frequent_thread_switches(self) -> Iterator[None]:
+        """Interrupt writes more often. The readers also delay the writer less after its I/O."""
+        before = sys.getswitchinterval()
+        sys.setswitchinterval(0.0002)
+        yield
+        sys.setswitchinterval(before)
+
+    @pytest.mark.usefixtures("_frequent_thread_switches")
     def test_concurrent_readers_never_see_a_partial_write(self, storage: StableStorage) -> None:
         """The writer replaces the last entries and compacts the first ones."""
         storage.write(WriteBatch(entries=make_entries(2, 60), hard_state=HardState(1, 1, 1)))
