@@ -7,6 +7,7 @@ import re
 import sys
 from collections import defaultdict
 from collections.abc import Iterator
+from functools import cache
 from graphlib import TopologicalSorter
 from importlib import import_module
 from pathlib import Path
@@ -15,7 +16,7 @@ from pkgutil import resolve_name
 import pytest
 
 PACKAGE = Path(__file__).resolve().parents[2] / "raftify"
-TREES = {p: ast.parse(p.read_text()) for p in sorted(PACKAGE.rglob("*.py")) if "_pb2" not in p.name}
+FILES = [path for path in sorted(PACKAGE.rglob("*.py")) if "_pb2" not in path.name]
 MAX_ENTRIES = 12
 
 #: The entries of a folder, lowest first. Entries between two "<" must not import each other.
@@ -49,9 +50,14 @@ ONLY_FOR_TYPES = {"_typeshed", "typing_extensions"}
 NOT_IN_CORE = {"asyncio", "time", "threading", "socket", "logging", "os", "io", "pathlib"}
 
 
+@cache
+def tree_of(path: Path) -> ast.Module:
+    return ast.parse(path.read_text())
+
+
 def imports_of(path: Path) -> Iterator[str]:
     """Yield the dotted name of each imported object. Imports inside of functions count, too."""
-    for node in ast.walk(TREES[path]):
+    for node in ast.walk(tree_of(path)):
         if isinstance(node, ast.Import):
             yield from (alias.name for alias in node.names)
         elif isinstance(node, ast.ImportFrom):
@@ -59,7 +65,9 @@ def imports_of(path: Path) -> Iterator[str]:
             yield from (f"{node.module}.{alias.name}" for alias in node.names)
 
 
-IMPORTS = {path.relative_to(PACKAGE): set(imports_of(path)) for path in TREES}
+@cache
+def all_imports() -> dict[Path, set[str]]:
+    return {path.relative_to(PACKAGE): set(imports_of(path)) for path in FILES}
 
 
 def module_of(name: str) -> tuple[str, ...]:
@@ -77,7 +85,7 @@ def module_of(name: str) -> tuple[str, ...]:
 def graphs() -> dict[str, dict[str, set[str]]]:
     """For each folder, the entries that each of its entries imports."""
     found: dict[str, dict[str, set[str]]] = defaultdict(lambda: defaultdict(set))
-    for path, names in IMPORTS.items():
+    for path, names in all_imports().items():
         source = path.with_suffix("").parts
         for target in {module_of(name) for name in names if name.split(".")[0] == "raftify"}:
             depth = next(i for i, part in enumerate(source) if part != target[i])
@@ -86,14 +94,14 @@ def graphs() -> dict[str, dict[str, set[str]]]:
 
 
 def test_folders_are_small_and_say_what_belongs_there() -> None:
-    for folder in {path.parent for path in TREES}:
+    for folder in {path.parent for path in FILES}:
         entries = {
             path.relative_to(folder).parts[0]
             for path in folder.rglob("*.py")
             if path != folder / "__init__.py"
         }
         assert len(entries) <= MAX_ENTRIES, f"{folder}: separate a subject, or remove something"
-        assert ast.get_docstring(TREES[folder / "__init__.py"]), f"{folder} has no docstring"
+        assert ast.get_docstring(tree_of(folder / "__init__.py")), f"{folder} has no docstring"
 
 
 def test_the_entries_of_a_folder_import_each_other_without_a_cycle(
@@ -128,7 +136,7 @@ def test_the_upper_layers_use_only_public_names_of_the_raft_layer(folder: str) -
 
 
 def test_libraries_are_imported_only_where_allowed() -> None:
-    for path, names in IMPORTS.items():
+    for path, names in all_imports().items():
         libraries = {name.split(".")[0] for name in names} - {"raftify", *ONLY_FOR_TYPES}
         for library in libraries - sys.stdlib_module_names:
             assert any(map(path.is_relative_to, USERS[library])), f"{path} imports {library}"
@@ -136,7 +144,7 @@ def test_libraries_are_imported_only_where_allowed() -> None:
 
 def test_the_core_is_sans_io() -> None:
     """The core uses `random` only for the type of its random source, which is an argument."""
-    for path, names in IMPORTS.items():
+    for path, names in all_imports().items():
         if path.is_relative_to("core"):
             assert not NOT_IN_CORE & {name.split(".")[0] for name in names}, path
             assert not re.search(r"(?<![\w.])random\.[a-z]+\(", (PACKAGE / path).read_text()), path
@@ -144,7 +152,7 @@ def test_the_core_is_sans_io() -> None:
 
 def defined_types(path: Path) -> Iterator[str]:
     """Yield the public classes, type aliases and type variables of a module."""
-    for node in TREES[path].body:
+    for node in tree_of(path).body:
         match node:
             case ast.ClassDef(name=name):
                 yield name
@@ -156,7 +164,7 @@ def defined_types(path: Path) -> Iterator[str]:
 def test_class_names_in_the_package_are_unique() -> None:
     """Exceptions: an interface and its implementation, and aliases with one meaning."""
     files: dict[str, list[str]] = {}
-    for path in TREES:
+    for path in FILES:
         if path == PACKAGE / "blocking/__init__.py":
             continue  # it repeats the names of the asyncio API
         for name in defined_types(path):

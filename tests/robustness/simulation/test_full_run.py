@@ -6,14 +6,14 @@ import asyncio
 import os
 import subprocess
 import sys
-from functools import partial
+from functools import cache, partial
 from pathlib import Path
 from random import Random
 
 import pytest
 
 from raftify.errors import Rejected
-from raftify.testing.fault_injection import RunContext, summary
+from raftify.testing.fault_injection import RunContext, RunReport, summary
 from raftify.testing.fault_injection.context import NotPossible, draw_run_config
 from raftify.testing.invariants import AllInvariants
 from raftify.testing.simulation import InvariantFailure
@@ -26,11 +26,16 @@ pytestmark = pytest.mark.randomized
 ROOT = Path(__file__).resolve().parents[3]
 
 
+@cache
+def short_run(seed: int) -> RunReport:
+    return run_seed(f"short {seed}", seconds=8)
+
+
 @pytest.mark.parametrize(
     "seed", [0, 1, 2, 5, 6, 7, *(pytest.param(n, marks=pytest.mark.long) for n in range(8, 20))]
 )
 def test_short_run_passes(seed: int) -> None:
-    report = run_seed(f"short {seed}", seconds=8)
+    report = short_run(seed)
     assert report.operations["ok"]
     assert not report.inconclusive
 
@@ -50,8 +55,8 @@ def test_seeds_cover_all_configurations() -> None:
 def test_seed_gives_same_run_in_another_process() -> None:
     """Tests different values of PYTHONHASHSEED, so no order of a set may affect the run."""
     program = "from tests.robustness.simulation.full_run import run_seed;"
-    program += "print(run_seed(5, seconds=6).digest)"
-    digests = [run_seed(5, seconds=6).digest]
+    program += "print(run_seed('short 6', seconds=8).digest)"
+    digests = [short_run(6).digest]
     for hash_seed in ("1", "2"):
         done = subprocess.run(
             [sys.executable, "-c", program],

@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import subprocess
 import sys
+from functools import cache
 from pathlib import Path
 
 import pytest
@@ -31,11 +32,13 @@ class Constant(AbstractStateMachine):
 ROOT = Path(__file__).resolve().parents[3]
 
 
+@cache
+def trace_of(seed: int) -> Trace:
+    return run_seed(seed, Trace()).trace
+
+
 def test_only_the_same_seed_gives_the_same_trace() -> None:
-    first, second = Trace(), Trace()
-    run_seed(3, first)
-    other = run_seed(4).trace
-    run_seed(3, second)
+    first, other, second = trace_of(3), trace_of(4), run_seed(3, Trace()).trace
     pairs = zip(first.events(), second.events(), strict=False)
     assert [pair for pair in pairs if pair[0] != pair[1]] == []
     assert first.digest() == second.digest() != other.digest()
@@ -56,10 +59,10 @@ def digests_in_subprocess(seeds: list[int], hash_seed: str) -> list[str]:
 
 @pytest.mark.real
 def test_the_trace_does_not_depend_on_the_process_or_string_hashes() -> None:
-    here = [run_seed(seed).trace.digest() for seed in (7, 8)]
-    assert digests_in_subprocess([7, 8], "1") == here
+    here = [trace_of(seed).digest() for seed in (3, 4)]
+    assert digests_in_subprocess([3, 4], "1") == here
     # In reverse order, to detect effects of a run on the next one.
-    assert digests_in_subprocess([8, 7], "2") == here[::-1]
+    assert digests_in_subprocess([4, 3], "2") == here[::-1]
 
 
 def digest_of(content: bytes, *, through_a_client: bool = False) -> str:
