@@ -7,6 +7,7 @@ import io
 import sys
 from collections.abc import Sequence
 from contextlib import suppress
+from functools import cache
 
 from raftify.cli.commands.backup import add_backup
 from raftify.cli.commands.certs import add_certs
@@ -90,7 +91,9 @@ def main(
     return code
 
 
+@cache
 def make_parser(prog: str = PROGRAM) -> argparse.ArgumentParser:
+    """Return the parser. It reads the environment only while it parses, so it can be reused."""
     parser: argparse.ArgumentParser = ProfileParser(
         prog=prog,
         description="Run and inspect the nodes of a raftify cluster, change its members and "

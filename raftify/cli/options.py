@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import argparse
-import os
 import textwrap
 from collections.abc import Callable
 from pathlib import Path
@@ -109,7 +108,6 @@ def add_address(parser: argparse.ArgumentParser, *, timeout: float, single: bool
         "--certs",
         type=Path,
         metavar="DIR",
-        default=os.environ.get("RAFTIFY_TLS__DIRECTORY") or None,
         help="directory that `certs issue` has created (default: $RAFTIFY_TLS__DIRECTORY)",
     )
     tls.add_argument(

@@ -58,6 +58,8 @@ class ProfileParser(argparse.ArgumentParser):
             default = self._default_address(profile, args[at:])
             args = [*args[:at], default.split(",")[0] if single else default, *args[at:]]
         parsed, rest = super().parse_known_args(args, namespace)
+        if parsed.certs is None and (directory := os.environ.get("RAFTIFY_TLS__DIRECTORY")):
+            parsed.certs = Path(directory)
         has_certificates = any(getattr(parsed, key) for key in _PATHS)
         for key in profile.keys() - {"address", *(_PATHS if has_certificates else ())}:
             setattr(parsed, key, getattr(parsed, key) or profile[key])
