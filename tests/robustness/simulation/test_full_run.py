@@ -160,7 +160,7 @@ def test_killed_program_leaves_no_process() -> None:
         "-m",
         "tests.robustness.simulation",
         "--first",
-        "7",
+        "39",  # a short run
         "--seeds",
         "10000",
     ]
