@@ -86,3 +86,10 @@ def test_errors(profile: Path, capsys: pytest.CaptureFixture[str], text: str, me
     assert main(["member", "remove", "3"]) == 2
     assert message in capsys.readouterr().err
     assert main(["status", "--help"]) == 0
+
+
+def test_the_default_of_certs_is_read_for_each_command(monkeypatch: pytest.MonkeyPatch) -> None:
+    for directory in ("first", "second"):
+        monkeypatch.setenv("RAFTIFY_TLS__DIRECTORY", directory)
+        assert make_parser().parse_args(["status", "a:1"]).certs == Path(directory)
+    assert make_parser().parse_args(["status", "a:1", "--certs", "own"]).certs == Path("own")
