@@ -129,7 +129,8 @@ def test_the_upper_layers_use_only_public_names_of_the_raft_layer(folder: str) -
         for module, *names in map(str.split, listed)
         for name in names
     ]
-    used = {name for path in all_imports() if path.is_relative_to(folder) for name in IMPORTS[path]}
+    imports = all_imports()
+    used = {name for path in imports if path.is_relative_to(folder) for name in imports[path]}
     lower = {name for name in used if name.startswith(("raftify.raft.", "raftify.core."))}
     assert lower
     assert {name for name in lower if resolve_name(name) not in public} == set()

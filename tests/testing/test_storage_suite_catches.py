@@ -52,12 +52,12 @@ def test_backend_is_detected_only_by_a_kill(
     name = f"Test{broken.__name__}"
     assert name not in results.failed
     assert results.passed[name] > 50
-    killed = run_suites(tmp_path, FILE, "-k", f"{name} and {broken.caught_by}")
+    killed = run_suites(tmp_path, FILE, only=[f"::{name}::{broken.caught_by}"])
     assert killed.failed == {name: {broken.caught_by}}
 
 
 @pytest.mark.real
 def test_correct_backend_survives_kills(tmp_path: Path) -> None:
-    killed = run_suites(tmp_path, FILE, "-k", "TestFileStorage and survive_a_kill")
+    killed = run_suites(tmp_path, FILE, "-k", "survive_a_kill", only=["::TestFileStorage"])
     assert killed.failed == {}
     assert killed.passed == {"TestFileStorage": 2}
