@@ -1,1 +1,10 @@
-"""`State` and `Table`: runs one command or read on records. This folder does not use Raft."""
+"""`State` and `Table`: runs one command or read on records. This folder does not use Raft.
+
+state.py        `State`, `command` and `query`
+memory.py       the records of an instance that a test creates
+transaction.py  runs a command or a read, and collects the changes
+definition.py   the fields and methods of a class
+table.py        `Table`
+context.py      `context`, and the limits of a running command
+overlay.py      uncommitted changes on top of the records
+"""

@@ -1,0 +1,126 @@
+"""Definition: the fields, commands and queries of a `State` class."""
+
+from __future__ import annotations
+
+import inspect
+from collections.abc import Callable, Hashable
+from dataclasses import dataclass
+from types import MappingProxyType
+from typing import Any, Final, Literal
+
+from raftify.errors import ConfigError
+from raftify.objects.state.table import Table
+from raftify.objects.values.methods import Method
+from raftify.objects.values.shape import Shape, fields_of
+
+_NO_DEFAULT: Final = object()
+
+
+@dataclass(frozen=True, slots=True)
+class Marker:
+    """The arguments of a decorator, and the function before and after it."""
+
+    kind: Literal["command", "query"]
+    function: Callable[..., Any]
+    wrapper: Callable[..., Any]
+    raises: tuple[type[Exception], ...]
+    time_limit: float | None
+
+
+class Definition:
+    """The fields, commands and queries of the class `kind`.
+
+    Raises:
+        ConfigError: the class cannot be replicated.
+    """
+
+    def __init__(self, kind: Any) -> None:
+        self.kind = kind
+        self.name: str = kind.__name__
+        _check_not_a_dataclass(kind)
+        self.fields = fields_of(kind, Table)
+        self.shape = Shape.of(self.fields, kind._raftify_version, kind._raftify_removes)
+        self.commands: dict[str, Method] = {}
+        self.queries: dict[str, Method] = {}
+        self._methods: dict[object, Method] = {}
+        for name in dict.fromkeys(n for base in reversed(kind.__mro__) for n in vars(base)):
+            if name not in self.fields and not name.startswith(("__", "_raftify", "_abc_")):
+                self._add(name, [base for base in kind.__mro__ if name in vars(base)])
+        for name in self.fields:
+            self._install(name)
+
+    def method_of(self, function: object) -> Method | None:
+        """Return the method for a function that a caller passes, also for that of a base class."""
+        return self._methods.get(function) if inspect.isfunction(function) else None
+
+    def _add(self, name: str, owners: list[type]) -> None:
+        """Add or check the attribute `name`, which the classes `owners` define."""
+        value, *overridden = [vars(owner)[name] for owner in owners]
+        label, marker = f"{self.name}.{name}", _marker_of(value)
+        if marker is None:
+            if inherited := next(filter(None, map(_marker_of, overridden)), None):
+                raise ConfigError(
+                    f"{label} overrides a {inherited.kind}: add @{inherited.kind} to it, too"
+                )
+            _check_constant(owners[0], name, value)
+            return
+        if marker.wrapper is not value:
+            raise ConfigError(f"@{marker.kind} must be the first decorator of {label}")
+        method = Method(marker.function, marker.kind, label, marker.raises, marker.time_limit)
+        (self.commands if marker.kind == "command" else self.queries)[name] = method
+        self._methods.update(dict.fromkeys(filter(_marker_of, (value, *overridden)), method))
+
+    def _install(self, name: str) -> None:
+        default = inspect.getattr_static(self.kind, name, _NO_DEFAULT)
+        if not isinstance(default, _Attribute):
+            setattr(self.kind, name, _Attribute(name, default))
+
+
+class _Attribute:
+    """Loads a field at its first use. It has no `__set__`, so the instance then has the value."""
+
+    def __init__(self, name: str, default: object) -> None:
+        self._name, self._default = name, default
+
+    def __get__(self, state: Any, owner: type | None = None) -> object:
+        if state is not None:
+            return state._raftify_transaction.load(self._name)
+        if self._default is _NO_DEFAULT:
+            raise AttributeError(f"the field `{self._name}` has a value only in an instance")
+        return self._default
+
+
+def definition_of(kind: Any) -> Definition:
+    """Return the definition of a `State` class, or raise ConfigError."""
+    if not isinstance(kind, type) or "_raftify_definition" not in vars(kind):
+        raise ConfigError(f"expected a subclass of raftify.State, not {kind!r:.60}")
+    _check_not_a_dataclass(kind)  # the decorator runs after the class is defined
+    definition: Definition | None = vars(kind)["_raftify_definition"]
+    if definition is None:
+        definition = Definition(kind)
+        setattr(kind, "_raftify_definition", definition)  # noqa: B010 - unknown to mypy
+    return definition
+
+
+def _marker_of(value: object) -> Marker | None:
+    inner = value.fget if isinstance(value, property) else getattr(value, "__func__", value)
+    marker = getattr(inner, "_raftify_marker", None)
+    return marker if isinstance(marker, Marker) else None
+
+
+def _check_not_a_dataclass(kind: Any) -> None:
+    if kind.__init__ is not object.__init__ or hasattr(kind, "__post_init__"):
+        raise ConfigError(
+            f"{kind.__name__} cannot have @dataclass, `__init__` or `__post_init__`, because its "
+            "fields are in the store: give them defaults, and add other data with a command"
+        )
+
+
+def _check_constant(owner: type, name: str, value: Any) -> None:
+    """Raise ConfigError for a mutable attribute that is not a field."""
+    is_constant = isinstance(value, Hashable | MappingProxyType) or name.isupper()
+    if not is_constant and "ClassVar" not in str(inspect.get_annotations(owner).get(name)):
+        raise ConfigError(
+            f"{owner.__name__}.{name} is not replicated, because it has no type hint: add one. "
+            "For a constant, use ClassVar or a name in upper case"
+        )

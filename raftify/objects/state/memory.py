@@ -1,0 +1,95 @@
+"""The records of a `State` instance that a test creates."""
+
+from __future__ import annotations
+
+import math
+import time
+from collections.abc import Callable, Iterator
+from random import Random
+from typing import Any
+
+from raftify.errors import ConfigError
+from raftify.objects.state.context import Context
+from raftify.objects.state.definition import Definition, Marker
+from raftify.objects.state.overlay import Overlay
+from raftify.objects.state.transaction import Transaction
+from raftify.objects.store.records import Changes
+from raftify.objects.values.methods import split_call
+
+
+#: Returns the wall clock and `elapsed`, in seconds.
+_Clocks = Callable[[], tuple[float, float]]
+
+
+class _NoRecords:
+    def get(self, key: bytes, /) -> None:
+        return None
+
+    def scan(
+        self, low: bytes, high: bytes, /, *, reverse: bool = False
+    ) -> Iterator[tuple[bytes, bytes]]:
+        return iter(())
+
+
+class DirectAccess(Transaction):
+    """The endless transaction of `Bank()`, in which a test arranges and asserts without limits.
+
+    Before each command or query, it stores its changes. The method then gets its own transaction.
+    """
+
+    max_bytes = math.inf
+
+    def __init__(self, definition: Definition) -> None:
+        self.records = Overlay(_NoRecords())
+        super().__init__(definition, self.records, Context(0, time.time(), 0.0), is_read=False)
+        start = time.monotonic()
+        #: Return the values of `context` for a command. The test tools replace them.
+        self.clocks: _Clocks = lambda: (time.time(), time.monotonic() - start)
+        self.random: Random | None = None
+        #: The last warning of a command.
+        self.warning = ""
+
+    def touch(self, size: int) -> None:
+        pass
+
+    def call(self, marker: Marker, args: tuple[object, ...], kwargs: dict[str, object]) -> object:
+        """Run a method like a cluster, but let its exceptions pass."""
+        definition, is_command = self.definition, marker.kind == "command"
+        method = definition.method_of(marker.wrapper)
+        if method is None:
+            name = marker.function.__qualname__
+            raise ConfigError(
+                f"{name} is not a method of {definition.name}: define it in the class"
+            )
+        _, arguments = split_call(method.encode_call(args, kwargs))
+        self.flush()
+        if is_command:
+            self.context = Context(self.context.revision + 1, *self.clocks(), self.random)
+        transaction = Transaction(definition, self.records, self.context, is_read=not is_command)
+        outcome = transaction.run(transaction.execute, method, arguments)
+        self.warning = outcome.large_field or self.warning
+        if outcome.changes is not None:
+            self._note_insertions(outcome.changes)
+            self.records.update(outcome.changes)
+        return method.decode_result(outcome.result)
+
+    def flush(self) -> None:
+        """Store the direct changes. The objects that the test holds become copies."""
+        changes = self.changes()
+        if changes is not None:
+            self.records.update(changes)
+        self._records = {}
+        self._old.clear()
+        for table in self._tables.values():
+            table._reset()
+        attributes: dict[str, Any] = vars(self.state)
+        attributes.clear()
+        attributes["_raftify_transaction"] = self
+
+    def _note_insertions(self, changes: Changes) -> None:
+        """Hide new keys from the running loops of the test, which might never end otherwise."""
+        for table in self._tables.values():
+            table._serial += 1
+            for key in changes.records:
+                if key.startswith(table._field.prefix) and self.records.get(key) is None:
+                    table._created[key] = table._serial

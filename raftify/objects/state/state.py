@@ -1,0 +1,218 @@
+"""`State` and its decorators."""
+
+from __future__ import annotations
+
+import difflib
+import functools
+import inspect
+from collections.abc import Callable
+from typing import TYPE_CHECKING, Any, ClassVar, Literal, NoReturn, TypeVar, overload
+
+from raftify.errors import ConfigError
+from raftify.errors.arguments import MAX_SECONDS, check_int
+from raftify.objects.state.context import used_after_end
+from raftify.objects.state.definition import Definition, Marker, definition_of
+from raftify.objects.state.memory import DirectAccess
+from raftify.objects.state.transaction import Transaction
+
+F = TypeVar("F", bound=Callable[..., Any])
+S = TypeVar("S", bound="State")
+
+
+class State:
+    """Base class of a replicated object. Each attribute with a type hint is a field.
+
+        class Bank(State):
+            accounts: Table[str, int]
+            deposits: int = 0
+
+            @command
+            def deposit(self, account: str, amount: int) -> None:
+                self.accounts[account] = self.accounts.get(account, 0) + amount
+                self.deposits += 1
+
+    A `Table` has one record for each key. Each other field is one record, and needs a default,
+    which can be mutable. Use a `Table` for data that grows.
+
+    `Node` replicates the object. `Bank()` is an instance in memory for unit tests, whose commands
+    are transactions, too.
+
+    Args:
+        version: in `class Bank(State, version=2)`. After a member with a higher version has become
+            active, lower versions run no commands.
+        removes: the fields of the previous release that this class no longer has. Their data is
+            deleted.
+
+    Raises:
+        ConfigError: when the subclass is defined, if it cannot be replicated. If a type hint names
+            a class that is defined later, the first use raises it.
+    """
+
+    if TYPE_CHECKING:  # at run time, a hint would be a field
+        _raftify_version: ClassVar[int]
+        _raftify_removes: ClassVar[tuple[str, ...]]
+        _raftify_definition: ClassVar[Definition | None]
+        _raftify_transaction: Transaction
+
+    _raftify_version = 1
+    _raftify_removes = ()
+
+    def __init_subclass__(
+        cls, *, version: int | None = None, removes: tuple[str, ...] = (), **arguments: Any
+    ) -> None:
+        super().__init_subclass__(**arguments)
+        if type(removes) is not tuple or not all(isinstance(name, str) for name in removes):
+            raise ConfigError(f"removes must be a tuple of names, not {removes!r:.60}")
+        if version is not None:
+            cls._raftify_version = check_int("version", version, 1)
+        inherited = (
+            name for base in cls.__mro__ for name in vars(base).get("_raftify_removes", ())
+        )
+        cls._raftify_removes = (*sorted({*inherited, *removes}),)
+        cls._raftify_definition = None
+        try:
+            cls._raftify_definition = Definition(cls)
+        except ConfigError as error:
+            if not isinstance(error.__context__, NameError):  # the module can define it later
+                raise
+
+    def __repr__(self) -> str:
+        transaction = self._raftify_transaction
+        if transaction.has_ended:
+            return f"<{type(self).__name__}>"
+        values = (f"{name}={getattr(self, name)!r}" for name in transaction.definition.fields)
+        return f"{type(self).__name__}({', '.join(values)})"
+
+    def __reduce__(self) -> NoReturn:
+        raise ConfigError(f"a {type(self).__name__} is a view of the store: copy its fields")
+
+    if (
+        not TYPE_CHECKING
+    ):  # with these methods, type checkers would accept any attribute or argument
+
+        def __new__(cls, *args, **kwargs):
+            definition = definition_of(cls)
+            if args or kwargs:
+                raise ConfigError(f"{cls.__name__}() takes no arguments: set its fields afterwards")
+            return DirectAccess(definition).state
+
+        def __setattr__(self, name, value):
+            transaction = self._raftify_transaction
+            field = transaction.definition.fields.get(name)
+            if field is None or field.key is not None or transaction.has_ended:
+                _check_assignment(self, name)
+            object.__setattr__(self, name, value)
+
+        def __delattr__(self, name):
+            raise ConfigError(f"{type(self).__name__}.{name} cannot be deleted: assign a value")
+
+
+def _check_assignment(state: State, name: str) -> None:
+    """Raise ConfigError unless `name` is a property of a state that is in use."""
+    transaction, label = state._raftify_transaction, f"{type(state).__name__}.{name}"
+    fields = transaction.definition.fields
+    if transaction.has_ended:
+        raise used_after_end(f"an instance of {type(state).__name__}")
+    if name in fields:
+        raise ConfigError(f"the table {label} cannot be replaced: use `clear` and `update`")
+    if not isinstance(getattr(type(state), name, None), property):
+        similar = "".join(f"use `{n}`, or " for n in difflib.get_close_matches(name, fields, 1))
+        raise ConfigError(
+            f"{label} is not a field, so its value would be lost: {similar}declare it in the class "
+            "with a type hint"
+        )
+
+
+@overload
+def command(method: F, /) -> F: ...
+@overload
+def command(
+    *, raises: tuple[type[Exception], ...] = (), time_limit: float | None = None
+) -> Callable[[F], F]: ...
+def command(
+    method: Any = None,
+    /,
+    *,
+    raises: tuple[type[Exception], ...] = (),
+    time_limit: float | None = None,
+) -> Any:
+    """Mark a method that changes the state. `call` runs it on the leader, as a transaction.
+
+    It takes effect completely and once, or not at all: after an exception, nothing has changed.
+    Its code can run again after a failover, so it must have no external effects. If it calls
+    another command, both are one transaction, and a caught exception undoes nothing.
+
+    Args:
+        raises: these exceptions and their subclasses reach the caller as themselves. For others
+            the caller gets CommandFailed.
+        time_limit: seconds after which the command fails, because all others wait for it. The
+            default is 5.
+
+    Raises:
+        ConfigError: an argument is invalid, or the method is a coroutine or a generator.
+    """
+    mark = functools.partial(_mark, "command", raises, time_limit)
+    return mark if method is None else mark(method)
+
+
+@overload
+def query(method: F, /) -> F: ...
+@overload
+def query(
+    *, raises: tuple[type[Exception], ...] = (), time_limit: float | None = None
+) -> Callable[[F], F]: ...
+def query(
+    method: Any = None,
+    /,
+    *,
+    raises: tuple[type[Exception], ...] = (),
+    time_limit: float | None = None,
+) -> Any:
+    """Mark a method that only reads the state, so that a `Client` can pass it to `read`.
+
+    It runs on any member, on a consistent snapshot. Its changes are dropped.
+
+    Args:
+        raises: as for `command`. For other exceptions the caller gets QueryFailed.
+        time_limit: seconds after which the query fails. The default is the timeout of the read.
+    """
+    mark = functools.partial(_mark, "query", raises, time_limit)
+    return mark if method is None else mark(method)
+
+
+def _mark(kind: Literal["command", "query"], raises: Any, time_limit: Any, function: Any) -> Any:
+    is_lazy = (inspect.iscoroutinefunction, inspect.isgeneratorfunction, inspect.isasyncgenfunction)
+    is_plain = inspect.isfunction(function) and not any(check(function) for check in is_lazy)
+    if not is_plain or not inspect.signature(function).parameters:
+        raise ConfigError(
+            f"@{kind} needs a method with `self` and without `async` or `yield`, not "
+            f"{function!r:.60}"
+        )
+    if hasattr(function, "_raftify_marker"):
+        raise ConfigError(f"{function.__qualname__} can have only one @command or @query")
+    _check_raises(raises)
+    is_valid = type(time_limit) in (int, float) and 0 < time_limit <= MAX_SECONDS
+    if time_limit is not None and not is_valid:
+        raise ConfigError(f"time_limit must be a positive number of seconds: {time_limit!r:.60}")
+
+    @functools.wraps(function)
+    def method(self: State, /, *args: object, **kwargs: object) -> object:
+        return self._raftify_transaction.call(marker, args, kwargs)
+
+    marker = vars(method)["_raftify_marker"] = Marker(kind, function, method, raises, time_limit)
+    return method
+
+
+def _check_raises(raises: object) -> None:
+    if not isinstance(raises, tuple) or not all(
+        isinstance(kind, type) and issubclass(kind, Exception) for kind in raises
+    ):
+        raise ConfigError(f"raises must be a tuple of exception classes, not {raises!r:.60}")
+    for kind in raises:
+        if any(other is not kind and other.__name__ == kind.__name__ for other in raises):
+            raise ConfigError(
+                f"two classes in `raises` have the same name {kind.__name__}, so a caller cannot "
+                "distinguish them: rename one"
+            )
+        if issubclass(kind, StopIteration):
+            raise ConfigError("a coroutine cannot raise StopIteration: use another exception")

@@ -1,0 +1,361 @@
+"""Table: an ordered mapping with one record for each key."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, ItemsView, Iterator, MutableMapping, ValuesView
+from datetime import date
+from enum import Enum
+from itertools import islice
+from typing import Any, Final, NoReturn, TypeAlias, TypeVar, overload
+from uuid import UUID
+
+from raftify.errors import ConfigError, StorageError
+from raftify.errors.arguments import check_int
+from raftify.objects.state.context import Scope, used_after_end
+from raftify.objects.state.overlay import Overlay
+from raftify.objects.store.records import COUNT, MAX_KEY_BYTES, Changes, after_prefix
+from raftify.objects.values.shape import Field
+
+TableKey: TypeAlias = "str | bytes | int | UUID | date | Enum | tuple[TableKey, ...]"
+
+K = TypeVar("K", bound=TableKey)
+V = TypeVar("V")
+_First = TypeVar("_First", bound=TableKey)
+_Second = TypeVar("_Second", bound=TableKey)
+_Third = TypeVar("_Third", bound=TableKey)
+_Text = TypeVar("_Text", str, bytes)
+
+_DELETED: Final = object()
+_SHOWN_RECORDS: Final = 20
+
+
+class Table(MutableMapping[K, V]):
+    """A field of a `State` with one record for each key. It works like a dict in key order.
+
+        class Bank(State):
+            accounts: Table[str, Account]
+
+    The records are on disk, and a command pays only for those that it uses. Keys are `str`,
+    `bytes`, `int`, `UUID`, dates, enums, and tuples of them, with at most about 500 bytes.
+
+    - A command can change a value in place: `self.accounts[name].balance += 1`.
+    - Each record is stored separately. An object under two keys is two objects in the next command.
+    - In a read, each lookup returns a new copy, so that a scan needs no memory.
+    - A loop can change the table. It visits the keys that existed at its start, and that were not
+      deleted since.
+
+    Raises:
+        TypeError: a key does not match the type hint.
+        ConfigError: a new key is too long, or the table or one of its iterators is used after its
+            command or read.
+    """
+
+    def __init__(self, scope: Scope | None = None, field: Field | None = None, /) -> None:
+        if not isinstance(scope, Scope) or field is None or field.key is None:
+            raise ConfigError(
+                "a Table exists only as a field of a State, without a default: write "
+                "`name: Table[Key, Value]` in the class, and use a dict in other places"
+            )
+        self._scope, self._field, self._keys = scope, field, field.key
+        #: Numbers the insertions, so that a loop can omit those after its start.
+        self._serial = 0
+        self._created: dict[bytes, int] = {}
+        #: Changes when running scans of the view become invalid.
+        self._version = 0
+        self._reset()
+
+    def _reset(self) -> None:
+        """Forget all changes and cached records."""
+        #: The objects that were assigned or can be changed in place, and their stored bytes.
+        self._values: dict[bytes, Any] = {}
+        self._old: dict[bytes, bytes | None] = {}
+        self._ranges: list[tuple[bytes, bytes]] = []
+        #: Shows which keys exist. Only scans and ranges need it, so point changes reach it late.
+        self._overlay: Overlay | None = None
+        self._unsynced: dict[bytes, bytes | None] = {}
+        #: The last record that was read, because `table[key] += 1` needs it twice.
+        self._last: tuple[bytes, bytes | None] = b"", None
+        self._length = -1
+        self._added = self._freed = 0
+        self._version += 1
+
+    def __getitem__(self, key: K, /) -> V:
+        packed = self._pack(key)
+        if packed in self._values:
+            value: V = self._values[packed]
+            if value is not _DELETED:
+                return value
+        elif (data := self._read(packed)) is not None:
+            return self._load(packed, data)
+        raise KeyError(key)
+
+    def __contains__(self, key: object, /) -> bool:
+        return self._exists(self._pack(key))
+
+    def __setitem__(self, key: K, value: V, /) -> None:
+        packed = self._pack(key)
+        if len(packed) > MAX_KEY_BYTES:
+            size = len(self._field.prefix)
+            raise ConfigError(
+                f"a key of `{self._field.name}` has {len(packed) - size} bytes, but the store "
+                f"allows {MAX_KEY_BYTES - size}: use a hash of it, and put the rest into the value"
+            )
+        if not self._prepare_write(packed):
+            self._added += 1
+            self._created[packed] = self._serial = self._serial + 1
+            self._unsynced[packed] = b""
+        self._values[packed] = value
+
+    def __delitem__(self, key: K, /) -> None:
+        packed = self._pack(key)
+        if not self._exists(packed):
+            raise KeyError(key)
+        self._prepare_write(packed)
+        self._added -= 1
+        self._unsynced[packed] = None
+        self._values[packed] = _DELETED
+
+    def __len__(self) -> int:
+        self._check_open()
+        if self._length < 0:
+            self._length = int(self._scope.get(self._scope.view, COUNT + self._field.prefix) or 0)
+        return self._length + self._added
+
+    def __iter__(self) -> Iterator[K]:
+        return self._scan_keys(reverse=False)
+
+    def __reversed__(self) -> Iterator[K]:
+        return self._scan_keys(reverse=True)
+
+    def __repr__(self) -> str:
+        if self._scope.has_ended:
+            return f"<Table {self._field.name}>"
+        shown = [f"{key!r}: {value!r}" for key, value in self.scan(limit=_SHOWN_RECORDS)]
+        if len(self) > len(shown):
+            shown.append(f"and {len(self) - len(shown)} more")
+        return f"Table({{{', '.join(shown)}}})"
+
+    def __reduce__(self) -> NoReturn:
+        raise ConfigError("a Table is a view of the store: copy it with `dict(table.items())`")
+
+    def items(self) -> ItemsView[K, V]:
+        """Return a view of the keys and values, in key order."""
+        return _Items(self)
+
+    def values(self) -> ValuesView[V]:
+        """Return a view of the values, in key order."""
+        return _Values(self)
+
+    def scan(
+        self,
+        start: K | None = None,
+        stop: K | None = None,
+        *,
+        reverse: bool = False,
+        limit: int | None = None,
+    ) -> Iterator[tuple[K, V]]:
+        """Yield the keys and values with `start <= key < stop`, on demand.
+
+        Args:
+            reverse: begin with the highest of these keys.
+            limit: yield at most this number of records.
+        """
+        return self._scan_items(*self._bounds(start, stop), reverse=reverse, limit=limit)
+
+    @overload
+    def with_prefix(
+        self: Table[_Text, V], prefix: _Text, /, *, reverse: bool = False, limit: int | None = None
+    ) -> Iterator[tuple[_Text, V]]: ...
+    @overload
+    def with_prefix(
+        self: Table[tuple[_First, _Second], V],
+        first: _First,
+        /,
+        *,
+        reverse: bool = False,
+        limit: int | None = None,
+    ) -> Iterator[tuple[tuple[_First, _Second], V]]: ...
+    @overload
+    def with_prefix(
+        self: Table[tuple[_First, _Second, _Third], V],
+        first: _First,
+        second: _Second = ...,
+        /,
+        *,
+        reverse: bool = False,
+        limit: int | None = None,
+    ) -> Iterator[tuple[tuple[_First, _Second, _Third], V]]: ...
+    def with_prefix(
+        self, /, *parts: object, reverse: bool = False, limit: int | None = None
+    ) -> Iterator[tuple[Any, V]]:
+        """Like `scan`, for the keys that begin with a text, or with the given parts of a tuple."""
+        self._check_open()
+        low = self._field.prefix + self._keys.pack_prefix(*parts)
+        return self._scan_items(low, after_prefix(low), reverse=reverse, limit=limit)
+
+    def first(self) -> tuple[K, V] | None:
+        """Return the lowest key and its value, or None if the table is empty."""
+        return next(self.scan(), None)
+
+    def last(self) -> tuple[K, V] | None:
+        """Return the highest key and its value, or None if the table is empty."""
+        return next(self.scan(reverse=True), None)
+
+    def delete_range(self, start: K | None = None, stop: K | None = None) -> int:
+        """Delete the records with `start <= key < stop`, and return their number.
+
+        It is one change in the log for any number of records, but it reads them to count them.
+        """
+        low, high = self._bounds(start, stop)
+        self._scope.touch(0)
+        if start is None and stop is None:
+            count = len(self)
+            has_effect = bool(count or self._values)  # these can be deletions
+            self._freed = self._length * len(low)  # at least
+            self._values.clear()
+        else:
+            count = 0
+            for packed, data in self._walk(low, high, reverse=False):
+                old = self._old[packed] if packed in self._values else data
+                self._values.pop(packed, None)
+                self._freed += 0 if old is None else len(packed) + len(old)
+                count += 1
+            has_effect = count > 0
+        if has_effect:
+            self._sync().update(Changes(ranges=[(low, high)]))
+            self._ranges.append((low, high))
+            self._added -= count
+            self._version += 1
+            self._last = b"", None
+        return count
+
+    def clear(self) -> None:
+        """Delete all records without reading them. It is one change in the log."""
+        self.delete_range()
+
+    def _check_open(self) -> None:
+        if self._scope.has_ended:
+            raise used_after_end(f"the table `{self._field.name}` or its iterator")
+
+    def _pack(self, key: object) -> bytes:
+        if self._scope.has_ended:
+            self._check_open()
+        return self._field.prefix + self._keys.pack(key)
+
+    def _bounds(self, start: K | None, stop: K | None) -> tuple[bytes, bytes]:
+        self._check_open()
+        prefix = self._field.prefix
+        # No stored key is longer, so one more byte keeps the order.
+        low = prefix if start is None else self._pack(start)[: MAX_KEY_BYTES + 1]
+        return low, after_prefix(prefix) if stop is None else self._pack(stop)[: MAX_KEY_BYTES + 1]
+
+    def _read(self, packed: bytes) -> bytes | None:
+        """Return the stored bytes of a key that is not in `_values`."""
+        if self._last[0] != packed:
+            if len(packed) > MAX_KEY_BYTES:
+                return None
+            self._last = packed, self._scope.get(self._overlay or self._scope.view, packed)
+        return self._last[1]
+
+    def _exists(self, packed: bytes) -> bool:
+        if packed in self._values:
+            return self._values[packed] is not _DELETED
+        return self._read(packed) is not None
+
+    def _load(self, packed: bytes, data: bytes) -> V:
+        codec = self._field.codec
+        value: Any = codec.decode(data)
+        if not (codec.is_immutable or self._scope.is_read):
+            self._scope.touch(len(data))
+            self._values[packed], self._old[packed] = value, data
+        return value  # type: ignore[no-any-return]  # the codec has the type of the values
+
+    def _prepare_write(self, packed: bytes) -> bool:
+        """Remember the stored bytes of a key. Return True if the key exists."""
+        if packed in self._values:
+            return self._values[packed] is not _DELETED
+        old = self._read(packed)
+        self._scope.touch(len(old or b""))
+        self._old[packed] = old
+        return old is not None
+
+    def _sync(self) -> Overlay:
+        if self._overlay is None:
+            self._overlay = Overlay(self._scope.view)
+        if self._unsynced:
+            self._overlay.update(Changes(self._unsynced))
+            self._unsynced = {}
+            self._version += 1
+        return self._overlay
+
+    def _walk(self, low: bytes, high: bytes, *, reverse: bool) -> Iterator[tuple[bytes, bytes]]:
+        """Yield the existing keys. The bytes are valid for those that are not in `_values`."""
+        scope, created, serial = self._scope, self._created, self._serial
+        self._check_open()
+        while low < high:
+            view = self._sync() if self._unsynced else self._overlay or scope.view
+            version, values = self._version, self._values
+            try:
+                for record in view.scan(low, high, reverse=reverse):
+                    key = record[0]
+                    if values.get(key) is _DELETED or created.get(key, 0) > serial:
+                        continue
+                    if key not in values:
+                        self._last = record
+                    yield record
+                    if scope.has_ended or version != self._version:
+                        self._check_open()
+                        low, high = (low, key) if reverse else (key + b"\0", high)
+                        break
+                else:
+                    return
+            except StorageError as error:
+                scope.failure = error
+                raise
+
+    def _scan_keys(self, *, reverse: bool) -> Iterator[K]:
+        unpack, offset = self._keys.unpack, len(self._field.prefix)
+        records = self._walk(*self._bounds(None, None), reverse=reverse)
+        return (unpack(key, offset) for key, _ in records)
+
+    def _scan_items(
+        self, low: bytes, high: bytes, *, reverse: bool, limit: int | None
+    ) -> Iterator[tuple[K, V]]:
+        unpack, offset = self._keys.unpack, len(self._field.prefix)
+        records = self._walk(low, high, reverse=reverse)
+        if limit is not None:
+            records = islice(records, min(check_int("limit", limit), 1 << 62))
+        return (
+            (
+                unpack(key, offset),
+                self._values[key] if key in self._values else self._load(key, data),
+            )
+            for key, data in records
+        )
+
+    def _collect(self, add: Callable[[bytes, bytes | None, bytes | None], None]) -> None:
+        """Pass the key, the new bytes and the old bytes of each changed record to `add`."""
+        codec = self._field.codec
+        for packed, value in self._values.items():
+            old = self._old[packed]
+            if value is _DELETED:
+                if old is not None:
+                    add(packed, None, old)
+            elif old is None or packed in self._created:  # a range may have deleted `old`
+                add(packed, codec.encode(value), old)
+            elif (data := codec.changed(value, old)) is not None:
+                add(packed, data, old)
+
+
+class _Items(ItemsView[K, V]):
+    _mapping: Table[K, V]
+
+    def __iter__(self) -> Iterator[tuple[K, V]]:
+        return self._mapping.scan()
+
+
+class _Values(ValuesView[V]):
+    _mapping: Table[Any, V]
+
+    def __iter__(self) -> Iterator[V]:
+        return (value for _, value in self._mapping.scan())

@@ -1,0 +1,277 @@
+"""Runs one command or read on a view of the records, and collects the changes."""
+
+from __future__ import annotations
+
+import traceback
+from collections.abc import Callable, Iterator, MappingView
+from typing import Any, Final, TypeVar
+
+from msgspec import Struct
+
+from raftify.errors import ConfigError, RaftifyError, StorageError, UnsupportedCommand
+from raftify.objects.state.context import (
+    CURRENT,
+    HOW_TO_SPLIT,
+    Context,
+    Interrupted,
+    Scope,
+    used_after_end,
+)
+from raftify.objects.state.definition import Definition, Marker
+from raftify.objects.state.table import Table
+from raftify.objects.store.records import COUNT, Changes, Reader
+from raftify.objects.values.methods import Method, encode_failure, split_call
+
+R = TypeVar("R")
+
+#: The changes and the result of one command. Its entry then fits `Config.max_proposal_bytes`.
+MAX_TRANSACTION_BYTES: Final = 2 << 20
+#: A plain field of this size causes a warning.
+LARGE_FIELD_BYTES: Final = 32 << 10
+#: At least the bytes that an entry needs around a key and its value, and around a transaction.
+_RECORD_BYTES: Final = 8
+_TRANSACTION_BYTES: Final = 32
+
+
+class Outcome(Struct):
+    """The effect of a command.
+
+    Attributes:
+        command: its name, or "" if the class does not have it.
+        changes: None if it has failed or has changed nothing.
+        size: at least the bytes of the changes and the result in an entry.
+        growth: at least the bytes by which the user's data grows. It is negative if they shrink.
+        large_field: a warning, or "".
+    """
+
+    result: bytes
+    command: str
+    changes: Changes | None = None
+    size: int = 0
+    growth: int = 0
+    large_field: str = ""
+
+
+class Transaction(Scope):
+    """The objects that one command or read uses. `state` is the `self` of the user's methods."""
+
+    max_bytes: float = MAX_TRANSACTION_BYTES
+    _size = 0
+    _growth = 0
+    _large_field = ""
+
+    def __init__(
+        self, definition: Definition, view: Reader, context: Context, *, is_read: bool
+    ) -> None:
+        self.definition = definition
+        self.view = view
+        self.context = context
+        self.is_read = is_read
+        self.state: Any = object.__new__(definition.kind)
+        self.state.__dict__["_raftify_transaction"] = self
+        #: The stored bytes of the plain fields that were read.
+        self._old: dict[str, bytes] = {}
+        self._tables: dict[str, Table[Any, Any]] = {}
+        self._records: dict[bytes, bytes | None] = {}
+
+    def load(self, name: str) -> object:
+        """Return the value of a field, and store it in `state`."""
+        if self.has_ended:
+            raise used_after_end(f"an instance of {self.definition.name}")
+        field = self.definition.fields[name]
+        if field.key is None:
+            value = field.codec.decode(self._stored(name))
+        elif (value := self._tables.get(name)) is None:
+            value = self._tables[name] = Table(self, field)
+        self.state.__dict__[name] = value
+        return value
+
+    def call(self, marker: Marker, args: tuple[object, ...], kwargs: dict[str, object]) -> object:
+        """Run a method that the user's code calls directly. It is a part of this transaction."""
+        if self.has_ended:
+            raise used_after_end(f"an instance of {self.definition.name}")
+        function = marker.function
+        if self.is_read and marker.kind == "command":
+            raise ConfigError(
+                f"a read cannot call the command {function.__qualname__}, because its changes "
+                f"would be dropped: use call({function.__qualname__}, ...)"
+            )
+        return function(self.state, *args, **kwargs)
+
+    def run(self, work: Callable[..., R], *args: object) -> R:
+        """Return `work(*args)`, and end the transaction. A `failure` replaces any other outcome."""
+        outer = CURRENT.scope
+        try:
+            CURRENT.scope = self
+            return work(*args)
+        finally:
+            CURRENT.scope = outer
+            self.has_ended = True
+            attributes = self.state.__dict__
+            attributes.clear()
+            attributes["_raftify_transaction"] = self
+            # Without these cycles, the objects are freed at once.
+            self.state = None
+            self._tables.clear()
+            if self.failure is not None:
+                raise self.failure
+
+    def execute(self, method: Method, arguments: Any) -> Outcome:
+        """The work of a command or query with the encoded `arguments`."""
+        self.label = method.label
+        try:
+            args, kwargs = method.decode_arguments(arguments)
+        except UnsupportedCommand as error:
+            self.failure = self.failure or error
+            raise
+        value = method.function(self.state, *args, **kwargs)
+        try:
+            result = method.encode_result(value)
+        except TypeError as error:
+            self.fail(str(_escape(self, value) or error))
+        if self.is_read:
+            return Outcome(result, method.name)
+        self._size = len(result) + len(method.name) + _TRANSACTION_BYTES
+        if self._size > self.max_bytes:
+            self.fail(
+                f"its result has {len(result):,} bytes, but a log entry allows "
+                f"{MAX_TRANSACTION_BYTES >> 20} MiB. Return keys, and read the data with a query"
+            )
+        try:
+            changes = self.changes()
+        except TypeError as error:
+            self.fail(str(error))
+        return Outcome(result, method.name, changes, self._size, self._growth, self._large_field)
+
+    def changes(self) -> Changes | None:
+        """Encode the objects that were used, and return those that differ from their records."""
+        fields, records, ranges = self.definition.fields, self._records, []
+        for name, value in self.state.__dict__.items():
+            field = fields.get(name)
+            if field is not None and field.key is None:
+                old = self._stored(name)
+                data = field.codec.changed(value, old)
+                if len(data or old) >= LARGE_FIELD_BYTES:
+                    self._report_large(name, len(data or old))
+                if data is not None:
+                    self._add(field.prefix, data, old)
+        for table in self._tables.values():
+            table._collect(self._add)
+            for low, high in table._ranges:
+                ranges.append((low, high))
+                self._count(len(low) + len(high))
+            self._growth -= table._freed
+            if table._added:
+                key, length = COUNT + table._field.prefix, len(table)
+                records[key] = b"%d" % length if length else None
+                self._count(len(key) + 20)
+        return Changes(records, ranges) if records or ranges else None
+
+    def _stored(self, name: str) -> bytes:
+        data = self._old.get(name)
+        if data is None:
+            field = self.definition.fields[name]
+            data = self._old[name] = self.get(self.view, field.prefix) or field.default or b""
+        return data
+
+    def _add(self, key: bytes, data: bytes | None, old: bytes | None) -> None:
+        self._records[key] = data
+        if data is not None:
+            self._growth += len(key) + len(data)
+        if old is not None:
+            self._growth -= len(key) + len(old)
+        self._count(len(key) + len(data or b""))
+
+    def _count(self, size: int) -> None:
+        self._size += size + _RECORD_BYTES
+        if self._size > self.max_bytes:
+            self.fail(
+                f"its changes and its result exceed {MAX_TRANSACTION_BYTES >> 20} MiB, the limit "
+                f"of a log entry. {self._large_field or HOW_TO_SPLIT}"
+            )
+
+    def _report_large(self, name: str, size: int) -> None:
+        self._large_field = (
+            f"{self.definition.name}.{name} has {size >> 10} KiB in one record. Each command that "
+            "uses it reads and writes all of it, and it cannot exceed "
+            f"{MAX_TRANSACTION_BYTES >> 20} MiB: declare it as a Table"
+        )
+
+
+def run_command(definition: Definition, view: Reader, call: bytes, context: Context) -> Outcome:
+    """Run the command of an encoded call. Its errors and exceeded limits become its result.
+
+    Raises:
+        Interrupted, StorageError: the time limit has passed, or `view` has failed.
+    """
+    return _run(Transaction(definition, view, context, is_read=False), definition.commands, call)
+
+
+def run_query(definition: Definition, reader: Reader, call: bytes, context: Context) -> bytes:
+    """Like `run_command`, for a query. Return its result."""
+    transaction = Transaction(definition, reader, context, is_read=True)
+    return _run(transaction, definition.queries, call).result
+
+
+def run_function(
+    definition: Definition, reader: Reader, function: Callable[[Any], R], context: Context
+) -> R:
+    """Return `function(state)`, or raise its exception. Its changes are dropped."""
+    transaction = Transaction(definition, reader, context, is_read=True)
+    value = transaction.run(function, transaction.state)
+    if escape := _escape(transaction, value):
+        raise escape
+    return value
+
+
+def _run(transaction: Transaction, methods: dict[str, Method], call: bytes) -> Outcome:
+    try:
+        name, arguments = split_call(call)
+        method = methods.get(name)
+        if method is None:
+            raise _unknown(transaction, name)
+    except UnsupportedCommand as error:
+        result = encode_failure(error)
+        return Outcome(result, "", size=len(result))
+    try:
+        return transaction.run(transaction.execute, method, arguments)
+    except BaseException as error:
+        is_ours = error is transaction.failure
+        if isinstance(error, Interrupted) or (is_ours and isinstance(error, StorageError)):
+            raise
+        transaction.failure = None
+        traceback.clear_frames(error.__traceback__)  # after a MemoryError, they hold the memory
+        if is_ours and isinstance(error, RaftifyError):
+            result = encode_failure(error)
+        else:
+            result = _encode_exception(transaction, method, error)
+    return Outcome(result, name, size=len(result))
+
+
+def _encode_exception(transaction: Transaction, method: Method, error: BaseException) -> bytes:
+    result = method.encode_exception(error)
+    if len(result) <= MAX_TRANSACTION_BYTES - _TRANSACTION_BYTES:
+        return result
+    return encode_failure(
+        transaction.error(
+            f"it raised a {type(error).__name__} of {len(result):,} bytes, but the limit is "
+            f"{MAX_TRANSACTION_BYTES >> 20} MiB. Put less data into the exception"
+        )
+    )
+
+
+def _unknown(transaction: Transaction, name: str) -> UnsupportedCommand:
+    definition = transaction.definition
+    if name in definition.commands or name in definition.queries:
+        kind, verb = ("command", "call") if transaction.is_read else ("query", "read")
+        return UnsupportedCommand(f"{definition.name}.{name} is a {kind}: use `{verb}`")
+    return UnsupportedCommand(
+        f"{definition.name} has no {'query' if transaction.is_read else 'command'} {name!r:.60} on "
+        "this member. Deploy new methods on all members before their callers"
+    )
+
+
+def _escape(transaction: Transaction, value: object) -> ConfigError | None:
+    """Return the error for a result that needs its transaction."""
+    is_view = isinstance(value, Table | MappingView | Iterator | transaction.definition.kind)
+    return used_after_end(f"a result of the type {type(value).__name__}") if is_view else None

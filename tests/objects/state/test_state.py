@@ -1,0 +1,176 @@
+"""Definitions of `State` classes, and their instances in memory."""
+
+from __future__ import annotations
+
+import functools
+from dataclasses import dataclass
+from typing import Any, ClassVar
+
+import pytest
+
+from raftify.errors import CommandFailed, ConfigError
+from raftify.objects.state.context import context
+from raftify.objects.state.definition import definition_of
+from raftify.objects.state.state import State, command, query
+from raftify.objects.state.table import Table
+
+
+class Counting:
+    """A mixin that is not a `State`."""
+
+    count: int = 0
+
+    @command
+    def tick(self) -> int:
+        self.count += 1
+        return context().revision
+
+
+class Bank(Counting, State, version=2, removes=("old",)):
+    accounts: Table[str, Account]  # a forward reference
+    blocked: list[str] = []  # noqa: RUF012 - a default is copied
+    FEES = [1]  # noqa: RUF012 - a constant
+    rates: ClassVar[list[int]] = []
+
+    @command
+    def open(self, name: str, account: Account) -> Account:
+        self.accounts[name] = account
+        return account
+
+    @command(raises=(KeyError,), time_limit=2)
+    def transfer(self, source: str, target: str, amount: int = 1) -> int:
+        self.accounts[source].balance -= amount
+        self.tick()
+        self.accounts[target].balance += amount
+        return self.balance(source)
+
+    @query
+    def balance(self, name: str) -> int:
+        self.blocked.append(name)
+        return self.accounts[name].balance
+
+    @property
+    def twice(self) -> int:
+        return 2 * self.count
+
+    @twice.setter
+    def twice(self, value: int) -> None:
+        self.count = value // 2
+
+    @functools.cached_property
+    def cached(self) -> int:
+        return self.count
+
+
+class Branch(Bank, removes=("older",)):
+    count = 10
+    city: str = "Bern"
+
+    @command
+    def tick(self) -> int:
+        self.count += 100
+        return super().tick()
+
+
+@dataclass
+class Account:
+    balance: int
+
+
+@pytest.mark.parametrize(
+    ("body", "message"),
+    [
+        ("x: int", "default"),
+        ("x: Table[str, int] = {}", "default"),
+        ("x: Table[float, int]", "no stored order"),
+        ("x: int = 'a'", r"A\.x"),
+        ("x = {}", "A.x is not replicated, because it has no type hint"),
+        ("pass\nclass B:\n x = []\nclass C(B, A): ...", "B.x is not replicated"),
+        ("x: 'Missing' = None\nA()", "Missing"),
+        ("def __init__(self): ...", "`__init__`"),
+        ("x: int = 0\ndataclasses.dataclass(A)()", "cannot have @dataclass"),
+        ("pass\nA(x=1)", "takes no arguments"),
+        ("pass\nState()", "expected a subclass"),
+        ("pass\nclass B(A, version=0): ...", "version must be"),
+        ("pass\nclass B(A, removes='x'): ...", "tuple of names"),
+        ("@command\n def f(self, x): ...", "`x` of A.f has no type hint"),
+        ("@command\n async def f(self): ...", "without `async`"),
+        ("@query\n def f(self): yield", "without `async` or `yield`"),
+        ("@command\n @staticmethod\n def f(): ...", "with `self`"),
+        ("@command(raises=KeyError)\n def f(self): ...", "tuple of exception"),
+        ("@command(raises=(csv.Error, copy.Error))\n def f(self): ...", "same name"),
+        ("@command(raises=(StopIteration,))\n def f(self): ...", "cannot raise StopIteration"),
+        ("@command(time_limit=0)\n def f(self): ...", "time_limit must be"),
+        ("@command\n @query\n def f(self): ...", "only one"),
+        ("@functools.cache\n @command\n def f(self): ...", "first decorator"),
+        ("@property\n @query\n def f(self): ...", "first decorator"),
+        ("@command\n def f(self): ...\nclass B(A):\n def f(self): ...", "add @command to it"),
+    ],
+)
+def test_mistakes_in_a_class(body: str, message: str) -> None:
+    code = f"import copy, csv, dataclasses, functools\nclass A(State):\n {body}"
+    names = {"State": State, "Table": Table, "command": command, "query": query}
+    with pytest.raises(ConfigError, match=message):
+        exec(compile(code, "test", "exec", dont_inherit=True), names)
+
+
+def test_inheritance() -> None:
+    bank, branch = definition_of(Bank), definition_of(Branch)
+    assert bank.fields.keys() == branch.fields.keys() - {"city"} == {"count", "accounts", "blocked"}
+    assert ([*branch.commands], [*branch.queries]) == (["tick", "open", "transfer"], ["balance"])
+    assert branch.method_of(Bank.tick) is branch.method_of(Branch.tick) is branch.commands["tick"]
+    assert bank.method_of(Branch.tick) is bank.method_of([]) is None
+    assert (branch.shape.version, [*branch.shape.removes]) == (2, ["old", "older"])
+    assert branch.commands["transfer"].time_limit == 2
+    state = Branch()
+    state.tick()
+    assert (state.count, Branch.count, Bank().count) == (111, 10, 0)
+
+
+def test_the_commands_of_an_instance_are_transactions() -> None:
+    bank = Bank()
+    accounts = bank.accounts
+    accounts.update(ann=Account(0), bob=Account(0))
+    accounts["ann"].balance = 5
+    assert bank.transfer("ann", "bob", amount=2) == 3
+    with pytest.raises(KeyError, match="eve") as caught:
+        bank.transfer("ann", "eve")
+    assert "transfer" in [entry.name for entry in caught.traceback]
+    assert accounts == {"ann": Account(3), "bob": Account(2)}
+    assert bank.count == 1
+    assert (bank.balance("bob"), bank.blocked, Bank().blocked) == (2, ["ann"], [])
+    assert bank.tick() == 3
+
+
+def test_an_instance_copies_and_checks_arguments_values_and_results() -> None:
+    bank: Any = Bank()
+    returned = bank.open("ann", given := Account(1))
+    returned.balance = given.balance = 2
+    assert bank.accounts["ann"] == Account(1)
+    with pytest.raises(ConfigError, match="argument `amount`"):
+        bank.transfer("ann", "ann", "1")
+    bank.count = "1"
+    with pytest.raises(TypeError, match=r"Bank\.count"):
+        bank.tick()
+    bank.count = 1
+    with pytest.raises(CommandFailed, match="exceed 2 MiB"):
+        bank.blocked = ["x" * (3 << 20)]
+        bank.transfer("ann", "ann")
+
+
+def test_properties_work_and_other_attributes_do_not() -> None:
+    bank = Bank()
+    bank.twice = 6
+    assert bank.cached == 3
+    bank.tick()
+    assert (bank.twice, bank.cached) == (8, 4)
+    with pytest.raises(ConfigError, match="use `count`"):
+        bank.cont = 1  # type: ignore[attr-defined]  # the mistake
+
+
+def test_a_loop_of_a_test_can_call_commands() -> None:
+    bank = Bank()
+    bank.accounts.update(a=Account(0), b=Account(0))
+    for name in bank.accounts:
+        bank.open(name + "x", Account(0))
+    assert [*bank.accounts] == ["a", "ax", "b", "bx"]

@@ -1,0 +1,238 @@
+"""Table behaves like a sorted dict, and its cost does not depend on its length."""
+
+from __future__ import annotations
+
+import copy
+import tracemalloc
+from collections.abc import Callable
+from functools import partial
+from random import Random
+from typing import Any
+
+import pytest
+from msgspec import msgpack
+
+from raftify.errors import CommandFailed, ConfigError
+from raftify.objects.state import context
+from raftify.objects.state.overlay import Overlay
+from raftify.objects.state.table import Table
+from raftify.objects.store.records import COUNT, Changes
+from tests.objects.state.stores import Records, Scripted, Store
+
+
+class Tables(Scripted):
+    numbers: Table[int, int]
+    lists: Table[int, list[int]]
+    names: Table[str, int]
+    pairs: Table[tuple[str, int], int]
+
+
+def filled(name: str, count: int, value: object) -> Store:
+    store = Store(Tables)
+    field, data = store.definition.fields[name], msgpack.encode(value)
+    assert field.key is not None
+    records = {field.prefix + field.key.pack(number): data for number in range(count)}
+    store.view = store.records = Records({**records, COUNT + field.prefix: b"%d" % count})
+    return store
+
+
+class Model:
+    """Does random operations on a table and on a dict, and compares them."""
+
+    def __init__(self, seed: int, wrap: Callable[[int], Any]) -> None:
+        self.random, self.wrap = Random(seed), wrap
+        self.data: dict[int, Any] = {}
+        #: For each running loop, the keys that it has yet to visit.
+        self.loops: list[list[int]] = []
+
+    def keys(self, start: int | None, stop: int | None) -> list[int]:
+        return sorted(k for k in self.data if (start or 0) <= k < (99 if stop is None else stop))
+
+    def forget(self, keys: list[int]) -> None:
+        for key in keys:
+            del self.data[key]
+        for loop in self.loops:
+            loop[:] = [key for key in loop if key not in keys]
+
+    def step(self, table: Table[int, Any]) -> None:
+        random, data = self.random, self.data
+        key, number = random.randrange(16), random.randrange(3)
+        start, stop = random.choices([None, None, *range(16)], k=2)
+        match random.choice("ssssddgggrclll"):
+            case "s":
+                table[key], data[key] = self.wrap(number), self.wrap(number)
+            case "d":
+                assert table.pop(key, None) == data.get(key)
+                self.forget([key] if key in data else [])
+            case "g":
+                assert (table.get(key), key in table) == (data.get(key), key in data)
+                if isinstance(data.get(key), list) and number:
+                    table[key][0] = data[key][0] = number
+            case "r":
+                assert table.delete_range(start, stop) == len(self.keys(start, stop))
+                self.forget(self.keys(start, stop))
+            case "c" if not number:
+                table.clear()
+                self.forget([*data])
+            case "l" if len(self.loops) < 2:
+                self.loop(table, start, stop, reverse=not number)
+        assert len(table) == len(data)
+
+    def loop(self, table: Table[int, Any], start: Any, stop: Any, *, reverse: bool) -> None:
+        self.loops.append(expected := sorted(self.keys(start, stop), reverse=reverse))
+        for key, value in table.scan(start, stop, reverse=reverse):
+            assert (key, value) == (expected.pop(0), self.data[key])
+            self.step(table)
+        assert self.loops.pop() == []
+
+    def command(self, name: str, state: Tables) -> None:
+        for _ in range(self.random.randrange(1, 12)):
+            self.step(getattr(state, name))
+
+
+@pytest.mark.parametrize(("name", "wrap"), [("numbers", int), ("lists", lambda n: [n])])
+def test_random_commands(name: str, wrap: Callable[[int], Any]) -> None:
+    for seed in range(60):
+        store, model = Store(Tables), Model(seed, wrap)
+        store.view = Overlay(store.records)
+        for number in range(25):
+            store.call(partial(model.command, name))
+            if number % 10 == 9:
+                store.view = Overlay(Records(dict(store.view.scan(b"", b"\xff"))))
+            found = store.read(lambda s: ([*getattr(s, name).items()], len(getattr(s, name))))
+            assert found == (sorted(model.data.items()), len(model.data)), seed
+
+
+def test_random_direct_access() -> None:
+    for seed in range(20):
+        state: Any = Tables()
+        model = Model(seed, lambda n: [n])
+        for _ in range(25):
+            model.command("lists", state)
+            state._raftify_transaction.flush()
+            assert state.lists == model.data, seed
+
+
+def test_order_prefixes_and_views() -> None:
+    state = Tables()
+    names, pairs = state.names, state.pairs
+    assert (names.first(), names.last(), bool(names)) == (None, None, False)
+    names.update(b=3, ab=2, a=1, c=4)
+    assert (names.first(), names.last()) == (("a", 1), ("c", 4))
+    assert ([*reversed(names)], [*names.values()]) == (["c", "b", "ab", "a"], [1, 2, 3, 4])
+    assert [*names.with_prefix("a", reverse=True)] == [("ab", 2), ("a", 1)]
+    assert len([*names.with_prefix("")]) == len(names.items()) == 4
+    assert [*names.scan("ab", "c", reverse=True, limit=1)] == [("b", 3)]
+    assert [*names.scan(limit=0)] == [*names.scan("c", "a")] == []
+    assert (names.popitem(), repr(names)) == (("a", 1), "Table({'ab': 2, 'b': 3, 'c': 4})")
+    pairs.update({("a", 2): 0, ("ab", 0): 0, ("a", -1): 0})
+    assert [key for key, _ in pairs.with_prefix("a")] == [("a", -1), ("a", 2)]
+    with pytest.raises(ConfigError, match="limit must be"):
+        names.scan(limit=-1)
+    with pytest.raises(ConfigError, match=r"copy it with `dict"):
+        copy.copy(names)
+    with pytest.raises(ConfigError, match="only as a field"):
+        Table()
+
+
+def test_a_long_key_cannot_be_stored_and_is_never_found() -> None:
+    store, key = Store(Tables), "k" * 600
+    store.execute("s.names['k' * 503] = 1")
+    with pytest.raises(CommandFailed, match=r"a key of `names` has 506 bytes.* allows 505"):
+        store.execute("s.names['a'] = s.names['k' * 504] = 1")
+    assert store.read(lambda s: (key in s.names, s.names.get(key))) == (False, None)
+    assert store.call(lambda s: (s.names.delete_range(key), s.names.delete_range("", key))[1]) == 1
+
+
+def pop_first(state: Tables) -> int:
+    key, _ = state.lists.first() or (-1, [])
+    del state.lists[key]
+    return key
+
+
+def pop_last(state: Tables) -> int:
+    key, _ = state.lists.last() or (-1, [])
+    del state.lists[key]
+    return 1999 - key
+
+
+def pop_range(state: Tables) -> int:
+    key = next(iter(state.lists))
+    state.lists.delete_range(key, key + 1)
+    return key
+
+
+@pytest.mark.parametrize("pop", [pop_first, pop_last, pop_range])
+@pytest.mark.parametrize("is_one_command", [True, False])
+def test_a_queue_does_not_slow_down_with_uncommitted_deletions(
+    pop: Callable[[Tables], int], is_one_command: bool
+) -> None:
+    store = filled("lists", 2000, [])
+    store.view = Overlay(store.records)
+    if is_one_command:
+        keys = store.call(lambda state: [pop(state) for _ in range(1000)])
+    else:
+        keys = [store.call(pop) for _ in range(1000)]
+    assert keys == [*range(1000)]
+    assert store.records.steps < 6 * 1000
+
+
+def test_a_queue_of_uncommitted_records_does_not_slow_down() -> None:
+    class Counting(dict[bytes, Any]):
+        steps = 0
+
+        def __getitem__(self, key: bytes) -> Any:
+            self.steps += 1
+            return super().__getitem__(key)
+
+    store = Store(Tables)
+    store.view = Overlay(store.records)
+    store.view._records = counting = Counting()
+    store.execute("s.lists.update({n: [] for n in range(2000)})")
+    assert [store.call(pop_first) for _ in range(1000)] == [*range(1000)]
+    assert 1000 < counting.steps < 8 * 1000
+
+
+def test_a_record_is_read_once() -> None:
+    store = filled("numbers", 10, 0)
+    store.execute("if 3 in s.numbers: s.numbers[3] += 1")
+    assert store.records.steps == 1
+
+
+@pytest.mark.parametrize("count", [3000, pytest.param(1_000_000, marks=pytest.mark.long)])
+def test_schedule_13_clear_works_and_a_loop_fails_alone(
+    count: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(context, "MAX_TOUCHED_RECORDS", count // 10)
+    assert count // 10 <= 100_000
+    store = filled("numbers", count, 0)
+    store.view = Overlay(store.records)
+    with pytest.raises(CommandFailed, match=r"Tables\.run had no effect: .* Split the work"):
+        store.execute("for key in s.numbers: del s.numbers[key]")
+    assert store.call(lambda s: s.numbers.delete_range(5, count // 2 + 5)) == count // 2
+    assert store.outcome.size < 200
+    assert store.read(lambda s: len(s.numbers)) == count // 2
+    store.records.steps = 0
+    store.execute("s.numbers.clear()")
+    assert store.outcome.changes == Changes(
+        {COUNT + b"numbers\0": None}, [(b"numbers\0", b"numbers\1")]
+    )
+    assert store.outcome.growth < 0
+    assert store.read(lambda s: (len(s.numbers), s.numbers.first())) == (0, None)
+    assert store.records.steps == 0
+
+
+def test_a_read_needs_constant_memory(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(context, "MAX_TOUCHED_RECORDS", 10)
+    store = filled("lists", 3000, [1])
+    tracemalloc.start()
+    try:
+        assert store.read(lambda s: sum(v[0] + s.lists[k][0] for k, v in s.lists.items())) == 6000
+        assert tracemalloc.get_traced_memory()[1] < 30_000
+    finally:
+        tracemalloc.stop()
+
+
+def test_a_command_can_read_any_number_of_immutable_values(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(context, "MAX_TOUCHED_RECORDS", 10)
+    assert filled("numbers", 100, 1).call(lambda s: sum(s.numbers.values())) == 100
