@@ -12,10 +12,9 @@ from raftify.errors import ConfigError
 from raftify.objects.state.context import Context
 from raftify.objects.state.definition import Definition, Marker
 from raftify.objects.state.overlay import Overlay
-from raftify.objects.state.transaction import Transaction
+from raftify.objects.state.transaction import StateTransaction
 from raftify.objects.store.records import Changes
 from raftify.objects.values.methods import split_call
-
 
 #: Returns the wall clock and `elapsed`, in seconds.
 _Clocks = Callable[[], tuple[float, float]]
@@ -31,7 +30,7 @@ class _NoRecords:
         return iter(())
 
 
-class DirectAccess(Transaction):
+class DirectAccess(StateTransaction):
     """The endless transaction of `Bank()`, in which a test arranges and asserts without limits.
 
     Before each command or query, it stores its changes. The method then gets its own transaction.
@@ -65,7 +64,9 @@ class DirectAccess(Transaction):
         self.flush()
         if is_command:
             self.context = Context(self.context.revision + 1, *self.clocks(), self.random)
-        transaction = Transaction(definition, self.records, self.context, is_read=not is_command)
+        transaction = StateTransaction(
+            definition, self.records, self.context, is_read=not is_command
+        )
         outcome = transaction.run(transaction.execute, method, arguments)
         self.warning = outcome.large_field or self.warning
         if outcome.changes is not None:

@@ -13,7 +13,7 @@ from raftify.errors.arguments import MAX_SECONDS, check_int
 from raftify.objects.state.context import used_after_end
 from raftify.objects.state.definition import Definition, Marker, definition_of
 from raftify.objects.state.memory import DirectAccess
-from raftify.objects.state.transaction import Transaction
+from raftify.objects.state.transaction import StateTransaction
 
 F = TypeVar("F", bound=Callable[..., Any])
 S = TypeVar("S", bound="State")
@@ -52,7 +52,7 @@ class State:
         _raftify_version: ClassVar[int]
         _raftify_removes: ClassVar[tuple[str, ...]]
         _raftify_definition: ClassVar[Definition | None]
-        _raftify_transaction: Transaction
+        _raftify_transaction: StateTransaction
 
     _raftify_version = 1
     _raftify_removes = ()

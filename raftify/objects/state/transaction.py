@@ -33,7 +33,7 @@ _RECORD_BYTES: Final = 8
 _TRANSACTION_BYTES: Final = 32
 
 
-class Outcome(Struct):
+class CommandOutcome(Struct):
     """The effect of a command.
 
     Attributes:
@@ -52,7 +52,7 @@ class Outcome(Struct):
     large_field: str = ""
 
 
-class Transaction(Scope):
+class StateTransaction(Scope):
     """The objects that one command or read uses. `state` is the `self` of the user's methods."""
 
     max_bytes: float = MAX_TRANSACTION_BYTES
@@ -116,7 +116,7 @@ class Transaction(Scope):
             if self.failure is not None:
                 raise self.failure
 
-    def execute(self, method: Method, arguments: Any) -> Outcome:
+    def execute(self, method: Method, arguments: Any) -> CommandOutcome:
         """The work of a command or query with the encoded `arguments`."""
         self.label = method.label
         try:
@@ -130,7 +130,7 @@ class Transaction(Scope):
         except TypeError as error:
             self.fail(str(_escape(self, value) or error))
         if self.is_read:
-            return Outcome(result, method.name)
+            return CommandOutcome(result, method.name)
         self._size = len(result) + len(method.name) + _TRANSACTION_BYTES
         if self._size > self.max_bytes:
             self.fail(
@@ -141,7 +141,9 @@ class Transaction(Scope):
             changes = self.changes()
         except TypeError as error:
             self.fail(str(error))
-        return Outcome(result, method.name, changes, self._size, self._growth, self._large_field)
+        return CommandOutcome(
+            result, method.name, changes, self._size, self._growth, self._large_field
+        )
 
     def changes(self) -> Changes | None:
         """Encode the objects that were used, and return those that differ from their records."""
@@ -198,18 +200,22 @@ class Transaction(Scope):
         )
 
 
-def run_command(definition: Definition, view: Reader, call: bytes, context: Context) -> Outcome:
+def run_command(
+    definition: Definition, view: Reader, call: bytes, context: Context
+) -> CommandOutcome:
     """Run the command of an encoded call. Its errors and exceeded limits become its result.
 
     Raises:
         Interrupted, StorageError: the time limit has passed, or `view` has failed.
     """
-    return _run(Transaction(definition, view, context, is_read=False), definition.commands, call)
+    return _run(
+        StateTransaction(definition, view, context, is_read=False), definition.commands, call
+    )
 
 
 def run_query(definition: Definition, reader: Reader, call: bytes, context: Context) -> bytes:
     """Like `run_command`, for a query. Return its result."""
-    transaction = Transaction(definition, reader, context, is_read=True)
+    transaction = StateTransaction(definition, reader, context, is_read=True)
     return _run(transaction, definition.queries, call).result
 
 
@@ -217,14 +223,14 @@ def run_function(
     definition: Definition, reader: Reader, function: Callable[[Any], R], context: Context
 ) -> R:
     """Return `function(state)`, or raise its exception. Its changes are dropped."""
-    transaction = Transaction(definition, reader, context, is_read=True)
+    transaction = StateTransaction(definition, reader, context, is_read=True)
     value = transaction.run(function, transaction.state)
     if escape := _escape(transaction, value):
         raise escape
     return value
 
 
-def _run(transaction: Transaction, methods: dict[str, Method], call: bytes) -> Outcome:
+def _run(transaction: StateTransaction, methods: dict[str, Method], call: bytes) -> CommandOutcome:
     try:
         name, arguments = split_call(call)
         method = methods.get(name)
@@ -232,7 +238,7 @@ def _run(transaction: Transaction, methods: dict[str, Method], call: bytes) -> O
             raise _unknown(transaction, name)
     except UnsupportedCommand as error:
         result = encode_failure(error)
-        return Outcome(result, "", size=len(result))
+        return CommandOutcome(result, "", size=len(result))
     try:
         return transaction.run(transaction.execute, method, arguments)
     except BaseException as error:
@@ -245,10 +251,10 @@ def _run(transaction: Transaction, methods: dict[str, Method], call: bytes) -> O
             result = encode_failure(error)
         else:
             result = _encode_exception(transaction, method, error)
-    return Outcome(result, name, size=len(result))
+    return CommandOutcome(result, name, size=len(result))
 
 
-def _encode_exception(transaction: Transaction, method: Method, error: BaseException) -> bytes:
+def _encode_exception(transaction: StateTransaction, method: Method, error: BaseException) -> bytes:
     result = method.encode_exception(error)
     if len(result) <= MAX_TRANSACTION_BYTES - _TRANSACTION_BYTES:
         return result
@@ -260,7 +266,7 @@ def _encode_exception(transaction: Transaction, method: Method, error: BaseExcep
     )
 
 
-def _unknown(transaction: Transaction, name: str) -> UnsupportedCommand:
+def _unknown(transaction: StateTransaction, name: str) -> UnsupportedCommand:
     definition = transaction.definition
     if name in definition.commands or name in definition.queries:
         kind, verb = ("command", "call") if transaction.is_read else ("query", "read")
@@ -271,7 +277,7 @@ def _unknown(transaction: Transaction, name: str) -> UnsupportedCommand:
     )
 
 
-def _escape(transaction: Transaction, value: object) -> ConfigError | None:
+def _escape(transaction: StateTransaction, value: object) -> ConfigError | None:
     """Return the error for a result that needs its transaction."""
     is_view = isinstance(value, Table | MappingView | Iterator | transaction.definition.kind)
     return used_after_end(f"a result of the type {type(value).__name__}") if is_view else None

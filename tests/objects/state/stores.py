@@ -9,7 +9,7 @@ from typing import Any
 from raftify.objects.state.context import Context
 from raftify.objects.state.definition import definition_of
 from raftify.objects.state.state import State, command, query
-from raftify.objects.state.transaction import Outcome, run_command, run_function, run_query
+from raftify.objects.state.transaction import CommandOutcome, run_command, run_function, run_query
 from raftify.objects.store.records import Changes, Reader
 
 CONTEXT = Context(7, 1000.0, 5.0)
@@ -63,7 +63,7 @@ class Store:
         self.definition = definition_of(kind)
         self.records = Records()
         self.view: Any = self.records
-        self.outcome = Outcome(b"", "")
+        self.outcome = CommandOutcome(b"", "")
 
     def call(self, function: Callable[[Any], object]) -> Any:
         _SCRIPT[:] = [function]

@@ -153,8 +153,8 @@ def test_an_instance_copies_and_checks_arguments_values_and_results() -> None:
     with pytest.raises(TypeError, match=r"Bank\.count"):
         bank.tick()
     bank.count = 1
+    bank.blocked = ["x" * (3 << 20)]  # only commands have limits
     with pytest.raises(CommandFailed, match="exceed 2 MiB"):
-        bank.blocked = ["x" * (3 << 20)]
         bank.transfer("ann", "ann")
 
 

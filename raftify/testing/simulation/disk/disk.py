@@ -42,7 +42,7 @@ from raftify.testing.simulation.disk.files import (
 from raftify.testing.simulation.disk.lmdb import (
     KeyChange,
     SimulatedEnvironment,
-    Table,
+    StoredTable,
     Tables,
     undo,
 )
@@ -589,7 +589,7 @@ def _with_flipped_bit(data: bytes, random: Random) -> bytes:
     return bytes(changed)
 
 
-def _describe(table: Table, key: bytes) -> str:
+def _describe(table: StoredTable, key: bytes) -> str:
     if table.name == schema.LOG_DB and len(key) == 8:
         return f"the run at index {schema.unpack_key(key, 'the log')}"
     return f"the record {key.decode('ascii', 'replace')!r}"

@@ -28,7 +28,7 @@ _MAX_UNDO: Final = 64
 _HEADROOM_BYTES: Final = 16 << 20
 
 
-class Table:
+class StoredTable:
     """Records sorted by key."""
 
     __slots__ = ("keys", "name", "size_bytes", "values")
@@ -64,7 +64,7 @@ class Table:
 class KeyChange:
     """A changed record, with its value `before` the change; None if it did not exist."""
 
-    table: Table
+    table: StoredTable
     key: bytes
     before: bytes | None
 
@@ -92,8 +92,8 @@ class Tables:
         peak_bytes: maximum size so far. The file of an LMDB environment never shrinks.
     """
 
-    log: Table = field(default_factory=lambda: Table(LOG_DB))
-    meta: Table = field(default_factory=lambda: Table(META_DB))
+    log: StoredTable = field(default_factory=lambda: StoredTable(LOG_DB))
+    meta: StoredTable = field(default_factory=lambda: StoredTable(META_DB))
     last_txn_id: int = 0
     peak_bytes: int = 0
     commits: deque[Commit] = field(default_factory=lambda: deque(maxlen=_MAX_UNDO))
@@ -102,7 +102,7 @@ class Tables:
     def size_bytes(self) -> int:
         return self.log.size_bytes + self.meta.size_bytes
 
-    def all_records(self) -> list[tuple[Table, bytes]]:
+    def all_records(self) -> list[tuple[StoredTable, bytes]]:
         """Return the table and key of every record, in a fixed order."""
         return [(table, key) for table in (self.log, self.meta) for key in table.keys]
 
@@ -253,31 +253,31 @@ class SimulatedTransaction:
     def id(self) -> int:
         return self._id
 
-    def stat(self, db: Table) -> dict[str, int]:
+    def stat(self, db: StoredTable) -> dict[str, int]:
         return {"entries": len(db.keys)}
 
-    def get(self, key: bytes, *, db: Table) -> bytes | None:
+    def get(self, key: bytes, *, db: StoredTable) -> bytes | None:
         return db.values.get(key)
 
-    def put(self, key: bytes, value: bytes, *, append: bool = False, db: Table) -> bool:
+    def put(self, key: bytes, value: bytes, *, append: bool = False, db: StoredTable) -> bool:
         if append and db.keys and db.keys[-1] >= key:
             raise StorageError(f"record {key!r} is not after the last one in {db.name!r}")
         self.change(db, key, bytes(value))
         return True
 
-    def delete(self, key: bytes, *, db: Table) -> bool:
+    def delete(self, key: bytes, *, db: StoredTable) -> bool:
         return self.change(db, key, None) is not None
 
-    def drop(self, db: Table, delete: bool = True) -> None:  # noqa: FBT001, FBT002 - LMDB's
+    def drop(self, db: StoredTable, delete: bool = True) -> None:  # noqa: FBT001, FBT002 - LMDB's
         if delete:
             raise StorageError("a simulated database cannot be deleted, only emptied")
         for key in [*reversed(db.keys)]:
             self.change(db, key, None)
 
-    def cursor(self, db: Table) -> SimulatedCursor:
+    def cursor(self, db: StoredTable) -> SimulatedCursor:
         return SimulatedCursor(self, db)
 
-    def change(self, table: Table, key: bytes, value: bytes | None) -> bytes | None:
+    def change(self, table: StoredTable, key: bytes, value: bytes | None) -> bytes | None:
         """Store `value`, or remove the record if it is None. Return the previous value."""
         if self._changes is None:
             raise StorageError("a read transaction cannot write")
@@ -291,7 +291,7 @@ class SimulatedCursor:
 
     __slots__ = ("_at", "_keys", "_table", "_txn")
 
-    def __init__(self, txn: SimulatedTransaction, table: Table) -> None:
+    def __init__(self, txn: SimulatedTransaction, table: StoredTable) -> None:
         self._txn = txn
         self._table = table
         self._keys = table.keys
