@@ -1,14 +1,13 @@
 """Test tools for programs that use raftify.
 
-- `check`, which tests a `State` class in a simulated cluster
+- `check`, which tests a `State` class with generated calls, and `Clock`, which sets its time
 - Conformance suites for state machines and storage backends, as base classes for pytest classes
 - `MemoryNetwork`, a transport for clusters in one process
 - `raftify.testing.simulation`: deterministic simulation of a cluster in virtual time
 - `raftify.testing.invariants`: checks of Raft's guarantees for simulations
 - `raftify.testing.history`: linearizability checks
 
-The names of this module are imported on first use, because the suites need pytest and `check`
-needs hypothesis.
+The names of this module are imported on first use, because the suites need pytest.
 """
 
 from __future__ import annotations
@@ -19,6 +18,7 @@ from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
     from raftify.testing.memory_network import MemoryNetwork, MemoryRemote, MemoryTransport
+    from raftify.testing.objects.clock import Clock
     from raftify.testing.objects.runner import check
     from raftify.testing.suites.state_machine import StateMachineSuite
     from raftify.testing.suites.storage import (
@@ -28,6 +28,7 @@ if TYPE_CHECKING:
     )
 
 _MODULES = {
+    "Clock": "objects.clock",
     "CrashSafeStorageSuite": "suites.storage",
     "DurableStorageSuite": "suites.storage",
     "MemoryNetwork": "memory_network",
@@ -38,6 +39,7 @@ _MODULES = {
     "check": "objects.runner",
 }
 __all__ = [
+    "Clock",
     "CrashSafeStorageSuite",
     "DurableStorageSuite",
     "MemoryNetwork",

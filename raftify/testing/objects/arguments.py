@@ -1,181 +1,359 @@
-"""Generates calls of commands and queries from their type hints."""
+"""Generates the arguments of commands and queries from their type hints and earlier results."""
 
 from __future__ import annotations
 
+import dataclasses
+import inspect
 import math
-from collections.abc import Callable, Mapping, Sequence
+import re
+from collections import abc
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from datetime import UTC, date, datetime, time, timedelta
 from decimal import Decimal
-from functools import partial
+from enum import Enum
+from functools import cache
+from itertools import islice
 from random import Random
-from typing import Any, Final
+from types import NoneType, UnionType
+from typing import (
+    Annotated,
+    Any,
+    Final,
+    Literal,
+    NamedTuple,
+    Union,
+    get_args,
+    get_origin,
+    get_type_hints,
+    is_typeddict,
+)
 from uuid import UUID
 
-from msgspec import inspect as types
-
 from raftify.errors import ConfigError
-from raftify.model.schema.definition import Definition
-from raftify.model.schema.methods import Method
-from raftify.testing.objects.sequential import MethodCall
+from raftify.errors.arguments import require_extra
+from raftify.objects.values.methods import Method
 
-try:
-    import hypothesis
-    from hypothesis import strategies as st
-except ImportError as error:
-    raise ConfigError("`check` needs hypothesis: pip install 'raftify-py[testing]'") from error
-
-Strategies = Mapping[str, st.SearchStrategy[Any]]
+#: The results of a run, by the names of their variables.
+Results = dict[str, Any]
 
 #: A seed uses this many values of each type or strategy, so that its calls use the same keys.
 _POOL_SIZE: Final = 4
-#: Maximum number of different calls of each method in a seed.
-_EXAMPLES: Final = 16
+_ATTEMPTS: Final = 100
+_MAX_DEPTH: Final = 5
+#: A larger result is not used again, because it could grow with each call.
+_MAX_REUSED_CHARACTERS: Final = 300
 #: The numbers are small, because a command can use them as a size or add them up.
-_VALUES: Final[dict[type, Sequence[Any]]] = {
-    types.AnyType: (None, True, 0, 2, 0.5, "a", "b", ("a", 1)),
-    types.NoneType: (None,),
-    types.BoolType: (False, True),
-    types.IntType: (0, 1, 2, 3, 5, 10, 100, -1),
-    types.FloatType: (0.0, 0.1, 0.5, 1.0, 2.5, 60.0, -1.0, math.inf, math.nan),
-    types.StrType: ("a", "b", "c", "ab", "A", "", "a/b", "é "),
-    types.BytesType: (b"a", b"b", b"ab", b"", b"\0\xff"),
-    types.ByteArrayType: (b"a", b"b", b""),
-    types.DateTimeType: [datetime(year, 1, 1, tzinfo=UTC) for year in (1970, 2029, 2030, 2031)],
-    types.DateType: (date(2028, 2, 29), date(2030, 1, 1), date(2030, 12, 31)),
-    types.TimeType: (time.min, time(12), time.max),
-    types.TimeDeltaType: [timedelta(seconds=seconds) for seconds in (0, 0.5, 3, 86_400, -1)],
-    types.UUIDType: [UUID(int=number, version=4) for number in range(4)],
-    types.DecimalType: [*map(Decimal, ("0", "0.01", "1", "2.50", "100", "-1"))],
+_VALUES: Final[dict[object, Sequence[Any]]] = {
+    Any: (None, True, 0, 2, 0.5, "a", "b"),
+    NoneType: (None,),
+    bool: (False, True),
+    int: (0, 1, 2, 3, 5, 10, 100, -1),
+    float: (0.0, 0.1, 0.5, 1.0, 2.5, 60.0, -1.0, math.inf, math.nan),
+    str: ("a", "b", "c", "ab", "A", "", "a/b", "é ", "a@example.org"),
+    bytes: (b"a", b"b", b"ab", b"", b"\0\xff"),
+    bytearray: (bytearray(b"a"), bytearray()),
+    datetime: [datetime(year, 1, 1, tzinfo=UTC) for year in (1970, 2029, 2030, 2031)],
+    date: (date(2028, 2, 29), date(2030, 1, 1), date(2030, 12, 31)),
+    time: (time.min, time(12), time.max),
+    timedelta: [timedelta(seconds=seconds) for seconds in (0, 0.5, 3, 86_400, -1)],
+    UUID: [UUID(int=number, version=4) for number in range(4)],
+    Decimal: [*map(Decimal, ("0", "0.01", "1", "2.50", "100", "-1"))],
+}
+_BOUNDS: Final = {
+    "gt": lambda value, bound: value > bound,
+    "ge": lambda value, bound: value >= bound,
+    "lt": lambda value, bound: value < bound,
+    "le": lambda value, bound: value <= bound,
 }
 
 
-class CallGenerator:
-    """The calls of one seed.
+class Expression(NamedTuple):
+    """An argument as code. `evaluate` creates it in each run from the results of that run."""
 
-    Raises:
-        ConfigError: `strategies` is invalid, or no valid arguments were found for a method.
-    """
+    code: str
+    evaluate: Callable[[Results], Any]
 
-    def __init__(self, definition: Definition, strategies: Strategies, seed: int) -> None:
-        self._random = Random(f"{seed}/calls")
-        self._pools: dict[str, st.SearchStrategy[Any]] = {}
-        methods = [*definition.commands.values(), *definition.queries.values()]
-        names = {key for m in methods for p in m.parameters for key in (p, f"{m.name}.{p}")}
-        self._own = {}
-        for name, strategy in strategies.items():
-            if name not in names or not isinstance(strategy, st.SearchStrategy):
-                raise ConfigError(
-                    f"strategies[{name!r}] is invalid: the value must be a strategy of "
-                    f"hypothesis, and the key one of {', '.join(sorted(names))}"
-                )
-            self._own[name] = self._pool(repr(strategy), self._examples(strategy))
-        self._calls = [self._calls_of(m, is_query=m.name in definition.queries) for m in methods]
-        # With equal weights, a queue would stay short in all seeds.
-        self._weights = [self._random.choice([1, 2, 5]) for _ in methods]
 
-    def draw(self) -> MethodCall:
-        return self._random.choice(self._random.choices(self._calls, self._weights)[0])
+class Arguments(NamedTuple):
+    positional: list[Expression]
+    named: dict[str, Expression]
 
-    def _calls_of(self, method: Method, *, is_query: bool) -> list[MethodCall]:
-        own, calls, problem = self._own, [], "all values were rejected"
-        parts = [
-            own.get(f"{method.name}.{name}", own.get(name, self._of(types.type_info(hint), ())))
-            for name, hint in method.parameters.items()
+    @property
+    def code(self) -> str:
+        named = [
+            f"{name}={part.code}" if name.isidentifier() else f"**{{{name!r}: {part.code}}}"
+            for name, part in self.named.items()
         ]
-        for values in self._examples(st.tuples(*parts)):
-            try:
-                calls.append(MethodCall(method, values, is_query=is_query))
-            except ConfigError as error:
-                problem = str(error)
-        if not calls:
-            raise ConfigError(
-                f"cannot generate the arguments of {method.label} ({problem}): pass valid ones "
-                "with `strategies`"
-            )
-        return calls
+        return ", ".join([*(part.code for part in self.positional), *named])
 
-    def _examples(self, strategy: st.SearchStrategy[Any]) -> list[Any]:
-        found = []
-
-        @hypothesis.seed(self._random.getrandbits(64))
-        @hypothesis.settings(
-            max_examples=_EXAMPLES,
-            database=None,
-            deadline=None,
-            phases=[hypothesis.Phase.generate],
-            suppress_health_check=list(hypothesis.HealthCheck),
+    def evaluate(self, results: Results) -> tuple[tuple[Any, ...], dict[str, Any]]:
+        return (
+            tuple(part.evaluate(results) for part in self.positional),
+            {name: part.evaluate(results) for name, part in self.named.items()},
         )
-        @hypothesis.given(strategy)
-        def collect(value: object) -> None:
-            found.append(value)
-
-        with suppress(hypothesis.errors.Unsatisfiable):
-            collect()
-        return found
-
-    def _pool(self, key: str, values: Sequence[Any]) -> st.SearchStrategy[Any]:
-        chosen = self._random.sample(values, min(len(values), _POOL_SIZE))
-        return self._pools.setdefault(key, st.sampled_from(chosen) if chosen else st.nothing())
-
-    def _of(self, hint: types.Type, outer: tuple[type, ...]) -> st.SearchStrategy[Any]:
-        """Return values whose encoding matches `hint`, which is a part of the classes `outer`."""
-        of = partial(self._of, outer=outer)
-        match hint:
-            case types.Metadata():
-                return of(hint.type)
-            case types.UnionType():
-                return st.one_of([*map(of, hint.types)])
-            case types.TupleType():
-                return st.tuples(*map(of, hint.item_types))
-            case types.CollectionType():
-                return _several(of(hint.item_type), hint).map(tuple)
-            case types.DictType():
-                return _several(st.tuples(of(hint.key_type), of(hint.value_type)), hint).map(dict)
-            case types.DataclassType() | types.NamedTupleType() | types.TypedDictType():
-                if outer.count(hint.cls) > 1:
-                    return st.nothing()
-                fields = {f.name: self._of(f.type, (*outer, hint.cls)) for f in hint.fields}
-                return st.fixed_dictionaries(fields).map(partial(_build, hint.cls))
-            case types.StrType(pattern=str(pattern)):
-                return self._pool(
-                    repr(hint), self._examples(st.from_regex(pattern, fullmatch=True))
-                )
-        return self._pool(repr(hint), _scalars(hint))
 
 
-def _scalars(hint: types.Type) -> Sequence[Any]:
-    """Return values for `hint` within the limits of its `msgspec.Meta`."""
-    values = _VALUES.get(type(hint), ())
-    match hint:
-        case types.EnumType():
-            return list(hint.cls)
-        case types.LiteralType():
-            return hint.values
-        case types.IntType() | types.FloatType():
-            limits = [n for n in (hint.ge, hint.gt, hint.le, hint.lt) if n is not None]
-            return [
-                n
-                for n in (*values, *(limit + step for limit in limits for step in (-1, 0, 1)))
-                if (hint.ge is None or n >= hint.ge) and (hint.gt is None or n > hint.gt)
-                if (hint.le is None or n <= hint.le) and (hint.lt is None or n < hint.lt)
-            ]
-        case types.StrType() | types.BytesType():
-            return [value.ljust(hint.min_length or 0)[: hint.max_length] for value in values]
+def examples_by_name(methods: Sequence[Method], strategies: Mapping[str, Any]) -> Results:
+    """Return values of each strategy. Raise ConfigError if one is invalid."""
+    names = {key for m in methods for p in _parameters(m) for key in (p.name, f"{m.name}.{p.name}")}
+    for name, strategy in strategies.items():
+        if name not in names or not hasattr(strategy, "flatmap"):
+            raise ConfigError(
+                f"strategies[{name!r}] is invalid: the value must be a strategy of hypothesis, "
+                f"and the key one of {', '.join(sorted(names))}"
+            )
+    return {name: _examples(strategy) for name, strategy in strategies.items()}
+
+
+class ArgumentGenerator:
+    """The arguments of one seed. `examples` replaces the values of some parameters."""
+
+    def __init__(self, random: Random, examples: Mapping[str, Sequence[Any]]) -> None:
+        self._random, self._examples = random, examples
+        self._pools: dict[str, list[Any]] = {}
+        self._uses_pools = True
+        #: The parts of earlier results, by their type and by the method that returned them.
+        self._earlier: dict[type, dict[str, list[Expression]]] = {}
+
+    def draw(self, method: Method, results: Results) -> Arguments:
+        """Return valid arguments, or raise ConfigError."""
+        for attempt in range(_ATTEMPTS):
+            self._uses_pools = attempt < 10  # a validator can reject a whole pool
+            try:
+                arguments = self._arguments(method)
+                method.encode_call(*arguments.evaluate(results))
+            except Exception as error:  # noqa: BLE001 - a validator can raise any
+                problem = str(error)
+            else:
+                return arguments
+        raise ConfigError(
+            f"cannot generate the arguments of {method.label} ({problem}): pass valid ones with "
+            "`strategies`"
+        )
+
+    def remember(self, method: Method, variable: str, value: object) -> None:
+        """Use the result `value` and its parts in later arguments."""
+        for part, kind in _parts(Expression(variable, lambda results: results[variable]), value, 0):
+            self._earlier.setdefault(kind, {}).setdefault(method.name, []).append(part)
+
+    def _arguments(self, method: Method) -> Arguments:
+        arguments = Arguments([], {})
+        for parameter in _parameters(method):
+            name, is_positional = parameter.name, parameter.kind is parameter.POSITIONAL_ONLY
+            keys = [key for key in (f"{method.name}.{name}", name) if key in self._examples]
+            if keys:
+                part = self._choose(keys[0], self._examples[keys[0]])
+            elif not is_positional and parameter.default is not parameter.empty and self._omits():
+                continue
+            else:
+                part = self._of(parameter.annotation, {}, 0)
+            if is_positional:
+                arguments.positional.append(part)
+            else:
+                arguments.named[name] = part
+        return arguments
+
+    def _omits(self) -> bool:
+        return self._random.random() < 0.3
+
+    def _choose(self, key: str, values: Sequence[Any]) -> Expression:
+        if not values:
+            raise ValueError(f"no value of {key} was found")
+        if key not in self._pools:
+            self._pools[key] = self._random.sample(values, min(len(values), _POOL_SIZE))
+        value = self._random.choice(self._pools[key] if self._uses_pools else values)
+        # The `repr` of an enum member is not code.
+        return Expression(re.sub(r"<(\w+\.\w+): [^>]*>", r"\1", repr(value)), lambda _: value)
+
+    def _of(self, hint: Any, limits: dict[str, Any], depth: int) -> Expression:
+        """Return a value of `hint`. `limits` has the constraints of msgspec or pydantic."""
+        origin, parts, random = get_origin(hint), get_args(hint), self._random
+        if depth > 2 * _MAX_DEPTH:
+            raise ValueError("the value has too many levels")
+        if origin is Annotated:
+            return self._of(parts[0], limits | _limits(parts[1:]), depth)
+        if origin in (Union, UnionType):
+            return self._of(random.choice(parts), limits, depth)
+        if origin is Literal:
+            return self._choose(repr(hint), parts)
+        if inner := getattr(hint, "__supertype__", None) or getattr(hint, "__value__", None):
+            return self._of(inner, limits, depth)  # a NewType, or a `type` statement
+        kind = NoneType if hint is None else origin or hint
+        if kind in self._earlier and self._uses_pools and random.random() < 0.5:
+            candidates = random.choice([*self._earlier[kind].values()])
+            return random.choice(candidates[-random.choice((1, 4, 100)) :])
+        if isinstance(kind, type) and issubclass(kind, Enum):
+            return self._choose(repr(kind), [*kind])
+        if kind in _VALUES:
+            return self._choose(f"{kind} {limits or ''}", _scalars(kind, limits))
+        if (fields := _fields(kind)) is not None:
+            named = {
+                name: self._of(field, {}, depth + 1)
+                for name, (field, is_required) in fields.items()
+                if is_required or not (depth > _MAX_DEPTH or self._omits())
+            }
+            return _create(kind, Arguments([], named))
+        if isinstance(kind, type) and issubclass(kind, abc.Iterable):
+            return self._collection(kind, parts, limits, depth + 1)
+        # pydantic creates many types from a string, for example EmailStr and SecretStr.
+        return self._of(Any if random.random() < 0.2 else str, limits, depth)
+
+    def _collection(
+        self, kind: Any, hints: tuple[Any, ...], limits: dict[str, Any], depth: int
+    ) -> Expression:
+        low = limits.get("min_length", 0)
+        high = min(low + (3 if depth < _MAX_DEPTH else 0), limits.get("max_length", low + 3))
+        count = self._random.randint(low, high)
+        if issubclass(kind, abc.Mapping):
+            pair = hints if len(hints) == 2 else (*(hints or [str]), int)
+            items = [_list(tuple, [self._of(h, {}, depth) for h in pair]) for _ in range(count)]
+            return _create(
+                dict if inspect.isabstract(kind) else kind, Arguments([_list(list, items)], {})
+            )
+        if kind is not tuple or not hints or hints[-1] is ...:
+            hints = (hints[0] if hints else Any,) * count
+        items = [self._of(hint, {}, depth) for hint in hints]
+        if inspect.isabstract(kind):
+            kind = set if issubclass(kind, abc.Set) else list
+        if kind in (list, tuple):
+            return _list(kind, items)
+        return _create(kind, Arguments([_list(list, items)], {}))
+
+
+def _list(kind: Any, items: list[Expression]) -> Expression:
+    code = ", ".join(item.code for item in items)
+    return Expression(
+        f"[{code}]" if kind is list else f"({code}{',' * (len(items) == 1)})",
+        lambda results: kind(item.evaluate(results) for item in items),
+    )
+
+
+def _create(kind: Any, arguments: Arguments) -> Expression:
+    def evaluate(results: Results) -> object:
+        args, kwargs = arguments.evaluate(results)
+        return kind(*args, **kwargs)
+
+    return Expression(f"{kind.__name__}({arguments.code})", evaluate)
+
+
+@cache
+def _parameters(method: Method) -> list[inspect.Parameter]:
+    hints = method.parameters
+    _, *parameters = inspect.signature(method.function).parameters.values()
+    return [parameter.replace(annotation=hints[parameter.name]) for parameter in parameters]
+
+
+@cache
+def _fields(kind: Any) -> dict[str, tuple[Any, bool]] | None:
+    """Return the hint of each keyword that creates a `kind`, and whether it is required."""
+    if hasattr(kind, "model_fields"):
+        return {
+            (field.validation_alias if isinstance(field.validation_alias, str) else name): (
+                Annotated[field.annotation, field],
+                field.is_required(),
+            )
+            for name, field in kind.model_fields.items()
+        }
+    if is_typeddict(kind):
+        return {n: (hint, n in kind.__required_keys__) for n, hint in get_type_hints(kind).items()}
+    if _field_names(kind) is None:
+        return None
+    hints = get_type_hints(kind, include_extras=True)
+    return {
+        name: (hints.get(name, Any), parameter.default is parameter.empty)
+        for name, parameter in inspect.signature(kind).parameters.items()
+    }
+
+
+def _field_names(kind: Any) -> Sequence[str] | None:
+    if dataclasses.is_dataclass(kind):
+        return [field.name for field in dataclasses.fields(kind)]
+    names = (getattr(kind, name, None) for name in ("model_fields", "__struct_fields__", "_fields"))
+    return next(([*found] for found in names if found is not None), None)
+
+
+def _limits(annotations: Sequence[object]) -> dict[str, Any]:
+    found = {}
+    for annotation in annotations:
+        found.update(_limits(getattr(annotation, "metadata", ())))
+        for name in (*_BOUNDS, "min_length", "max_length", "pattern"):
+            if (value := getattr(annotation, name, None)) is not None:
+                found[name] = value
+    return found
+
+
+def _scalars(kind: Any, limits: dict[str, Any]) -> Sequence[Any]:
+    values = _VALUES[kind]
+    if kind is str and "pattern" in limits:
+        return _matches(limits["pattern"])
+    if kind in (str, bytes):
+        low, high = limits.get("min_length", 0), limits.get("max_length")
+        return [value.ljust(low, values[0])[:high] for value in values]
+    if kind in (int, float, Decimal):
+        bounds = {name: limits[name] for name in _BOUNDS if name in limits}
+        near = [kind(bound) + step for bound in bounds.values() for step in (-1, 0, 1)]
+        return [v for v in (*values, *near) if all(_BOUNDS[n](v, b) for n, b in bounds.items())]
     return values
 
 
-def _several(
-    items: st.SearchStrategy[Any], hint: types.CollectionType | types.DictType
-) -> st.SearchStrategy[list[Any]]:
-    if items.is_empty:
-        return st.just([])
-    size = hint.min_length or 0
-    return st.lists(items, min_size=size, max_size=min(size + 3, hint.max_length or size + 3))
+def _parts(whole: Expression, value: Any, depth: int) -> Iterator[tuple[Expression, type]]:
+    """Yield `whole` and its parts with their types. Their code has positions, not their keys."""
+    code, get, kind = whole.code, whole.evaluate, type(value)
+    inner: list[tuple[Expression, object]] = []
+
+    def add(text: str, select: Callable[[Any, Any], object], key: object) -> None:
+        with suppress(AttributeError, TypeError):
+            inner.append((Expression(text, lambda r: select(get(r), key)), select(value, key)))
+
+    if (names := _field_names(kind)) is not None:
+        for name in names:
+            add(f"{code}.{name}", getattr, name)
+    elif isinstance(value, abc.Collection) and kind not in _VALUES and not isinstance(value, Enum):
+        for i in range(min(len(value), _POOL_SIZE)):
+            text = code if isinstance(value, abc.Sequence) else f"list({code})"
+            add(f"{text}[{i}]", lambda v, n: next(islice(v, n, None)), i)
+            if isinstance(value, dict):
+                add(f"list({code}.values())[{i}]", lambda v, n: [*v.values()][n], i)
+    is_single = names is not None or kind in _VALUES
+    if is_single and kind not in (NoneType, bool) and _is_small(value):
+        yield whole, kind
+    if depth < _MAX_DEPTH:
+        for part, part_value in inner:
+            yield from _parts(part, part_value, depth + 1)
 
 
-def _build(kind: Callable[..., object], fields: dict[str, object]) -> object:
-    try:
-        return kind(**fields)
-    except Exception:  # noqa: BLE001 - `__post_init__` can raise any
-        hypothesis.reject()
+def _is_small(value: object) -> bool:
+    if isinstance(value, int):
+        return value.bit_length() <= 128
+    return len(repr(value)) <= _MAX_REUSED_CHARACTERS
+
+
+@cache
+def _matches(pattern: str) -> list[str]:
+    require_extra("testing", "hypothesis", "`check` with a pattern")
+    from hypothesis import strategies  # noqa: PLC0415 - optional
+
+    return _examples(strategies.from_regex(pattern, fullmatch=True))
+
+
+def _examples(strategy: Any) -> list[Any]:
+    import hypothesis  # noqa: PLC0415 - optional, and slow to import
+
+    found = []
+
+    @hypothesis.seed(0)
+    @hypothesis.settings(
+        max_examples=100,
+        database=None,
+        deadline=None,
+        phases=[hypothesis.Phase.generate],
+        suppress_health_check=list(hypothesis.HealthCheck),
+    )
+    @hypothesis.given(strategy)
+    def collect(value: object) -> None:
+        found.append(value)
+
+    with suppress(hypothesis.errors.Unsatisfiable):
+        collect()
+    return found

@@ -1,37 +1,134 @@
-"""`check`: runs the seeds, shortens a failure, and reports it."""
+"""`check`: runs generated calls, shortens a failure, and shows it as code."""
 
 from __future__ import annotations
 
-import tempfile
+import re
 import warnings
-from collections.abc import Callable, Iterable
-from contextlib import closing
-from functools import partial
-from itertools import accumulate
-from pathlib import Path
+from collections.abc import Callable, Iterable, Mapping
 from random import Random
-from typing import Final, TypeVar
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
-from raftify.errors import ConfigError
-from raftify.model.debugging.second_process import EntryClocks, SecondProcess
-from raftify.model.state import S, definition_of
-from raftify.testing.fault_injection import RunReport
-from raftify.testing.history.diagram import save_html
+from raftify.errors import CommandFailed, ConfigError, QueryFailed
+from raftify.objects.state.definition import Definition, definition_of
+from raftify.objects.state.state import S
+from raftify.objects.state.transaction import run_function
+from raftify.objects.values.methods import Method
 from raftify.testing.history.session_checks import CheckFailed
-from raftify.testing.objects.arguments import CallGenerator, Strategies
-from raftify.testing.objects.replicated import ClusterFinding, ClusterRun, draw_plan
-from raftify.testing.objects.sequential import Finding, Specification, TimedCall
-from raftify.testing.simulation.instrumentation import WALL_CLOCK_START
+from raftify.testing.objects.arguments import (
+    ArgumentGenerator,
+    Arguments,
+    Results,
+    examples_by_name,
+)
+from raftify.testing.objects.clock import Clock
 
-T = TypeVar("T")
-R = TypeVar("R")
+if TYPE_CHECKING:
+    from hypothesis.strategies import SearchStrategy
 
-#: The number of calls of a seed without a cluster, and the possible seconds between them.
+#: The number of calls of a seed, and the possible seconds between them.
 _CALLS: Final = 60
-_PAUSES: Final = (0, 0, 0.001, 0.1, 0.5, 1, 5, 60, 86_400)
-#: Maximum number of runs in the search for a shorter sequence, without and with a cluster.
-_SEQUENTIAL_ATTEMPTS: Final = 1000
-_CLUSTER_ATTEMPTS: Final = 60
+_PAUSES: Final = (0, 0, 0, 0.001, 0.5, 1, 5, 60, 3600, 86_400)
+#: Maximum number of runs in the search for a shorter sequence.
+_ATTEMPTS: Final = 2000
+#: The imports that the code of a failure needs, by a pattern of their use.
+_IMPORTS: Final = {
+    r"\bdatetime\.": "import datetime",
+    r"\bdeque\(": "from collections import deque",
+    r"\bDecimal\(": "from decimal import Decimal",
+    r"\b(inf|nan)\b": "from math import inf, nan",
+    r"\bUUID\(": "from uuid import UUID",
+    r"pytest\.raises": "import pytest",
+    r"\bClock\(": "from raftify.testing import Clock",
+}
+
+
+class _Call(NamedTuple):
+    variable: str
+    method: Method
+    arguments: Arguments
+
+
+#: A call, or the seconds of a pause.
+_Step = _Call | float
+
+
+class _Finding(Exception):
+    """A failed check. A shorter sequence replaces it only if it violates the same `rule`."""
+
+    def __init__(self, rule: str, message: str, run: _Run) -> None:
+        super().__init__(message)
+        self.rule, self.run = rule, run
+
+
+class _Run:
+    """One instance of the class. `lines` is code that repeats its `steps`."""
+
+    def __init__(
+        self, definition: Definition, seed: int, invariant: Callable[[Any], object] | None
+    ) -> None:
+        self.definition, self.seed, self.invariant = definition, seed, invariant
+        self.state = definition.kind()
+        self._clock = Clock(self.state, seed=seed)
+        self.results: Results = {}
+        self.steps: list[_Step] = []
+        self.lines = [f"state = {definition.name}()", f"clock = Clock(state, seed={seed})"]
+
+    def perform(self, step: _Step) -> None:
+        """Run a step and check the state. Omit a call that needs a missing result."""
+        if not isinstance(step, _Call):
+            self.steps.append(step)
+            self.lines.append(f"clock.advance({step})")
+            self._clock.advance(step)
+            return
+        method = step.method
+        try:
+            args, kwargs = step.arguments.evaluate(self.results)
+            method.encode_call(args, kwargs)
+        except Exception:  # noqa: BLE001 - a validator can raise any
+            return
+        self.steps.append(step)
+        code = f"state.{method.name}({step.arguments.code})"
+        self.lines.append(f"{step.variable} = {code}")
+        try:
+            self.results[step.variable] = getattr(self.state, method.name)(*args, **kwargs)
+        except (CommandFailed, QueryFailed, ConfigError) as error:
+            raise _Finding(f"{method.name} failed", str(error), self) from error
+        except (Exception, SystemExit) as error:
+            name = type(error).__name__
+            if not isinstance(error, method.raises):
+                message = (
+                    f"{method.label} raised {name}, which is not in its `raises`. Add it there, "
+                    "correct the method, or exclude these arguments with `strategies`"
+                )
+                raise _Finding(f"{method.name} {name}", message, self) from error
+            self.lines[-1:] = [f"with pytest.raises({name}):", f"    {code}"]
+        else:
+            if method.kind == "command":
+                self.check_invariant(f"after {method.label}")
+
+    def check_invariant(self, when: str) -> None:
+        if self.invariant is None:
+            return
+        access, name = self.state._raftify_transaction, getattr(self.invariant, "__name__", "")
+        code = f"{name if name.isidentifier() else 'invariant'}(state)"
+        try:
+            holds = run_function(self.definition, access.records, self.invariant, access.context)
+        except Exception as error:
+            self.lines.append(code)
+            message = f"the invariant raised {type(error).__name__} {when}: {error}"
+            raise _Finding("invariant", message.removesuffix(": "), self) from error
+        if holds is not None and not holds:
+            self.lines.append(f"assert {code}")
+            raise _Finding("invariant", f"the invariant is false {when}", self)
+
+    def code(self) -> list[str]:
+        """Return `lines` with their imports, and without the variables that they do not use."""
+        text = "\n".join(self.lines)
+        for number, name in enumerate(re.findall(r"^(_r\d+_) = (?=(?s:.*)\1)", text, re.MULTILINE)):
+            text = text.replace(name, f"result{number + 1}")
+        text = re.sub(r"(?m)^_r\d+_ = ", "", text)
+        imports = [line for pattern, line in _IMPORTS.items() if re.search(pattern, text)]
+        return [*imports, *text.splitlines()]
 
 
 def check(
@@ -39,33 +136,31 @@ def check(
     /,
     *,
     seeds: int | Iterable[int] = 100,
-    strategies: Strategies | None = None,
+    strategies: Mapping[str, SearchStrategy[Any]] | None = None,
     invariant: Callable[[S], object] | None = None,
-) -> list[RunReport]:
-    """Test a `State` class with generated calls, alone and in a simulated cluster with faults.
+) -> None:
+    """Test a `State` class with generated calls of its commands and queries.
 
         def test_bank() -> None:
-            check(Bank, seeds=100)
+            check(Bank, invariant=lambda bank: all(n >= 0 for n in bank.accounts.values()))
 
-    docs/objects/testing.md lists the checks. This function needs the extra `testing`.
-    It issues a UserWarning that names the commands of which no call succeeded.
+    Each seed makes 60 calls on a new instance. Their arguments come from the type hints and from
+    earlier results. No method may raise an exception outside of its `raises`, produce a value
+    that does not match its type hint, or exceed a limit. A UserWarning names a field that is too
+    large, and the commands of which no call succeeded.
 
     Args:
         seeds: the number of runs, or their seeds.
         strategies: strategies of hypothesis that replace the default arguments. A key is the name
             of a parameter in all methods ("amount") or in one ("transfer.amount").
-        invariant: receives a copy of each state. It fails if it raises or returns False.
-
-    Returns:
-        The statistics of each run, for `raftify.testing.fault_injection.summary`.
+        invariant: reads the state after each command. It fails if it raises or returns False.
 
     Raises:
-        CheckFailed: an AssertionError with the seed and the shortest sequence that was found.
-        ConfigError: an argument is invalid, no valid call of a method was found, or another
-            process cannot load the class.
+        CheckFailed: an AssertionError with the shortest sequence that was found, as code.
+        ConfigError: an argument is invalid, or no valid arguments were found for a method.
     """
     __tracebackhide__ = True  # for pytest
-    definition, reports = definition_of(state), []
+    definition = definition_of(state)
     given: object = range(seeds) if isinstance(seeds, int) else seeds
     numbers = list(given) if isinstance(given, Iterable) else []
     if {*map(type, numbers)} != {int}:
@@ -74,77 +169,84 @@ def check(
         raise ConfigError(f"{definition.name} has no method with @command")
     if not (invariant is None or callable(invariant)):
         raise ConfigError("invariant must be a function of the state")
-    with closing(SecondProcess(state)) as second:
-        second.load()
-        specification = Specification(state, second, invariant)
-        for seed in numbers:
-            calls = CallGenerator(definition, strategies or {}, seed)
+    search = _Search(definition, strategies or {})
+    for seed in numbers:
+        try:
+            search.explore(_Run(definition, seed, invariant))
+        except _Finding as first:
+            finding = _shorten(first)
+            others = ", ..." if strategies or invariant else ""
+            lines = [str(finding), "", "The shortest sequence that was found:", ""]
+            lines += [*(f"    {line}" for line in finding.run.code()), ""]
+            lines.append(f"The state is then {finding.run.state!r:.2000}")
+            lines.append(
+                f"Repeat seed {seed} with check({definition.name}, seeds=[{seed}]{others})"
+            )
+            raise CheckFailed("\n".join(lines)) from finding.__cause__
+    for text in search.finish():
+        warnings.warn(text, stacklevel=2)
+
+
+class _Search:
+    """Generates the steps of all seeds, and notes which methods they have reached."""
+
+    def __init__(self, definition: Definition, strategies: Mapping[str, Any]) -> None:
+        self._methods = [*definition.commands.values(), *definition.queries.values()]
+        self._examples = examples_by_name(self._methods, strategies)
+        self._without_arguments: dict[str, ConfigError] = {}
+        self._called: set[str] = set()
+        self._untested = {method.label for method in definition.commands.values()}
+        self._large_field = ""
+
+    def explore(self, run: _Run) -> None:
+        random = Random(f"{run.seed}/calls")
+        generator = ArgumentGenerator(random, self._examples)
+        # With equal weights, a queue would stay short in all seeds.
+        weights = [random.choice([1, 2, 5]) for _ in self._methods]
+        run.check_invariant("in the initial state")
+        for number, method in enumerate(random.choices(self._methods, weights, k=_CALLS)):
+            if pause := random.choice(_PAUSES):
+                run.perform(pause)
             try:
-                reports.append(_run_seed(specification, calls, seed))
-            except Finding as finding:
-                others = ", ..." if strategies or invariant else ""
-                repeat = f"check({definition.name}, seeds=[{seed}]{others})"
-                raise CheckFailed(_describe(finding, seed, repeat)) from finding.__cause__
-    if untested := [
-        m.label for n, m in definition.commands.items() if not specification.successes[n]
-    ]:
-        # No failure: a single seed can miss a command, and some commands need an earlier result.
-        warnings.warn(
-            f"no generated call of {', '.join(untested)} succeeded, so the code after the checks "
-            "of the arguments was not tested. Pass valid arguments with `strategies`, or use more "
-            "seeds",
-            stacklevel=2,
+                call = _Call(f"_r{number}_", method, generator.draw(method, run.results))
+            except ConfigError as error:
+                self._without_arguments[method.label] = error
+                continue
+            self._called.add(method.label)
+            run.perform(call)
+            if call.variable in run.results:
+                self._untested.discard(method.label)
+                generator.remember(method, call.variable, run.results[call.variable])
+        self._large_field = run.state._raftify_transaction.warning or self._large_field
+
+    def finish(self) -> list[str]:
+        """Return the warnings. Raise ConfigError if a method never had valid arguments."""
+        for label, error in self._without_arguments.items():
+            if label not in self._called:
+                raise error
+        untested = self._untested and (
+            f"no generated call of {', '.join(sorted(self._untested))} succeeded, so the code "
+            "after the checks of the arguments was not tested. Pass valid arguments with "
+            "`strategies`, or use more seeds"
         )
-    return reports
+        return [text for text in (untested, self._large_field) if text]
 
 
-def _run_seed(specification: Specification, calls: CallGenerator, seed: int) -> RunReport:
-    check_class = partial(_run_or_shorten, specification.run, Finding, _SEQUENTIAL_ATTEMPTS)
-    times = accumulate(Random(f"{seed}/times").choices(_PAUSES, k=_CALLS))
-    clocks = [EntryClocks(WALL_CLOCK_START + t, t, 2 * i // _CALLS) for i, t in enumerate(times)]
-    check_class([TimedCall(calls.draw(), i, values) for i, values in enumerate(clocks, 1)])
-    return _run_or_shorten(
-        lambda plan: ClusterRun(specification, seed, plan).execute(check_class),
-        ClusterFinding,
-        _CLUSTER_ATTEMPTS,
-        draw_plan(seed, calls.draw),
-    )
-
-
-def _run_or_shorten(
-    run: Callable[[list[T]], R], kind: type[Finding], attempts: int, calls: list[T]
-) -> R:
-    """Return `run(calls)`. If it raises `kind`, raise that of the shortest subsequence found.
-
-    The search is delta debugging (Zeller and Hildebrandt 2002).
-    """
-    try:
-        return run(calls)
-    except kind as finding:
-        best = finding
-    size = len(calls)
+def _shorten(best: _Finding) -> _Finding:
+    """Remove steps while the same rule fails: delta debugging (Zeller and Hildebrandt 2002)."""
+    size, attempts = len(best.run.steps), _ATTEMPTS
     while size:
-        count = end = len(calls)
+        count = end = len(best.run.steps)
         while end > 0 and attempts:
-            start, attempts = max(end - size, 0), attempts - 1
-            shorter, end = calls[:start] + calls[end:], start
+            start, attempts, old = max(end - size, 0), attempts - 1, best.run
+            run = _Run(old.definition, old.seed, old.invariant)
             try:
-                run(shorter)
-            except kind as finding:
+                for step in old.steps[:start] + old.steps[end:]:
+                    run.perform(step)
+            except _Finding as finding:
                 if finding.rule == best.rule:
-                    best, calls = finding, shorter
-        if size > 1 or len(calls) == count:
+                    best = finding
+            end = min(start, len(best.run.steps))
+        if size > 1 or len(best.run.steps) == count:
             size //= 2
-    raise best
-
-
-def _describe(finding: Finding, seed: int, repeat: str) -> str:
-    lines = [str(finding), "", "The shortest sequence that was found:", ""]
-    lines += [*(f"    {line}" for line in finding.calls), ""]
-    if isinstance(finding, ClusterFinding):
-        lines.append("The calls pass without a cluster, so this can be a bug in raftify.")
-        if finding.verdict.partitions:
-            path = Path(tempfile.mkdtemp(prefix="raftify-check-"), f"seed-{seed}.html")
-            save_html(path, finding.verdict)
-            lines.append(f"Diagram: {path.as_uri()}")
-    return "\n".join([*lines, f"Repeat seed {seed} with {repeat}"])
+    return best
