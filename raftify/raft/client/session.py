@@ -32,16 +32,41 @@ class Session:
     Keep one session, and use it for any number of concurrent calls. It registers at the cluster
     with its first call. It needs no `close`: the cluster forgets it after ten minutes without a
     call, and the next call registers it again.
+
+    A `Service` can keep its own sessions: its callers create `Session(raft.request, timeout)`, and
+    it reads their requests with `split`.
+
+    Args:
+        propose: sends one attempt, and takes a `timeout`.
+        timeout: default seconds for all attempts of a call.
+        max_attempts: a call ends after this many attempts with an unknown outcome; 0 for no limit.
+            Set it if a request can stop the leader, so that it does not stop one after the other.
     """
 
-    def __init__(self, propose: Callable[..., Awaitable[bytes]], timeout: float) -> None:
+    def __init__(
+        self, propose: Callable[..., Awaitable[bytes]], timeout: float, *, max_attempts: int = 0
+    ) -> None:
         self._propose = propose
         self._timeout = timeout
+        self._max_attempts = max_attempts
         self._id = 0
         self._opening: asyncio.Future[None] | None = None
         self._next_number = self._lowest_pending = 0
         #: Finished requests above `_lowest_pending`.
         self._finished: set[int] = set()
+
+    @staticmethod
+    def split(request: bytes) -> tuple[int, int, int, bytes] | None:
+        """Return the parts of what a session has sent, or None for other bytes.
+
+        They are the session's id, the number of the request, the lowest number whose result the
+        caller still needs, and the data. The id 0 asks for a new session, whose id is the response,
+        in 8 bytes. The response to an unknown id is SessionExpired.
+        """
+        if len(request) < REQUEST.size or not request.startswith(SESSION_PREFIX):
+            return None
+        _, session_id, number, lowest_pending = REQUEST.unpack_from(request)
+        return session_id, number, lowest_pending, request[REQUEST.size :]
 
     async def propose(
         self, data: bytes | AbstractLogEntry, *, timeout: float | None = None
@@ -81,7 +106,7 @@ class Session:
                         self._id = 0
                     timeout = _time_left(deadline)
                 except OutcomeUnknown as error:
-                    return await self._repeat(entry, deadline, error)
+                    return await self._repeat(entry, deadline, error, self._max_attempts)
         finally:
             if number == self._lowest_pending:
                 while (number := number + 1) in self._finished:
@@ -90,10 +115,17 @@ class Session:
             else:
                 self._finished.add(number)
 
-    async def _repeat(self, entry: bytes, deadline: float, last_error: Exception) -> bytes:
+    async def _repeat(
+        self, entry: bytes, deadline: float, last_error: Exception, max_attempts: int = 0
+    ) -> bytes:
         """Propose an entry again whose outcome is unknown."""
-        delay = _FIRST_DELAY
+        delay, attempts = _FIRST_DELAY, 1
         while _time_left(deadline) > delay:
+            if attempts == max_attempts:
+                raise OutcomeUnknown(
+                    f"no result after {attempts} attempts; the request takes effect once or "
+                    f"never: {last_error}"
+                ) from last_error
             await asyncio.sleep(delay)
             delay = min(2 * delay, _MAX_DELAY)
             try:
@@ -102,6 +134,7 @@ class Session:
                 raise
             except (OutcomeUnknown, Rejected) as error:
                 last_error = error  # a rejection says nothing about the earlier attempts
+                attempts += isinstance(error, OutcomeUnknown)
             except TransportError as error:
                 raise OutcomeUnknown(
                     f"the request cannot be repeated, and may still take effect: {error}"
