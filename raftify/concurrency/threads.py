@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import sys
 import time
+import traceback
 import weakref
 from collections.abc import Callable
 from contextlib import suppress
@@ -20,6 +22,8 @@ P = ParamSpec("P")
 T = TypeVar("T")
 _Call: TypeAlias = tuple[asyncio.Future[Any], Callable[[], object]]
 MACHINE_THREAD: Final = "raftify-state-machine"
+#: The number of innermost frames that `interrupt` returns.
+_STACK_FRAMES: Final = 12
 
 
 class SerialExecutor(Protocol):
@@ -41,8 +45,23 @@ class SerialExecutor(Protocol):
         ...
 
 
+class InterruptibleExecutor(SerialExecutor, Protocol):
+    """A SerialExecutor for code that may never end."""
+
+    def interrupt(self, error: type[BaseException]) -> list[str]:
+        """Stop without waiting, and raise `error` in the running call. Return its stack as lines.
+
+        The exception ends a loop in Python. It does not end a call of a C function.
+        """
+        ...
+
+    def is_alive(self) -> bool:
+        """Return True if the thread has not ended."""
+        ...
+
+
 class ThreadWorker:
-    """Implements SerialExecutor with one thread.
+    """Implements InterruptibleExecutor with one thread.
 
     It is always the same thread: LMDB requires that a write transaction begins and commits on one.
     `run_in_executor` would create a second future and several locks for each write.
@@ -79,11 +98,28 @@ class ThreadWorker:
         await last
         self._thread.join()
 
+    def interrupt(self, error: type[BaseException]) -> list[str]:
+        import ctypes  # noqa: PLC0415 - few programs need it
+
+        self._is_closed = True
+        ident = self._thread.ident
+        frame = sys._current_frames().get(ident or 0) if self.is_alive() else None
+        if ident is not None and frame is not None:
+            raise_in_thread = ctypes.pythonapi.PyThreadState_SetAsyncExc
+            raise_in_thread(ctypes.c_ulong(ident), ctypes.py_object(error))
+        self._calls.put(None)
+        stack = traceback.extract_stack(frame, _STACK_FRAMES) if frame is not None else []
+        return [f"{found.filename}, line {found.lineno}, in {found.name}" for found in stack]
+
+    def is_alive(self) -> bool:
+        return self._thread.is_alive()
+
 
 def _run_calls(calls: SimpleQueue[_Call | None]) -> None:
-    while (item := calls.get()) is not None:
-        _run_call(*item)
-        del item  # it can refer to a large batch, and to the worker
+    with suppress(BaseException):  # `interrupt` can arrive between two calls
+        while (item := calls.get()) is not None:
+            _run_call(*item)
+            del item  # it can refer to a large batch, and to the worker
 
 
 def _run_call(future: asyncio.Future[Any], call: Callable[[], object]) -> None:

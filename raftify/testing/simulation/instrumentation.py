@@ -181,7 +181,7 @@ class Latency:
 
 
 class SimulatedWorker:
-    """Implements `SerialExecutor`: runs calls in order, one at a time, at virtual times.
+    """Implements `InterruptibleExecutor`: runs calls in order, one at a time, at virtual times.
 
     It replaces a thread that writes to the disk or runs the state machine. Time passes before a
     call takes effect, and again before its caller receives the result. A crash can happen at any
@@ -227,6 +227,13 @@ class SimulatedWorker:
             return
         await self.run(lambda: None)
         self._closed = True
+
+    def interrupt(self, error: type[BaseException]) -> list[str]:
+        self._closed = True
+        return []  # a simulated call takes effect at one moment, so it has no stack
+
+    def is_alive(self) -> bool:
+        return not self._closed
 
     def start_next(self) -> None:
         """Start the next call, unless a call is running or the worker is stalled."""
