@@ -1,0 +1,161 @@
+"""StateCaller: the calls that `Node` and `Client` have in common."""
+
+from __future__ import annotations
+
+import copy
+import inspect
+from collections.abc import Callable
+from typing import Any, Concatenate, Final, Generic, ParamSpec, Self, TypeVar, cast
+
+from raftify.errors import ConfigError, LocalApplyPending, NodeStopped
+from raftify.errors.arguments import check_bool, seconds
+from raftify.objects.state.definition import definition_of
+from raftify.objects.state.state import State
+from raftify.raft.api.raft import Raft
+from raftify.raft.client import RaftServiceClient
+from raftify.raft.client.session import Session
+from raftify.raft.config import Config
+
+P = ParamSpec("P")
+R = TypeVar("R")
+S = TypeVar("S", bound=State)
+
+#: A command that freezes its leader must not freeze one leader after the other.
+_MAX_ATTEMPTS: Final = 3
+
+
+class StateCaller(Generic[S]):
+    """Sends the commands and queries of a `State` class through a node or a client."""
+
+    #: Has the connection, also for the copies that `with_options` returns.
+    _origin: Self
+
+    def __init__(self, state: type[S], config: Config | None = None) -> None:
+        self._definition = definition_of(state)
+        self._config = Config() if config is None else config
+        if not isinstance(self._config, Config):
+            raise ConfigError(f"config must be a Config, not {type(config).__name__}")
+        self._functions = {
+            f for base in state.__mro__ for f in vars(base).values() if inspect.isfunction(f)
+        }
+        self._timeout: float | None = None
+        self._is_stale = False
+        self._origin = cast("Any", self)
+        self._connection: tuple[Raft | RaftServiceClient, Session] | None = None
+
+    def _connect(self, target: Raft | RaftServiceClient) -> None:
+        session = Session(target.request, self._config.proposal_timeout, max_attempts=_MAX_ATTEMPTS)
+        self._origin._connection = (target, session)
+
+    def _connected(self) -> tuple[Raft | RaftServiceClient, Session]:
+        if self._origin._connection is None:
+            raise NodeStopped("the node is not running: use it inside its `with` block")
+        return self._origin._connection
+
+    def with_options(self, *, timeout: float | None = None, stale: bool | None = None) -> Self:
+        """Return a view of this object with other options. It needs no `with` block.
+
+        Args:
+            timeout: seconds for each call or read; by default `Config.proposal_timeout`.
+            stale: `read` uses one member's state without asking the leader, so it works without a
+                majority. That member is the node itself, or the first one in a client's `cluster`.
+
+        Raises:
+            ConfigError: an argument is invalid.
+        """
+        view = copy.copy(self)
+        if timeout is not None:
+            view._timeout = seconds(timeout, 0)
+        if stale is not None:
+            view._is_stale = check_bool("stale", stale)
+        return view
+
+    async def call(
+        self, command: Callable[Concatenate[S, P], R], /, *args: P.args, **kwargs: P.kwargs
+    ) -> R:
+        """Run a `command` as a transaction on the leader, and return its result.
+
+            left = await node.call(Bank.transfer, "ann", "bob", 5)
+
+        The call is repeated after a failure of the leader, but it takes effect only once (thesis
+        section 6.3). When a node's call returns, the node's own state contains the change. If the
+        call is cancelled, the command may still take effect.
+
+        Raises:
+            Exception: one of the command's `raises`. Nothing has changed.
+            CommandFailed: it raised another exception, or exceeded a limit. Nothing has changed.
+            ConfigError: an argument is invalid. Nothing was sent.
+            Rejected: it had no effect, for example with NoLeader, QuotaExceeded or
+                UnsupportedCommand.
+            OutcomeUnknown: no result within the timeout, or three leaders failed during the call.
+                The command takes effect once or never.
+            LocalApplyPending: it took effect, but not yet on this node. It has the result.
+            NodeStopped: the node is not running. A pending command may still take effect.
+        """
+        method = self._definition.method_of(command)
+        if method is None or method.kind != "command":
+            raise self._not_a_command(command)
+        data = method.encode_call(args, kwargs)
+        _, session = self._origin._connection or self._connected()
+        try:
+            result = await session.propose(data, timeout=self._timeout)
+        except LocalApplyPending as error:
+            error.result = method.decode_result(error.result)
+            raise
+        value: R = method.decode_result(result)
+        return value
+
+    def _not_a_command(self, value: object) -> ConfigError:
+        name = self._definition.name
+        if not inspect.isfunction(value):
+            return ConfigError(
+                f"`call` needs {name}.method, without parentheses, not {value!r:.60}"
+            )
+        if self._definition.method_of(value) is not None:
+            return ConfigError(f"{value.__qualname__} is a query: use `read`")
+        return ConfigError(f"{value.__qualname__} is not a method of {name} with @command")
+
+    async def read(
+        self, query: Callable[Concatenate[S, P], R], /, *args: P.args, **kwargs: P.kwargs
+    ) -> R:
+        """Run a function that reads the state on one member, and return its result.
+
+            balance = await client.read(Bank.balance, "ann")            # a method with @query
+            total = await node.read(lambda bank: sum(bank.accounts.values()))   # only on a node
+
+        The read is linearizable: it sees all commands that returned before it began (thesis section
+        6.4). It runs on a thread, and sees the state of one moment while commands continue. What it
+        changes is dropped. After a cancellation or the timeout, its next access to a record raises.
+
+        Raises:
+            Exception: one of the query's `raises`, or any exception of a function without @query.
+            QueryFailed: the query raised another exception or exceeded its time limit, or the
+                member has a release that cannot read the data.
+            ConfigError: an argument is invalid, a method of the class has no @query, or a client
+                got another function.
+            NoLeader, DeadlineExceeded: no response within the timeout.
+            NodeStopped: the node is not running.
+        """
+        if not callable(query) or inspect.iscoroutinefunction(query):
+            raise ConfigError(f"`read` needs a plain function of the state, not {query!r:.60}")
+        method = self._definition.method_of(query)
+        if method is None:
+            name = getattr(query, "__qualname__", "function")
+            if inspect.isfunction(query) and query in self._functions:
+                raise ConfigError(
+                    f"{name} has no @query: add it if the method only reads the state. Otherwise "
+                    "add @command, and use `call`"
+                )
+            return await self._read_function(lambda state: query(state, *args, **kwargs), name)
+        if method.kind == "command":
+            raise ConfigError(f"{method.label} is a command: use `call`")
+        data = method.encode_call(args, kwargs)
+        target, _ = self._connected()
+        response = await target.query(data, stale=self._is_stale, timeout=self._timeout)
+        value: R = method.decode_result(response)
+        return value
+
+    async def _read_function(self, function: Callable[[S], R], name: str) -> R:
+        raise ConfigError(
+            f"a client cannot send a function: add a method with @query to {self._definition.name}"
+        )

@@ -1,0 +1,49 @@
+"""`Client`: uses a replicated `State` class from a process that is not a member."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Self
+
+from raftify.objects.caller import S, StateCaller
+from raftify.raft.client import RaftServiceClient, create_client
+from raftify.raft.config import Config
+
+
+class Client(StateCaller[S]):
+    """Calls the commands and queries of the class `state` in a cluster. It stores no data.
+
+        async with Client(Bank, cluster=CLUSTER) as client:
+            await client.call(Bank.transfer, "ann", "bob", 5)
+
+    It connects at the first call, and follows the leader. Use it in one event loop at a time.
+
+    Args:
+        cluster: `host:port` of one or more members.
+        config: its TLS settings, message sizes and `proposal_timeout` apply to the client.
+
+    Raises:
+        ConfigError: an argument is invalid.
+    """
+
+    def __init__(
+        self, state: type[S], /, *, cluster: str | Sequence[str], config: Config | None = None
+    ) -> None:
+        super().__init__(state, config)
+        self._client = create_client(cluster, timeout=self._config.proposal_timeout, config=config)
+        self._connect(self._client)
+
+    @property
+    def raft(self) -> RaftServiceClient:
+        """The framework's client, for metrics and membership changes."""
+        return self._client
+
+    async def __aenter__(self) -> Self:
+        return self
+
+    async def __aexit__(self, *error: object) -> None:
+        await self.close()
+
+    async def close(self) -> None:
+        """Close all connections. Pending calls fail. The end of the `with` block calls it."""
+        await self._client.close()

@@ -1,0 +1,225 @@
+"""Executor: runs requests as transactions, and returns their log entry. It has no thread."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import dataclass
+from typing import Final
+
+from msgspec import Struct, msgpack, structs
+
+from raftify.errors import CommandFailed
+from raftify.objects.leader.sessions import Refusal, Sessions
+from raftify.objects.leader.shapes import shape_changes
+from raftify.objects.state.context import Context
+from raftify.objects.state.definition import Definition
+from raftify.objects.state.overlay import Overlay
+from raftify.objects.state.transaction import MAX_TRANSACTION_BYTES, run_command
+from raftify.objects.store.records import (
+    Changes,
+    Committed,
+    Entry,
+    EntryId,
+    Head,
+    StoreReader,
+    read_head,
+)
+from raftify.objects.values.methods import encode_failure
+from raftify.raft.client.session import Session
+
+#: A batch takes no further request above this size or duration, so that its callers do not wait.
+_BATCH_BYTES: Final = 1 << 20
+_BATCH_SECONDS: Final = 0.02
+#: The last transaction of a batch can have the full size, and the sessions need some space.
+MAX_ENTRY_BYTES: Final = 2 * _BATCH_BYTES + MAX_TRANSACTION_BYTES
+#: A recovery can lose transactions. Their revisions, which are fencing tokens, are not used again.
+RECOVERY_STEP: Final = 10**9
+#: The value of `Executor.position` while no command runs.
+IDLE: Final = -1
+
+
+class Request(Struct, array_like=True):
+    """A request of a `Session`, with the leader's clocks at its arrival.
+
+    Attributes:
+        failure: if it is set, the command does not run, and fails with this message.
+    """
+
+    data: bytes
+    time: float
+    monotonic: float
+    failure: str = ""
+
+
+class ExecutorJob(Struct, array_like=True):
+    """The input for one entry. Without requests, it stores the cluster's UID and the shape.
+
+    Attributes:
+        elapsed_offset: converts `Request.monotonic` to the elapsed time of the cluster.
+        is_reset: the earlier batches are applied or will never be, so the overlay is emptied.
+        available_bytes: what the quota admits for transactions that enlarge the data.
+    """
+
+    id: EntryId
+    cluster_uid: str
+    elapsed_offset: float
+    is_reset: bool
+    available_bytes: int
+    requests: list[Request]
+
+
+class Batch(Struct, array_like=True):
+    """The output of a `ExecutorJob`.
+
+    Attributes:
+        entry: the encoded `Entry`. It is empty if the quota has refused all requests.
+        results: of the first requests. Callers get them only when `apply` has accepted the entry.
+        enlarges: a transaction enlarges the data, so the entry must not use the reserve.
+        warning: about a field that is too large.
+    """
+
+    entry: bytes = b""
+    results: list[bytes | Refusal] = []
+    enlarges: bool = False
+    warning: str = ""
+
+
+@dataclass(slots=True)
+class _Draft:
+    """A batch during its execution."""
+
+    job: ExecutorJob
+    view: Overlay
+    sessions: Sessions
+    batch: Batch
+    transactions: list[Committed]
+    revision: int
+    time: float
+    elapsed: float
+    size: int = 0
+
+
+class Executor:
+    """Runs requests on one snapshot of the store, and on its own entries that are not applied yet.
+
+    Args:
+        clock: returns seconds, for the duration of a batch.
+    """
+
+    def __init__(
+        self,
+        definition: Definition,
+        open_reader: Callable[[], StoreReader],
+        clock: Callable[[], float],
+    ) -> None:
+        self._definition = definition
+        self._open_reader = open_reader
+        self._clock = clock
+        self._pending: list[Entry] = []
+        #: For the time limit, on another thread: the running request, and its snapshot.
+        self.position = IDLE
+        self.reader: StoreReader | None = None
+
+    def run(self, job: ExecutorJob) -> Batch:
+        """Execute the first requests of `job`, at least one.
+
+        Raises:
+            StorageError: the store is damaged, or is being rebuilt. The next job must be a reset.
+        """
+        reader = self.reader = self._open_reader()
+        try:
+            if job.is_reset:
+                self._pending = []
+            # The id and the records must come from the same snapshot.
+            head = self._trim(read_head(reader))
+            view = Overlay(reader)
+            for pending in self._pending:
+                for transaction in pending.transactions:
+                    view.update(transaction.changes)
+                view.update(pending.sessions)
+            batch = Batch()
+            if job.requests:
+                entry = self._execute(job, head, view, batch)
+            else:
+                entry = self._start(job, head, view)
+        finally:
+            self.position = IDLE
+            reader.close()
+        if entry is not None:
+            self._pending.append(entry)
+            batch.entry = msgpack.encode(entry)
+        return batch
+
+    def _trim(self, head: Head) -> Head:
+        """Keep the entries that can still follow the applied `head`. Return the last head."""
+        chain = []
+        for entry in self._pending:
+            if entry.base == head.id:
+                chain.append(entry)
+                head = entry.head
+        self._pending = chain
+        return head
+
+    def _start(self, job: ExecutorJob, head: Head, view: Overlay) -> Entry:
+        revision, transactions = head.revision, []
+        if head.cluster_uid not in ("", job.cluster_uid):
+            revision += RECOVERY_STEP
+        if (changes := shape_changes(self._definition, view)) is not None:
+            revision += 1
+            transactions.append(Committed(revision, "", changes))
+        new = structs.replace(head, id=job.id, revision=revision, cluster_uid=job.cluster_uid)
+        return Entry(head.id, new, transactions, Changes())
+
+    def _execute(self, job: ExecutorJob, head: Head, view: Overlay, batch: Batch) -> Entry | None:
+        sessions = Sessions(view, max(head.elapsed, job.requests[0].monotonic + job.elapsed_offset))
+        draft = _Draft(job, view, sessions, batch, [], head.revision, head.time, head.elapsed)
+        clock, results = self._clock, batch.results
+        end = clock() + _BATCH_SECONDS
+        for position, request in enumerate(job.requests):
+            self.position = position
+            results.append(self._answer(draft, request))
+            if draft.size > _BATCH_BYTES or clock() > end:
+                break
+        self.position = IDLE
+        if results.count(Refusal.QUOTA) == len(results):
+            return None  # an entry would use up the reserve that deletions need
+        new = Head(job.id, draft.revision, draft.time, draft.elapsed, job.cluster_uid)
+        return Entry(head.id, new, draft.transactions, sessions.finish())
+
+    def _answer(self, draft: _Draft, request: Request) -> bytes | Refusal:
+        draft.time = max(draft.time, request.time)
+        draft.elapsed = max(draft.elapsed, request.monotonic + draft.job.elapsed_offset)
+        parts = Session.split(request.data)
+        if parts is None:
+            return Refusal.INVALID
+        session_id, number, lowest_pending, call = parts
+        if not session_id:
+            return draft.sessions.open(f"{draft.job.id} {self.position} {request.time}")
+        result = draft.sessions.earlier(session_id, number, lowest_pending)
+        if result is not None:
+            draft.size += len(result) if isinstance(result, bytes) else 0
+            return result
+        if request.failure:
+            result = encode_failure(CommandFailed(request.failure))
+        elif (result := self._transact(draft, call)) is None:
+            return Refusal.QUOTA
+        draft.revision += 1
+        draft.sessions.record(session_id, number, result)
+        return result
+
+    def _transact(self, draft: _Draft, call: bytes) -> bytes | None:
+        """Run a command. Return its result, or None if the quota refuses its changes."""
+        revision = draft.revision + 1
+        context = Context(revision, draft.time, draft.elapsed)
+        outcome = run_command(self._definition, draft.view, call, context)
+        if outcome.changes is not None:
+            if outcome.growth > 0:
+                if draft.size + outcome.size > draft.job.available_bytes:
+                    return None
+                draft.batch.enlarges = True
+            draft.view.update(outcome.changes)
+            draft.transactions.append(Committed(revision, outcome.command, outcome.changes))
+        if outcome.large_field:
+            draft.batch.warning = outcome.large_field
+        draft.size += outcome.size
+        return outcome.result

@@ -1,0 +1,328 @@
+"""Pipeline: takes the requests on the leader, has them executed, and appends their entries.
+
+A request passes five steps: admit (`request`), execute (`Executor.run`), append, apply (`Replica`),
+and the answer (`_on_applied`). The next batch is executed while earlier ones are replicated.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import copy
+import itertools
+import logging
+from collections import deque
+from collections.abc import Callable, Iterable
+from contextlib import suppress
+from dataclasses import dataclass
+from functools import partial
+from typing import Final
+
+from raftify.errors import (
+    NodeStopped,
+    NotLeader,
+    ProposalTooLarge,
+    QuotaExceeded,
+    RaftifyError,
+    Rejected,
+    StorageError,
+)
+from raftify.objects.leader.executor import IDLE, Batch, ExecutorJob, Request
+from raftify.objects.leader.shapes import ShapeSwitch
+from raftify.objects.leader.threads import Runner
+from raftify.objects.state.definition import Definition
+from raftify.objects.store.replica import Replica
+from raftify.objects.values.methods import split_call
+from raftify.raft.api.raft import Raft
+from raftify.raft.api.service_calls import Leadership
+from raftify.raft.client.session import Session
+
+#: Seconds for a command without a `time_limit`. It is shorter than the default timeout of a call,
+#: so that the caller learns the cause, and the commands behind it still succeed.
+DEFAULT_TIME_LIMIT: Final = 5.0
+_MAX_REQUESTS: Final = 256
+#: The number of entries that are not applied yet. It limits the bytes of the overlay, too.
+_MAX_ENTRIES: Final = 4
+#: Seconds between two checks of a condition without an event: a time limit, the role, the store.
+_CHECK_INTERVAL: Final = 0.05
+#: Seconds before requests are executed again after a refused entry.
+_RESET_DELAY: Final = 0.01
+#: Seconds without transactions that enlarge the data, after the quota has refused an entry.
+_QUOTA_SECONDS: Final = 0.5
+
+_Call = tuple[asyncio.Future[bytes], Request]
+
+
+@dataclass(slots=True, eq=False)
+class _Appended:
+    """An entry that was passed to the log. `is_refused`: it will never take effect."""
+
+    batch: Batch
+    calls: list[_Call]
+    is_refused: bool = False
+
+
+class Pipeline:
+    """Executes requests while this node leads.
+
+    Invariants:
+        A caller gets a result only after `apply` has accepted its entry, also an exception.
+        Otherwise a deposed leader could answer from an old state.
+        An entry is appended once. After a refusal, its requests are executed again.
+
+    Args:
+        clocks: returns the wall clock and a monotonic clock, in seconds.
+    """
+
+    def __init__(
+        self,
+        raft: Raft[Replica],
+        definition: Definition,
+        runner: Runner,
+        clocks: Callable[[], tuple[float, float]],
+        logger: logging.Logger,
+    ) -> None:
+        self.shapes = ShapeSwitch(raft, definition)
+        self._raft = raft
+        self._replica = raft.state_machine()
+        self._definition = definition
+        self._runner = runner
+        self._clocks = clocks
+        self._logger = logger
+        self._loop = asyncio.get_running_loop()
+        self._queue: deque[_Call] = deque()
+        self._appended: list[_Appended] = []
+        self._changed = asyncio.Event()
+        #: It is never reset, so that no two executions have the same id.
+        self._counter = itertools.count(1)
+        self._job: asyncio.Future[Batch] | None = None
+        self._role_check: asyncio.TimerHandle | None = None
+        self._is_leading = False
+        #: The overlay has changes that may never be applied.
+        self._must_reset = False
+        self._cluster_uid = ""
+        self._elapsed_offset = 0.0
+        self._no_space_until = 0.0
+
+    # -- admit ------------------------------------------------------------------------------
+
+    def request(self, data: bytes) -> asyncio.Future[bytes]:
+        """Queue the request of a `Session`. The Raft layer limits their number and their time."""
+        future = self._loop.create_future()
+        while self._queue and self._queue[0][0].done():
+            self._queue.popleft()  # its deadline has passed while no command could run
+        self._queue.append((future, Request(data, *self._clocks())))
+        if self._is_leading:
+            self._changed.set()
+        elif self._role_check is None:
+            self._check_role()
+        return future
+
+    def _check_role(self) -> None:
+        """A new leader can lose its role before `lead` is called."""
+        self._role_check = None
+        if not self._raft.is_leader():
+            self._refuse_queued(NotLeader())
+        elif not self._is_leading:
+            self._role_check = self._loop.call_later(_CHECK_INTERVAL, self._check_role)
+
+    def _refuse_queued(self, error: RaftifyError) -> None:
+        _fail(self._queue, error)
+        self._queue.clear()
+
+    # -- execute ----------------------------------------------------------------------------
+
+    async def lead(self, term: int) -> None:
+        """Execute requests until cancelled. All entries of earlier terms must be applied."""
+        leadership = self._raft.leadership(term)
+        self._is_leading = True
+        try:
+            if self._job is not None:
+                await asyncio.wait([self._job])  # of an earlier term
+            await self._wait_for_store()
+            self._cluster_uid = self._raft.metrics().membership.cluster_uid
+            self._elapsed_offset = self._replica.head.elapsed - self._clocks()[1]
+            while True:
+                if self.shapes.is_done() and self._replica.head.cluster_uid == self._cluster_uid:
+                    await self._execute_until_refused(leadership)
+                else:
+                    await self._start(leadership)
+                await self._reset()
+        finally:
+            self._is_leading = False
+            self._requeue_refused()
+            self._appended = []
+            self._refuse_queued(NotLeader())
+
+    async def _start(self, leadership: Leadership) -> None:
+        """Store the shape of the class, and the UID of a new or recovered cluster."""
+        if not self.shapes.is_done():
+            await self.shapes.wait_until_allowed(leadership, self._refuse_queued)
+        if (batch := await self._execute(leadership, [], is_reset=True)) is not None:
+            self._append(leadership, batch, [])
+
+    async def _execute_until_refused(self, leadership: Leadership) -> None:
+        queue, is_reset = self._queue, True
+        self._must_reset = False
+        while not self._must_reset and self._replica.is_usable:
+            if not queue or len(self._appended) >= _MAX_ENTRIES:
+                self._changed.clear()
+                await self._changed.wait()
+                continue
+            if leadership.is_transferring:
+                await leadership.wait_until_not_transferring()
+                continue
+            calls = [queue.popleft() for _ in range(min(len(queue), _MAX_REQUESTS))]
+            calls = [call for call in calls if not call[0].done()]
+            if not calls:
+                continue
+            count = 0
+            try:
+                batch = await self._execute(leadership, [r for _, r in calls], is_reset=is_reset)
+                if batch is None or self._must_reset:
+                    return
+                count, is_reset = len(batch.results), False
+                self._append(leadership, batch, calls[:count])
+            finally:
+                queue.extendleft(reversed(calls[count:]))
+
+    async def _execute(
+        self, leadership: Leadership, requests: list[Request], *, is_reset: bool
+    ) -> Batch | None:
+        """Run a job. Return None if it has no entry, because it was ended or the store failed."""
+        has_space = self._loop.time() >= self._no_space_until
+        job = ExecutorJob(
+            (leadership.term, next(self._counter)),
+            self._cluster_uid,
+            self._elapsed_offset,
+            is_reset,
+            leadership.available_bytes if has_space else 0,
+            requests,
+        )
+        future = self._job = self._runner.run(job)
+        _TimeLimit(self._definition, self._runner, future, requests)
+        await asyncio.wait([future])  # the job and its time limit continue if `lead` is cancelled
+        if future.cancelled():
+            return None
+        try:
+            return future.result()
+        except StorageError as error:
+            self._logger.warning("cannot execute commands: %s", error)
+            return None
+
+    async def _reset(self) -> None:
+        """Wait until no appended entry can change the store. The overlay can then be emptied."""
+        while not all(appended.is_refused for appended in self._appended):
+            self._changed.clear()
+            await self._changed.wait()
+        if self._appended or self._job is None or self._job.cancelled() or self._job.exception():
+            await asyncio.sleep(_RESET_DELAY)
+        self._requeue_refused()
+        self._appended = []
+        await self._wait_for_store()
+
+    def _requeue_refused(self) -> None:
+        for appended in reversed(self._appended):
+            if appended.is_refused:
+                self._queue.extendleft(reversed(appended.calls))
+
+    async def _wait_for_store(self) -> None:
+        """Wait while the store is rebuilt or lacks space. The node then transfers its role."""
+        while not self._replica.is_usable:  # noqa: ASYNC110 - another thread changes it
+            await asyncio.sleep(_CHECK_INTERVAL)
+
+    # -- append and answer ------------------------------------------------------------------
+
+    def _append(self, leadership: Leadership, batch: Batch, calls: list[_Call]) -> None:
+        if batch.warning:
+            self._replica.warn(batch.warning.partition(" ")[0], batch.warning)
+        if not batch.entry:
+            _answer(calls, batch)
+            return
+        future = leadership.append(batch.entry, use_reserve=not batch.enlarges)
+        self._appended.append(appended := _Appended(batch, calls))
+        future.add_done_callback(partial(self._on_applied, appended))
+
+    def _on_applied(self, appended: _Appended, future: asyncio.Future[bytes]) -> None:
+        error = NodeStopped("the node stopped") if future.cancelled() else future.exception()
+        is_current = appended in self._appended
+        self._changed.set()
+        if error is None:
+            _answer(appended.calls, appended.batch)
+            if is_current:
+                self._appended.remove(appended)
+            return
+        if isinstance(error, QuotaExceeded) and appended.batch.enlarges:
+            self._no_space_until = self._loop.time() + _QUOTA_SECONDS
+        elif isinstance(error, QuotaExceeded | ProposalTooLarge) or not isinstance(error, Rejected):
+            # Another execution would not help, or the entry may still take effect.
+            _fail(appended.calls, error)
+        if is_current:
+            appended.is_refused = self._must_reset = True
+        else:
+            _fail(appended.calls, NotLeader())
+
+
+class _TimeLimit:
+    """Cancels the future of a job if one command takes too long, and marks its request as failed.
+
+    It counts its own checks, so that a pause of the whole process does not count.
+    """
+
+    def __init__(
+        self,
+        definition: Definition,
+        runner: Runner,
+        future: asyncio.Future[Batch],
+        requests: list[Request],
+    ) -> None:
+        self._definition = definition
+        self._runner = runner
+        self._future = future
+        self._requests = requests
+        self._position, self._seconds = IDLE, 0.0
+        self._timer = future.get_loop().call_later(_CHECK_INTERVAL, self._check)
+        future.add_done_callback(lambda _: self._timer.cancel())
+
+    def _check(self) -> None:
+        if self._future.done():
+            return
+        position = self._runner.position()
+        self._seconds = self._seconds + _CHECK_INTERVAL if position == self._position else 0.0
+        self._position = position
+        if position != IDLE:
+            request = self._requests[position]
+            label, limit = self._limit_of(request)
+            if self._seconds >= limit:
+                problem = f"{label} has exceeded its time limit of {limit:g} s"
+                request.failure = (
+                    f"{problem}, so it had no effect. No other command runs meanwhile: split the "
+                    "work into several calls, or use @command(time_limit=...)"
+                )
+                self._future.cancel()
+                self._runner.abandon(problem)
+                return
+        self._timer = self._future.get_loop().call_later(_CHECK_INTERVAL, self._check)
+
+    def _limit_of(self, request: Request) -> tuple[str, float]:
+        with suppress(RaftifyError, KeyError):
+            if (parts := Session.split(request.data)) is not None:
+                method = self._definition.commands[split_call(parts[3])[0]]
+                return method.label, method.time_limit or DEFAULT_TIME_LIMIT
+        return "a request", DEFAULT_TIME_LIMIT
+
+
+def _answer(calls: list[_Call], batch: Batch) -> None:
+    for (future, _), result in zip(calls, batch.results, strict=True):
+        if future.done():
+            continue
+        if isinstance(result, bytes):
+            future.set_result(result)
+        else:
+            future.set_exception(result.error())
+
+
+def _fail(calls: Iterable[_Call], error: BaseException) -> None:
+    for future, _ in calls:
+        if not future.done():
+            # A shared exception would collect the tracebacks of all callers.
+            future.set_exception(copy.copy(error))

@@ -1,0 +1,112 @@
+"""The threads that run the user's code, and their end after a time limit."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Callable
+from contextlib import suppress
+from typing import Final, Protocol
+
+from raftify.concurrency.tasks import BackgroundTasks
+from raftify.concurrency.threads import InterruptibleExecutor
+from raftify.errors import RaftifyError
+from raftify.objects.leader.executor import Batch, Executor, ExecutorJob
+from raftify.objects.state.context import Interrupted
+from raftify.objects.state.definition import Definition
+from raftify.objects.store.replica import Replica
+from raftify.raft.api.raft import Raft
+
+#: Seconds between two checks whether an abandoned thread has ended.
+_CHECK_INTERVAL: Final = 1.0
+
+
+class Threads:
+    """Creates the threads of a member, and reports those that do not end."""
+
+    def __init__(
+        self,
+        raft: Raft[Replica],
+        create: Callable[[], InterruptibleExecutor],
+        logger: logging.Logger,
+    ) -> None:
+        self.create = create
+        self.background = BackgroundTasks(logger)
+        #: The number of abandoned threads that still run.
+        self.abandoned = 0
+        self._raft = raft
+        self._logger = logger
+
+    def abandon(self, thread: InterruptibleExecutor, problem: str) -> None:
+        """Log `problem` with the stack of `thread`, interrupt it, and never use it again."""
+        self._logger.error("%s", problem)
+        for line in thread.interrupt(Interrupted):
+            self._logger.error("  at %s", line)
+        self.abandoned += 1
+        task = asyncio.create_task(self._wait_for_end(thread, problem))
+        self.background.add(task, "wait for an interrupted thread")
+
+    async def _wait_for_end(self, thread: InterruptibleExecutor, problem: str) -> None:
+        await asyncio.sleep(_CHECK_INTERVAL)
+        if thread.is_alive():
+            raft, key = self._raft, f"thread {id(thread)}"
+            raft.state_machine().warn(
+                key, f"{problem}. Its thread still runs, and slows this member down: restart it"
+            )
+            # Only once, because all members can have such a thread.
+            if raft.is_leader():
+                with suppress(RaftifyError):
+                    await raft.transfer_leader()
+            while thread.is_alive():  # noqa: ASYNC110 - a thread has no event for its end
+                await asyncio.sleep(_CHECK_INTERVAL)
+            raft.state_machine().warn(key, "")
+        self.abandoned -= 1
+
+
+class Runner(Protocol):
+    """Runs an `Executor` outside of the event loop, one job at a time."""
+
+    def run(self, job: ExecutorJob) -> asyncio.Future[Batch]:
+        """Start `Executor.run`."""
+
+    def position(self) -> int:
+        """Return `Executor.position`."""
+
+    def abandon(self, problem: str) -> None:
+        """End the running job and log `problem`. The next job gets a new executor."""
+
+    async def close(self) -> None:
+        """End the executor, also in the middle of a job."""
+
+
+class ThreadRunner:
+    """Implements `Runner` with a thread. It cannot stop C code that holds the GIL."""
+
+    def __init__(self, definition: Definition, replica: Replica, threads: Threads) -> None:
+        self._definition = definition
+        self._replica = replica
+        self._threads = threads
+        self._create()
+
+    def _create(self) -> None:
+        self._thread = self._threads.create()
+        self._executor = Executor(self._definition, self._replica.reader, self._thread.clock)
+
+    def run(self, job: ExecutorJob) -> asyncio.Future[Batch]:
+        return self._thread.run(self._executor.run, job)
+
+    def position(self) -> int:
+        return self._executor.position
+
+    def abandon(self, problem: str) -> None:
+        self._threads.abandon(self._thread, problem)
+        self._close_reader()
+        self._create()
+
+    async def close(self) -> None:
+        self._close_reader()
+        self._thread.interrupt(Interrupted)
+
+    def _close_reader(self) -> None:
+        if self._executor.reader is not None:
+            self._executor.reader.close()

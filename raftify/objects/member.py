@@ -1,0 +1,184 @@
+"""Member: a `Node` without its start and stop, so that the test tools can use it, too."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import time
+from collections.abc import AsyncIterator, Callable
+from contextlib import suppress
+from dataclasses import dataclass
+from typing import Final, cast
+
+from raftify.concurrency.tasks import Deadline
+from raftify.concurrency.threads import MACHINE_THREAD, InterruptibleExecutor, ThreadWorker
+from raftify.errors import ConfigError, DeadlineExceeded, QueryFailed
+from raftify.objects.caller import R, S, StateCaller
+from raftify.objects.leader.executor import MAX_ENTRY_BYTES
+from raftify.objects.leader.pipeline import Pipeline
+from raftify.objects.leader.threads import Runner, ThreadRunner, Threads
+from raftify.objects.reads import Reads
+from raftify.objects.state.context import Context
+from raftify.objects.state.definition import Definition
+from raftify.objects.state.transaction import run_function, run_query
+from raftify.objects.store.records import Reader
+from raftify.objects.store.replica import Replica
+from raftify.objects.values.methods import split_call
+from raftify.objects.values.shape import Shape
+from raftify.raft.api.raft import Raft
+from raftify.raft.config import Config
+from raftify.raft.service import Caller
+
+#: Seconds for which the stop waits for the cancelled tasks. They do not wait for their threads.
+_STOP_TIMEOUT: Final = 1.0
+
+
+@dataclass(frozen=True, slots=True)
+class MemberEnvironment:
+    """What a member takes from its machine. The test tools replace it.
+
+    Attributes:
+        clocks: returns the wall clock and a monotonic clock, in seconds.
+        create_runner: chooses where commands run.
+    """
+
+    clocks: Callable[[], tuple[float, float]] = lambda: (time.time(), time.monotonic())
+    create_thread: Callable[[], InterruptibleExecutor] = lambda: ThreadWorker(MACHINE_THREAD)
+    create_runner: Callable[[Definition, Replica, Threads], Runner] = ThreadRunner
+
+
+class MemberService:
+    """The `Service` of one start of a member: commands while it leads, and reads."""
+
+    def __init__(
+        self,
+        raft: Raft[Replica],
+        definition: Definition,
+        config: Config,
+        environment: MemberEnvironment,
+        logger: logging.Logger,
+    ) -> None:
+        replica = raft.state_machine()
+        self._definition = definition
+        self._config = config
+        self._threads = Threads(raft, environment.create_thread, logger)
+        self._runner = environment.create_runner(definition, replica, self._threads)
+        self._pipeline = Pipeline(raft, definition, self._runner, environment.clocks, logger)
+        self._reads = Reads(replica, self._threads)
+        #: The last stored shape that this member could read.
+        self._readable: bytes | None = None
+        raft.serve(self)
+        raft.on_leader_change(self._pipeline.lead)
+        self._closing = asyncio.create_task(self._close_after(raft), name="raftify-member")
+
+    async def wait_until_closed(self) -> None:
+        """Wait for the end of the threads, which follows the stop of the node."""
+        await self._closing
+
+    async def _close_after(self, raft: Raft) -> None:
+        """The node can stop at any time, for example with `leave`."""
+        try:
+            with suppress(Exception):  # the program gets it from `run`, or from its block
+                await raft.wait_until_stopped()
+        finally:
+            self._reads.close()
+            await self._runner.close()
+            await self._threads.background.end(timeout=_STOP_TIMEOUT)
+
+    def request(self, data: bytes, caller: Caller, deadline: float) -> asyncio.Future[bytes]:
+        return self._pipeline.request(data)
+
+    async def query(self, data: bytes) -> bytes:
+        definition = self._definition
+        method = definition.queries.get(split_call(data)[0])
+        return await self.read(
+            lambda reader, context: run_query(definition, reader, data, context),
+            method.label if method else "a query",
+            (method and method.time_limit) or self._config.proposal_timeout,
+        )
+
+    def stream(self, data: bytes) -> AsyncIterator[bytes]:
+        raise NotImplementedError
+
+    async def read(
+        self, function: Callable[[Reader, Context], R], label: str, time_limit: float
+    ) -> R:
+        """Run `function` on the applied records; see `Reads.run`."""
+
+        def checked(reader: Reader, context: Context, shape: bytes | None) -> R:
+            if shape is not None and shape != self._readable:
+                if not self._definition.shape.can_read(Shape.decode(shape)):
+                    raise QueryFailed(
+                        f"this member's {self._definition.name} cannot read the data of the "
+                        "cluster, which has another shape: install the cluster's release"
+                    )
+                self._readable = shape
+            return function(reader, context)
+
+        return await self._reads.run(checked, label, time_limit)
+
+
+class Member(StateCaller[S]):
+    """The calls of a `Node`, on a `Raft` that the subclass starts."""
+
+    def __init__(self, state: type[S], config: Config | None = None) -> None:
+        super().__init__(state, config)
+        if self._config.max_proposal_bytes < MAX_ENTRY_BYTES:
+            raise ConfigError(
+                f"Config.max_proposal_bytes must be at least {MAX_ENTRY_BYTES} for a State class, "
+                "because the log must accept each batch of transactions"
+            )
+        self._service: MemberService | None = None
+
+    def _attach(
+        self, raft: Raft[Replica], environment: MemberEnvironment, logger: logging.Logger
+    ) -> MemberService:
+        """Use `raft` from now on. Call this on its event loop, directly after its start."""
+        self._connect(raft)
+        service = MemberService(raft, self._definition, self._config, environment, logger)
+        self._origin._service = service
+        return service
+
+    @property
+    def raft(self) -> Raft[Replica]:
+        """The framework's node, for metrics, membership changes and `on_leader_change`.
+
+        Raises:
+            NodeStopped: the node was not started.
+        """
+        return cast("Raft[Replica]", self._connected()[0])
+
+    async def ready(self, *, timeout: float | None = None) -> None:
+        """Wait until this node belongs to a cluster with a leader and has caught up.
+
+        Args:
+            timeout: seconds; by default `Config.snapshot_timeout`.
+
+        Raises:
+            DeadlineExceeded: not within `timeout`. The message says what the node waits for.
+            NodeStopped: the node is not running.
+        """
+        await self.raft.ready(timeout=timeout)
+
+    def _end_watches(self) -> None:
+        """End all current watches, and further ones until the next start."""
+
+    async def _read_function(self, function: Callable[[S], R], name: str) -> R:
+        raft, service, definition = self.raft, self._origin._service, self._definition
+        assert service is not None
+        timeout = self._timeout or self._config.proposal_timeout
+        deadline = Deadline(timeout)
+        if not self._is_stale:
+            await raft.read_index(timeout=timeout)
+        limit = asyncio.timeout_at(deadline.at)
+        try:
+            async with limit:
+                return await service.read(
+                    lambda reader, context: run_function(definition, reader, function, context),
+                    f"the read {name}",
+                    timeout,
+                )
+        except TimeoutError:
+            if not limit.expired():
+                raise  # from the function
+            raise DeadlineExceeded(f"the read {name} did not end within {timeout:g} s") from None

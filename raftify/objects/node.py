@@ -1,0 +1,134 @@
+"""`Node`: runs a member of a cluster that replicates a `State` class."""
+
+from __future__ import annotations
+
+import logging
+import os
+from collections.abc import AsyncIterator, Iterable
+from contextlib import AbstractAsyncContextManager, asynccontextmanager
+from functools import partial
+from pathlib import Path
+from types import TracebackType
+from typing import Literal, Self
+
+from raftify.concurrency.lifespan import on_stop_signal, run_in_background
+from raftify.concurrency.tasks import run_shielded
+from raftify.errors import ConfigError
+from raftify.errors.arguments import check_bool
+from raftify.errors.text import line_logger
+from raftify.objects.caller import S
+from raftify.objects.member import Member, MemberEnvironment
+from raftify.objects.store.replica import Replica
+from raftify.raft.api.monitor import NodeMonitor
+from raftify.raft.api.raft import Raft
+from raftify.raft.config import Config
+
+
+class Node(Member[S]):
+    """A member of a cluster, with its own replica of the class `state`.
+
+        async with Node(Bank, address=ME, cluster=CLUSTER, data_dir="data") as node:
+            await node.call(Bank.transfer, "ann", "bob", 5)
+
+    All members use the same code at every start; `Raft.open` describes the arguments and the
+    errors. The block is entered immediately, and calls wait for a leader until their timeout. If
+    the node fails, the block is cancelled and raises the error of the node.
+
+    Args:
+        exit_on_failure: applies only to `lifespan`.
+
+    Raises:
+        ConfigError: `state` cannot be replicated, or an argument is invalid.
+    """
+
+    def __init__(
+        self,
+        state: type[S],
+        /,
+        *,
+        address: str,
+        cluster: str | Iterable[str],
+        data_dir: str | os.PathLike[str],
+        backend: Literal["lmdb", "rocksdb"] = "lmdb",
+        initial_size: int | None = None,
+        name: str | None = None,
+        create: bool = True,
+        rejoin: bool = False,
+        listen_address: str | None = None,
+        peer_address: str | None = None,
+        config: Config | None = None,
+        exit_on_failure: bool = True,
+    ) -> None:
+        super().__init__(state, config)
+        self._exit_on_failure = check_bool("exit_on_failure", exit_on_failure)
+        self._data_dir = data_dir
+        self._open = partial(
+            Raft.open, address=address, cluster=cluster, data_dir=data_dir, backend=backend,
+            initial_size=initial_size, name=name, create=create, rejoin=rejoin,
+            listen_address=listen_address, peer_address=peer_address, config=self._config,
+        )  # fmt: skip
+        self._block: AbstractAsyncContextManager[None] | None = None
+        self._monitor = NodeMonitor(str(address), self._config)
+
+    @property
+    def monitor(self) -> NodeMonitor:
+        """The health checks and the report of this node. Unlike `raft`, it exists at any time."""
+        return self._monitor
+
+    async def __aenter__(self) -> Self:
+        if self._origin._block is not None:
+            raise ConfigError("this node is running already: enter its `with` block only once")
+        block = self._origin._block = self._run()
+        self._monitor.has_failed_to_start = False
+        try:
+            await block.__aenter__()
+        except BaseException:
+            self._origin._block = None
+            self._monitor.has_failed_to_start = True
+            raise
+        return self
+
+    async def __aexit__(
+        self,
+        kind: type[BaseException] | None,
+        error: BaseException | None,
+        traceback: TracebackType | None,
+    ) -> None:
+        block, self._origin._block = self._origin._block, None
+        assert block is not None
+        await block.__aexit__(kind, error, traceback)
+
+    @asynccontextmanager
+    async def lifespan(self, app: object, /) -> AsyncIterator[None]:
+        """Run the node as long as an ASGI application: `FastAPI(lifespan=node.lifespan)`.
+
+        If the node fails, the cause is logged, and the process exits immediately with code 1. With
+        `exit_on_failure=False`, the application continues, and calls raise NodeStopped.
+
+        On the main thread, SIGTERM and SIGINT end all watches, because a server waits for open
+        responses before it ends the lifespan. The server's signal handlers still run. Cancelling
+        the block stops the node.
+
+        Args:
+            app: is not used.
+
+        Raises:
+            RaftifyError: the node cannot start; see `Raft.open`.
+        """
+        async with run_in_background(self, exit_on_failure=self._exit_on_failure):
+            with on_stop_signal(self._end_watches):
+                yield
+
+    @asynccontextmanager
+    async def _run(self) -> AsyncIterator[None]:
+        logger = line_logger(logging.getLogger("raftify"))
+        replica, service = Replica(Path(self._data_dir)), None
+        replica.program_version = self._definition.shape.fingerprint
+        try:
+            async with self._open(replica) as raft:
+                service = self._attach(raft, MemberEnvironment(), logger)
+                self._monitor.follow(raft.monitor)
+                yield
+        finally:
+            if service is not None:
+                await run_shielded(service.wait_until_closed())

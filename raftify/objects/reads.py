@@ -1,0 +1,196 @@
+"""Reads: runs the read functions of one member on threads, beside its writes."""
+
+from __future__ import annotations
+
+import asyncio
+import copy
+from collections import deque
+from collections.abc import Callable
+from contextlib import suppress
+from dataclasses import dataclass, field
+from typing import Any, Final, TypeVar
+
+from raftify.concurrency.threads import InterruptibleExecutor
+from raftify.errors import NodeStopped, Overloaded, QueryFailed, StorageError
+from raftify.objects.leader.threads import Threads
+from raftify.objects.state.context import Context, Interrupted
+from raftify.objects.store.records import SHAPE, Reader, StoreReader, read_head
+from raftify.objects.store.replica import Replica
+
+R = TypeVar("R")
+
+#: Seconds after which another thread takes the reads that wait behind a slow one.
+_SHARE_SECONDS: Final = 0.02
+#: Further reads wait. The threads that do not end after their time limit count, too.
+MAX_THREADS: Final = 32
+#: Seconds until a read tries again while the store is rebuilt.
+_RETRY_INTERVAL: Final = 0.05
+
+
+@dataclass(slots=True, eq=False)
+class _Read:
+    function: Callable[[Reader, Context, bytes | None], object]
+    label: str
+    time_limit: float
+    future: asyncio.Future[Any]
+
+
+@dataclass(slots=True)
+class _Group:
+    """Reads that share a thread and a snapshot of the store, which is opened after all began."""
+
+    waiting: deque[_Read]
+    #: With the result, or with the exception.
+    finished: deque[tuple[_Read, object, BaseException | None]] = field(default_factory=deque)
+    running: _Read | None = None
+    reader: StoreReader | None = None
+
+
+class Reads:
+    """Usually one thread runs all reads. A slow read keeps its thread, and delays no other one."""
+
+    def __init__(self, replica: Replica, threads: Threads) -> None:
+        self._replica = replica
+        self._threads = threads
+        self._queue: deque[_Read] = deque()
+        self._idle: list[InterruptibleExecutor] = []
+        self._busy = 0
+        #: A group is younger than `_SHARE_SECONDS`. New reads wait for it.
+        self._has_new_group = False
+        self._is_closed = False
+
+    async def run(
+        self, function: Callable[[Reader, Context, bytes | None], R], label: str, time_limit: float
+    ) -> R:
+        """Return the result of `function` for the applied records, their context and their shape.
+
+        After a cancellation or `time_limit` seconds, the snapshot of a slow read is closed, because
+        the file of the store grows while it is open.
+
+        Raises:
+            QueryFailed: the time limit has passed.
+            Overloaded: all threads are in code that does not end.
+            NodeStopped: `close` was called.
+        """
+        while not self._is_closed:
+            future: asyncio.Future[R] = asyncio.get_running_loop().create_future()
+            self._queue.append(_Read(function, label, time_limit, future))
+            self._start_group()
+            try:
+                return await future
+            except StorageError:
+                if self._replica.is_usable:
+                    raise
+            while not self._replica.is_usable and not self._is_closed:  # noqa: ASYNC110 - rare
+                await asyncio.sleep(_RETRY_INTERVAL)
+        raise NodeStopped("the node has stopped")
+
+    def close(self) -> None:
+        """End the idle threads. The cancelled tasks of `Threads.background` end the others."""
+        self._is_closed = True
+        _fail(self._queue, NodeStopped("the node has stopped"))
+        while self._idle:
+            self._idle.pop().interrupt(Interrupted)
+
+    def _start_group(self) -> None:
+        if self._has_new_group or not self._queue or self._is_closed:
+            return
+        if self._threads.abandoned >= MAX_THREADS:
+            problem = f"{MAX_THREADS} reads or commands of this member do not end: restart it"
+            _fail(self._queue, Overloaded(problem))
+        elif self._busy + self._threads.abandoned < MAX_THREADS:
+            self._has_new_group = True
+            self._busy += 1
+            self._threads.background.add(asyncio.create_task(self._serve()), "run reads")
+
+    async def _serve(self) -> None:
+        group, self._queue = _Group(self._queue), deque()
+        thread = self._idle.pop() if self._idle else self._threads.create()
+        job = thread.run(self._run_group, group)
+        try:
+            await asyncio.wait([job], timeout=_SHARE_SECONDS)
+            while not job.done() and group.running is None:
+                await asyncio.wait([job], timeout=_SHARE_SECONDS)
+            with suppress(IndexError):  # the thread takes them from the other end
+                while True:
+                    self._queue.appendleft(group.waiting.pop())
+            if job.done():
+                self._idle.append(thread)
+            self._has_new_group = False
+            self._start_group()
+            if not job.done():
+                await self._wait_for_slow_read(group, thread, job)
+                asyncio.get_running_loop().call_soon(self._start_group)
+        except asyncio.CancelledError:
+            thread.interrupt(Interrupted)
+            raise
+        finally:
+            self._busy -= 1
+            job.cancel()
+            _deliver(group)
+            group.waiting.extend(filter(None, [group.running]))
+            _fail(group.waiting, NodeStopped("the node has stopped"))
+            if group.reader is not None:
+                group.reader.close()
+
+    async def _wait_for_slow_read(
+        self, group: _Group, thread: InterruptibleExecutor, job: asyncio.Future[None]
+    ) -> None:
+        seconds = 0.0  # it counts the checks, so that a pause of the process does not count
+        while not job.done():
+            _deliver(group)
+            seconds += _SHARE_SECONDS
+            if (read := group.running) is not None:
+                if seconds > read.time_limit:
+                    problem = f"{read.label} has exceeded its time limit of {read.time_limit:g} s"
+                    _fail(deque([read]), QueryFailed(f"{problem}: read fewer records in one call"))
+                    self._threads.abandon(thread, problem)
+                    return
+                if read.future.done() and group.reader is not None:
+                    group.reader.close()
+            await asyncio.wait([job], timeout=_SHARE_SECONDS)
+        self._idle.append(thread)
+
+    def _run_group(self, group: _Group) -> None:
+        """Run the reads on the thread."""
+        state: tuple[Reader, Context, bytes | None] | None = None
+        while True:
+            try:
+                read = group.running = group.waiting.popleft()
+            except IndexError:
+                return
+            try:
+                if state is None:
+                    reader = group.reader = self._replica.reader()
+                    head = read_head(reader)
+                    context = Context(head.revision, head.time, head.elapsed)
+                    state = reader, context, reader.get(SHAPE)
+                if not read.future.done():
+                    group.finished.append((read, read.function(*state), None))
+            except Interrupted:
+                raise
+            except BaseException as error:  # noqa: BLE001 - passed to the caller
+                group.finished.append((read, None, error))
+            group.running = None
+
+
+def _deliver(group: _Group) -> None:
+    while group.finished:
+        read, result, error = group.finished.popleft()
+        if read.future.done():
+            continue
+        if error is None:
+            read.future.set_result(result)
+        elif isinstance(error, Exception) and not isinstance(error, StopIteration):
+            read.future.set_exception(error)
+        else:  # a future cannot pass on StopIteration, and SystemExit would end the event loop
+            failure = QueryFailed(f"{read.label} raised {type(error).__name__}")
+            failure.__cause__ = error
+            read.future.set_exception(failure)
+
+
+def _fail(reads: deque[_Read], error: Exception) -> None:
+    with suppress(IndexError):
+        while True:
+            if not (future := reads.popleft().future).done():
+                future.set_exception(copy.copy(error))
