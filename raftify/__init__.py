@@ -3,7 +3,7 @@
 raftify has three layers. The README helps to choose one.
 
     coordination/   layer 3: locks, elections, maps, queues, the etcd API (`connect`, `serve`)
-    model/          layer 2: replicates a class (`State`, `Node`, `Client`)
+    objects/        layer 2: replicates a class (`State`, `Node`, `Client`)
     raft/           layer 1: replicates a state machine (`Raft`, `RaftServiceClient`)
     core/           the algorithm without I/O (`RawNode`, `Ready`, `ConfChangeV2`)
 
@@ -99,10 +99,12 @@ _LAZY = {
         "coordination.primitives.queues": ["Job", "Queue"],
         "coordination.start": ["connect", "serve"],
         "monitoring.export": ["export_metrics"],
-        "model.replica.changes": ["Change"],
-        "model.client": ["Client"],
-        "model.node": ["Node"],
-        "model.state": ["Context", "State", "command", "context", "migration", "query"],
+        "objects.client": ["Client"],
+        "objects.node": ["Node"],
+        "objects.state.context": ["Context", "context"],
+        "objects.state.state": ["State", "command", "query"],
+        "objects.state.table": ["Table"],
+        "objects.values.aliases": ["StoredAs"],
     }.items()
     for name in names
 }
@@ -114,12 +116,14 @@ if TYPE_CHECKING:
     from raftify.coordination.primitives.maps import Event, Item, Map
     from raftify.coordination.primitives.queues import Job, Queue
     from raftify.coordination.start import connect, serve
-    from raftify.model.client import Client
-    from raftify.model.node import Node
-    from raftify.model.replica.changes import Change
-    from raftify.model.state import Context, State, command, context, migration, query
     from raftify.monitoring.export import export_metrics
     from raftify.monitoring.http import serve_http
+    from raftify.objects.client import Client
+    from raftify.objects.node import Node
+    from raftify.objects.state.context import Context, context
+    from raftify.objects.state.state import State, command, query
+    from raftify.objects.state.table import Table
+    from raftify.objects.values.aliases import StoredAs
 else:
 
     def __getattr__(name: str) -> object:
@@ -137,7 +141,6 @@ __all__ = [
     "Address",
     "BinaryWriter",
     "Caller",
-    "Change",
     "ChangesLost",
     "Client",
     "Cluster",
@@ -203,7 +206,9 @@ __all__ = [
     "Session",
     "StableStorage",
     "State",
+    "StoredAs",
     "StreamingStateMachine",
+    "Table",
     "TlsConfig",
     "UnsupportedCommand",
     "VersionConflict",
@@ -215,7 +220,6 @@ __all__ = [
     "context",
     "create_client",
     "export_metrics",
-    "migration",
     "new_event_loop",
     "query",
     "serve",

@@ -26,9 +26,9 @@ from raftify.coordination.primitives import cluster, leases, locks, maps, queues
 from raftify.coordination.primitives.maps import Event, Item
 from raftify.coordination.primitives.queues import Job
 from raftify.errors import ConfigError
-from raftify.model import client as model_client
-from raftify.model import node
 from raftify.monitoring import http as server
+from raftify.objects import client as objects_client
+from raftify.objects import node
 from raftify.raft import client
 from raftify.raft.api import leader_tasks, raft, wait
 from raftify.raft.client import session
@@ -91,7 +91,7 @@ def lifespan(self, app: object, /) -> NoReturn:  # noqa: ARG001 - as in `raftify
 
 
 # After a change here or in one of these classes, run `python -m scripts.generate.blocking_stub`.
-Client = blocking_class(model_client.Client)
+Client = blocking_class(objects_client.Client)
 LeaderTask = blocking_class(leader_tasks.LeaderTask)
 Node = blocking_class(node.Node, lifespan=lifespan)
 Raft = blocking_class(raft.Raft, on_leader_change=on_leader_change)

@@ -12,7 +12,7 @@ from types import GenericAlias
 from typing import Any, Final
 
 from raftify.blocking.loop_thread import OpenBlock, close_when_freed, run
-from raftify.model.client import Client
+from raftify.objects.client import Client
 from raftify.raft.client import RaftServiceClient
 from raftify.raft.state_machine import AbstractStateMachine
 

@@ -10,7 +10,6 @@ import asyncio
 import codecs
 import importlib
 import inspect
-import re
 import sys
 from collections.abc import Callable
 from dataclasses import dataclass
@@ -49,8 +48,6 @@ MachineDecoder: TypeAlias = (
 )
 Json = dict[str, object]
 
-#: The beginning of an entry of a `State` class.
-_STATE_ENTRY: Final = re.compile(rb"(schema|[\w\x80-\xff]+:[0-9a-f]{8}) [\x90-\x9f\xdc]")
 _CHANGE_TEXTS: Final = {
     ConfChangeType.ADD_NODE: "add voter",
     ConfChangeType.REMOVE_NODE: "remove node",
@@ -229,11 +226,6 @@ def _view_proposal(data: bytes, preview_bytes: int | None, decoders: Decoders) -
         from raftify.coordination.store import protocol  # noqa: PLC0415 - it delays the start
 
         if text := protocol.entry_text(data):
-            return EntryView("normal", text, {**content, "entry": text})
-    if decoded is None and _STATE_ENTRY.match(data):
-        from raftify.model.debugging.replay import entry_text  # noqa: PLC0415 - it delays the start
-
-        if text := entry_text(data):
             return EntryView("normal", text, {**content, "entry": text})
     if decoded is None:
         return EntryView("normal", preview(data, preview_bytes), content)

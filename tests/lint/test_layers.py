@@ -21,7 +21,7 @@ MAX_ENTRIES = 12
 
 #: The entries of a folder, lowest first. Entries between two "<" must not import each other.
 ORDER = {
-    "": "errors version < concurrency core < raft < model coordination < monitoring testing "
+    "": "errors version < concurrency core < raft < objects coordination < monitoring testing "
     "< blocking cli < __init__",
     "raft": "latency peers service state_machine < config wire < sessions storage transport "
     "< client node < api",
@@ -36,7 +36,7 @@ USERS = {
     "grpc": ["raft/transport"],
     "hypothesis": ["testing"],
     "lmdb": ["raft/storage/lmdb", "objects/store"],
-    "msgspec": ["model", "coordination", "monitoring", "testing"],
+    "msgspec": ["objects", "coordination", "monitoring", "testing"],
     "prometheus_client": ["monitoring"],
     "pytest": ["testing"],
     "rich": ["cli"],
@@ -46,6 +46,8 @@ USERS = {
 }
 #: Type checkers contain these modules, and the package does not import them at run time.
 ONLY_FOR_TYPES = {"_typeshed", "typing_extensions"}
+#: Their input selects the code that they run, and a peer, a client or a backup can send any input.
+RUN_CODE = {"pickle", "marshal", "shelve"}
 #: Modules with side effects or hidden state, which the core must not use.
 NOT_IN_CORE = {"asyncio", "time", "threading", "socket", "logging", "os", "io", "pathlib"}
 
@@ -120,7 +122,7 @@ def test_imports_lead_to_lower_layers(folder: str, graphs: dict[str, dict[str, s
         assert {name for name in imported if rank[name] >= rank[entry]} == set(), entry
 
 
-@pytest.mark.parametrize("folder", ["coordination"])
+@pytest.mark.parametrize("folder", ["coordination", "objects"])
 def test_the_upper_layers_use_only_public_names_of_the_raft_layer(folder: str) -> None:
     """They import each name from its own module, because the package `raftify` is above them."""
     listed = Path(__file__).with_name("public_names.txt").read_text().split("\n\n")
@@ -141,6 +143,11 @@ def test_libraries_are_imported_only_where_allowed() -> None:
         libraries = {name.split(".")[0] for name in names} - {"raftify", *ONLY_FOR_TYPES}
         for library in libraries - sys.stdlib_module_names:
             assert any(map(path.is_relative_to, USERS[library])), f"{path} imports {library}"
+
+
+def test_no_module_imports_a_decoder_that_can_run_code() -> None:
+    for path, names in all_imports().items():
+        assert not RUN_CODE & {name.split(".")[0].lstrip("_") for name in names}, path
 
 
 def test_the_core_is_sans_io() -> None:

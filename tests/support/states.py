@@ -5,16 +5,22 @@ from __future__ import annotations
 import inspect
 import logging
 from collections.abc import Awaitable, Callable
-from dataclasses import dataclass, field
+from contextlib import closing
 from datetime import datetime
-from typing import Any
+from random import Random
+from typing import Any, TypeVar
 
-from raftify import Config, State, command, context, query
-from raftify.model.replica.replica import Replica
+from raftify import Config, State, Table, command, context, query
+from raftify.objects.caller import S, StateCaller
+from raftify.objects.member import Member, MemberEnvironment
+from raftify.objects.state.definition import definition_of
+from raftify.objects.store.replica import Replica
 from raftify.testing.invariants import AllInvariants
 from raftify.testing.simulation import SimulatedCluster, SimulatedNode, simulate
-from raftify.testing.simulation.cluster import SimulatedCaller
+from raftify.testing.simulation.instrumentation import Latency, SimulatedWorker, random_latency
 from tests.support.simulation import stop_all
+
+T = TypeVar("T")
 
 
 class NotEnoughMoney(Exception):
@@ -27,9 +33,8 @@ class NoSuchAccount(NotEnoughMoney):
     pass
 
 
-@dataclass
 class Bank(State):
-    accounts: dict[str, int] = field(default_factory=dict)
+    accounts: Table[str, int]
 
     @command
     def deposit(self, account: str, amount: int = 1) -> int:
@@ -38,11 +43,11 @@ class Bank(State):
 
     @command(raises=(NotEnoughMoney,))
     def transfer(self, source: str, target: str, amount: int) -> int:
+        self.deposit(target, amount)
         if source not in self.accounts:
             raise NoSuchAccount(source, missing=amount)
         if self.accounts[source] < amount:
             raise NotEnoughMoney(source, missing=amount - self.accounts[source])
-        self.deposit(target, amount)
         return self.deposit(source, -amount)
 
     @command
@@ -50,9 +55,8 @@ class Bank(State):
         return self.accounts.pop(account)
 
     @command
-    def lottery(self) -> tuple[datetime, int]:
-        self.accounts["winner"] = context().random.getrandbits(40)
-        return context().now, context().index
+    def clocks(self) -> tuple[datetime, float, int]:
+        return context().now, context().elapsed, context().revision
 
     @query(raises=(KeyError,))
     def balance(self, account: str) -> int:
@@ -62,23 +66,56 @@ class Bank(State):
         self.accounts.clear()
 
 
-def started(kind: type[State]) -> Replica[Any]:
-    """Return a replica that accepts commands, without a cluster."""
-    replica = Replica(kind)
-    replica.entry_is_from_leader = True
-    replica.apply(replica.upgrade_entry())
-    replica.entry_is_from_leader = False
+def replica_of(kind: type[State]) -> Replica:
+    """Return the state machine of a member with this class. Its records are in memory."""
+    replica = Replica(None)
+    replica.program_version = definition_of(kind).shape.fingerprint
     return replica
+
+
+class SimulatedMember(Member[S]):
+    """The `Node` of one process of `node`. Create one after each start, also if it is not used.
+
+    Attributes:
+        latency: mean seconds of a job on one of its threads, which execute commands and reads.
+    """
+
+    def __init__(self, kind: type[S], node: SimulatedNode[Replica]) -> None:
+        super().__init__(kind, node.runtime.config)
+        process, loop, random = node.process, node.cluster.loop, Random(node.random.random())
+        assert process is not None
+        assert node.facade is not None
+        self.kind, self.node, self.latency = kind, node, 0.0002
+        environment = MemberEnvironment(
+            lambda: (node.runtime.context.wall_clock(), loop.time()),
+            lambda: SimulatedWorker(
+                loop, process, Latency(random_latency(random, lambda: self.latency))
+            ),
+        )
+        process.run(self._attach, node.facade, environment, node.cluster.logger)
+
+    async def run(self, function: Callable[[Member[S]], Awaitable[T]]) -> T:
+        """Run `function` in the node's process; see `SimulatedNode.call`."""
+        return await self.node.call(lambda _: function(self))
+
+
+class SimulatedClient(StateCaller[S]):
+    """A `Client` on a new machine. Close `client` at the end."""
+
+    def __init__(self, state: type[S], cluster: SimulatedCluster) -> None:
+        super().__init__(state, cluster.config)
+        self.client = cluster.client()
+        self._connect(self.client)
 
 
 class Members:
     """A simulated cluster with a `Node` on each member."""
 
-    def __init__(self, cluster: SimulatedCluster[Replica[Any]]) -> None:
+    def __init__(self, cluster: SimulatedCluster[Replica], kind: type[State]) -> None:
         self.cluster = cluster
-        self.callers = {node: SimulatedCaller(node) for node in cluster.running()}
+        self.callers = {node: SimulatedMember(kind, node) for node in cluster.running()}
 
-    async def roles(self) -> list[SimulatedNode[Replica[Any]]]:
+    async def roles(self) -> list[SimulatedNode[Replica]]:
         """Return the running nodes. The leader is the first."""
         leader = await self.cluster.leader()
         return sorted(self.cluster.running(), key=lambda node: node is not leader)
@@ -92,18 +129,24 @@ class Members:
     async def restart(self, node: SimulatedNode[Any], kind: type[State] | None = None) -> None:
         if node.running:
             await node.stop()
-        wanted = kind or node.machine.definition.kind
-        self.cluster.make_machine = lambda: Replica(wanted)
+        wanted = kind or self.callers[node].kind
+        self.cluster.make_machine = lambda: replica_of(wanted)
         node.start()
-        self.callers[node] = SimulatedCaller(node)
+        self.callers[node] = SimulatedMember(wanted, node)
 
-    async def state(self) -> Any:
-        """Return the state, which all members must have."""
+    async def agreed(self, function: Callable[[Any], T]) -> T:
+        """Return `function` of the state, after a check that all members have the same records."""
         await self.cluster.converge()
         assert [node.failure for node in self.callers if not node.running] == []
-        first, *others = (node.machine.state for node in self.callers)
+        first, *others = (all_records(node.machine) for node in self.callers)
         assert all(other == first for other in others)
-        return first
+        value: T = await self.read(await self.cluster.leader(), function)
+        return value
+
+
+def all_records(replica: Replica) -> dict[bytes, bytes]:
+    with closing(replica.reader()) as reader:
+        return dict(reader.scan(b"\0", b"\xff"))
 
 
 def replicated(
@@ -113,14 +156,14 @@ def replicated(
 
     def decorate(test: Callable[..., Awaitable[None]]) -> Callable[..., None]:
         def run(**kwargs: Any) -> None:
-            async def scenario(cluster: SimulatedCluster[Replica[Any]]) -> None:
+            async def scenario(cluster: SimulatedCluster[Replica]) -> None:
                 await cluster.start(size)
-                await test(Members(cluster), **kwargs)
+                await test(Members(cluster, kind), **kwargs)
                 await stop_all(cluster)
 
             simulate(
                 scenario,
-                machine=lambda: Replica(kind),
+                machine=lambda: replica_of(kind),
                 config=Config(**settings),
                 seed=kwargs.get("seed", 0),
                 observers=[AllInvariants()] if invariants else [],

@@ -8,7 +8,6 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from raftify.cli.commands.describe_directory import warn_unregistered_reader
-from raftify.cli.commands.replay_class import replay_class
 from raftify.cli.format import Decoders, bytes_content, preview
 from raftify.cli.options import Commands, add_command, log_index
 from raftify.cli.output import print_json, print_warning
@@ -22,7 +21,6 @@ if TYPE_CHECKING:
 _EPILOG = """\
 exit codes:
   0  success
-  1  the class cannot apply the history, or --compare found a problem
   2  invalid arguments, or the entries are not available
 """
 
@@ -31,7 +29,7 @@ def add_replay(commands: Commands) -> None:
     replay = add_command(
         commands,
         "replay",
-        "show an earlier state, or test a new version of a State class",
+        "show an earlier state of the coordination service",
         _replay,
         details="It applies the committed entries from the beginning if all still exist, and "
         "otherwise from the node's snapshot. It changes no data.",
@@ -39,9 +37,7 @@ def add_replay(commands: Commands) -> None:
     replay.epilog = _EPILOG
     add = replay.add_argument
     add("path", type=Path, metavar="DATA_DIR", help="of a node, which may be running")
-    add("state", nargs="?", metavar="MODULE:CLASS", help="default: the coordination service")
     add("--until", type=log_index, metavar="INDEX", help="the last entry to apply")
-    add("--compare", metavar="MODULE:CLASS", help="compare with this version, and try its upgrade")
     add = replay.add_mutually_exclusive_group().add_argument
     add("--archive", type=Path, metavar="DIR", help="Config.compacted_log_dir of the node")
     add("--from-snapshot", action="store_true", help="do not apply entries before the snapshot")
@@ -54,12 +50,7 @@ def _replay(arguments: argparse.Namespace, _decoders: Decoders) -> None:
     if arguments.archive and log.snapshot:
         print_warning("the archive and the log do not contain the complete history")
     index = log.last_index if arguments.until is None else arguments.until
-    if arguments.state is not None:
-        replay_class(arguments, log, index)
-    elif arguments.compare is not None:
-        raise ConfigError("--compare needs two classes: add the current one")
-    else:
-        _replay_service(log, index, raw=arguments.raw)
+    _replay_service(log, index, raw=arguments.raw)
     if arguments.until is None and log.undecided:
         print_warning(
             f"the log ends at index {index + log.undecided}, but the node has not stored yet "

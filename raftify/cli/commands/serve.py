@@ -121,7 +121,7 @@ async def _run_node(state: Any, config: Config, arguments: argparse.Namespace) -
         asyncio.get_running_loop().add_signal_handler(number, task.cancel)
     start: Any = partial(serve, gateway=arguments.gateway)
     if state is not None:
-        from raftify.model.node import Node  # noqa: PLC0415
+        from raftify.objects.node import Node  # noqa: PLC0415
 
         start = partial(Node, state)
     node = start(

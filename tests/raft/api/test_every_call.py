@@ -63,9 +63,9 @@ REASONS: Final = {
     "NodeMonitor*": "created by `Raft` and `Node`",
     **dict.fromkeys(
         ["Node*", "Client*", "command", "query", "migration", "serve*", "export_metrics"],
-        "tested in tests/model/test_arguments.py",
+        "tested in tests/objects/test_arguments.py",
     ),
-    "Session*": "created by `session`; tested in tests/model/test_arguments.py",
+    "Session*": "created by `session`; tested in tests/objects/test_arguments.py",
     **dict.fromkeys(
         ["connect", "Cluster.*", "Election.*", "Map.*", "Queue.*"],
         "tested in tests/coordination/primitives/test_primitives.py",

@@ -1,4 +1,4 @@
-"""`Node.lifespan`. tests/examples/test_job_queue.py stops uvicorn with open streams."""
+"""`Node.lifespan`."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ import pytest
 
 from raftify import Config, Node
 from raftify.errors import NodeStopped, RaftifyError, StorageLocked
-from raftify.model.replica.replica import Replica
+from raftify.objects.store.replica import Replica
 from tests.support.ports import free_address
 from tests.support.programs import program
 from tests.support.quick_start import quick_start  # noqa: F401 - a fixture
@@ -72,8 +72,8 @@ async def test_the_application_can_continue_after_a_failure(
 
 
 FAILING_SERVER = """
-import sys, fastapi, uvicorn, raftify.model.replica.replica, examples.bank.v1 as bank
-raftify.model.replica.replica.Replica.apply = lambda *_: 1 / 0
+import sys, fastapi, uvicorn, raftify.objects.store.replica, tests.support.states as bank
+raftify.objects.store.replica.Replica.apply = lambda *_: 1 / 0
 node = raftify.Node(bank.Bank, address=sys.argv[1], cluster=sys.argv[1], data_dir=sys.argv[2])
 uvicorn.run(fastapi.FastAPI(lifespan=node.lifespan), port=0)
 """

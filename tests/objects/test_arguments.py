@@ -1,4 +1,4 @@
-"""Invalid arguments of the programming model raise ConfigError."""
+"""Invalid arguments of replicated objects raise ConfigError."""
 
 from __future__ import annotations
 
@@ -18,19 +18,16 @@ from tests.support.states import Bank
 CALLS = [
     "Node(bad, **place)",
     "Node(Bank, **place, config=bad)",
-    "Node(Bank, **place, debug=bad)",
     "Node(Bank, **place, exit_on_failure=bad)",
     "Client(bad, cluster='a:1')",
     "Client(Bank, cluster=bad)",
     "node.with_options(timeout=bad)",
     "node.with_options(stale=bad)",
     "node.ready(timeout=bad)",
-    "node.wait_for_change(after=bad)",
     "serve(**place, config=bad)",
     "serve(**place, gateway=bad)",
     "node.call(bad)",
     "node.read(bad)",
-    "node.watch(after=bad)",
     "node.call(Bank.deposit, 'a', [bad])",
     "node.read(Bank.balance, [bad])",
     "node.raft.session().propose(bad)",
@@ -43,8 +40,6 @@ CALLS = [
     "command(bad)",
     "query(bad)",
     "command(raises=bad)(lambda self: 0)",
-    "migration(version=bad)",
-    "migration(version=2, removes=bad)",
 ]
 
 

@@ -1,4 +1,4 @@
-"""The parts of `Node.lifespan`: the node's task, and the signals of a web server."""
+"""Runs a node as long as a web application: its own task, and the signals of the server."""
 
 from __future__ import annotations
 

@@ -1,1 +1,0 @@
-"""Two versions of a replicated bank, for `raftify-cli serve` and a rolling upgrade."""

@@ -1,1 +1,0 @@
-"""Layer 2: replicates an ordinary class, with `State`, `Node` and `Client` (decision 30)."""

@@ -1,1 +1,0 @@
-"""Tools that find mistakes in a `State` class."""

@@ -1,1 +1,0 @@
-"""The state machine that holds the instance of a `State` class on one member."""

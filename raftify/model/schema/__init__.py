@@ -1,1 +1,0 @@
-"""The fields and methods of a `State` class, and their encoding."""

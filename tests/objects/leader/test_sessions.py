@@ -1,0 +1,136 @@
+"""The sessions of replicated objects and their limits, without a cluster."""
+
+from __future__ import annotations
+
+import itertools
+
+import pytest
+from msgspec import msgpack
+
+from raftify import State, command
+from raftify.objects.leader import sessions
+from raftify.objects.leader.executor import Executor, ExecutorJob, Request
+from raftify.objects.leader.sessions import SESSION_TTL, Refusal
+from raftify.objects.state.definition import definition_of
+from raftify.objects.store.records import SESSIONS
+from raftify.objects.store.replica import Replica
+from raftify.raft.sessions import OPEN_ENTRY, REQUEST, SESSION_PREFIX
+from tests.support.states import all_records
+
+
+class Counter(State):
+    value: int = 0
+
+    @command
+    def add(self, padding: int) -> tuple[int, bytes]:
+        self.value += 1
+        return self.value, bytes(padding)
+
+
+ADD = definition_of(Counter).commands["add"]
+
+
+class Leader:
+    """Executes each batch, and applies it at once."""
+
+    def __init__(self) -> None:
+        self.replica, self.elapsed, self.counter = Replica(None), 0.0, itertools.count(1)
+        self.replica.reset()
+        self.replica.entry_is_from_leader = True
+        self.executor = Executor(definition_of(Counter), self.replica.reader, lambda: 0.0)
+        self.run()
+
+    def run(self, *data: bytes) -> list[bytes | Refusal]:
+        requests = [Request(one, 0.0, self.elapsed) for one in data]
+        job = ExecutorJob((1, next(self.counter)), "uid", 0.0, False, 1 << 30, requests)
+        batch = self.executor.run(job)
+        self.replica.apply(batch.entry)
+        return batch.results
+
+    def open(self) -> int:
+        (result,) = self.run(OPEN_ENTRY)
+        assert isinstance(result, bytes)
+        return int.from_bytes(result)
+
+    def add(self, session: int, *numbers: int, lowest: int = 0, padding: int = 0) -> list[object]:
+        call = ADD.encode_call((padding,), {})
+        results = self.run(
+            *(REQUEST.pack(SESSION_PREFIX, session, number, lowest) + call for number in numbers)
+        )
+        return [ADD.decode_result(r)[0] if isinstance(r, bytes) else r.name for r in results]
+
+    def records(self) -> dict[bytes, bytes]:
+        return {k: v for k, v in all_records(self.replica).items() if k.startswith(SESSIONS)}
+
+    def totals(self) -> list[int]:
+        """Return the number of sessions, and the bytes of their results."""
+        totals: list[int] = msgpack.decode(self.records()[SESSIONS + b"a"])[:2]
+        return totals
+
+
+def test_requests_run_once_in_any_order() -> None:
+    leader = Leader()
+    session = leader.open()
+    assert leader.add(session, 5, 2, 5) == [1, 2, 1]
+    assert leader.add(session, 3, 2, 0, 5) == [3, 2, 4, 1]
+    assert leader.add(session, 2, 3, 4, 1, lowest=3) == ["NO_RESULT", 3, 5, "NO_RESULT"]
+    assert leader.add(session + 1, 0) == ["EXPIRED"]
+
+
+@pytest.mark.parametrize("batches", [3, 30])
+def test_confirmed_results_are_deleted(batches: int) -> None:
+    leader = Leader()
+    session = leader.open()
+    for number in range(batches):
+        leader.add(session, number)
+    leader.add(session, batches, lowest=batches)
+    results = {k: v for k, v in leader.records().items() if k.startswith(SESSIONS + b"r")}
+    assert len(results) == 1
+    assert leader.totals() == [1, sum(len(key) + len(value) for key, value in results.items())]
+
+
+@pytest.mark.parametrize("limit", ["MAX_SESSION_BYTES", "MAX_TOTAL_BYTES"])
+def test_a_request_whose_result_was_dropped_never_runs_again(
+    monkeypatch: pytest.MonkeyPatch, limit: str
+) -> None:
+    monkeypatch.setattr(sessions, limit, 2500)
+    leader = Leader()
+    session = leader.open()
+    assert leader.add(session, 0, 1, 2, padding=1000) == [1, 2, 3]
+    assert leader.add(session, 3) == [4]
+    assert leader.add(session, 0, 1, 2, 3, padding=1000) == [1, 2, "NO_RESULT", 4]
+    assert leader.totals()[1] < 2500
+
+
+def test_a_session_that_confirms_nothing_is_refused(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(sessions, "MAX_SESSION_BYTES", 100)
+    leader = Leader()
+    session = leader.open()
+    assert leader.add(session, *range(50))[-1] == 50
+    assert leader.add(session, 50, 49) == ["TOO_MANY", 50]
+    leader.add(session, 50, lowest=50)
+    assert leader.add(session, 50, lowest=50) == [51]
+
+
+def test_unused_sessions_expire_in_bounded_steps() -> None:
+    leader = Leader()
+    kept, *unused = (leader.open() for _ in range(100))
+    leader.add(unused[0], 0)
+    leader.elapsed = SESSION_TTL - 1
+    for number in range(2):
+        leader.add(kept, number)
+    assert leader.totals()[0] == 100
+    leader.elapsed += 61
+    leader.add(kept, 2)
+    assert 1 < leader.totals()[0] < 100
+    leader.add(kept, 3, lowest=3)
+    assert (leader.totals()[0], len(leader.records())) == (1, 3)
+    assert leader.add(unused[0], 0) == ["EXPIRED"]
+
+
+def test_a_new_session_replaces_the_oldest_at_the_limit(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(sessions, "MAX_SESSIONS", 3)
+    leader, ids = Leader(), []
+    for leader.elapsed in range(4):
+        ids.append(leader.open())
+    assert [leader.add(session, 0)[0] for session in ids] == ["EXPIRED", 1, 2, 3]

@@ -1,0 +1,88 @@
+"""Commands and reads in a simulated cluster."""
+
+from __future__ import annotations
+
+import asyncio
+from datetime import timedelta
+
+import pytest
+
+from raftify import CommandFailed, RejectEntry, UnsupportedCommand
+from raftify.errors import ConfigError
+from tests.support.states import (
+    Bank,
+    Members,
+    NoSuchAccount,
+    NotEnoughMoney,
+    SimulatedClient,
+    replicated,
+)
+
+
+@replicated(Bank)
+async def test_each_node_has_its_own_writes(members: Members) -> None:
+    for count, node in enumerate(await members.roles(), 1):
+        node.apply_latency = 0.1 * (count - 1)
+        assert await members.call(node, Bank.deposit, "ann") == count
+        stale = members.callers[node].run(
+            lambda own: own.with_options(stale=True).read(Bank.balance, "ann")
+        )
+        assert await stale == count
+
+
+@replicated(Bank)
+async def test_exceptions_reach_the_caller_and_change_nothing(members: Members) -> None:
+    client = SimulatedClient(Bank, members.cluster)
+    await client.call(Bank.deposit, "ann", amount=3)
+    with pytest.raises(NotEnoughMoney, match=r"^ann lacks 2$") as raised:
+        await client.call(Bank.transfer, "ann", "bob", 5)
+    assert raised.value.missing == 2
+    with pytest.raises(NoSuchAccount):
+        await client.call(Bank.transfer, "eve", "bob", 5)
+    with pytest.raises(CommandFailed, match=r"Bank\.close raised KeyError: 'eve'"):
+        await client.call(Bank.close, account="eve")
+    with pytest.raises(KeyError, match="eve"):
+        await client.read(Bank.balance, "eve")
+    with pytest.raises(ConfigError, match="add a method with @query"):
+        await client.read(lambda bank: bank.accounts)
+    assert await client.call(Bank.transfer, "ann", "bob", 1) == 2
+    assert await client.read(Bank.balance, "bob") == 1
+
+
+@replicated(Bank, 1)
+async def test_mistakes_change_nothing(members: Members) -> None:
+    (node,) = await members.roles()
+    await members.call(node, Bank.deposit, "ann")
+    for mistake, message in [
+        (members.call(node, Bank.deposit, "ann", "5"), "argument `amount` of Bank.deposit"),
+        (members.call(node, Bank.deposit), "missing a required argument: 'account'"),
+        (members.call(node, Bank.deposit, "ann", timeout=3), r"with_options\(timeout="),
+        (members.call(node, Bank.balance, "ann"), "use `read`"),
+        (members.read(node, Bank.deposit, "ann"), "use `call`"),
+        (members.read(node, Bank.undecorated), "Bank.undecorated has no @query"),
+    ]:
+        with pytest.raises(ConfigError, match=message):
+            await mistake
+    for data in (b"", b"\xff"):
+        with pytest.raises(RejectEntry, match="only the leader"):
+            await node.raft.propose(data)
+        with pytest.raises(UnsupportedCommand):
+            await node.raft.request(data)
+        with pytest.raises(UnsupportedCommand):
+            await node.raft.query(data)
+    assert await members.agreed(lambda bank: dict(bank.accounts)) == {"ann": 1}
+
+
+@replicated(Bank)
+async def test_the_time_never_goes_back(members: Members) -> None:
+    first, second, third = await members.roles()
+    vars(first.runtime)["wall_clock_offset"] = 20
+    time, _, revision = await members.call(third, Bank.clocks)
+    assert time.year == 2030
+    await second.raft.make_snapshot()
+    await members.restart(second)
+    await second.raft.ready()
+    await first.raft.transfer_leader(second.id)
+    assert (await members.call(third, Bank.clocks))[::2] == (time, revision + 1)
+    await asyncio.sleep(30)
+    assert 10 < ((await members.call(third, Bank.clocks))[0] - time) / timedelta(seconds=1) < 15

@@ -1,0 +1,145 @@
+"""Commands and reads that do not end, on real threads."""
+
+from __future__ import annotations
+
+import asyncio
+import threading
+from collections.abc import AsyncIterator
+from contextlib import suppress
+from pathlib import Path
+
+import pytest
+
+from raftify import (
+    CommandFailed,
+    Config,
+    DeadlineExceeded,
+    Node,
+    QueryFailed,
+    State,
+    Table,
+    command,
+    query,
+)
+from tests.support.ports import free_address
+
+pytestmark = pytest.mark.real
+
+STARTED, RELEASE = threading.Event(), threading.Event()
+
+
+class Work(State):
+    count: int = 0
+    blobs: Table[int, bytes]
+
+    @command
+    def add(self) -> int:
+        self.count += 1
+        self.blobs[0] = self.count.to_bytes(8) * 10_000
+        return self.count
+
+    @command(time_limit=0.1)
+    def loop(self, *, catch: bool) -> None:
+        self.count += 1000
+        with suppress(BaseException if catch else KeyError):
+            while True:
+                pass
+
+    @command(time_limit=0.1)
+    def block(self) -> None:
+        RELEASE.wait()
+        self.count += 1000
+
+    @query(time_limit=0.5)
+    def hang(self) -> int:
+        STARTED.set()
+        RELEASE.wait()
+        return self.count
+
+
+@pytest.fixture
+async def node(tmp_path: Path) -> AsyncIterator[Node[Work]]:
+    address, config = free_address(), Config(tick_interval=0.01)
+    STARTED.clear()
+    RELEASE.clear()
+    try:
+        async with Node(
+            Work, address=address, cluster=address, data_dir=tmp_path, config=config
+        ) as node:
+            yield node
+    finally:
+        RELEASE.set()
+
+
+@pytest.mark.parametrize("catch", [False, True])
+async def test_an_endless_command_fails_alone(
+    node: Node[Work], caplog: pytest.LogCaptureFixture, catch: bool
+) -> None:
+    await node.call(Work.add)
+    calls = node.call(Work.add), node.call(Work.loop, catch=catch), node.call(Work.add)
+    before, error, after = await asyncio.gather(*calls, return_exceptions=True)
+    assert (before, after) == (2, 3)
+    assert isinstance(error, CommandFailed)
+    assert "Work.loop has exceeded its time limit of 0.1 s, so it had no effect" in str(error)
+    assert "test_time_limits.py, line" in caplog.text
+    assert "in loop" in caplog.text
+
+
+async def test_a_thread_that_stays_alive_is_reported_and_its_output_ignored(
+    node: Node[Work],
+) -> None:
+    with pytest.raises(CommandFailed, match="time limit"):
+        await node.call(Work.block)
+    assert await node.call(Work.add) == 1
+    await node.raft.wait().until(lambda now: "Its thread still runs" in str(now.problems))
+    RELEASE.set()
+    await node.raft.wait().until(lambda now: not now.problems)
+    assert await node.call(Work.add) == 2
+
+
+async def test_schedule_18_a_hanging_read_delays_nothing_and_releases_its_pages(
+    node: Node[Work], tmp_path: Path
+) -> None:
+    async def growth() -> int:
+        def size() -> int:
+            return sum(file.stat().st_blocks for file in (tmp_path / "records").rglob("*")) * 512
+
+        before = size()
+        for _ in range(10):
+            await node.call(Work.add)
+        return size() - before
+
+    await growth()
+    hanging = asyncio.ensure_future(node.with_options(timeout=30).read(Work.hang))
+    await asyncio.to_thread(STARTED.wait)
+    assert await node.read(lambda work: work.count) == 10
+    with_reader = await growth()
+    with pytest.raises(QueryFailed, match=r"Work\.hang has exceeded its time limit of 0\.5 s"):
+        await hanging
+    await growth()
+    assert await growth() == 0 < with_reader
+
+
+async def test_a_read_ends_at_the_timeout_of_its_caller(node: Node[Work]) -> None:
+    ended = threading.Event()
+
+    def scan_forever(work: Work) -> None:
+        try:
+            while True:
+                list(work.blobs)
+        finally:
+            ended.set()
+
+    await node.call(Work.add)
+    with pytest.raises(DeadlineExceeded, match="scan_forever did not end"):
+        await node.with_options(timeout=0.1).read(scan_forever)
+    assert await asyncio.to_thread(ended.wait, 10)
+
+
+@pytest.mark.parametrize("error", [SystemExit, StopIteration])
+async def test_a_read_cannot_end_the_event_loop(node: Node[Work], error: type[Exception]) -> None:
+    def fail(work: Work) -> None:
+        raise error
+
+    with pytest.raises(QueryFailed, match=error.__name__):
+        await node.read(fail)
