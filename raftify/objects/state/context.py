@@ -86,14 +86,14 @@ class Scope:
         failure: ends the transaction without changes, even if the user's code has caught it.
     """
 
-    view: Reader
-    context: Context
-    is_read: bool
-    label = "the read"
-    has_ended = False
-    failure: BaseException | None = None
-    touched = 0
-    touched_bytes = 0
+    def __init__(self, view: Reader, context: Context, *, is_read: bool) -> None:
+        self.view = view
+        self.context = context
+        self.is_read = is_read
+        self.label = "the read"
+        self.has_ended = False
+        self.failure: BaseException | None = None
+        self.touched = self.touched_bytes = 0
 
     def get(self, view: Reader, key: bytes) -> bytes | None:
         try:

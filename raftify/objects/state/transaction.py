@@ -56,17 +56,14 @@ class StateTransaction(Scope):
     """The objects that one command or read uses. `state` is the `self` of the user's methods."""
 
     max_bytes: float = MAX_TRANSACTION_BYTES
-    _size = 0
-    _growth = 0
-    _large_field = ""
 
     def __init__(
         self, definition: Definition, view: Reader, context: Context, *, is_read: bool
     ) -> None:
+        Scope.__init__(self, view, context, is_read=is_read)
         self.definition = definition
-        self.view = view
-        self.context = context
-        self.is_read = is_read
+        self._size = self._growth = 0
+        self._large_field = ""
         self.state: Any = object.__new__(definition.kind)
         self.state.__dict__["_raftify_transaction"] = self
         #: The stored bytes of the plain fields that were read.

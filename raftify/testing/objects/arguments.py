@@ -5,7 +5,6 @@ from __future__ import annotations
 import dataclasses
 import inspect
 import math
-import re
 from collections import abc
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import suppress
@@ -40,7 +39,8 @@ Results = dict[str, Any]
 #: A seed uses this many values of each type or strategy, so that its calls use the same keys.
 _POOL_SIZE: Final = 4
 _ATTEMPTS: Final = 100
-_MAX_DEPTH: Final = 5
+#: Collections at this level are as short as possible, and results are not searched below it.
+_MAX_DEPTH: Final = 4
 #: A larger result is not used again, because it could grow with each call.
 _MAX_REUSED_CHARACTERS: Final = 300
 #: The numbers are small, because a command can use them as a size or add them up.
@@ -111,7 +111,7 @@ class ArgumentGenerator:
 
     def __init__(self, random: Random, examples: Mapping[str, Sequence[Any]]) -> None:
         self._random, self._examples = random, examples
-        self._pools: dict[str, list[Any]] = {}
+        self._pools: dict[object, list[Any]] = {}
         self._uses_pools = True
         #: The parts of earlier results, by their type and by the method that returned them.
         self._earlier: dict[type, dict[str, list[Expression]]] = {}
@@ -157,26 +157,25 @@ class ArgumentGenerator:
     def _omits(self) -> bool:
         return self._random.random() < 0.3
 
-    def _choose(self, key: str, values: Sequence[Any]) -> Expression:
+    def _choose(self, key: object, values: Sequence[Any]) -> Expression:
         if not values:
             raise ValueError(f"no value of {key} was found")
         if key not in self._pools:
             self._pools[key] = self._random.sample(values, min(len(values), _POOL_SIZE))
         value = self._random.choice(self._pools[key] if self._uses_pools else values)
-        # The `repr` of an enum member is not code.
-        return Expression(re.sub(r"<(\w+\.\w+): [^>]*>", r"\1", repr(value)), lambda _: value)
+        return Expression(repr(value), lambda _: value)
 
     def _of(self, hint: Any, limits: dict[str, Any], depth: int) -> Expression:
         """Return a value of `hint`. `limits` has the constraints of msgspec or pydantic."""
         origin, parts, random = get_origin(hint), get_args(hint), self._random
-        if depth > 2 * _MAX_DEPTH:
+        if depth > 4 * _MAX_DEPTH:
             raise ValueError("the value has too many levels")
         if origin is Annotated:
             return self._of(parts[0], limits | _limits(parts[1:]), depth)
         if origin in (Union, UnionType):
             return self._of(random.choice(parts), limits, depth)
         if origin is Literal:
-            return self._choose(repr(hint), parts)
+            return self._choose(hint, parts)
         if inner := getattr(hint, "__supertype__", None) or getattr(hint, "__value__", None):
             return self._of(inner, limits, depth)  # a NewType, or a `type` statement
         kind = NoneType if hint is None else origin or hint
@@ -184,9 +183,9 @@ class ArgumentGenerator:
             candidates = random.choice([*self._earlier[kind].values()])
             return random.choice(candidates[-random.choice((1, 4, 100)) :])
         if isinstance(kind, type) and issubclass(kind, Enum):
-            return self._choose(repr(kind), [*kind])
+            return self._choose(kind, [*kind])
         if kind in _VALUES:
-            return self._choose(f"{kind} {limits or ''}", _scalars(kind, limits))
+            return self._choose((kind, *limits.items()), _scalars(kind, *limits.items()))
         if (fields := _fields(kind)) is not None:
             named = {
                 name: self._of(field, {}, depth + 1)
@@ -197,7 +196,7 @@ class ArgumentGenerator:
         if isinstance(kind, type) and issubclass(kind, abc.Iterable):
             return self._collection(kind, parts, limits, depth + 1)
         # pydantic creates many types from a string, for example EmailStr and SecretStr.
-        return self._of(Any if random.random() < 0.2 else str, limits, depth)
+        return self._of(str, limits, depth)
 
     def _collection(
         self, kind: Any, hints: tuple[Any, ...], limits: dict[str, Any], depth: int
@@ -283,8 +282,9 @@ def _limits(annotations: Sequence[object]) -> dict[str, Any]:
     return found
 
 
-def _scalars(kind: Any, limits: dict[str, Any]) -> Sequence[Any]:
-    values = _VALUES[kind]
+@cache
+def _scalars(kind: Any, *constraints: tuple[str, Any]) -> Sequence[Any]:
+    values, limits = _VALUES[kind], dict(constraints)
     if kind is str and "pattern" in limits:
         return _matches(limits["pattern"])
     if kind in (str, bytes):
@@ -329,7 +329,6 @@ def _is_small(value: object) -> bool:
     return len(repr(value)) <= _MAX_REUSED_CHARACTERS
 
 
-@cache
 def _matches(pattern: str) -> list[str]:
     require_extra("testing", "hypothesis", "`check` with a pattern")
     from hypothesis import strategies  # noqa: PLC0415 - optional

@@ -123,7 +123,8 @@ class _Run:
 
     def code(self) -> list[str]:
         """Return `lines` with their imports, and without the variables that they do not use."""
-        text = "\n".join(self.lines)
+        # The `repr` of an enum member is not code.
+        text = re.sub(r"<(\w+\.\w+): [^>]*>", r"\1", "\n".join(self.lines))
         for number, name in enumerate(re.findall(r"^(_r\d+_) = (?=(?s:.*)\1)", text, re.MULTILINE)):
             text = text.replace(name, f"result{number + 1}")
         text = re.sub(r"(?m)^_r\d+_ = ", "", text)
