@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable
 from copy import deepcopy
-from dataclasses import dataclass
+from dataclasses import dataclass, fields
 from enum import Enum
 from functools import cached_property
 from inspect import signature
@@ -17,7 +17,7 @@ from typing import Any, Final
 from msgspec.msgpack import Ext
 
 from raftify.objects.values.aliases import class_name
-from raftify.objects.values.forms import Form, Layout, Mismatch, deeper, pack, wire_of
+from raftify.objects.values.forms import Form, Mismatch, TypeLayout, deeper, pack, wire_of
 from raftify.objects.values.scalars import Extension
 
 MISSING: Final[Any] = object()
@@ -82,8 +82,8 @@ class FieldsForm(Form):
         self.attributes = attributes
         self._by_name = {a.name: a for a in attributes}
         self._names = {*self._by_name}
-        self._stored_names = {a.stored_name for a in attributes}
-        self._readers = [(a.name, a.stored_name, a.form.read) for a in attributes]
+        self._keys = {UNSET, _IGNORABLE, *(a.stored_name for a in attributes)}
+        self._readers = [(a.name, a.stored_name, a.form.native, a.form) for a in attributes]
         # The order of the fields in the class has no effect on the bytes.
         self._sorted = sorted(attributes, key=lambda a: a.stored_name)
         self._writers = [(a.name, a.stored_name, a.form.write) for a in self._sorted]
@@ -97,7 +97,7 @@ class FieldsForm(Form):
                     plain = attribute.form.write(attribute.factory(), 0)
                 except Mismatch:
                     continue
-                if self.purpose is not Purpose.RECORD or not is_volatile(plain):
+                if self.purpose is not Purpose.RECORD or not _is_volatile(plain):
                     attribute.default = plain
         if self.purpose is Purpose.ARGUMENT:
             self._with_default = [a for a in self.attributes if a.default is not MISSING]
@@ -148,10 +148,13 @@ class FieldsForm(Form):
             plain = plain[1]
         values, depth = {}, deeper(depth)
         is_complete = True
-        for name, stored_name, read in self._readers:
+        for name, stored_name, native, form in self._readers:
+            item = plain.get(stored_name, MISSING)
             try:
-                if stored_name in plain:
-                    values[name] = read(plain[stored_name], depth)
+                if type(item) is native:
+                    values[name] = item
+                elif item is not MISSING:
+                    values[name] = form.read(item, depth)
                 else:
                     is_complete = False
                     self._read_missing(name, values)
@@ -176,7 +179,7 @@ class FieldsForm(Form):
             raise Mismatch("the value is missing, and has no constant default")
 
     def _check_unknown(self, plain: dict[Any, Any], *, is_complete: bool) -> None:
-        unknown = plain.keys() - self._stored_names - {UNSET, _IGNORABLE}
+        unknown = plain.keys() - self._keys
         if unknown or not is_complete:
             self.has_read_other_fields = True
         if unknown and self.purpose is Purpose.ARGUMENT:
@@ -187,10 +190,10 @@ class FieldsForm(Form):
 
     def fits(self, plain: dict[Any, Any]) -> bool:
         required = {a.stored_name for a in self.attributes if not a.factory and not a.is_optional}
-        return required <= plain.keys() - {UNSET, _IGNORABLE} <= self._stored_names
+        return required <= plain.keys() and plain.keys() - _listed(plain, _IGNORABLE) <= self._keys
 
-    def layout(self, position: Callable[[Form], int]) -> Layout:
-        return Layout(
+    def layout(self, position: Callable[[Form], int]) -> TypeLayout:
+        return TypeLayout(
             self.kind,
             {a.stored_name: position(a.form) for a in self._sorted},
             defaults={
@@ -222,6 +225,8 @@ class DataclassForm(FieldsForm):
         super().__init__(owner, purpose)
         self.types = (owner,)
         self._has_slots = any(vars(base).get("__slots__") for base in owner.__mro__)
+        # A field with `init=False` can have its default only in the class.
+        self._reads_attributes = self._has_slots or not all(field.init for field in fields(owner))
         self._is_pydantic = hasattr(owner, "__pydantic_validator__")
 
     def define(self, attributes: list[Attribute]) -> None:
@@ -236,10 +241,9 @@ class DataclassForm(FieldsForm):
 
     def take_apart(self, value: Any) -> dict[str, Any]:
         values: dict[str, Any] = getattr(value, "__dict__", {})
-        if self._has_slots or not values.keys() >= self._names:
-            # A field with `init=False` can have its default only in the class.
+        if self._reads_attributes:
             found = {n: v for n in self._names if (v := getattr(value, n, MISSING)) is not MISSING}
-            return values | found
+            return values | found if values else found
         return values
 
     def build(self, values: dict[str, Any], plain: dict[Any, Any]) -> Any:
@@ -292,8 +296,9 @@ class ModelForm(FieldsForm):
 
     def _given(self, plain: dict[Any, Any]) -> set[str]:
         unset = _listed(plain, UNSET)
-        names = {n for n, stored, _ in self._readers if stored in plain and stored not in unset}
-        return names - {EXTRA}
+        names = {n for n, s, _, _ in self._readers if s in plain and s not in unset}
+        names.discard(EXTRA)
+        return names
 
     def build(self, values: dict[str, Any], plain: dict[Any, Any]) -> Any:
         instance = object.__new__(self.owner)
@@ -331,14 +336,17 @@ def _has_default(attribute: Attribute, plain: dict[Any, Any]) -> bool:
     return bool(plain.get(attribute.stored_name, attribute.default) == attribute.default)
 
 
-def is_volatile(plain: Any) -> bool:
-    """Return True for a default that looks like `uuid4()` or `now()`, evaluated at the import.
+def _is_volatile(plain: Any) -> bool:
+    """Return True for a default that looks like `uuid4()`, `now()` or `time()`, without a factory.
 
-    It differs in each process, so it cannot be part of a shape.
+    It is evaluated at the import, so it differs in each process.
     """
     if type(plain) is Ext:
-        is_generated = plain.code == Extension.UUID and plain.data[6] >> 4 in (1, 4, 6, 7)
-        return is_generated or (plain.code == Extension.DATETIME and any(plain.data[7:11]))
+        data = bytes(plain.data)
+        is_generated = plain.code == Extension.UUID and data[6] >> 4 in (1, 4, 6, 7)
+        return is_generated or (plain.code == Extension.DATETIME and any(data[7:11]))
+    if type(plain) is float:
+        return 1e9 < plain < 1e10 and not plain.is_integer()
     if type(plain) is dict:
         plain = [*plain.values()]
-    return type(plain) is list and any(map(is_volatile, plain))
+    return type(plain) is list and any(map(_is_volatile, plain))

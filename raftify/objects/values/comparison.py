@@ -11,7 +11,8 @@ from dataclasses import dataclass, field
 from typing import Any, Final
 
 from raftify.objects.values.codec import unpack
-from raftify.objects.values.forms import SCALARS, Layout, pack
+from raftify.objects.values.display import show_value
+from raftify.objects.values.forms import SCALARS, TypeLayout, pack
 from raftify.objects.values.keys import KeyLayout
 
 _SCALAR_KINDS: Final = frozenset(form.kind for form in SCALARS.values())
@@ -49,7 +50,11 @@ class LayoutComparison:
     """Adds the obstacles of one field to `obstacles`, and the history of `old` to `new`."""
 
     def __init__(
-        self, old: list[Layout], new: list[Layout], removes: Collection[str], obstacles: Obstacles
+        self,
+        old: list[TypeLayout],
+        new: list[TypeLayout],
+        removes: Collection[str],
+        obstacles: Obstacles,
     ) -> None:
         self._old, self._new, self._removes, self._obstacles = old, new, removes, obstacles
         self._seen: set[tuple[int, int]] = set()
@@ -75,7 +80,7 @@ class LayoutComparison:
             else:
                 self._forbid(path, f"does not accept its stored type {tag or old.kind}: keep it")
 
-    def _compare_parts(self, old: Layout, new: Layout, path: str) -> None:
+    def _compare_parts(self, old: TypeLayout, new: TypeLayout, path: str) -> None:
         if old.kind == "class":
             self._compare_fields(old, new, path)
         elif new.names and not old.names and old.kind in _SCALAR_KINDS:
@@ -87,7 +92,7 @@ class LayoutComparison:
             for name, position in old.parts.items():
                 self.compare(position, new.parts[name], path)
 
-    def _compare_fields(self, old: Layout, new: Layout, path: str) -> None:
+    def _compare_fields(self, old: TypeLayout, new: TypeLayout, path: str) -> None:
         for name, position in new.parts.items():
             inner = f"{path}.{name}"
             if name in old.removed:
@@ -99,7 +104,13 @@ class LayoutComparison:
                 self.compare(old.parts[name], position, inner)
                 is_in_all_records = name not in old.added and old.defaults.get(name) != b""
                 if not is_in_all_records and not self._has_same_default(old, new, name):
-                    self._forbid(inner, "must keep its default, because old records lack the field")
+                    default = old.defaults[name]
+                    kept = (
+                        f"keep its default {show_value(default)!r:.80}"
+                        if default
+                        else "be optional"
+                    )
+                    self._forbid(inner, f"must {kept}, because old records lack the field")
         gone = [name for name in old.parts if name not in new.parts]
         for name in gone:
             self._obstacles.lose(f"{path}.{name}", self._removes)
@@ -107,7 +118,7 @@ class LayoutComparison:
         new.added = sorted({*new.added, *added})
         new.removed = sorted({*new.removed, *old.removed, *gone})
 
-    def _has_same_default(self, old: Layout, new: Layout, name: str) -> bool:
+    def _has_same_default(self, old: TypeLayout, new: TypeLayout, name: str) -> bool:
         before, after = old.defaults.get(name), new.defaults.get(name)
         if not before or not after:
             return before == after
@@ -142,7 +153,7 @@ class LayoutComparison:
         self._obstacles.forbidden.append(f"`{path}` {problem}")
 
 
-def _members(layouts: list[Layout], position: int) -> Iterator[tuple[str, int]]:
+def _members(layouts: list[TypeLayout], position: int) -> Iterator[tuple[str, int]]:
     """Yield the tags and positions of the members of a union. Another layout is its only member."""
     if layouts[position].kind != "union":
         yield "", position
@@ -164,7 +175,7 @@ def reads_keys(new: KeyLayout, old: KeyLayout) -> bool:
     )
 
 
-def accepts_keys(new: KeyLayout, layouts: list[Layout], position: int) -> bool:
+def accepts_keys(new: KeyLayout, layouts: list[TypeLayout], position: int) -> bool:
     """Return True if each key of a stored dict is a key of a table."""
     old = layouts[position]
     if new.kind == "tuple":

@@ -14,10 +14,9 @@ from msgspec.msgpack import Ext
 from raftify.errors import ConfigError, MalformedMessage
 from raftify.objects.values.classes import UNSET
 from raftify.objects.values.codec import unpack
-from raftify.objects.values.forms import ANY, Layout, Mismatch, deeper, split_pairs, wire_of
-from raftify.objects.values.keys import KeyCodec, KeyLayout
+from raftify.objects.values.forms import ANY, Mismatch, TypeLayout, deeper, split_pairs, wire_of
+from raftify.objects.values.keys import FieldLayout, KeyCodec, KeyLayout
 from raftify.objects.values.scalars import Extension
-from raftify.objects.values.shape import FieldLayout
 
 _PARSERS: Final[dict[str, Any]] = {
     "bytes": bytes.fromhex,
@@ -72,7 +71,7 @@ def _key_hint(layout: KeyLayout) -> str:
     return f"{layout.kind}[{inner}]" if inner else layout.kind
 
 
-def _hint(layouts: list[Layout], position: int, outer: tuple[int, ...]) -> str:
+def _hint(layouts: list[TypeLayout], position: int, outer: tuple[int, ...]) -> str:
     if position in outer or len(outer) > 5 or not 0 <= position < len(layouts):
         return "..."
     layout = layouts[position]
@@ -102,7 +101,7 @@ def _value(plain: Any, depth: int) -> Any:
     if wire is list:
         return [_value(item, deeper(depth)) for item in plain if wire_of(item) != Extension.MAXLEN]
     if type(plain) is Ext and wire in (Extension.MEMBER, Extension.TEXT):
-        return plain.data.decode()
+        return bytes(plain.data).decode()
     return "**********" if wire == Extension.SECRET else _scalar(ANY.read(plain, 0))
 
 

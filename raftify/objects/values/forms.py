@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import struct
 from collections import deque
-from collections.abc import Callable, Hashable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from enum import Enum, Flag
 from functools import reduce
 from operator import or_
@@ -44,7 +44,7 @@ class Mismatch(Exception):
         return f"{place}{path}: {self}"
 
 
-class Layout(Struct, omit_defaults=True):
+class TypeLayout(Struct, omit_defaults=True):
     """Describes a form in a stored shape. The layouts of a field refer to each other by position.
 
     Attributes:
@@ -66,13 +66,13 @@ class Layout(Struct, omit_defaults=True):
 class Form:
     """The base class. `depth` is the number of containers around a value."""
 
-    #: For `Layout.kind`.
+    #: For `TypeLayout.kind`.
     kind = ""
     #: For messages.
     label = ""
     #: The classes of the values, and the results of `wire_of` for their plain data.
     types: tuple[type, ...] = ()
-    wires: tuple[Hashable, ...] = ()
+    wires: tuple[object, ...] = ()
     #: The stored name in a union in which another member has the same wire.
     tag = ""
     #: Values of this class are their own plain data.
@@ -85,8 +85,8 @@ class Form:
     def read(self, plain: Any, depth: int) -> Any:
         raise NotImplementedError
 
-    def layout(self, position: Callable[[Form], int]) -> Layout:
-        return Layout(self.kind)
+    def layout(self, position: Callable[[Form], int]) -> TypeLayout:
+        return TypeLayout(self.kind)
 
     def fits(self, plain: dict[Any, Any]) -> bool:
         """Return True if this is the form of a class, and `plain` has its fields."""
@@ -107,7 +107,7 @@ class Form:
         return self.wrong(plain)
 
 
-def layouts_of(root: Form) -> list[Layout]:
+def layouts_of(root: Form) -> list[TypeLayout]:
     """Return the layouts of `root` and of all forms in it. That of `root` is the first."""
     forms: list[Form] = []
 
@@ -120,7 +120,7 @@ def layouts_of(root: Form) -> list[Layout]:
     return [form.layout(position) for form in forms]  # the list grows in this loop
 
 
-def wire_of(plain: Any) -> Hashable:
+def wire_of(plain: Any) -> object:
     """Return what selects the member of a union: a class, the code of an extension, or a tag."""
     kind = type(plain)
     if kind is Ext:
@@ -150,7 +150,10 @@ class _Native(Form):
             raise self.wrong(value)
         return value
 
-    read = write
+    def read(self, plain: Any, depth: int) -> Any:
+        if type(plain) is not self.native:
+            raise self.unreadable(plain)
+        return plain
 
 
 class _Number(Form):
@@ -197,7 +200,7 @@ class ExtensionForm(Form):
         if type(plain) is not Ext or plain.code != self._code:
             raise self.unreadable(plain)
         try:
-            return self._unpack(plain.data)
+            return self._unpack(bytes(plain.data))
         except (ValueError, ArithmeticError, LookupError, OSError, struct.error) as error:
             raise Mismatch(f"invalid {self.label}: {error!s:.200}") from None
 
@@ -232,8 +235,8 @@ class LiteralForm(Form):
             raise Mismatch(f"expected {self.label}, not {short_repr(value)}")
         return value
 
-    def layout(self, position: Callable[[Form], int]) -> Layout:
-        return Layout(self.kind, names=self._names)
+    def layout(self, position: Callable[[Form], int]) -> TypeLayout:
+        return TypeLayout(self.kind, names=self._names)
 
 
 class EnumForm(Form):
@@ -263,8 +266,8 @@ class EnumForm(Form):
     def read(self, plain: Any, depth: int) -> Any:
         if type(plain) is not Ext or plain.code != Extension.MEMBER:
             raise self.unreadable(plain)
-        member = self._members.get(plain.data)
-        return self._combine(plain.data) if member is None else member
+        member = self._members.get(name := bytes(plain.data))
+        return self._combine(name) if member is None else member
 
     def _combine(self, joined: bytes) -> Any:
         names = {*joined.split(b"|")} - {b""}
@@ -272,9 +275,9 @@ class EnumForm(Form):
             raise Mismatch(f"{self.label} has no member {joined.decode(errors='replace'):.60}")
         return reduce(or_, [self._members[name] for name in names], self._enum(0))
 
-    def layout(self, position: Callable[[Form], int]) -> Layout:
+    def layout(self, position: Callable[[Form], int]) -> TypeLayout:
         kind = "flag" if issubclass(self._enum, Flag) else "enum"
-        return Layout(kind, names=[name.decode() for name in self._members])
+        return TypeLayout(kind, names=[name.decode() for name in self._members])
 
 
 def _each(convert: Callable[[Any, int], Any], items: Iterable[Any], depth: int) -> list[Any]:
@@ -304,17 +307,18 @@ def _read_all(form: Form, items: list[Any], depth: int) -> list[Any]:
 
 
 class _Container(Form):
-    wires: tuple[Hashable, ...] = (list,)
+    wires: tuple[object, ...] = (list,)
 
     def __init__(self, container: type, *parts: Form) -> None:
-        self._container, self._parts = container, parts
+        self._container: Any = container
+        self._parts = parts
         self.types = (container,)
         self.kind = self.label = container.__name__
         self.tag = "" if container in (list, dict) else self.kind
         self.is_immutable = container in (tuple, frozenset) and all(p.is_immutable for p in parts)
 
-    def layout(self, position: Callable[[Form], int]) -> Layout:
-        return Layout(self.kind, {str(n): position(part) for n, part in enumerate(self._parts)})
+    def layout(self, position: Callable[[Form], int]) -> TypeLayout:
+        return TypeLayout(self.kind, {str(n): position(part) for n, part in enumerate(self._parts)})
 
 
 class ItemsForm(_Container):
@@ -417,7 +421,7 @@ class UnionForm(Form):
         self._guesses = guesses
         self._members: dict[str, Form] = {}
         self._writers: dict[type, list[tuple[Ext | None, Form]]] = {}
-        self._readers: dict[Hashable, Form] = {}
+        self._readers: dict[object, Form] = {}
         self.extend(members)
 
     def extend(self, members: Sequence[tuple[str, Form]]) -> None:
@@ -453,8 +457,8 @@ class UnionForm(Form):
                 return fitting[0].read(plain, depth)
         raise self.unreadable(plain)
 
-    def layout(self, position: Callable[[Form], int]) -> Layout:
-        return Layout(self.kind, {tag: position(form) for tag, form in self._members.items()})
+    def layout(self, position: Callable[[Form], int]) -> TypeLayout:
+        return TypeLayout(self.kind, {tag: position(form) for tag, form in self._members.items()})
 
 
 class _AnyForm(UnionForm):
@@ -469,8 +473,8 @@ class _AnyForm(UnionForm):
         self.extend([("", form) for form in scalars] + [(form.tag, form) for form in containers])
         self.kind, self.label = "Any", "plain data (a class needs a hint that names it)"
 
-    def layout(self, position: Callable[[Form], int]) -> Layout:
-        return Layout(self.kind)
+    def layout(self, position: Callable[[Form], int]) -> TypeLayout:
+        return TypeLayout(self.kind)
 
 
 ANY: Final = _AnyForm()

@@ -143,7 +143,8 @@ class FormBuilder:
         if kind in (list, tuple, set, frozenset, deque):
             return forms.ItemsForm(kind, self.form(arguments[0] if arguments else Any, place))
         if kind in (dict, OrderedDict, Counter):
-            key, value, *_ = (*(arguments or [Any]), int if kind is Counter else Any)
+            parts: list[Any] = [*arguments] or [Any]
+            key, value = [*parts, int if kind is Counter else Any][:2]
             return forms.DictForm(kind, self.form(key, place), self.form(value, place))
         return _library_class(kind) or self._class(kind, arguments, place)
 

@@ -16,6 +16,7 @@ from msgspec import Struct
 from raftify.errors import ConfigError, MalformedMessage
 from raftify.errors.arguments import short_repr
 from raftify.objects.values.aliases import member_names
+from raftify.objects.values.forms import TypeLayout
 from raftify.objects.values.hints import hints_of, plain_hint
 
 _MICROSECOND: Final = timedelta(microseconds=1)
@@ -29,6 +30,13 @@ class KeyLayout(Struct, omit_defaults=True):
     kind: str
     parts: list[KeyLayout] = []
     members: dict[str, int | str] = {}
+
+
+class FieldLayout(Struct):
+    """Describes a field in a shape. A table has a `key`. The first of `value` is the record's."""
+
+    key: KeyLayout | None
+    value: list[TypeLayout]
 
 
 class _Part(NamedTuple):

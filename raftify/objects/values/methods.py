@@ -7,7 +7,7 @@ A call is an array of the name and a map of the arguments. A result is a value, 
 from __future__ import annotations
 
 import inspect
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from functools import cache
 from typing import Any, Final, Literal
@@ -34,10 +34,11 @@ _split: Final = msgpack.Decoder(tuple[str, Raw]).decode
 
 
 class _Failure(Struct, array_like=True):
-    """An exception. It is an `error` of raftify unless the caller declares one of `classes`.
+    """An exception. It is an `error` of raftify unless the caller expects one of `classes`.
 
     Attributes:
-        classes: the names of the declared classes of the exception, the most specific first.
+        classes: the names of the class of the exception and of its bases.
+        text: replaces `args` if the caller has only a base class, which would show them otherwise.
         args: each is False and plain data, or True and the name of an attribute.
     """
 
@@ -46,6 +47,7 @@ class _Failure(Struct, array_like=True):
     classes: list[str] = []
     args: list[tuple[bool, Any]] = []
     attributes: dict[str, Any] = {}
+    text: str | None = None
 
 
 def describe_error(error: BaseException) -> str:
@@ -79,7 +81,7 @@ class Method:
 
     Args:
         label: names the method in errors, such as "Bank.transfer".
-        raises: the exceptions that reach the caller as themselves.
+        raises: the exceptions that reach the caller as themselves, with their subclasses.
         time_limit: in seconds.
 
     Raises:
@@ -102,6 +104,7 @@ class Method:
         self._positional = [p.name for p in parameters if p.kind is not p.KEYWORD_ONLY]
         #: The number of arguments if all can be passed by position.
         self._count = len(parameters) if len(self._positional) == len(parameters) else -1
+        self._required = sum(p.default is p.empty for p in parameters)
         hints = hints_of(function, label)
         for parameter in parameters:
             place = f"the parameter `{parameter.name}` of {label}"
@@ -132,8 +135,9 @@ class Method:
 
     def encode_call(self, args: Sequence[object], kwargs: Mapping[str, object]) -> bytes:
         """Return the name and the arguments. Raise ConfigError if an argument is invalid."""
-        if not kwargs and len(args) == self._count:
-            values = dict(zip(self._positional, args, strict=True))
+        if not kwargs and self._required <= len(args) <= self._count:
+            values = self._defaults.copy()
+            values.update(zip(self._positional, args, strict=False))
         else:
             values = self._defaults | self._bind(args, kwargs)
         try:
@@ -180,11 +184,13 @@ class Method:
         failure = _Failure(
             failed, f"{self.label} raised {describe_error(error)} (not in its `raises`{effect})"
         )
-        if declared := [kind for kind in type(error).__mro__ if kind in self.raises]:
+        if declared := [kind for kind in self.raises if isinstance(error, kind)]:
             with suppress(Exception):  # the class of the exception can run any code
-                args, attributes = _take_apart(error, declared[0])
-                names = [kind.__name__ for kind in declared]
-                return _FAILURE + pack(_Failure(failed, failure.message, names, args, attributes))
+                names = [kind.__name__ for kind in type(error).__mro__]
+                has_text = any(type(error).__str__ is not kind.__str__ for kind in declared)
+                text = short_line(str(error), _MAX_MESSAGE_BYTES) if has_text else None
+                parts = _take_apart(error)
+                return _FAILURE + pack(_Failure(failed, failure.message, names, *parts, text))
         return _FAILURE + pack(failure)
 
     def decode_result(self, data: bytes) -> Any:
@@ -204,18 +210,27 @@ class Method:
         raise self._exception(failure)
 
     def _exception(self, failure: _Failure) -> BaseException:
-        declared = {kind.__name__: kind for kind in self.raises}
-        if name := next((name for name in failure.classes if name in declared), None):
-            with suppress(Exception):  # the class of the exception can run any code
-                return _rebuild(declared[name], failure)
+        subclasses = {*_subclasses(self.raises)}
+        for name in failure.classes:
+            found = [kind for kind in self.raises if kind.__name__ == name]
+            found = found or [kind for kind in subclasses if kind.__name__ == name]
+            if len(found) == 1:
+                with suppress(Exception):  # such as a class of a C extension: try its base
+                    return _rebuild(found[0], failure)
         return _ERRORS.get(failure.error, RaftifyError)(failure.message)
+
+
+def _subclasses(kinds: Iterable[type[Exception]]) -> Iterator[type[Exception]]:
+    for kind in kinds:
+        yield from (subclasses := type.__subclasses__(kind))
+        yield from _subclasses(subclasses)
 
 
 @cache
 def _attribute_forms(kind: type[BaseException]) -> dict[str, Form]:
     """Return the forms of the attributes that the class or its constructor gives a hint."""
     found = {}
-    for owner in (kind.__init__, kind):
+    for owner in (*(base.__init__ for base in reversed(kind.__mro__)), kind):
         with suppress(ConfigError):
             for name, hint in hints_of(owner, kind.__name__).items():
                 with suppress(ConfigError):
@@ -227,7 +242,7 @@ def _builtin_base(kind: type[BaseException]) -> Any:
     return next(base for base in kind.__mro__ if base.__module__ == "builtins")
 
 
-def _take_apart(error: BaseException, kind: Any) -> tuple[list[tuple[bool, Any]], dict[str, Any]]:
+def _take_apart(error: BaseException) -> tuple[list[tuple[bool, Any]], dict[str, Any]]:
     """Return the plain `args` and attributes. Text replaces a value that is not data."""
 
     def plain_of(form: Form, value: object) -> Any:
@@ -236,14 +251,12 @@ def _take_apart(error: BaseException, kind: Any) -> tuple[list[tuple[bool, Any]]
         except Mismatch:
             return short_line(repr(value))
 
-    known = _attribute_forms(kind)
+    known = _attribute_forms(type(error))
     values = {name: getattr(error, name) for name in known if hasattr(error, name)} | vars(error)
     values = {name: value for name, value in values.items() if not name.startswith("__")}
     attributes = {name: plain_of(known.get(name, ANY), value) for name, value in values.items()}
     # Unlike `args`, this includes the file name of an OSError.
-    args = _builtin_base(kind).__reduce__(error)[1]
-    if type(error).__str__ is not kind.__str__:
-        args = (str(error),)
+    args = _builtin_base(type(error)).__reduce__(error)[1]
     names = {id(value): name for name, value in values.items()}
     return [(id(a) in names, names.get(id(a)) or plain_of(ANY, a)) for a in args], attributes
 
@@ -256,6 +269,8 @@ def _rebuild(kind: Any, failure: _Failure) -> BaseException:
             if not name.startswith("__") and not callable(getattr(kind, name, None)):
                 values[name] = (ANY if type(plain) is str else known.get(name, ANY)).read(plain, 0)
     args = [values.get(plain) if is_name else ANY.read(plain, 0) for is_name, plain in failure.args]
+    if failure.text is not None and kind.__name__ != failure.classes[0]:
+        args = [failure.text]
     base = _builtin_base(kind)
     error: BaseException = base.__new__(kind, *args)
     base.__init__(error, *args)

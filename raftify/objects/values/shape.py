@@ -7,19 +7,19 @@ from copy import deepcopy
 from hashlib import sha256
 from typing import ClassVar, Final, get_args, get_origin
 
-from msgspec import MsgspecError, Struct, convert
+from msgspec import MsgspecError, Struct, convert, structs
 
 from raftify.errors import ConfigError, MalformedMessage
 from raftify.objects.store.records import field_prefix
 from raftify.objects.values.aliases import check_unique, split_alias
-from raftify.objects.values.classes import MISSING, Purpose, is_volatile
+from raftify.objects.values.classes import MISSING, Purpose
 from raftify.objects.values.codec import Codec, unpack
 from raftify.objects.values.comparison import LayoutComparison, Obstacles, accepts_keys, reads_keys
-from raftify.objects.values.forms import Layout, Mismatch, layouts_of, pack, split_pairs
+from raftify.objects.values.forms import Mismatch, TypeLayout, layouts_of, pack, split_pairs
 from raftify.objects.values.hints import hints_of, plain_hint
-from raftify.objects.values.keys import KeyCodec, KeyLayout
+from raftify.objects.values.keys import FieldLayout, KeyCodec
 
-FINGERPRINT_BYTES: Final = 8
+_STRUCTURE_BYTES: Final = 8
 
 
 class Field(Struct, frozen=True):
@@ -80,20 +80,12 @@ def _default(codec: Codec, default: object) -> bytes:
         raise ConfigError(f"the default does not match the hint of {error}") from None
 
 
-class FieldLayout(Struct):
-    """Describes a field in a shape. A table has a `key`. The first of `value` is the record's."""
-
-    key: KeyLayout | None
-    value: list[Layout]
-    default: bytes | None
-
-
 class Shape(Struct):
     """The fields, types, defaults and version of a class, without its code and its Python names.
 
     Attributes:
         fields: by stored name.
-        fingerprint: equal for two classes whose members can execute each other's commands.
+        fingerprint: the bytes of `name`, and a hash of the defaults in the records' classes.
         removes: the paths of the fields whose loss the class accepts.
         removed: the fields of earlier shapes. Only a stored shape has them.
     """
@@ -107,19 +99,23 @@ class Shape(Struct):
     @classmethod
     def of(cls, fields: Mapping[str, Field], version: int, removes: Iterable[str]) -> Shape:
         """Return the shape of a class. Raise ConfigError if it has a field that it removes."""
-        layouts = {}
-        for field in sorted(fields.values(), key=lambda field: field.stored_name):
-            is_constant = field.default is not None and not is_volatile(unpack(field.default))
-            layouts[field.stored_name] = FieldLayout(
-                field.key.layout if field.key else None,
-                layouts_of(field.codec.form),
-                field.default if is_constant else None,
+        layouts = {
+            field.stored_name: FieldLayout(
+                field.key.layout if field.key else None, layouts_of(field.codec.form)
             )
+            for field in sorted(fields.values(), key=lambda field: field.stored_name)
+        }
         paths = sorted(removes)
         if present := layouts.keys() & paths:
             raise ConfigError(f"`{min(present)}` is in `removes`, but it is still a field")
-        fingerprint = sha256(pack((version, layouts))).digest()[:FINGERPRINT_BYTES]
-        return cls(version, layouts, fingerprint, paths)
+        bare = [(name, f.key, [*map(_without_defaults, f.value)]) for name, f in layouts.items()]
+        structure = sha256(pack((version, bare))).digest()[:_STRUCTURE_BYTES]
+        return cls(version, layouts, structure + sha256(pack(layouts)).digest()[:4], paths)
+
+    @property
+    def name(self) -> str:
+        """Identifies the fields, the types and the version."""
+        return name_of(self.fingerprint)
 
     def encode(self) -> bytes:
         return pack(self)
@@ -131,6 +127,14 @@ class Shape(Struct):
             return convert(unpack(data), cls)
         except (Mismatch, MsgspecError, RecursionError) as error:
             raise MalformedMessage(f"cannot decode the stored shape: {error}") from None
+
+    def matches(self, stored: Shape) -> bool:
+        """Return True if this class can execute commands on the records of `stored`.
+
+        A default matters only if records lack its field. The others can differ, because a default
+        such as `date.today()` differs between processes, and must not stop the cluster.
+        """
+        return self.name == stored.name and not self.obstacles(stored)
 
     def can_read(self, stored: Shape) -> bool:
         """Return True if this class decodes the records of `stored` with their meaning."""
@@ -163,6 +167,16 @@ class Shape(Struct):
             obstacles.lose(name, self.removes)
         shape.removed = sorted({*stored.removed, *gone})
         return shape, obstacles
+
+
+def name_of(fingerprint: bytes) -> str:
+    """Return the `name` of the shape with this fingerprint."""
+    return fingerprint[:_STRUCTURE_BYTES].hex()
+
+
+def _without_defaults(layout: TypeLayout) -> TypeLayout:
+    optional = {name: default for name, default in layout.defaults.items() if not default}
+    return structs.replace(layout, defaults=optional)
 
 
 def _position_of_values(

@@ -202,9 +202,12 @@ def test_a_declared_exception_arrives_as_itself() -> None:
     for error in errors:
         assert repr(raised(error, pay)) == repr(error)
     declined = raised(Expired(Card("1"), 5), pay)
-    assert type(declined) is Declined
+    assert type(declined) is Expired
     assert vars(declined) == {"card": Card("1"), "missing": 5, "other": "<class 'object'>"}
-    assert type(raised(KeyError(1), pay, method(old_pay, LookupError))) is LookupError
+    response = pay.encode_exception(Expired(Card("1"), 5)).replace(b"Expired", b"Unknown")
+    with pytest.raises(Declined, match="5 are missing") as caught:
+        pay.decode_result(response)
+    assert type(caught.value) is Declined
     assert raised(FileNotFoundError(2, "gone", "a.txt"), pay).filename == "a.txt"
 
 
