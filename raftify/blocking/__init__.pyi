@@ -99,6 +99,7 @@ class Node(Generic[S]):
         listen_address: str | None = None,
         peer_address: str | None = None,
         config: Config | None = None,
+        subprocess: bool = False,
         exit_on_failure: bool = True,
     ) -> None: ...
     def call(

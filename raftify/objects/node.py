@@ -17,6 +17,8 @@ from raftify.errors import ConfigError
 from raftify.errors.arguments import check_bool
 from raftify.errors.text import line_logger
 from raftify.objects.caller import S
+from raftify.objects.leader.child import ChildRunner
+from raftify.objects.leader.template import ClassCode, Template
 from raftify.objects.member import Member, MemberEnvironment
 from raftify.objects.store.replica import Replica
 from raftify.raft.api.monitor import NodeMonitor
@@ -35,6 +37,9 @@ class Node(Member[S]):
     the node fails, the block is cancelled and raises the error of the node.
 
     Args:
+        subprocess: run commands in a child process instead of a thread. Then a command that
+            crashes, takes all memory or hangs in C code fails alone. The child imports the module
+            of `state` at the start, so it does not see values that the program assigns later.
         exit_on_failure: applies only to `lifespan`.
 
     Raises:
@@ -57,11 +62,13 @@ class Node(Member[S]):
         listen_address: str | None = None,
         peer_address: str | None = None,
         config: Config | None = None,
+        subprocess: bool = False,
         exit_on_failure: bool = True,
     ) -> None:
         super().__init__(state, config)
         self._exit_on_failure = check_bool("exit_on_failure", exit_on_failure)
         self._data_dir = data_dir
+        self._code = ClassCode(self._definition) if check_bool("subprocess", subprocess) else None
         self._open = partial(
             Raft.open, address=address, cluster=cluster, data_dir=data_dir, backend=backend,
             initial_size=initial_size, name=name, create=create, rejoin=rejoin,
@@ -124,11 +131,20 @@ class Node(Member[S]):
         logger = line_logger(logging.getLogger("raftify"))
         replica, service = Replica(Path(self._data_dir)), None
         replica.program_version = self._definition.shape.fingerprint
+        environment, template = MemberEnvironment(), None
         try:
+            if self._code is not None:
+                template = Template(self._code, replica)
+                await template.start()
+                environment = MemberEnvironment(
+                    create_runner=partial(ChildRunner, template, logger)
+                )
             async with self._open(replica) as raft:
-                service = self._attach(raft, MemberEnvironment(), logger)
+                service = self._attach(raft, environment, logger)
                 self._monitor.follow(raft.monitor)
                 yield
         finally:
             if service is not None:
                 await run_shielded(service.wait_until_closed())
+            elif template is not None:
+                await run_shielded(template.close())

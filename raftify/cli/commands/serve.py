@@ -123,7 +123,7 @@ async def _run_node(state: Any, config: Config, arguments: argparse.Namespace) -
     if state is not None:
         from raftify.objects.node import Node  # noqa: PLC0415
 
-        start = partial(Node, state)
+        start = partial(Node, state, subprocess=True)
     node = start(
         address=arguments.address,
         cluster=arguments.cluster.split(",") if "," in arguments.cluster else arguments.cluster,

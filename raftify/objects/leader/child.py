@@ -1,0 +1,169 @@
+"""ChildRunner: runs the executor in a child process, which a signal can end at any moment."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import signal
+from contextlib import suppress
+from functools import partial
+from typing import Final, NamedTuple
+
+from msgspec import DecodeError, msgpack
+
+from raftify.concurrency.tasks import settle
+from raftify.errors import ConfigError, StorageError
+from raftify.objects.leader.child_main import JobReply
+from raftify.objects.leader.executor import IDLE, Batch, ExecutorJob
+from raftify.objects.leader.template import Channel, Template
+from raftify.objects.leader.threads import ThreadRunner, Threads
+from raftify.objects.state.definition import Definition
+from raftify.objects.store.replica import Replica
+
+#: Seconds before the next start, if children end without a command as the cause.
+_MIN_DELAY: Final = 0.05
+_MAX_DELAY: Final = 5.0
+_STACK_LINES: Final = 14
+_WARNING: Final = "child process"
+
+_decode_reply: Final = msgpack.Decoder(JobReply).decode
+
+
+class _Job(NamedTuple):
+    """A job without a reply. `records` is `Replica.records` at its start."""
+
+    job: ExecutorJob
+    future: asyncio.Future[Batch]
+    records: object
+
+
+class ChildRunner:
+    """Implements `Runner` with a child process. If the child ends, only its running command fails.
+
+    The future of its job is then cancelled, so that the other requests are executed again. If no
+    child can have the member's code any more, a thread runs the commands.
+
+    Args:
+        template: is started. The runner closes it.
+    """
+
+    def __init__(
+        self,
+        template: Template,
+        logger: logging.Logger,
+        definition: Definition,
+        replica: Replica,
+        threads: Threads,
+    ) -> None:
+        self._template = template
+        self._logger = logger
+        self._replica = replica
+        self._create_thread = partial(ThreadRunner, definition, replica, threads)
+        self._thread: ThreadRunner | None = None
+        self._channel: Channel | None = None
+        self._job: _Job | None = None
+        self._delay = 0.0
+        self._task = asyncio.create_task(self._supervise(), name="raftify-child")
+        threads.background.add(self._task, "run the child process for commands")
+
+    def run(self, job: ExecutorJob) -> asyncio.Future[Batch]:
+        if self._thread is not None:
+            return self._thread.run(job)
+        self._job = _Job(job, self._task.get_loop().create_future(), self._replica.records)
+        if self._channel is not None:
+            self._channel.send(job)
+        return self._job.future
+
+    def position(self) -> int:
+        if self._thread is not None:
+            return self._thread.position()
+        return IDLE if self._channel is None else self._template.position
+
+    def abandon(self, problem: str) -> None:
+        if self._thread is not None:
+            self._thread.abandon(problem)
+        elif self._channel is not None:
+            self._logger.error("%s", problem)
+            self._channel.close()
+            self._channel, self._job, self._delay = None, None, 0.0
+
+    async def close(self) -> None:
+        await settle(self._task)
+        self._cancel_job()
+        await self._template.close()
+        if self._thread is not None:
+            await self._thread.close()
+
+    def _cancel_job(self) -> None:
+        if self._job is not None:
+            self._job.future.cancel()
+            self._job = None
+
+    async def _supervise(self) -> None:
+        while True:
+            await asyncio.sleep(self._delay)
+            self._delay = min(max(2 * self._delay, _MIN_DELAY), _MAX_DELAY)
+            try:
+                channel = await self._template.fork()
+            except OSError as error:
+                self._replica.warn(_WARNING, f"cannot start a child process for commands: {error}")
+                await self._template.close()
+            except ConfigError as error:
+                self._replica.warn(_WARNING, f"commands now run on a thread, because {error}")
+                self._thread = self._create_thread()
+                self._cancel_job()
+                await self._template.close()
+                return
+            else:
+                self._replica.warn(_WARNING, "")
+                await self._end_child(is_lost=await self._serve(channel))
+
+    async def _serve(self, channel: Channel) -> bool:
+        """Pass on the replies of a child. Return True if it has ended, False after `abandon`."""
+        self._channel = channel
+        try:
+            if self._job is not None:
+                channel.send(self._job.job)
+            with suppress(EOFError, OSError, DecodeError):
+                while (data := await channel.receive()) and self._channel is channel:
+                    self._finish(_decode_reply(data))
+            return self._channel is channel
+        finally:
+            self._channel = None
+            channel.close()
+
+    def _finish(self, reply: JobReply) -> None:
+        job, self._job, self._delay = self._job, None, 0.0
+        if job is None or job.future.done():
+            return
+        if reply.batch is not None:
+            job.future.set_result(reply.batch)
+            return
+        if reply.is_damage and job.records is self._replica.records:
+            self._replica.damage = self._replica.damage or reply.error
+        job.future.set_exception(StorageError(reply.error))
+
+    async def _end_child(self, *, is_lost: bool) -> None:
+        requests = self._job.job.requests if self._job is not None else []
+        ending = await self._template.end_child()
+        if is_lost:
+            cause = _describe_exit(ending.code)
+            self._logger.error("the child process for commands has ended with %s", cause)
+            position = self._template.position
+            if 0 <= position < len(requests) and not requests[position].failure:
+                requests[position].failure = (
+                    f"the process of this command has ended with {cause}, so the command had no "
+                    "effect. It may have crashed or taken all memory; see the leader's log"
+                )
+                self._delay = 0.0
+            self._cancel_job()
+        for line in [line for line in ending.stack.splitlines() if line][:_STACK_LINES]:
+            self._logger.error("  %s", line)
+        with suppress(StorageError):  # the store is closed, or is being replaced
+            self._replica.clear_dead_readers()
+
+
+def _describe_exit(code: int) -> str:
+    with suppress(ValueError):
+        return f"the signal {signal.Signals(-code).name}"
+    return f"the exit code {code}"

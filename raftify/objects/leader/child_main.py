@@ -1,0 +1,269 @@
+"""The program of the template process, and of the children that it forks to run commands.
+
+The template imports the class once and runs no command. So each child starts in milliseconds, and
+has the same code, also after a deploy has replaced the files. The template opens neither the
+store nor gRPC, which do not survive a fork.
+
+    member -> template    `Launch`; the answer is "" or the reason why the class is unusable
+                          a byte with a socket: fork a child that serves this socket
+                          a byte: end the child; the answer is `Ending`
+    member -> child       `ExecutorJob`; the answer is `JobReply`
+"""
+
+from __future__ import annotations
+
+import ctypes
+import faulthandler
+import gc
+import inspect
+import io
+import mmap
+import os
+import select
+import signal
+import socket
+import sys
+import time
+import traceback
+from collections.abc import Callable
+from contextlib import suppress
+from hashlib import sha256
+from pathlib import Path
+from types import CodeType
+from typing import Final, NoReturn
+
+from msgspec import Struct, msgpack
+
+from raftify.concurrency.subprocesses import ClassReference, load_class
+from raftify.errors import ConfigError, StorageCorrupted, StorageError
+from raftify.objects.leader.executor import Batch, Executor, ExecutorJob
+from raftify.objects.state.definition import Definition, definition_of
+from raftify.objects.store.directory import open_readers
+from raftify.objects.store.records import StoreReader
+
+#: A message begins with its length, in this number of bytes.
+LENGTH_BYTES: Final = 8
+#: A terminal or a service manager sends them to all processes. The member ends its children last.
+STOP_SIGNALS: Final = ("SIGINT", "SIGTERM", "SIGHUP")
+#: Seconds for a child to write its stack.
+_STACK_TIMEOUT: Final = 0.5
+#: An idle child closes the store after these seconds, so that a replaced file frees its space.
+_IDLE_SECONDS: Final = 2.0
+_PR_SET_PDEATHSIG: Final = 1
+_MEMORY_LIMIT_FILES: Final = ("memory.max", "memory/memory.limit_in_bytes")
+
+#: True in the template and its children.
+is_child = False
+
+
+class Launch(Struct):
+    """The class, its `digests_of` in the member, and `Replica.path`."""
+
+    reference: ClassReference
+    digests: dict[str, bytes]
+    records: bytes
+
+
+class Ending(Struct):
+    """The exit code of a child, which is negative for a signal, and its last stack."""
+
+    code: int
+    stack: str = ""
+
+
+class JobReply(Struct, array_like=True):
+    """The batch of a job, or the message of a StorageError."""
+
+    batch: Batch | None
+    error: str = ""
+    is_damage: bool = False
+
+
+def frame(message: object) -> bytes:
+    data = msgpack.encode(message)
+    return len(data).to_bytes(LENGTH_BYTES) + data
+
+
+def digests_of(definition: Definition) -> dict[str, bytes]:
+    """Return what two processes compare to find out whether they have the same class."""
+    digests = {"the shape of the data": definition.shape.fingerprint}
+    for name, method in definition.commands.items():
+        code = getattr(inspect.unwrap(method.function), "__code__", None)
+        if code is not None and "@pytest_ar" not in code.co_names:  # pytest rewrites `assert`
+            digests[f"the command {name}"] = sha256(_describe(code).encode()).digest()
+    return digests
+
+
+def _describe(value: object) -> str:
+    if isinstance(value, CodeType):
+        return repr([value.co_code, value.co_names, *map(_describe, value.co_consts)])
+    return repr(sorted(map(repr, value)) if isinstance(value, frozenset) else value)
+
+
+# -- the template ---------------------------------------------------------------------------
+
+
+def main(control_descriptor: int, position_descriptor: int) -> NoReturn:
+    """Serve the member until it closes its socket."""
+    global is_child  # noqa: PLW0603 - a property of the process
+    is_child = True
+    _end_with_parent()
+    control = socket.socket(fileno=control_descriptor)
+    control.set_inheritable(False)
+    position = memoryview(mmap.mmap(position_descriptor, 0)).cast("q")
+    os.close(position_descriptor)
+    with suppress(EOFError, ConnectionError):
+        launch = msgpack.decode(_receive(control), type=Launch)
+        try:
+            definition = _load(launch)
+        except BaseException as error:  # noqa: BLE001 - a script can also call `sys.exit`
+            control.sendall(frame(f"{type(error).__name__}: {error}"))
+        else:
+            _prepare_forks()
+            control.sendall(frame(""))
+            path = Path(os.fsdecode(launch.records))
+            while descriptors := socket.recv_fds(control, 1, 1)[1]:
+                _run_child(control, descriptors[0], _ChildExecutor(definition, path, position))
+    os._exit(0)  # threads and exit handlers of the user's module belong to the member
+
+
+def _load(launch: Launch) -> Definition:
+    definition = definition_of(load_class(launch.reference))
+    digests = digests_of(definition)
+    for part, digest in launch.digests.items():
+        if digests.get(part) != digest:
+            raise ConfigError(f"{part} differs from that in the running program: restart it")
+    return definition
+
+
+def _prepare_forks() -> None:
+    # The member has blocked the signals, so that none arrives before this point. Unlike SIG_IGN,
+    # a handler is not passed on to the programs that a command starts.
+    for name in STOP_SIGNALS:
+        signal.signal(signal.Signals[name], lambda *_: None)
+        signal.siginterrupt(signal.Signals[name], False)  # noqa: FBT003 - positional only
+    signal.signal(signal.SIGCHLD, signal.SIG_DFL)
+    signal.signal(signal.SIGUSR2, signal.SIG_DFL)
+    signal.pthread_sigmask(signal.SIG_SETMASK, ())
+    if isinstance(sys.stdout, io.TextIOWrapper):
+        sys.stdout.reconfigure(line_buffering=True)  # a killed child cannot flush
+    gc.freeze()  # a collection in a child would copy the shared pages
+
+
+def _run_child(control: socket.socket, channel: int, executor: _ChildExecutor) -> None:
+    """Fork a child, and end it when the member asks for that or is gone."""
+    (stack_input, stack_output), template = os.pipe(), os.getpid()
+    if (child := os.fork()) == 0:
+        try:
+            control.close()
+            _end_with_parent()
+            if os.getppid() == template:
+                _limit_memory()
+                # These handlers need no GIL. After them, the signal ends the process.
+                faulthandler.enable(stack_output, all_threads=False)
+                faulthandler.register(signal.SIGUSR2, stack_output, all_threads=False, chain=True)
+                executor.serve(socket.socket(fileno=channel))
+        except (EOFError, ConnectionError):
+            os._exit(0)
+        except BaseException:  # noqa: BLE001 - it must not return to the loop of the template
+            os.write(stack_output, traceback.format_exc().encode(errors="replace")[-4096:])
+        finally:
+            os._exit(1)
+    os.close(channel)
+    os.close(stack_output)
+    stack = b""
+    try:
+        if control.recv(1):
+            os.kill(child, signal.SIGUSR2)
+            while _is_readable(stack_input, _STACK_TIMEOUT) and (
+                data := os.read(stack_input, 4096)
+            ):
+                stack += data
+    finally:
+        os.kill(child, signal.SIGKILL)
+        code = os.waitstatus_to_exitcode(os.waitpid(child, 0)[1])
+        os.close(stack_input)
+    control.sendall(frame(Ending(code, stack.decode(errors="replace"))))
+
+
+def _end_with_parent() -> None:
+    """On other systems, the template ends its child when the member's socket is closed."""
+    if sys.platform == "linux":
+        ctypes.CDLL(None).prctl(_PR_SET_PDEATHSIG, signal.SIGKILL)
+
+
+def _is_readable(descriptor: int, timeout: float) -> bool:
+    poll = select.poll()
+    poll.register(descriptor, select.POLLIN)
+    return bool(poll.poll(timeout * 1000))
+
+
+def _receive(channel: socket.socket) -> bytearray:
+    return _read(channel, int.from_bytes(_read(channel, LENGTH_BYTES)))
+
+
+def _read(channel: socket.socket, size: int) -> bytearray:
+    data = bytearray()
+    while len(data) < size:
+        if not (part := channel.recv(size - len(data))):
+            raise EOFError
+        data += part
+    return data
+
+
+# -- a child --------------------------------------------------------------------------------
+
+
+def _limit_memory() -> None:
+    """Let a command fail with MemoryError when it has half of the memory, on Linux.
+
+    If the memory ends earlier, the kernel kills this process first. That alone is not sufficient,
+    because Kubernetes then kills all processes of the container.
+    """
+    import resource  # noqa: PLC0415 - Windows does not have it
+
+    with suppress(OSError):
+        Path("/proc/self/oom_score_adj").write_text("1000")
+    memory = os.sysconf("SC_PHYS_PAGES") * mmap.PAGESIZE
+    for name in _MEMORY_LIMIT_FILES:
+        with suppress(OSError, ValueError):  # "max" means no limit
+            memory = min(memory, int(Path("/sys/fs/cgroup", name).read_text()))
+    with suppress(OSError):
+        used = int(Path("/proc/self/statm").read_text().split()[5]) * mmap.PAGESIZE
+        soft, hard = resource.getrlimit(resource.RLIMIT_DATA)
+        if soft == resource.RLIM_INFINITY:
+            resource.setrlimit(resource.RLIMIT_DATA, (used + memory // 2, hard))
+
+
+class _ChildExecutor(Executor):
+    """Reads the member's file, and keeps `position` in memory that it shares with the member."""
+
+    def __init__(self, definition: Definition, records: Path, shared: memoryview) -> None:
+        self._records = records
+        self._shared = shared
+        self._readers: Callable[[], StoreReader] = open_readers(records)
+        super().__init__(definition, self._new_reader, time.monotonic)
+
+    @property
+    def position(self) -> int:
+        return self._shared[0]
+
+    @position.setter
+    def position(self, value: int) -> None:
+        self._shared[0] = value
+
+    def _new_reader(self) -> StoreReader:
+        return self._readers()
+
+    def serve(self, channel: socket.socket) -> NoReturn:
+        channel.set_inheritable(False)
+        decode = msgpack.Decoder(ExecutorJob).decode
+        while True:
+            if not _is_readable(channel.fileno(), _IDLE_SECONDS):
+                self._readers = open_readers(self._records)
+            job = decode(_receive(channel))
+            try:
+                reply = JobReply(self.run(job))
+            except StorageError as error:
+                reply = JobReply(None, str(error), isinstance(error, StorageCorrupted))
+            channel.sendall(frame(reply))

@@ -1,0 +1,204 @@
+"""Template: the member's side of the process that forks its children; see `child_main`."""
+
+from __future__ import annotations
+
+import asyncio
+import mmap
+import os
+import signal
+import socket
+import subprocess
+import sys
+import tempfile
+from collections.abc import Iterable
+from contextlib import suppress
+from typing import BinaryIO, Final
+
+from msgspec import msgpack
+
+from raftify.concurrency.subprocesses import class_reference
+from raftify.errors import ConfigError
+from raftify.objects.leader import child_main
+from raftify.objects.leader.child_main import LENGTH_BYTES, Ending, Launch, digests_of, frame
+from raftify.objects.leader.executor import IDLE, MAX_ENTRY_BYTES
+from raftify.objects.state.definition import Definition
+from raftify.objects.store.replica import Replica
+
+#: Seconds for the import of the class, and for the end of a child.
+_START_TIMEOUT: Final = 120.0
+_END_TIMEOUT: Final = 10.0
+_STOP_TIMEOUT: Final = 1.0
+_PROGRAM: Final = (
+    f"import sys; sys.path[:] = sys.argv[3:]; from {child_main.__name__} import main; "
+    "main(int(sys.argv[1]), int(sys.argv[2]))"
+)
+
+
+class ClassCode:
+    """Identifies a class and the files that this process has imported.
+
+    Raises:
+        ConfigError: no child process can run the class.
+    """
+
+    def __init__(self, definition: Definition) -> None:
+        if not hasattr(os, "fork") or not sys.executable or getattr(sys, "frozen", False):
+            raise ConfigError("subprocess=True needs a Python interpreter on Linux or macOS")
+        self.reference = class_reference(definition.kind)
+        self.digests = digests_of(definition)
+        # `getattr` would load a lazy module.
+        modules = [m for m in list(sys.modules.values()) if type(m) is type(sys)]
+        self._stamps = _stamps_of(filter(None, (vars(m).get("__file__") for m in modules)))
+
+    def check_files(self) -> None:
+        """Raise ConfigError if another process would import other code."""
+        for file, stamp in _stamps_of(self._stamps).items():
+            if stamp != self._stamps[file]:
+                raise ConfigError(f"{file} has changed since this program began: restart it")
+
+
+def _stamps_of(files: Iterable[str]) -> dict[str, tuple[int, int] | None]:
+    stamps: dict[str, tuple[int, int] | None] = dict.fromkeys(files)
+    for file in stamps:
+        with suppress(OSError):
+            stat = os.stat(file)  # noqa: PTH116 - much faster for a thousand files
+            stamps[file] = stat.st_size, stat.st_mtime_ns
+    return stamps
+
+
+class Channel:
+    """The member's end of a socket to another process."""
+
+    def __init__(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        self._reader = reader
+        self._writer = writer
+
+    @classmethod
+    async def open(cls, end: socket.socket) -> Channel:
+        return cls(*await asyncio.open_unix_connection(sock=end, limit=MAX_ENTRY_BYTES))
+
+    def send(self, message: object) -> None:
+        if not self._writer.is_closing():
+            self._writer.write(frame(message))
+
+    async def receive(self) -> bytes:
+        """Return the next message. Raise EOFError or OSError if the socket is closed."""
+        read = self._reader.readexactly
+        return await read(int.from_bytes(await read(LENGTH_BYTES)))
+
+    def close(self) -> None:
+        self._writer.transport.abort()
+
+
+class Template:
+    """Starts and ends the template process, and through it one child at a time."""
+
+    def __init__(self, code: ClassCode, replica: Replica) -> None:
+        assert replica.path is not None
+        self._code = code
+        self._launch = Launch(code.reference, code.digests, os.fsencode(replica.path))
+        self._process: subprocess.Popen[bytes] | None = None
+        self._socket: socket.socket | None = None
+        self._channel: Channel | None = None
+        self._shared = memoryview(bytes(8)).cast("q")
+
+    @property
+    def position(self) -> int:
+        """`Executor.position` of the child, also after its end."""
+        return self._shared[0]
+
+    async def start(self) -> None:
+        """Start the process, and wait until it has imported the class.
+
+        Raises:
+            ConfigError: it cannot import the class, or has found other code.
+            OSError: the system cannot start a process.
+        """
+        if child_main.is_child:
+            raise ConfigError(
+                "its module starts a node when it is imported: move the class to its own module"
+            )
+        self._code.check_files()
+        self._socket, other = socket.socketpair()
+        with other, _shared_file() as file:
+            file.truncate(self._shared.nbytes)
+            self._shared = memoryview(mmap.mmap(file.fileno(), 0)).cast("q")
+            self._process = _spawn((other.fileno(), file.fileno()), self._code.reference["path"])
+        self._channel = await Channel.open(self._socket.dup())
+        self._channel.send(self._launch)
+        try:
+            async with asyncio.timeout(_START_TIMEOUT):
+                problem = msgpack.decode(await self._channel.receive(), type=str)
+        except TimeoutError:
+            problem = f"the import did not end within {_START_TIMEOUT:g} s"
+        except (EOFError, OSError):
+            problem = "the process has ended during the import"
+        if problem:
+            name = self._code.reference["name"]
+            raise ConfigError(f"the child process for commands cannot import {name}: {problem}")
+        self._code.check_files()
+
+    async def fork(self) -> Channel:
+        """Start a child, and if necessary the template. The errors are those of `start`."""
+        if self._process is None or self._process.poll() is not None:
+            await self.close()
+            await self.start()
+        assert self._socket is not None
+        self._shared[0] = IDLE
+        ours, other = socket.socketpair()
+        with ours, other:
+            socket.send_fds(self._socket, [b"f"], [other.fileno()])
+            return await Channel.open(ours.dup())
+
+    async def end_child(self) -> Ending:
+        """Kill the child if it still runs, and wait for its end."""
+        assert self._socket is not None
+        assert self._channel is not None
+        try:
+            self._socket.send(b"e")
+            async with asyncio.timeout(_END_TIMEOUT):
+                return msgpack.decode(await self._channel.receive(), type=Ending)
+        except (EOFError, OSError):
+            await self.close()
+            return Ending(-signal.SIGKILL)
+
+    async def close(self) -> None:
+        """End the template and its child."""
+        if self._socket is not None:
+            with self._socket, suppress(OSError):
+                self._socket.shutdown(socket.SHUT_RDWR)  # a fork of the program can have a copy
+        if self._channel is not None:
+            self._channel.close()
+        self._socket = self._channel = None
+        if (process := self._process) is not None:
+            if not await _wait_for_exit(process):
+                process.kill()
+                await _wait_for_exit(process)
+            self._process = None
+
+
+def _shared_file() -> BinaryIO:
+    if hasattr(os, "memfd_create"):  # a container may have no directory for temporary files
+        return os.fdopen(os.memfd_create("raftify"), "r+b")
+    return tempfile.TemporaryFile()
+
+
+def _spawn(descriptors: tuple[int, int], path: list[str]) -> subprocess.Popen[bytes]:
+    """Start a new interpreter. With -P, it imports nothing from the current directory."""
+    flags = subprocess._args_from_interpreter_flags()  # type: ignore[attr-defined]  # as multiprocessing
+    arguments = [sys.executable, *flags, "-P", "-c", _PROGRAM, *map(str, descriptors), *path]
+    stop_signals = [signal.Signals[name] for name in child_main.STOP_SIGNALS]
+    mask = signal.pthread_sigmask(signal.SIG_BLOCK, stop_signals)
+    try:
+        return subprocess.Popen(arguments, stdin=subprocess.DEVNULL, pass_fds=descriptors)  # noqa: S603 - this package
+    finally:
+        signal.pthread_sigmask(signal.SIG_SETMASK, mask)
+
+
+async def _wait_for_exit(process: subprocess.Popen[bytes]) -> bool:
+    """It uses no thread, because an exit handler cannot start one."""
+    with suppress(TimeoutError):
+        async with asyncio.timeout(_STOP_TIMEOUT):
+            while process.poll() is None:  # noqa: ASYNC110 - Popen has no event
+                await asyncio.sleep(0.005)
+    return process.returncode is not None

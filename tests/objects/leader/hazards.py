@@ -1,0 +1,88 @@
+"""Commands that harm their process. As a script, it runs a single member.
+
+python hazards.py ADDRESS DATA_DIR thread|child
+"""
+
+# ruff: noqa: T201 - the tests read its output
+
+from __future__ import annotations
+
+import asyncio
+import ctypes
+import os
+import signal
+import sys
+
+from raftify import Config, Node, State, Table, command
+
+RELEASE = 1
+
+
+class Hazards(State):
+    count: int = 0
+    notes: Table[str, bytes]
+
+    @command
+    def add(self) -> int:
+        self.count += 1
+        return self.count
+
+    @command
+    def process(self) -> tuple[int, int, int]:
+        return os.getpid(), os.getppid(), RELEASE
+
+    @command
+    def swap(self, key: str, note: bytes) -> bytes | None:
+        print("swapping", key)
+        old, self.notes[key] = self.notes.get(key), note
+        return old
+
+    @command(time_limit=0.2)
+    def hold_gil(self) -> None:
+        self.count += 1000
+        sum(range(10**15))
+
+    @command(time_limit=60)
+    def freeze(self) -> None:
+        self.count += 1000
+        print("frozen", os.getpid(), os.getppid(), flush=True)
+        sum(range(10**15))
+
+    @command
+    def end(self, how: str) -> None:
+        self.count += 1000
+        if how == "crash":
+            ctypes.string_at(0)
+        elif how == "kill":
+            os.kill(os.getpid(), signal.SIGKILL)
+        os._exit(0)
+
+    @command
+    def take_memory(self, total: int) -> None:
+        """The pages are never touched, so this harms no other test."""
+        self.count += 1000
+        _ = [bytes(total // 16) for _ in range(12)]
+
+    @command
+    def receive_stop_signals(self) -> int:
+        for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP):
+            os.kill(os.getppid(), number)
+            os.kill(os.getpid(), number)
+        return self.add()
+
+
+async def main(address: str, data_dir: str, runner: str) -> None:
+    async with Node(
+        Hazards,
+        address=address,
+        cluster=address,
+        data_dir=data_dir,
+        config=Config(tick_interval=0.01),
+        subprocess=runner == "child",
+    ) as node:
+        print("count", await node.call(Hazards.add), flush=True)
+        await node.call(Hazards.freeze)
+
+
+if __name__ == "__main__":
+    asyncio.run(main(*sys.argv[1:]))

@@ -1,0 +1,17 @@
+"""A cluster of one member that runs its commands in a child process."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import Any
+
+from raftify import Config, Node
+from tests.objects.leader.hazards import Hazards
+from tests.support.ports import free_address
+
+
+def single(kind: Any, path: Path) -> Node[Hazards]:
+    address, config = free_address(), Config(tick_interval=0.01)
+    return Node(
+        kind, address=address, cluster=address, data_dir=path, config=config, subprocess=True
+    )

@@ -1,0 +1,143 @@
+"""Commands in a child process. The tests share one node, because its start takes a second."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import signal
+from collections.abc import AsyncIterator
+from pathlib import Path
+from typing import Any
+
+import pytest
+import pytest_asyncio
+
+from raftify import CommandFailed, Node
+from raftify.objects.leader.template import Template
+from raftify.objects.store.lmdb_file import LmdbRecords
+from tests.objects.leader.hazards import Hazards
+from tests.objects.leader.single import single
+from tests.support.programs import needs_proc, wait_for_exit
+from tests.support.quick_start import quick_start  # noqa: F401 - a fixture
+
+pytestmark = [pytest.mark.real, needs_proc, pytest.mark.asyncio(loop_scope="module")]
+
+
+def exists(pid: int) -> bool:
+    return Path(f"/proc/{pid}").exists()
+
+
+@pytest_asyncio.fixture(scope="module", loop_scope="module")
+async def node(tmp_path_factory: pytest.TempPathFactory) -> AsyncIterator[Node[Hazards]]:
+    node = single(Hazards, tmp_path_factory.mktemp("child"))
+    await node.__aenter__()
+    try:
+        yield node
+        child, template, _ = await node.call(Hazards.process)
+    finally:
+        await node.__aexit__(None, None, None)
+    assert not any(map(exists, (child, template)))
+
+
+def records_of(node: Node[Hazards]) -> LmdbRecords:
+    records = node.raft.state_machine().records
+    assert isinstance(records, LmdbRecords)
+    return records
+
+
+async def failure_between_two_commands(node: Node[Hazards], command: Any, *args: Any) -> str:
+    """Return the message of a command that must fail alone, and leave no reader behind."""
+    count = await node.call(Hazards.add)
+    calls = node.call(Hazards.add), node.call(command, *args), node.call(Hazards.add)
+    before, error, after = await asyncio.gather(*calls, return_exceptions=True)
+    assert (before, after) == (count + 1, count + 2)
+    assert isinstance(error, CommandFailed)
+    assert records_of(node)._environment.reader_check() == 0
+    return str(error)
+
+
+async def test_schedule_14_a_command_that_holds_the_gil_fails_alone(
+    node: Node[Hazards], caplog: pytest.LogCaptureFixture
+) -> None:
+    for _ in range(2):
+        child, _, _ = await node.call(Hazards.process)
+        message = await failure_between_two_commands(node, Hazards.hold_gil)
+        assert "Hazards.hold_gil has exceeded its time limit of 0.2 s" in message
+        assert not exists(child)
+    assert "Hazards.hold_gil has exceeded" in caplog.text
+    assert 'hazards.py", line' in caplog.text
+    assert " in hold_gil" in caplog.text
+
+
+async def test_schedule_14_a_command_that_takes_all_memory_fails_alone(node: Node[Hazards]) -> None:
+    total = os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE")
+    assert "MemoryError" in await failure_between_two_commands(node, Hazards.take_memory, total)
+    child, _, _ = await node.call(Hazards.process)
+    assert await asyncio.to_thread(Path(f"/proc/{child}/oom_score_adj").read_text) == "1000\n"
+
+
+@pytest.mark.parametrize(
+    ("how", "cause"), [("crash", "SIGSEGV"), ("kill", "SIGKILL"), ("exit", "exit code 0")]
+)
+async def test_a_command_that_ends_its_process_fails_alone(
+    node: Node[Hazards], caplog: pytest.LogCaptureFixture, how: str, cause: str
+) -> None:
+    assert cause in await failure_between_two_commands(node, Hazards.end, how)
+    assert (" in end" in caplog.text) == (how == "crash")
+
+
+@pytest.mark.parametrize("victim", [0, 1], ids=["child", "template"])
+async def test_the_end_of_an_idle_process_fails_no_command(
+    node: Node[Hazards], victim: int
+) -> None:
+    before = await node.call(Hazards.process)
+    os.kill(before[victim], signal.SIGKILL)
+    await wait_for_exit([before[0]], timeout=10)
+    after = await node.with_options(timeout=60).call(Hazards.process)
+    assert after[victim] not in (before[victim], os.getpid())
+    assert (after[1] == before[1]) == (victim == 0)
+
+
+async def test_failed_starts_are_reported_and_repeated_with_growing_delays(
+    node: Node[Hazards], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    times, fork = list[float](), Template.fork
+
+    async def fail_three_times(template: Template) -> Any:
+        times.append(asyncio.get_running_loop().time())
+        if len(times) > 3:
+            assert "no memory" in str(node.raft.state_machine().problems)
+            return await fork(template)
+        raise OSError("no memory")
+
+    monkeypatch.setattr(Template, "fork", fail_three_times)
+    with pytest.raises(CommandFailed, match="exit code 0"):
+        await node.with_options(timeout=60).call(Hazards.end, "exit")
+    assert times[3] - times[2] >= 0.19
+    assert not node.raft.state_machine().problems
+
+
+async def test_stop_signals_reach_no_command(node: Node[Hazards]) -> None:
+    processes, count = await node.call(Hazards.process), await node.call(Hazards.add)
+    assert await node.call(Hazards.receive_stop_signals) == count + 1
+    assert await node.call(Hazards.process) == processes
+
+
+async def test_a_command_can_print_and_pass_large_values(node: Node[Hazards]) -> None:
+    note = os.urandom(900_000)
+    await node.call(Hazards.swap, "large", note)
+    assert await node.call(Hazards.swap, "large", b"") == note
+
+
+async def test_a_bad_record_makes_the_member_rebuild_and_the_child_use_the_new_file(
+    node: Node[Hazards],
+) -> None:
+    await node.call(Hazards.swap, "key", b"an intact note")
+    processes, old = await node.call(Hazards.process), records_of(node)
+    with old._environment.begin(write=True) as transaction:
+        key, value = next(i for i in transaction.cursor() if b"an intact note" in i[1])
+        transaction.put(key, value.replace(b"intact", b"broken"))
+    assert await node.call(Hazards.swap, "key", b"new") == b"an intact note"
+    assert records_of(node).path != old.path
+    assert await node.call(Hazards.swap, "key", b"") == b"new"
+    assert await node.call(Hazards.process) == processes

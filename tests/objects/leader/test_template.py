@@ -1,0 +1,104 @@
+"""The code that a child process gets, and the end of the processes."""
+
+from __future__ import annotations
+
+import os
+import signal
+import sys
+from importlib import import_module
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from raftify import CommandFailed, ConfigError, State
+from raftify.concurrency.subprocesses import class_reference, load_class
+from raftify.objects.leader import child_main
+from raftify.objects.leader.child_main import Launch, digests_of
+from raftify.objects.state.definition import definition_of
+from tests.objects.leader import hazards
+from tests.objects.leader.hazards import Hazards
+from tests.objects.leader.single import single
+from tests.support.ports import free_address
+from tests.support.programs import needs_proc, program, read_until, wait_for_exit
+from tests.support.quick_start import quick_start  # noqa: F401 - a fixture
+
+pytestmark = [pytest.mark.real, needs_proc]
+
+SOURCE = Path(hazards.__file__).read_text()
+
+
+async def test_commands_keep_the_members_code_after_a_deploy(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    (file := tmp_path / "deployed_hazards.py").write_text(SOURCE)
+    monkeypatch.syspath_prepend(tmp_path)
+    kind = import_module(file.stem).Hazards
+    monkeypatch.setitem(sys.modules, file.stem, sys.modules.pop(file.stem))
+    node = single(kind, tmp_path / "data")
+    async with node:
+        file.write_text(SOURCE.replace("RELEASE = 1", "RELEASE = 20"))
+        with pytest.raises(CommandFailed):
+            await node.call(kind.end, "exit")
+        child, template, release = await node.call(kind.process)
+        assert (child != os.getpid(), release) == (True, 1)
+
+        os.kill(template, signal.SIGKILL)
+        await wait_for_exit([child], timeout=10)
+        assert await node.call(kind.process) == (os.getpid(), os.getppid(), 1)
+        await node.raft.wait().until(lambda now: f"{file} has changed" in str(now.problems))
+    with pytest.raises(ConfigError, match="has changed since this program began"):
+        await node.__aenter__()
+
+
+@pytest.mark.parametrize(
+    ("old", "new", "part"),
+    [("count: int = 0", "count: float = 0", "shape"), ("+= 1\n", "+= 2\n", "command add")],
+)
+def test_the_template_refuses_another_class(old: str, new: str, part: str) -> None:
+    names: dict[str, Any] = {"__name__": hazards.__name__}
+    exec(SOURCE.replace(old, new), names)
+    launch = Launch(class_reference(Hazards), digests_of(definition_of(names["Hazards"])), b"")
+    with pytest.raises(ConfigError, match=f"{part}.* differs"):
+        child_main._load(launch)
+
+
+def test_a_local_class_is_refused(tmp_path: Path) -> None:
+    class Local(State):
+        count: int = 0
+
+    with pytest.raises(ConfigError, match="define it at the top level of a module"):
+        single(Local, tmp_path)
+
+
+def test_a_script_without_a_main_guard_is_not_run_again(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    (script := tmp_path / "script.py").write_text("raise SystemExit('the program runs')")
+    monkeypatch.setitem(sys.modules, "__main__", sys.modules["__main__"])
+    with pytest.raises(ConfigError, match="put the program under `if __name__"):
+        load_class({**class_reference(Hazards), "module": "__main__", "file": str(script)})
+
+
+async def test_a_module_that_starts_its_node_is_refused(tmp_path: Path) -> None:
+    (tmp_path / "eager.py").write_text(SOURCE.replace('__name__ == "__main__"', "True"))
+    async with program(
+        "-c", "import eager", free_address(), "data", "child", cwd=tmp_path
+    ) as member:
+        await read_until(member, "cannot import Hazards: ConfigError: its module starts a node")
+    assert not (tmp_path / "data").exists()
+
+
+async def test_schedule_14_a_restart_ends_a_frozen_thread_and_a_child_ends_with_its_member(
+    tmp_path: Path,
+) -> None:
+    """The class is in `__main__`. The current directory has a module that no process may import."""
+    (tmp_path / "socket.py").write_text("raise SystemExit('imported from the current directory')")
+    address = free_address()
+    for count, runner in enumerate(("thread", "child"), 1):
+        async with program(hazards.__file__, address, "data", runner, cwd=tmp_path) as member:
+            assert f"count {count}\n" in await read_until(member, "frozen ")
+            pid, parent = map(int, (await read_until(member, "\n")).split())
+            assert (pid == member.pid) == (runner == "thread")
+            member.kill()
+            await wait_for_exit([pid] if runner == "thread" else [pid, parent], timeout=10)
