@@ -210,6 +210,18 @@ async def test_a_stream_continues_on_another_member(cluster: SimulatedCluster, f
         assert await anext(client.stream(b"1")) == b"B"
 
 
+@simulated(1, machine=Journal)
+async def test_a_stream_ends_before_the_transport_stops(cluster: SimulatedCluster) -> None:
+    """The transport would wait for the call, which delays each stop."""
+    node = await cluster.leader()
+    service = JournalService(node.raft)
+    reading = asyncio.create_task(node.runtime.api.read_stream("", b"0", timeout=100))
+    await cluster.until(lambda: service.open_streams == 1)
+    node.runtime.service.close()
+    with pytest.raises(NodeStopped):
+        await reading
+
+
 @simulated(1, machine=Journal, max_client_calls=4)
 async def test_streams_have_limits(cluster: SimulatedCluster) -> None:
     service = JournalService((await cluster.leader()).raft)

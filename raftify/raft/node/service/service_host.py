@@ -35,7 +35,7 @@ _START_SECONDS: Final = 1.0
 _IDLE_SECONDS: Final = 30.0
 
 
-@dataclass(slots=True)
+@dataclass(slots=True, eq=False)
 class _Stream:
     messages: AsyncIterator[bytes]
     #: Takes the next message. It continues between two reads.
@@ -61,9 +61,9 @@ class ServiceHost:
         #: removed later, so that it needs no callback.
         self._requests: deque[tuple[asyncio.Future[bytes], float, int]] = deque()
         self._request_bytes = 0
-        #: The streams that wait for their client, the oldest first, and the number of the others.
+        #: The streams that wait for their client, the oldest first, and the others.
         self._idle: dict[str, _Stream] = {}
-        self._reading = 0
+        self._reading: list[_Stream] = []
 
     def serve(self, service: Service) -> None:
         if self._service is not None:
@@ -94,8 +94,9 @@ class ServiceHost:
             future, _, _ = self._requests.popleft()
             if not future.done():
                 future.set_exception(self._state.stopped_error())
-        while self._idle:
-            _close(self._idle.popitem()[1])
+        for stream in (*self._idle.values(), *self._reading):
+            _close(stream)
+        self._idle.clear()
 
     def _no_service(self) -> RaftifyError:
         if self._is_starting:
@@ -176,6 +177,7 @@ class ServiceHost:
     async def read_stream(self, stream_id: str, data: bytes, *, timeout: float) -> StreamPart:
         """See `NodeApi.read_stream`."""
         loop = asyncio.get_running_loop()
+        self._context.queue.check_open()
         stream = self._idle.pop(stream_id, None) if stream_id else self._open(data)
         if stream is None:
             raise PeerUnreachable(
@@ -186,7 +188,7 @@ class ServiceHost:
             stream.step = loop.create_task(self._next(stream.messages), name="raftify-stream")
             self._context.background.add(stream.step)
         step = stream.step
-        self._reading += 1
+        self._reading.append(stream)
         try:
             await asyncio.wait([step], timeout=timeout / 2)
             message = self._take(stream)
@@ -194,7 +196,7 @@ class ServiceHost:
             _close(stream)
             raise
         finally:
-            self._reading -= 1
+            self._reading.remove(stream)
         if message is None and step.done():
             return StreamPart("", None)
         # A new id for each part: another client cannot guess it, and a repeated read is an error.
@@ -220,12 +222,12 @@ class ServiceHost:
             raise self._no_service()
         # Each stream keeps a call waiting, and other calls need capacity, too.
         limit = max(self._config.max_client_calls // 2, 1)
-        if self._reading >= limit:
+        if len(self._reading) >= limit:
             raise Overloaded(
                 f"{self._state.label} has {limit} streams already, half of "
                 "Config.max_client_calls: share one stream in each process"
             )
-        if self._reading + len(self._idle) >= limit:
+        if len(self._reading) + len(self._idle) >= limit:
             _close(self._idle.pop(next(iter(self._idle))))
         try:
             return _Stream(self._service.stream(data))
