@@ -105,6 +105,7 @@ _LAZY = {
         "objects.state.state": ["State", "command", "query"],
         "objects.state.table": ["Table"],
         "objects.values.aliases": ["StoredAs"],
+        "objects.watch.change": ["Change"],
     }.items()
     for name in names
 }
@@ -124,6 +125,7 @@ if TYPE_CHECKING:
     from raftify.objects.state.state import State, command, query
     from raftify.objects.state.table import Table
     from raftify.objects.values.aliases import StoredAs
+    from raftify.objects.watch.change import Change
 else:
 
     def __getattr__(name: str) -> object:
@@ -141,6 +143,7 @@ __all__ = [
     "Address",
     "BinaryWriter",
     "Caller",
+    "Change",
     "ChangesLost",
     "Client",
     "Cluster",

@@ -18,7 +18,9 @@ from raftify.coordination.store.operations import StoredKey
 from raftify.core.types import ConfChangeTransition, ConfChangeV2, Message
 from raftify.errors import RaftifyError
 from raftify.objects.caller import P, R, S
+from raftify.objects.state.table import K, Table, TableKey
 from raftify.objects.store.replica import Replica
+from raftify.objects.watch.change import Change
 from raftify.raft.api.leader_tasks import LeaderCallback
 from raftify.raft.api.monitor import NodeMonitor
 from raftify.raft.api.service_calls import Leadership
@@ -72,6 +74,17 @@ class Client(Generic[S]):
     def read(
         self, query: Callable[Concatenate[S, P], R], /, *args: P.args, **kwargs: P.kwargs
     ) -> R: ...
+    def watch(
+        self,
+        table: Callable[[S], Table[K, Any]] | None = None,
+        /,
+        *,
+        key: K | None = None,
+        prefix: TableKey | None = None,
+        start: K | None = None,
+        stop: K | None = None,
+        after: int | None = None,
+    ) -> Generator[Change[S]]: ...
     def with_options(self, *, timeout: float | None = None, stale: bool | None = None) -> Self: ...
     def __enter__(self) -> Self: ...
     def __exit__(self, *error: object) -> None: ...
@@ -114,6 +127,17 @@ class Node(Generic[S]):
         self, query: Callable[Concatenate[S, P], R], /, *args: P.args, **kwargs: P.kwargs
     ) -> R: ...
     def ready(self, *, timeout: float | None = None) -> None: ...
+    def watch(
+        self,
+        table: Callable[[S], Table[K, Any]] | None = None,
+        /,
+        *,
+        key: K | None = None,
+        prefix: TableKey | None = None,
+        start: K | None = None,
+        stop: K | None = None,
+        after: int | None = None,
+    ) -> Generator[Change[S]]: ...
     def with_options(self, *, timeout: float | None = None, stale: bool | None = None) -> Self: ...
     def __enter__(self) -> Self: ...
     def __exit__(self, *error: object) -> None: ...

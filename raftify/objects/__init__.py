@@ -6,6 +6,7 @@ The leader runs a command once, and the log contains the records that it changed
     store/     the records of a member: the state machine of layer 1. It runs no code of the user
     state/     `State` and `Table`: runs one command or read on records
     leader/    executes the requests of all callers, and appends their changes to the log
+    watch/     the recent changes of a member, and `Change`
 
-The modules of this folder are the API: `Node`, `Client`, and their reads and watches.
+The modules of this folder are the API: `Node`, `Client`, and their reads.
 """

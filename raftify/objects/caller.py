@@ -4,13 +4,18 @@ from __future__ import annotations
 
 import copy
 import inspect
-from collections.abc import Callable
+from collections.abc import AsyncGenerator, Callable
+from contextlib import aclosing
 from typing import Any, Concatenate, Final, Generic, ParamSpec, Self, TypeVar, cast
 
 from raftify.errors import ConfigError, LocalApplyPending, NodeStopped
-from raftify.errors.arguments import check_bool, seconds
+from raftify.errors.arguments import check_bool, check_int, seconds
 from raftify.objects.state.definition import definition_of
 from raftify.objects.state.state import State
+from raftify.objects.state.table import K, Table, TableKey
+from raftify.objects.watch.change import Change, watched_keys
+from raftify.objects.watch.history import POSITION_QUERY, WatchRequest, WatchUpdate
+from raftify.objects.watch.remote import decode_update, follow_cluster
 from raftify.raft.api.raft import Raft
 from raftify.raft.client import RaftServiceClient
 from raftify.raft.client.session import Session
@@ -154,6 +159,66 @@ class StateCaller(Generic[S]):
         response = await target.query(data, stale=self._is_stale, timeout=self._timeout)
         value: R = method.decode_result(response)
         return value
+
+    async def watch(
+        self,
+        table: Callable[[S], Table[K, Any]] | None = None,
+        /,
+        *,
+        key: K | None = None,
+        prefix: TableKey | None = None,
+        start: K | None = None,
+        stop: K | None = None,
+        after: int | None = None,
+    ) -> AsyncGenerator[Change[S], None]:
+        """Return an iterator over the changes of later commands, in their order and without gaps.
+
+            async for change in await client.watch(lambda bank: bank.accounts, prefix="a"):
+                print(change.revision, dict(change.records(lambda bank: bank.accounts)))
+
+        It has each command that is called after this call has returned, except those that change no
+        selected record. A slow reader delays no member: each keeps its last 12 to 16 MiB of changes
+        in memory. A node's watch ends when the node stops. A client's watch continues on another
+        member after a failure, and waits while it reaches none.
+
+        Args:
+            table: selects one table; by default all fields. The member applies the filter.
+            key, prefix, start, stop: select one key of the table, the keys with a prefix as in
+                `Table.with_prefix` (a tuple for several parts), or a range as in `Table.scan`.
+            after: begin after this revision, on any member. Take it from a `Change`, or from
+                `context().revision` in the read that has returned the data so far.
+
+        Raises:
+            ConfigError: an argument is invalid.
+            NoLeader, DeadlineExceeded: without `after`, the call needs a leader, like `read`.
+            NodeStopped: the node is not running.
+            ChangesLost: during the iteration. The next change is too old, or is from before a
+                restart of the members or a recovery. Read the data again.
+            Overloaded: during the iteration. All members have too many watches of clients.
+        """
+        low, high = watched_keys(
+            self._definition, table, key=key, prefix=prefix, start=start, stop=stop
+        )
+        target, _ = self._connected()
+        if after is None:
+            now = decode_update(
+                await target.query(POSITION_QUERY, stale=self._is_stale, timeout=self._timeout)
+            )
+            request = WatchRequest(low, high, now.revision, now.cluster_uid)
+        else:
+            request = WatchRequest(low, high, min(check_int("after", after), 1 << 63))
+        return self._changes(self._follow(request))
+
+    def _follow(self, request: WatchRequest) -> AsyncGenerator[WatchUpdate, None]:
+        return follow_cluster(cast("RaftServiceClient", self._connected()[0]), request)
+
+    async def _changes(
+        self, updates: AsyncGenerator[WatchUpdate, None]
+    ) -> AsyncGenerator[Change[S], None]:
+        async with aclosing(updates):
+            async for update in updates:
+                for transaction in update.transactions:
+                    yield Change(self._definition, transaction)
 
     async def _read_function(self, function: Callable[[S], R], name: str) -> R:
         raise ConfigError(

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import time
-from collections.abc import AsyncIterator, Callable
+from collections.abc import AsyncGenerator, AsyncIterator, Callable
 from contextlib import suppress
 from dataclasses import dataclass
 from typing import Final, cast
@@ -25,6 +25,7 @@ from raftify.objects.store.records import Reader
 from raftify.objects.store.replica import Replica
 from raftify.objects.values.methods import split_call
 from raftify.objects.values.shape import Shape
+from raftify.objects.watch.history import POSITION_QUERY, ChangeHistory, WatchRequest, WatchUpdate
 from raftify.raft.api.raft import Raft
 from raftify.raft.config import Config
 from raftify.raft.service import Caller
@@ -48,7 +49,7 @@ class MemberEnvironment:
 
 
 class MemberService:
-    """The `Service` of one start of a member: commands while it leads, and reads."""
+    """The `Service` of one start of a member: commands while it leads, reads and watches."""
 
     def __init__(
         self,
@@ -65,6 +66,7 @@ class MemberService:
         self._runner = environment.create_runner(definition, replica, self._threads)
         self._pipeline = Pipeline(raft, definition, self._runner, environment.clocks, logger)
         self._reads = Reads(replica, self._threads)
+        self.history = ChangeHistory(raft)
         #: The last stored shape that this member could read.
         self._readable: bytes | None = None
         raft.serve(self)
@@ -81,6 +83,7 @@ class MemberService:
             with suppress(Exception):  # the program gets it from `run`, or from its block
                 await raft.wait_until_stopped()
         finally:
+            self.history.end()
             self._reads.close()
             await self._runner.close()
             await self._threads.background.end(timeout=_STOP_TIMEOUT)
@@ -89,6 +92,8 @@ class MemberService:
         return self._pipeline.request(data)
 
     async def query(self, data: bytes) -> bytes:
+        if data == POSITION_QUERY:
+            return await self.history.position()
         definition = self._definition
         method = definition.queries.get(split_call(data)[0])
         return await self.read(
@@ -98,7 +103,7 @@ class MemberService:
         )
 
     def stream(self, data: bytes) -> AsyncIterator[bytes]:
-        raise NotImplementedError
+        return self.history.stream(data)
 
     async def read(
         self, function: Callable[[Reader, Context], R], label: str, time_limit: float
@@ -162,6 +167,13 @@ class Member(StateCaller[S]):
 
     def _end_watches(self) -> None:
         """End all current watches, and further ones until the next start."""
+        if (service := self._origin._service) is not None:
+            service.history.end()
+
+    def _follow(self, request: WatchRequest) -> AsyncGenerator[WatchUpdate, None]:
+        service = self._origin._service
+        assert service is not None
+        return service.history.follow(request)
 
     async def _read_function(self, function: Callable[[S], R], name: str) -> R:
         raft, service, definition = self.raft, self._origin._service, self._definition

@@ -31,7 +31,7 @@ async def test_a_signal_ends_only_the_watches_and_reaches_the_server(tmp_path: P
     original = signal.signal(signal.SIGTERM, handler := lambda number, _: received.append(number))
     try:
         async with node.lifespan(None):
-            change = asyncio.ensure_future(anext(node.watch(), None))
+            change = asyncio.ensure_future(anext(await node.watch(), None))
             await node.ready()
             signal.raise_signal(signal.SIGTERM)
             assert (await change, received) == (None, [signal.SIGTERM])

@@ -141,7 +141,7 @@ def machine_name(name: str, config: Config) -> str:
 
 
 def check_term(term: object) -> int:
-    if isinstance(term, bool) or not isinstance(term, int) or term < 1:
+    if isinstance(term, bool) or not isinstance(term, int) or not 1 <= term < 1 << 64:
         raise ConfigError(
             f"term must be the term in which this node leads, at least 1, not {short_repr(term)}"
         )

@@ -78,6 +78,8 @@ KINDS: Final[Mapping[str, Kind]] = {
     ),
     "payloads": Kind([b"valid"], (None, 7, "text", b"bytes", [7], [b"x", None], Anything())),
     "query": Kind(b"valid", (None, 7, "text", [b"x"], Anything()), malicious=(b"raise", b"text")),
+    "stream": Kind(b"valid", (None, 7, "text", [b"x"], Anything())),
+    "service": Kind(None, (None, 7, "text", Anything())),
     "term": Kind(1, ("1", 1.5, b"1", [1], True), empty=(0,), malicious=(-1, 1 << 64, _HUGE)),
     "index": Kind(1, (None, "1", 1.5, b"1", [1], True), malicious=(-1, -_HUGE)),
     "own_index": Kind(None, ("1", 1.5, b"1", [1], True)),

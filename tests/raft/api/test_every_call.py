@@ -41,12 +41,11 @@ ROWS: Final = {
 #: Why a call has no row, by name or pattern.
 REASONS: Final = {
     "Abstract*": "implemented by users, called by the node",
+    "PersistentStateMachine*": "implemented by users, called by the node",
+    "Table*": "created by a command or a read; tested in tests/objects/state",
     "Service*": "implemented by users, called by the node",
     **dict.fromkeys(["Caller", "Leadership"], "created by the node"),
-    **dict.fromkeys(
-        ["Raft.serve", "Raft*.request", "Raft.leadership", "Leadership.*", "Raft*.stream"],
-        "they need a service; tested in test_service.py",
-    ),
+    "Leadership.*": "tested in test_service.py",
     "StreamingStateMachine*": "implemented by users, called by the node",
     "StableStorage.*": "implemented by users, called by the node",
     "LmdbStorage.*": "called by the node; tested in tests/raft/storage",
@@ -62,7 +61,7 @@ REASONS: Final = {
     "Connect": "a type",
     "NodeMonitor*": "created by `Raft` and `Node`",
     **dict.fromkeys(
-        ["Node*", "Client*", "command", "query", "migration", "serve*", "export_metrics"],
+        ["Node*", "Client*", "command", "query", "serve*", "export_metrics"],
         "tested in tests/objects/test_arguments.py",
     ),
     "Session*": "created by `session`; tested in tests/objects/test_arguments.py",
@@ -74,7 +73,7 @@ REASONS: Final = {
         ["Cluster", "Election", "Event", "Item", "Job", "Lease", "Lock", "Map", "Queue"],
         "a return value",
     ),
-    **dict.fromkeys(["Change", "Context", "LeaderTask", "Wait", "Watch"], "a return value"),
+    **dict.fromkeys(["Change*", "Context", "LeaderTask", "Wait", "Watch"], "a return value"),
     "BinaryWriter*": "a type",
     "ArchiveReader.entries": "tested in tests/raft/storage/test_log_archive.py",
     "Address": "created by its method `parse`; otherwise a string, validated where it is used",

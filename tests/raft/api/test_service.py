@@ -125,13 +125,10 @@ async def test_pending_requests_have_limits_and_an_end(cluster: SimulatedCluster
 
 @simulated(1, machine=Journal)
 async def test_invalid_arguments(cluster: SimulatedCluster) -> None:
-    raft, client, text = (await cluster.leader()).raft, cluster.client(), cast("Any", "text")
-    for call in (raft.serve, raft.leadership, raft.leadership(1).append, client.stream):
+    leadership, text = (await cluster.leader()).raft.leadership(1), cast("Any", "text")
+    for data, use_reserve in ((text, False), (b"", text)):
         with pytest.raises(ConfigError):
-            call(text)
-    for request in (raft.request(text), client.request(text), raft.request(b"", timeout=-1)):
-        with pytest.raises(ConfigError):
-            await request
+            await leadership.append(data, use_reserve=use_reserve)
 
 
 @simulated(machine=Journal)

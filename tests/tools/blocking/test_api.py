@@ -119,7 +119,8 @@ async def test_a_node_works_in_a_thread_with_a_running_loop(node: blocking.Node[
     changes = node.watch()
     assert assert_type(node.call(Bank.transfer, "ann", "bob", amount=4), int) == 6
     assert assert_type(node.with_options(stale=True).read(Bank.balance, "bob"), int) == 4
-    assert assert_type(next(changes), Change).result == 6
+    change = assert_type(next(changes), Change[Bank])
+    assert dict(change.records(lambda bank: bank.accounts)) == {"ann": 6, "bob": 4}
     with pytest.raises(ConfigError, match="`amount`"):
         node.call(Bank.transfer, "a", "b", "5")  # type: ignore[arg-type]
     with pytest.raises(NotEnoughMoney):

@@ -1,0 +1,173 @@
+"""`Change`: one transaction with the types of the user's class, and the filter of a watch."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, ItemsView, Mapping
+from typing import Any, Final, Generic, TypeVar, cast
+
+from raftify.errors import ConfigError
+from raftify.objects.state.definition import Definition
+from raftify.objects.state.state import State
+from raftify.objects.state.table import K, Table, V
+from raftify.objects.store.records import FRAMEWORK, Committed, after_prefix
+from raftify.objects.values.keys import KeyCodec
+from raftify.objects.values.shape import Field
+
+S = TypeVar("S", bound=State)
+
+#: The keys of all fields. No text in UTF-8 has the last byte.
+_ALL_FIELDS: Final = after_prefix(FRAMEWORK), b"\xff"
+
+
+class Change(Generic[S]):
+    """What one transaction has changed; see `Node.watch`.
+
+        for name, account in change.records(lambda bank: bank.accounts):
+            print(name, "was deleted" if account is None else account.balance)
+
+    The argument of each method is a function that returns one field of the state. It gives the
+    result its type. To keep a copy of a table, apply `deleted_ranges` first, and then `records`.
+
+    Attributes:
+        revision: `context().revision` of the transaction. It is the same on all members.
+        command: the name of the method. It is empty if the shape of the data was stored or changed.
+
+    Raises:
+        ConfigError: the function of a method does not return a field of the right kind.
+        MalformedMessage: this program's class is too old to decode a record.
+    """
+
+    __slots__ = ("_changes", "_definition", "command", "revision")
+
+    def __init__(self, definition: Definition, transaction: Committed, /) -> None:
+        self._definition = definition
+        self._changes = transaction.changes
+        self.revision: int = transaction.revision
+        self.command: str = transaction.command
+
+    def __repr__(self) -> str:
+        names = [name for name, field in self._definition.fields.items() if self._has(field)]
+        return f"<Change {self.revision} by {self.command!r} of {', '.join(names)}>"
+
+    # With `Table`, whose values are invariant, mypy would reject `dict(change.records(...))`.
+    def records(self, table: Callable[[S], Mapping[K, V]], /) -> ItemsView[K, V | None]:
+        """Return the changed keys of a table with their new values, in key order.
+
+        The value of a deleted key is None. If the table can store None, use `deleted_keys`, too.
+        """
+        field, keys = _table_of(self._definition, table)
+        offset, decode = len(field.prefix), field.codec.decode
+        return {
+            keys.unpack(key, offset): None if data is None else decode(data)
+            for key, data in self._records_of(field)
+        }.items()
+
+    def deleted_keys(self, table: Callable[[S], Table[K, V]], /) -> list[K]:
+        """Return the keys that were deleted one by one, in their order."""
+        field, keys = _table_of(self._definition, table)
+        offset = len(field.prefix)
+        return [keys.unpack(key, offset) for key, data in self._records_of(field) if data is None]
+
+    def deleted_ranges(
+        self, table: Callable[[S], Table[K, V]], /
+    ) -> list[tuple[K | None, K | None]]:
+        """Return `start` and `stop` of each `delete_range`. For `clear`, both are None.
+
+        A range can extend beyond the keys that the watch has selected.
+        """
+        field, keys = _table_of(self._definition, table)
+        prefix, end = field.prefix, after_prefix(field.prefix)
+        return [
+            (
+                keys.unpack(low, len(prefix)) if low > prefix else None,
+                keys.unpack(high, len(prefix)) if high < end else None,
+            )
+            for low, high in self._ranges_of(field)
+        ]
+
+    def changed(self, field: Callable[[S], object], /) -> bool:
+        """Return True if the transaction has changed this plain field or table."""
+        return self._has(_field_of(self._definition, field))
+
+    def value(self, field: Callable[[S], V], /) -> V:
+        """Return the new value of a plain field. Raise KeyError unless it has `changed`."""
+        found = _field_of(self._definition, field)
+        if found.key is not None:
+            raise ConfigError(f"`{found.name}` is a Table: use `records`")
+        data = self._changes.records.get(found.prefix)
+        if data is None:
+            raise KeyError(f"`{found.name}` has not changed in this transaction")
+        return cast("V", found.codec.decode(data))
+
+    def _has(self, field: Field) -> bool:
+        return bool(self._records_of(field) or self._ranges_of(field))
+
+    def _records_of(self, field: Field) -> list[tuple[bytes, bytes | None]]:
+        records, prefix = self._changes.records, field.prefix
+        # A table that was a plain field has the deletion of that record at its prefix.
+        keys = (k for k in records if k.startswith(prefix) and (k == prefix) == (field.key is None))
+        return [(key, records[key]) for key in sorted(keys)]
+
+    def _ranges_of(self, field: Field) -> list[tuple[bytes, bytes]]:
+        return [(low, high) for low, high in self._changes.ranges if low.startswith(field.prefix)]
+
+
+class _Fields:
+    """Takes the place of the state in a function that selects a field."""
+
+    def __init__(self, definition: Definition) -> None:
+        vars(self).update({name: _Selected(field) for name, field in definition.fields.items()})
+
+
+class _Selected:
+    __slots__ = ("_raftify_field",)
+
+    def __init__(self, field: Field) -> None:
+        self._raftify_field = field
+
+
+def _field_of(definition: Definition, select: Callable[[Any], object]) -> Field:
+    try:
+        return cast("_Selected", select(_Fields(definition)))._raftify_field
+    except (AttributeError, TypeError):
+        raise ConfigError(
+            f"expected a function that only returns a field of {definition.name}, such as "
+            f"`lambda state: state.{next(iter(definition.fields), 'name')}`"
+        ) from None
+
+
+def _table_of(definition: Definition, select: Callable[[Any], object]) -> tuple[Field, KeyCodec]:
+    field = _field_of(definition, select)
+    if field.key is None:
+        raise ConfigError(f"`{field.name}` is not a Table: use `Change.value` for a plain field")
+    return field, field.key
+
+
+def watched_keys(
+    definition: Definition,
+    table: Callable[[Any], object] | None,
+    *,
+    key: object,
+    prefix: object,
+    start: object,
+    stop: object,
+) -> tuple[bytes, bytes]:
+    """Return the range of stored keys for the arguments of `watch`, or raise ConfigError."""
+    filters = (key is not None) + (prefix is not None) + (start is not None or stop is not None)
+    if filters > (table is not None):
+        raise ConfigError("give a table, and only one of `key`, `prefix` and `start` with `stop`")
+    if table is None:
+        return _ALL_FIELDS
+    field, keys = _table_of(definition, table)
+    try:
+        if key is not None:
+            low = field.prefix + keys.pack(key)
+            return low, low + b"\0"
+        if prefix is not None:
+            parts = prefix if isinstance(prefix, tuple) else (prefix,)
+            low = field.prefix + keys.pack_prefix(*parts)
+            return low, after_prefix(low)
+        low = field.prefix + (b"" if start is None else keys.pack(start))
+        return low, after_prefix(field.prefix) if stop is None else field.prefix + keys.pack(stop)
+    except TypeError as error:
+        raise ConfigError(str(error)) from None

@@ -1,0 +1,214 @@
+"""ChangeHistory: the recent transactions of one member, from which its watches read."""
+
+from __future__ import annotations
+
+import asyncio
+from bisect import bisect_right
+from collections.abc import AsyncGenerator
+from contextlib import suppress
+from operator import itemgetter
+from threading import Lock
+from typing import Final
+
+from msgspec import DecodeError, Struct, msgpack
+
+from raftify.errors import (
+    ChangesLost,
+    DeadlineExceeded,
+    NodeStopped,
+    NoLeader,
+    Overloaded,
+    UnsupportedCommand,
+)
+from raftify.objects.store.records import Changes, Committed, Entry, Head
+from raftify.objects.store.replica import Replica
+from raftify.raft.api.raft import Raft
+
+#: The query for `ChangeHistory.position`. No call begins with this byte.
+POSITION_QUERY: Final = b"\xc1position"
+#: Above this size, the history drops its oldest quarter.
+MAX_BYTES = 16 << 20
+#: The memory of an entry in addition to its encoded transactions.
+_ENTRY_BYTES: Final = 128
+#: A watch decodes entries up to this size, or a single larger one. Then other tasks can run.
+_STEP_BYTES: Final = 64 << 10
+#: Seconds after which a watch learns its position although no change has matched. Otherwise it
+#: could not continue on another member.
+_PROGRESS_SECONDS: Final = 0.5
+#: Seconds until a watch asks the leader again.
+_RETRY_INTERVAL: Final = 0.1
+
+_decode_transactions: Final = msgpack.Decoder(list[Committed]).decode
+
+
+class WatchRequest(Struct, array_like=True, forbid_unknown_fields=True):
+    """Selects the changes after a revision, of the keys with `low <= key < high`.
+
+    Attributes:
+        cluster_uid: of the cluster in which `after` was read; empty if it is not known.
+    """
+
+    low: bytes
+    high: bytes
+    after: int = 0
+    cluster_uid: str = ""
+
+
+class WatchUpdate(Struct, array_like=True):
+    """The selected changes since the previous update, and the position after them."""
+
+    revision: int
+    cluster_uid: str
+    transactions: list[Committed] = []
+
+
+class ChangeHistory:
+    """Has all transactions between two revisions. A slow watch never delays `apply`.
+
+    The state machine's thread adds the entries. Use the methods on the event loop.
+    """
+
+    def __init__(self, raft: Raft[Replica]) -> None:
+        self._raft = raft
+        self._replica = raft.state_machine()
+        self._loop = asyncio.get_running_loop()
+        self._lock = Lock()
+        #: The last revision and the encoded transactions of each entry. Optimized: bytes need no
+        #: estimate of their size, and no work of the garbage collector.
+        self._entries: list[tuple[int, bytes]] = []
+        self._bytes = 0
+        #: Exists while a watch waits, so that `apply` does not wake the event loop otherwise.
+        self._changed: asyncio.Event | None = None
+        self._has_ended = False
+        with self._lock:
+            self._replica.on_applied = self._on_applied
+            #: The history has the changes after the revision `_start`, up to `_head`.
+            self._head = self._replica.head
+            self._start = self._head.revision
+
+    def _on_applied(self, previous: Head, entry: Entry | None) -> None:
+        head = self._replica.head
+        with self._lock:
+            if head.revision <= self._head.revision:
+                return  # for example, while the records are rebuilt from the log
+            if entry is None or previous.cluster_uid not in ("", head.cluster_uid):
+                # A snapshot or a recovery has replaced the records.
+                self._entries, self._bytes, self._start = [], 0, head.revision
+            elif entry.transactions:
+                self._add(head.revision, msgpack.encode(entry.transactions))
+            self._head = head
+            changed, self._changed = self._changed, None
+        if changed is not None:
+            self._loop.call_soon_threadsafe(changed.set)
+
+    def _add(self, revision: int, data: bytes) -> None:
+        self._entries.append((revision, data))
+        self._bytes += len(data) + _ENTRY_BYTES
+        if self._bytes > MAX_BYTES:
+            count = 0
+            while self._bytes > MAX_BYTES * 3 // 4:
+                self._start, dropped = self._entries[count]
+                self._bytes -= len(dropped) + _ENTRY_BYTES
+                count += 1
+            del self._entries[:count]
+
+    def end(self) -> None:
+        """End the current and all later watches."""
+        with self._lock:
+            self._has_ended = True
+            if self._changed is not None:
+                self._changed.set()
+
+    async def _wait_for_change(self, head: Head) -> None:
+        with self._lock:
+            if self._head is not head or self._has_ended:
+                return
+            changed = self._changed = self._changed or asyncio.Event()
+        await changed.wait()
+
+    async def position(self) -> bytes:
+        """Return the encoded `WatchUpdate` after which a new watch begins."""
+        while self._is_before_recovery(head := self._head) and not self._has_ended:
+            await self._wait_for_change(head)
+        return msgpack.encode(WatchUpdate(head.revision, head.cluster_uid))
+
+    def _is_before_recovery(self, head: Head) -> bool:
+        """Return True if the leader has not yet written its first entry after a recovery."""
+        return head.cluster_uid not in ("", self._raft.metrics().membership.cluster_uid)
+
+    async def stream(self, data: bytes) -> AsyncGenerator[bytes, None]:
+        """Like `follow`, with the encoded request and the encoded updates of a client."""
+        try:
+            request = msgpack.decode(data, type=WatchRequest)
+        except (DecodeError, UnicodeError) as error:
+            raise UnsupportedCommand(f"this is not the request of a watch: {error}") from None
+        async for update in self.follow(request):
+            yield msgpack.encode(update)
+        raise NodeStopped("this member is stopping")
+
+    async def follow(self, request: WatchRequest) -> AsyncGenerator[WatchUpdate, None]:
+        """Yield the changes that `request` selects, until `end` is called. Raises ChangesLost."""
+        await self._catch_up(request.after)
+        # The first update is due at once: it shows that this member has accepted the watch.
+        after, reported, due = request.after, -1, self._loop.time()
+        while not self._has_ended:
+            head, last, entries = self._read(after, request.cluster_uid)
+            transactions = [
+                selected
+                for data in entries
+                for transaction in _decode_transactions(data)
+                if transaction.revision > after and (selected := _select(transaction, request))
+            ]
+            after = last
+            if transactions or (after > reported and self._loop.time() >= due):
+                yield WatchUpdate(after, head.cluster_uid, transactions)
+                reported, due = after, self._loop.time() + _PROGRESS_SECONDS
+            if after < head.revision:
+                await asyncio.sleep(0)
+                continue
+            with suppress(TimeoutError):
+                async with asyncio.timeout_at(due if after > reported else None):
+                    await self._wait_for_change(head)
+
+    async def _catch_up(self, revision: int) -> None:
+        """Wait until this member has `revision`. Raise ChangesLost if the cluster lacks it."""
+        while self._head.revision < revision and not self._has_ended:
+            try:
+                await self._raft.read_index()
+            except (NoLeader, DeadlineExceeded, Overloaded, NodeStopped):
+                await asyncio.sleep(_RETRY_INTERVAL)
+                continue
+            if self._head.revision < revision:
+                raise _lost(revision, f"the cluster is at {self._head.revision} after a recovery")
+
+    def _read(self, after: int, cluster_uid: str) -> tuple[Head, int, list[bytes]]:
+        """Return the last head, and the next entries with the revision at their end."""
+        with self._lock:
+            head, entries = self._head, self._entries
+            if cluster_uid not in ("", head.cluster_uid):
+                raise _lost(after, "the cluster was recovered or restored since")
+            if after < self._start:
+                raise _lost(after, f"this member has only the changes after {self._start}")
+            first = end = bisect_right(entries, after, key=itemgetter(0))
+            size = 0
+            while end < len(entries) and size < _STEP_BYTES:
+                size += len(entries[end][1])
+                end += 1
+            last = head.revision if end == len(entries) else entries[end - 1][0]
+            return head, last, [data for _, data in entries[first:end]]
+
+
+def _select(transaction: Committed, request: WatchRequest) -> Committed | None:
+    low, high, changes = request.low, request.high, transaction.changes
+    records = {key: value for key, value in changes.records.items() if low <= key < high}
+    ranges = [(start, stop) for start, stop in changes.ranges if start < high and low < stop]
+    if not (records or ranges):
+        return None
+    return Committed(transaction.revision, transaction.command, Changes(records, ranges))
+
+
+def _lost(revision: int, reason: str) -> ChangesLost:
+    return ChangesLost(
+        f"the watch is at revision {revision}, but {reason}: read the state together with "
+        "context().revision, and watch after that revision"
+    )

@@ -1,0 +1,282 @@
+"""`watch` on nodes and clients, and schedule 21."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any, assert_type
+
+import pytest
+from msgspec import msgpack
+
+from raftify import Change, Client, Config, Node, State, Table, blocking, command, context, query
+from raftify.errors import ChangesLost, ConfigError, RejectEntry, TransportError, UnsupportedCommand
+from raftify.objects.store.records import Changes, Committed, Entry, Head
+from raftify.objects.watch import history
+from raftify.raft.storage.records.store import RecordStorage
+from raftify.testing.simulation import SimulatedNode
+from tests.support.ports import free_address
+from tests.support.states import Bank, Members, SimulatedClient, replicated
+
+
+@dataclass
+class Seat:
+    guest: str
+
+
+class Hall(State):
+    seats: Table[tuple[str, int], Seat | None]
+    notes: Table[str, str]
+    visitors: int = 0
+
+    @command
+    def book(self, row: str, number: int, guest: str | None) -> None:
+        self.seats[row, number] = None if guest is None else Seat(guest)
+
+    @command
+    def renovate(self) -> None:
+        self.seats.delete_range(("a", 0), ("b", 0))
+        self.seats["a", 9] = None
+        del self.seats["b", 1]
+        self.notes.clear()
+        self.visitors += 1
+
+    @command
+    def note(self, name: str, text: str = "") -> None:
+        self.notes[name] = text
+
+    @query
+    def names(self) -> tuple[int, list[str]]:
+        return context().revision, list(self.notes)
+
+
+async def balances(watch: AsyncIterator[Change[Bank]], count: int) -> list[int | None]:
+    """Return the balance in each of the next changes."""
+    async with asyncio.timeout(60):
+        changes = [await anext(watch) for _ in range(count)]
+    return [value for change in changes for _, value in change.records(lambda b: b.accounts)]
+
+
+async def deposit(members: Members, node: SimulatedNode[Any], count: int = 1) -> int:
+    """Return the revision after the deposits."""
+    await asyncio.gather(*(members.call(node, Bank.deposit, "ann") for _ in range(count)))
+    revision: int = await members.read(node, lambda _: context().revision)
+    return revision
+
+
+@replicated(Hall, 1)
+async def test_a_change_has_the_records_with_their_types(members: Members) -> None:
+    client = SimulatedClient(Hall, members.cluster)
+    await client.call(Hall.note, "old")
+    watch = await client.watch()
+    for row in "ab":
+        await client.call(Hall.book, row, 1, "ann")
+    await client.call(Hall.renovate)
+    first, _, last = [await anext(watch) for _ in range(3)]
+
+    (record,) = first.records(lambda hall: hall.seats)
+    assert assert_type(record, tuple[tuple[str, int], Seat | None]) == (("a", 1), Seat("ann"))
+    assert not first.changed(lambda hall: hall.visitors)
+    with pytest.raises(KeyError, match="`visitors` has not changed"):
+        first.value(lambda hall: hall.visitors)
+
+    assert (last.command, last.revision) == ("renovate", (await client.read(Hall.names))[0])
+    assert dict(last.records(lambda hall: hall.seats)) == {("a", 9): None, ("b", 1): None}
+    assert last.deleted_keys(lambda hall: hall.seats) == [("b", 1)]
+    assert last.deleted_ranges(lambda hall: hall.seats) == [(("a", 0), ("b", 0))]
+    assert last.deleted_ranges(lambda hall: hall.notes) == [(None, None)]
+    assert assert_type(last.value(lambda hall: hall.visitors), int) == 1
+    assert repr(last).endswith("by 'renovate' of seats, notes, visitors>")
+    mistakes: list[Any] = [lambda hall: hall.visitors, lambda hall: hall.notes["a"], "seats"]
+    for mistake in mistakes:
+        with pytest.raises(ConfigError):
+            last.records(mistake)
+    await client.client.close()
+
+
+@replicated(Hall, 1)
+async def test_the_member_applies_the_filter(members: Members) -> None:
+    client = SimulatedClient(Hall, members.cluster)
+    watches = {
+        "a1 a2 ab1 b1 c1": await client.watch(lambda hall: hall.seats),
+        "a2": await client.watch(lambda hall: hall.seats, key=("a", 2)),
+        "a1 a2": await client.watch(lambda hall: hall.seats, prefix="a"),
+        "a2 ab1 b1": await client.watch(lambda hall: hall.seats, start=("a", 2), stop=("c", 1)),
+    }
+    await client.call(Hall.note, "other table")
+    for row, number in (("a", 1), ("a", 2), ("ab", 1), ("b", 1), ("c", 1)):
+        await client.call(Hall.book, row, number, "ann")
+    await client.call(Hall.renovate)
+    for expected, watch in watches.items():
+        seen = []
+        while (change := await anext(watch)).command == "book":
+            seen += [f"{row}{n}" for (row, n), _ in change.records(lambda hall: hall.seats)]
+        assert " ".join(seen) == expected
+        assert not change.changed(lambda hall: hall.notes)
+    with pytest.raises(ConfigError, match="only one of"):
+        await client.watch(lambda hall: hall.notes, key="a", prefix="a")
+    for data in (b"", b"\x94" + b"\x91" * 5000, b"\xdd\xff\xff\xff\xff"):
+        with pytest.raises(UnsupportedCommand):
+            await anext(client.client.stream(data))
+    await client.client.close()
+
+
+@replicated(Bank)
+async def test_a_new_watch_has_exactly_the_later_commands(members: Members) -> None:
+    leader, second, _ = await members.roles()
+    await deposit(members, leader, 3)
+    await members.restart(second)  # it applies its log again
+    watch: Any = await members.callers[second].run(lambda node: node.watch())
+    await deposit(members, leader, 300)
+    assert await balances(watch, 300) == [*range(4, 304)]
+    ended = asyncio.ensure_future(anext(watch, None))
+    await second.stop()
+    assert await ended is None
+
+
+@pytest.mark.parametrize("seed", range(3))
+@replicated(Bank)
+async def test_a_client_s_watch_survives_failures(members: Members, seed: int) -> None:
+    client, cluster = SimulatedClient(Bank, members.cluster), members.cluster
+    watching = asyncio.create_task(balances(await client.watch(), 90))
+    for fault in ("crash", "stop", "cut off"):
+        leader, *others = await members.roles()
+        await asyncio.gather(*(client.call(Bank.deposit, "ann") for _ in range(15)))
+        if fault == "cut off":
+            for other in others:
+                cluster.network.cut(leader.name, other.name, both_ways=True)
+        elif fault == "crash":
+            leader.crash()
+        else:
+            await leader.stop()
+        await deposit(members, others[0], 15)
+        if not leader.running:
+            await members.restart(leader)
+            await cluster.converge()
+    assert await watching == [*range(1, 91)]
+    await client.client.close()
+
+
+@replicated(Hall)
+async def test_only_a_slow_watch_falls_out_of_the_history(
+    members: Members, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(history, "MAX_BYTES", 20_000)
+    leader, *_ = await members.roles()
+    client = SimulatedClient(Hall, members.cluster)
+    revision, _ = await client.read(Hall.names)
+    slow = await client.watch(after=revision)
+    idle = asyncio.ensure_future(anext(await client.watch(lambda hall: hall.notes, key="rare")))
+    for number in range(30):
+        await client.call(Hall.note, str(number), "x" * 1000)
+        await asyncio.sleep(0.1)
+    leader.crash()
+    await client.call(Hall.note, "rare", "now")
+    assert dict((await idle).records(lambda hall: hall.notes)) == {"rare": "now"}
+    with pytest.raises(ChangesLost, match="has only the changes after"):
+        await anext(slow)
+    await client.client.close()
+
+
+@replicated(Bank)
+async def test_schedule_21_a_a_member_that_is_behind_waits(members: Members) -> None:
+    leader, behind, _ = await members.roles()
+    await deposit(members, leader)
+    members.cluster.network.isolate(behind.name)
+    revision = await deposit(members, leader, 2)
+    await deposit(members, leader, 2)
+    watching = asyncio.create_task(
+        members.callers[behind].run(lambda node: first_balances(node, revision, 2))
+    )
+    await asyncio.sleep(20)
+    members.cluster.heal()
+    assert await watching == [4, 5]
+
+
+async def first_balances(caller: Any, after: int, count: int) -> list[int | None]:
+    return await balances(await caller.watch(after=after), count)
+
+
+@replicated(Bank)
+async def test_schedule_21_b_a_restarted_member_has_all_changes_or_says_so(
+    members: Members,
+) -> None:
+    leader, second, _ = await members.roles()
+    revision = await deposit(members, leader)
+    await deposit(members, leader, 2)
+    await members.restart(second)
+    assert await members.callers[second].run(lambda n: first_balances(n, revision, 2)) == [2, 3]
+    await members.cluster.converge()
+    for node in (leader, second):
+        await node.raft.make_snapshot()
+        await members.restart(node)
+    with pytest.raises(ChangesLost):
+        await members.callers[second].run(lambda node: first_balances(node, revision, 1))
+    await members.cluster.converge()
+    await second.raft.transfer_leader(second.raft.get_id())
+    client = SimulatedClient(Bank, members.cluster)
+    assert await first_balances(client, revision, 2) == [2, 3]  # from the third member
+    await client.client.close()
+
+
+@replicated(Bank)
+async def test_schedule_21_c_a_rejected_entry_is_not_shown(members: Members) -> None:
+    leader, second, _ = await members.roles()
+    revision = await deposit(members, leader)
+    closed = Committed(revision + 1, "close", Changes({b"accounts\0ann\0\0": None}))
+    entry = Entry((0, 99), Head((0, 100), revision + 1), [closed], Changes())
+    with pytest.raises(RejectEntry, match="another state"):
+        await leader.raft.leadership(leader.raft.metrics().term).append(msgpack.encode(entry))
+    await deposit(members, leader)
+    assert await members.callers[second].run(lambda node: first_balances(node, revision, 1)) == [2]
+
+
+@replicated(Bank, invariants=False)
+async def test_schedule_21_d_a_watch_does_not_continue_after_a_recovery(members: Members) -> None:
+    leader, survivor, third = await members.roles()
+    client = SimulatedClient(Bank, members.cluster)
+    kept = await deposit(members, survivor)
+    watch = await client.watch()
+    await survivor.stop()
+    lost = await deposit(members, leader, 2)
+    assert await balances(watch, 2) == [2, 3]
+    leader.crash()
+    third.crash()
+    storage = survivor.storage.open()
+    assert isinstance(storage, RecordStorage)
+    storage.recover()
+    storage.close()
+    await members.restart(survivor)
+    node = members.callers[survivor]
+    new: Any = await node.run(lambda node: node.watch())
+    await deposit(members, survivor, 3)
+    assert await balances(new, 3) == [2, 3, 4]
+    for revision in (kept, lost, 5 * 10**9):
+        with pytest.raises(ChangesLost):
+            await first_balances(node, revision, 1)
+    with pytest.raises(ChangesLost, match="recovered or restored"):
+        await balances(watch, 1)
+    await client.client.close()
+
+
+@pytest.mark.real
+async def test_watches_over_grpc(tmp_path: Path) -> None:
+    address, config = free_address(), Config(tick_interval=0.01)
+
+    def watch_and_call() -> str:
+        with blocking.Client(Bank, cluster=address) as client:
+            changes = client.watch(lambda bank: bank.accounts, key="bob")
+            client.call(Bank.deposit, "bob", 7)
+            return next(changes).command
+
+    async with Node(Bank, address=address, cluster=address, data_dir=tmp_path, config=config):
+        async with Client(Bank, cluster=address) as client:
+            watch = await client.watch()
+            assert await asyncio.to_thread(watch_and_call) == "deposit"
+            assert await balances(watch, 1) == [7]
+            waiting = asyncio.ensure_future(anext(watch))
+            await client.read(Bank.balance, "bob")
+        with pytest.raises(TransportError, match="this client is closed"):
+            await waiting
