@@ -610,25 +610,6 @@ class Raft(MembershipChanges, ServiceCalls, Generic[Machine_co]):
         response: bytes = await node.reads.read(question, timeout)
         return response
 
-    async def query_member(
-        self, node_id: int, data: bytes, *, timeout: float | None = None
-    ) -> bytes:
-        """Return the response of another member's state machine from its state, which may be old.
-
-        Each call opens a connection. Use it for rare questions, such as the version of a program.
-
-        Raises:
-            ConfigError: `node_id` is not a member, or `data` is not bytes.
-            QueryFailed: as for `query`.
-            PeerUnreachable, DeadlineExceeded: no response within `timeout` seconds.
-        """
-        node, question = self._node, payload(data, "a query")
-        check_node_id(node_id)
-        timeout = seconds(timeout, node.config.request_timeout)
-        node.state.check_loop()
-        async with node.leader.connect(node_id) as member:
-            return await member.query(question, timeout=timeout, stale=True)
-
     async def read_index(self, *, timeout: float | None = None) -> int:
         """Wait until the local state machine has all writes that were acknowledged before the call.
 

@@ -86,7 +86,6 @@ RAFT: Final[Table] = {
     "query": {"data": "query", "stale": "flag", "timeout": "timeout"},
     "read_index": _TIMED,
     "session": {},
-    "query_member": {"node_id": "node_id", "data": "query", "timeout": "timeout"},
     "initialize": {"members": "first_members", "timeout": "timeout"},
     **_MEMBERSHIP,
     "get_peers": {},

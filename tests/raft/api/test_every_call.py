@@ -43,6 +43,7 @@ REASONS: Final = {
     "Abstract*": "implemented by users, called by the node",
     "PersistentStateMachine*": "implemented by users, called by the node",
     "Table*": "created by a command or a read; tested in tests/objects/state",
+    **dict.fromkeys(["State", "StoredAs"], "checked with the class; tested in tests/objects"),
     "Service*": "implemented by users, called by the node",
     **dict.fromkeys(["Caller", "Leadership"], "created by the node"),
     "Leadership.*": "tested in test_service.py",

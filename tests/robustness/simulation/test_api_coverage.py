@@ -37,7 +37,6 @@ EXCEPTIONS = {
     (RaftServiceClient, "request"): "the fault runs of replicated objects use it",
     (RaftServiceClient, "stream"): "the simulated watches in tests/objects call it",
     (Raft, "storage"): "the checks read the storage through the simulator",
-    (Raft, "query_member"): "the simulated upgrades in tests/model/test_versions.py call it",
     (Raft, "session"): "the fault runs of raftify.testing.check use it",
     (RaftServiceClient, "session"): "the fault runs of raftify.testing.check use it",
     (RaftServiceClient, "get_peers"): "it returns the peers of `get_cluster_view`",

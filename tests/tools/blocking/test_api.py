@@ -94,6 +94,8 @@ def test_each_public_class_with_coroutines_has_a_blocking_form() -> None:
         kind = getattr(raftify, name)
         if kind is raftify.Watch:  # its blocking form is a generator
             continue
+        if kind in (raftify.Service, raftify.Leadership):  # a service runs on the event loop
+            continue
         if inspect.getmembers(kind, inspect.iscoroutinefunction) and not inspect.isabstract(kind):
             assert FORMS[kind] is getattr(blocking, name)
 
