@@ -33,10 +33,10 @@ from raftify.raft.state_machine import AbstractStateMachine, StreamingStateMachi
 from raftify.raft.wire.records import (
     BlockMachines,
     CompareStates,
+    CorrectState,
     ReserveId,
     SetAddresses,
     SetFeatureLevel,
-    StateDifference,
     decode_command,
     decode_peers,
 )
@@ -259,9 +259,9 @@ def _view_command(entry: Entry) -> EntryView:
             raise MalformedMessage("a command of a newer release of raftify")
         case CompareStates():
             text, content = "compare the states of the members", {"command": "compare_states"}
-        case StateDifference(index, digest):
-            text = f"the states differ at index {index}; {digest.hex()} is correct"
-            content = {"command": "report_difference", "index": index, "digest": digest.hex()}
+        case CorrectState(index, digest):
+            text = f"the correct state at index {index} has digest {digest.hex()}"
+            content = {"command": "correct_state", "index": index, "digest": digest.hex()}
     return EntryView("internal", text, content)
 
 

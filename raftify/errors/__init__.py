@@ -392,9 +392,10 @@ class StateMachineError(RaftifyError):
 
 
 class StateDiverged(StateMachineError):
-    """The state of this node differs from that of the majority, so it stops.
+    """The state of this node differs from the one that the members agreed on, so it stops.
 
-    `apply` is not deterministic. Correct it, then start the node with an empty directory.
+    `apply` or `digest` was changed, or is not deterministic. The log is intact: start the previous
+    release or a corrected one.
     """
 
 

@@ -136,10 +136,11 @@ class AbstractStateMachine(ABC):
         """Return a checksum of the complete state. It must be equal for equal states.
 
         This method is optional. The members compare their checksums once a minute, and detect
-        replicas that have diverged because `apply` is not deterministic. No entry is applied during
-        the call, so it should take a few milliseconds at most: for a large state, update the
+        replicas that have diverged because `apply` was changed or is not deterministic. A node that
+        applies its log again compares the result with the last agreed checksum. No entry is applied
+        during the call, so it should take a few milliseconds at most: for a large state, update the
         checksum in `apply`. Raise NotImplementedError to omit this member from one comparison, for
-        example during an upgrade.
+        example while a release changes this method.
         """
         raise NotImplementedError(f"{type(self).__name__} has no digest method")
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 from collections import Counter
 
+from raftify.errors import RejectEntry
 from raftify.raft.state_machine import AbstractStateMachine
 
 
@@ -58,3 +59,43 @@ class PlainTally(Tally):
         self.order, counts = json.loads(data)
         self.counts = Counter(counts)
         self.restored += 1
+
+
+class Orders(AbstractStateMachine):
+    """An entry is b"NAME QUANTITY". The result is the number of orders."""
+
+    #: A release with a limit rejects larger orders.
+    limit = 1_000
+
+    def __init__(self) -> None:
+        self.names: list[str] = []
+
+    def apply(self, data: bytes) -> bytes:
+        name, quantity = data.decode().split()
+        if int(quantity) > self.limit:
+            raise RejectEntry("too many")
+        self.names.append(name)
+        return b"%d" % len(self.names)
+
+    def snapshot(self) -> bytes:
+        return " ".join(self.names).encode()
+
+    def restore(self, data: bytes) -> None:
+        self.names = data.decode().split()
+
+    def query(self, data: bytes) -> bytes:
+        return " ".join(self.names).encode()
+
+
+class CheckedOrders(Orders):
+    def digest(self) -> bytes:
+        return self.query(b"")
+
+
+def edited(kind: type[Orders]) -> type[Orders]:
+    """Return the next release of `kind`, whose `apply` has one more validation."""
+    return type(kind.__name__, (kind,), {"limit": 10})
+
+
+#: For `node_program`, which needs a name.
+EditedOrders = edited(CheckedOrders)

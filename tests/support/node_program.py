@@ -5,6 +5,7 @@ uses `Raft.open` and logs to a file beside its directory. Commands, one per line
 
 - `dump` prints the state of the node and of its state machine as JSON.
 - `read` does the same after a linearizable read.
+- `query` prints the response to an empty query.
 - `snapshot` creates a snapshot.
 - `store_id` prints the secret id of the store.
 - `trim` returns unused memory of the allocators to the system.
@@ -140,6 +141,8 @@ async def serve(raft: Raft[Tally], task: asyncio.Task[None], lines: asyncio.Stre
             case b"read":
                 await raft.read_index(timeout=30)
                 respond("read", describe(raft))
+            case b"query":
+                respond("query", (await raft.query(b"", timeout=30)).decode())
             case b"store_id":
                 respond("store_id", raft._node.state.identity.store_id)
             case b"trim":

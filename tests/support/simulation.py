@@ -101,3 +101,9 @@ async def follower(cluster: SimulatedCluster) -> SimulatedNode:
 def one(kind: ConfChangeType, node_id: int) -> ConfChangeV2:
     """Return a membership change of a single node."""
     return ConfChangeV2(changes=(ConfChangeSingle(kind, node_id),))
+
+
+def start_with(node: SimulatedNode, release: Callable[[], AbstractStateMachine]) -> None:
+    """Start `node`, and all nodes that start later, with another state machine."""
+    node.cluster.make_machine = release
+    node.start()

@@ -373,6 +373,7 @@ class Raft(MembershipChanges, ServiceCalls, Generic[Machine_co]):
 
         A leader first transfers leadership to the most up-to-date voter, which takes a few round
         trips and at most two election timeouts. Without a suitable voter it stops immediately.
+        The node then takes a snapshot for its next start, within `Config.shutdown_timeout`.
         Returns when the port, the threads and the storage are released. Pending calls fail with
         NodeStopped. Cancelling this call does not prevent the stop.
 

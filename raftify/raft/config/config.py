@@ -26,6 +26,7 @@ _CAN_BE_ZERO: Final = frozenset(
         "snapshot_bytes",
         "snapshot_keep_entries",
         "state_check_interval",
+        "accept_state_difference_until",
         "commit_broadcast_delay",
         "learner_max_lag",
         "max_connections",
@@ -70,8 +71,8 @@ class Config:
             transfers.
         request_timeout: time limit of a connection attempt, and of short calls such as status
             requests.
-        shutdown_timeout: maximum time that `quit` waits for running tasks, and then for pending
-            disk writes.
+        shutdown_timeout: maximum time that `quit` waits for each of these: running tasks, pending
+            disk writes, the snapshot of the stop, and the threads.
         disk_stall_timeout: a leader steps down if a disk write takes longer than this, so that a
             node with a working disk can take over.
         commit_broadcast_delay: time after the last commit until an idle leader broadcasts the
@@ -110,6 +111,9 @@ class Config:
             are fewer than `snapshot_keep_entries`.
         state_check_interval: time between two comparisons of the members' states, if the state
             machine implements `digest`. 0 disables them.
+        accept_state_difference_until: the log index that a StateDiverged error names. The node then
+            continues although its state differs from one that the members agreed on up to this
+            index. Later differences stop it again. An index after the end of the log has no effect.
         snapshot_chunk_bytes: size of the chunks in which a snapshot is sent.
         snapshot_timeout: time limit for sending one snapshot. Increase it for large states and slow
             networks.
@@ -181,6 +185,7 @@ class Config:
     max_snapshot_bytes: int = 64 << 30
     bootstrap_from_snapshot: str | Path | None = None
     state_check_interval: float = 60.0
+    accept_state_difference_until: int = 0
 
     # -- limits ------------------------------------------------------------------------------------
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import math
 import time
 from collections.abc import Callable, Coroutine, Iterable, Sequence
 from contextlib import suppress
@@ -12,7 +13,7 @@ from random import Random
 from typing import Any, Final, Generic
 
 from raftify.concurrency.fork import FORK_HINT, forbid_after_fork
-from raftify.concurrency.tasks import BackgroundTasks, cancel_and_wait, run_shielded
+from raftify.concurrency.tasks import BackgroundTasks, Deadline, cancel_and_wait, run_shielded
 from raftify.concurrency.threads import Executors, SerialExecutor
 from raftify.core.config import RaftConfig
 from raftify.core.raw_node import RawNode
@@ -56,6 +57,7 @@ from raftify.raft.node.shared.loop_queue import RaftLoopExecutor, RaftLoopQueue
 from raftify.raft.node.shared.state import NodeState, PeerActivity
 from raftify.raft.node.snapshots.backups import BackupSource
 from raftify.raft.node.snapshots.manager import SnapshotManager
+from raftify.raft.node.snapshots.stop_snapshot import StopSnapshot
 from raftify.raft.node.snapshots.turns import SnapshotTurns
 from raftify.raft.node.start.cluster_finder import ClusterFinder
 from raftify.raft.node.start.discovery import ClusterSettings, Discovery
@@ -113,6 +115,8 @@ class RaftNode(Generic[Machine_co]):
         self._last_report: NodeReport | None = None
         self._rejection: RaftifyError | None = None
         self._quit_before_run = False
+        #: At a clean stop, the task of the applier. It outlasts the other tasks.
+        self._applying: asyncio.Task[None] | None = None
         self._stop, self._finished = asyncio.Event(), asyncio.Event()
         forbid_after_fork(self, NodeStopped(f"{self.state.label} is not available: {FORK_HINT}"))
 
@@ -199,10 +203,13 @@ class RaftNode(Generic[Machine_co]):
         leader = self.leader = LeaderClient(context)
         transfer = self._transfer = LeaderTransfer(context)
         self.reads = ReadBatcher(context, leader, runner)
-        self._comparison = StateComparison(context, runner, leader)
+        self._comparison = StateComparison(context, runner, self._applier, leader, transfer)
         self._persistent = PersistentState(context, runner, self._applier, transfer)
         self._turns = SnapshotTurns(context, runner, leader, transfer)
         self._snapshots = SnapshotManager(context, runner, self.quota, self._turns)
+        self._stop_snapshot = StopSnapshot(
+            context, runner, self._applier, self._snapshots, self.quota
+        )
         self._removal = VoterRemoval(context, transfer, leader)
         self._membership = MembershipService(context, self._conf_changes, self.quota, self._removal)
         self._joining = JoiningMembers(context, self._membership)
@@ -380,9 +387,11 @@ class RaftNode(Generic[Machine_co]):
         await self._runner.load(self.storage.last_index())
         if checkpoint := await self._persistent.open():
             self._snapshots.on_resumed(checkpoint.applied, checkpoint.log_bytes)
-        elif not snapshot.is_empty():
-            await self._applier.restore_initial_snapshot(snapshot)
+        else:
+            if not await self._stop_snapshot.restore() and not snapshot.is_empty():
+                await self._applier.restore_initial_snapshot(snapshot)
             self.state.conf_applied_index = snapshot.metadata.index
+        await self._comparison.check_replay()
         await self.quota.measure()
         await self.context.transport.start(self._peer_service)
         self.context.addresses.publish()
@@ -396,6 +405,7 @@ class RaftNode(Generic[Machine_co]):
         on_tick = (
             self.context.queue.put_tick,
             self._snapshots.on_tick,
+            self._stop_snapshot.on_tick,
             self._monitor.on_tick,
             self._joining.on_tick,
             self._clock.on_tick,
@@ -409,7 +419,7 @@ class RaftNode(Generic[Machine_co]):
         coroutines: dict[str, Coroutine[object, object, None]] = {
             "core": self._raft_loop.run(),
             "storage": self._writer.run(),
-            "applier": self._applier.run(self._comparison.apply),
+            "applier": self._comparison.run_applier(),
             "snapshots": self._snapshots.run(),
             "ticker": run_ticker(self.config.tick_interval, on_tick),
             "finder": run_ticker(_FINDER_INTERVAL, (self._finder.on_tick,)),
@@ -430,6 +440,8 @@ class RaftNode(Generic[Machine_co]):
             )
             self._raise_failure(done - {stop})
             await self._finish_writes(tasks["storage"])
+            if tasks["storage"].done() and not self.state.removal_confirmed:
+                self._applying = tasks.pop("applier")
         except BaseException as error:
             if not isinstance(error, asyncio.CancelledError):
                 self.state.failure = error
@@ -467,6 +479,7 @@ class RaftNode(Generic[Machine_co]):
         self.context.loop_executor.fail_all(self.state.stopped_error)
         self._snapshots.fail_requests(self.state.stopped_error)
         self.service.close()
+        self._runner.release_reads(fail=True)
         self.readiness.close()
         self.state.notify()
 
@@ -482,6 +495,8 @@ class RaftNode(Generic[Machine_co]):
                     await close()
                 except Exception:
                     self.logger.exception("node %d did not stop cleanly", self.state.node_id)
+            if self._applying is not None:
+                await self._save_state(self._applying)
             await self.context.background.end(timeout=self.config.shutdown_timeout)
             await self._persistent.close(self._snapshots.log_bytes)
             await self._close_storage()
@@ -490,6 +505,30 @@ class RaftNode(Generic[Machine_co]):
                 self.state.running = RunningState.STOPPED
             self.state.notify()
             self._finished.set()
+
+    async def _save_state(self, applying: asyncio.Task[None]) -> None:
+        """At a clean stop, apply the committed entries and take a snapshot. Then end `applying`.
+
+        An entry that is left for the next start may run with another release than on other nodes.
+        """
+        deadline, runner = Deadline(self.config.shutdown_timeout), self._runner
+        runner.is_stopping.set()
+        applying.add_done_callback(lambda _: self.state.notify())
+
+        def is_idle() -> bool:
+            return applying.done() or runner.is_wrong or not self._applier.is_behind
+
+        try:
+            # A long backlog must leave time for the running batch and the snapshot.
+            for limit in (min(self.config.election_timeout, deadline.remaining() / 2), math.inf):
+                with suppress(DeadlineExceeded):
+                    timeout = min(limit, deadline.remaining())
+                    await self.state.wait_until(is_idle, timeout=timeout, what="applying the log")
+                self._applier.end_after_batch()
+            if not applying.done() and not runner.is_wrong:
+                await self._stop_snapshot.take(deadline.remaining())
+        finally:
+            await self._cancel(applying)
 
     async def _stop_transport(self) -> None:
         await self.context.transport.stop(grace=0.5)

@@ -16,6 +16,7 @@ from typing import BinaryIO
 from raftify.core.types import Entry, HardState, RaftState, Snapshot
 from raftify.raft.peers import Membership
 from raftify.raft.storage.backend import Directory, LocalDirectory, StorageSpace
+from raftify.raft.storage.restart_files import RestartFiles
 from raftify.raft.wire.records import SnapshotSink
 
 
@@ -184,12 +185,19 @@ class StableStorage(ABC):
         return None
 
     def was_copied(self) -> bool:
-        """Return True if the log was copied or restored from a backup, or if it is invalid.
+        """Return True if the log was copied or restored from a backup.
 
         Votes and entries that the node has acknowledged since may be missing, so it must not
         continue with this log.
         """
         return False
+
+    def restart_files(self) -> RestartFiles | None:
+        """Return `RestartFiles` for the directory in which `create_snapshot_sink` finishes files.
+
+        With None, a clean stop takes no snapshot, and a diverged node does not repair its state.
+        """
+        return None
 
     def archive_folder(self, path: Path) -> Directory:
         """Return the directory for the archive of compacted entries.
@@ -281,12 +289,6 @@ class StableStorage(ABC):
         """Free the space of all compacted entries now, if `compact` leaves this for later.
 
         Called from the storage thread when space is short.
-        """
-
-    def invalidate(self) -> None:  # noqa: B027 - optional
-        """Let `was_copied` return True at all later starts, because the node's state is wrong.
-
-        Called from the storage thread. A storage without `was_copied` does nothing.
         """
 
     @abstractmethod

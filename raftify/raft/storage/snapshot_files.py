@@ -47,7 +47,7 @@ class SnapshotFiles:
     """The snapshot files in one directory. Sinks can be created and used on any thread."""
 
     def __init__(self, directory: Directory, make_id: MakeId = secrets.token_hex) -> None:
-        self._directory = directory
+        self.directory = directory
         self._make_id = make_id
         self._pending = PendingSnapshots()
         self._latest = SnapshotDescriptor()
@@ -59,17 +59,17 @@ class SnapshotFiles:
             StorageCorrupted: the file of `latest` is missing or has a wrong size.
         """
         self._latest = latest
-        self._directory.make()
+        self.directory.make()
         if latest.file_id:
             self._check_size(latest)
-        for name in self._directory.names():
+        for name in self.directory.names():
             is_ours = name.endswith((FINISHED_SUFFIX, UNFINISHED_SUFFIX))
             if is_ours and name != name_of(latest.file_id):
-                self._directory.remove(name)
+                self.directory.remove(name)
 
     def path_of(self, file_id: str) -> Path:
         """Return the path of the finished file `file_id`."""
-        return self._directory.path / name_of(file_id)
+        return self.directory.path / name_of(file_id)
 
     def create_sink(self, file_id: str) -> FileSink:
         """Create a file; see `StableStorage.create_snapshot_sink`."""
@@ -79,7 +79,7 @@ class SnapshotFiles:
                 f"invalid snapshot file id {file_id!r}: use ASCII letters and digits"
             )
         name = f"{file_id}.{self._make_id(4)}{UNFINISHED_SUFFIX}"
-        return FileSink(self, file_id, self._directory, name)
+        return FileSink(self, file_id, self.directory, name)
 
     def add_finished_file(
         self, file_id: str, temporary_name: str, size_bytes: int, crc32: int
@@ -96,12 +96,12 @@ class SnapshotFiles:
                     f"snapshot file {file_id} is the latest one and cannot be overwritten with "
                     "other data"
                 )
-            self._directory.remove(temporary_name)
+            self.directory.remove(temporary_name)
             return
 
         def rename() -> None:
-            self._directory.rename(temporary_name, name_of(file_id))
-            self._directory.sync()
+            self.directory.rename(temporary_name, name_of(file_id))
+            self.directory.sync()
 
         self._pending.add(file_id, size_bytes, crc32, rename)
 
@@ -115,7 +115,7 @@ class SnapshotFiles:
         self._check_size(descriptor)
         known = self._pending.size_and_crc32(descriptor.file_id)
         if known is None:
-            check_file(self._directory, descriptor)
+            check_file(self.directory, descriptor)
         elif known != (descriptor.size_bytes, descriptor.crc32):
             raise _wrong_contents(self.path_of(descriptor.file_id), descriptor, known)
 
@@ -132,7 +132,7 @@ class SnapshotFiles:
             return io.BytesIO()
         path = self.path_of(descriptor.file_id)
         try:
-            return io.BufferedReader(CheckedFile(self._directory, descriptor), _READ_BYTES)
+            return io.BufferedReader(CheckedFile(self.directory, descriptor), _READ_BYTES)
         except FileNotFoundError as error:
             if descriptor.file_id == self._latest.file_id:
                 raise StorageCorrupted(f"snapshot file {path} is missing") from error
@@ -145,7 +145,7 @@ class SnapshotFiles:
     def _check_size(self, descriptor: SnapshotDescriptor) -> None:
         path = self.path_of(descriptor.file_id)
         try:
-            size = self._directory.size(path.name)
+            size = self.directory.size(path.name)
         except OSError as error:
             raise _read_error(path, error) from error
         if size != descriptor.size_bytes:
@@ -157,7 +157,7 @@ class SnapshotFiles:
     def _remove(self, file_id: str) -> None:
         # If this fails, the file is deleted when the directory is opened the next time.
         with contextlib.suppress(OSError):
-            self._directory.remove(name_of(file_id))
+            self.directory.remove(name_of(file_id))
 
 
 class PendingSnapshots:
@@ -281,9 +281,11 @@ class CheckedFile(io.RawIOBase):
     machine that reads the file.
     """
 
-    def __init__(self, directory: Directory, descriptor: SnapshotDescriptor) -> None:
+    def __init__(
+        self, directory: Directory, descriptor: SnapshotDescriptor, name: str = ""
+    ) -> None:
         super().__init__()
-        name = name_of(descriptor.file_id)
+        name = name or name_of(descriptor.file_id)
         self._path = directory.path / name
         self._descriptor = descriptor
         self._file = directory.open(name)
@@ -357,20 +359,21 @@ def name_of(file_id: str) -> str:
     return file_id + FINISHED_SUFFIX
 
 
-def check_file(directory: Directory, descriptor: SnapshotDescriptor) -> None:
+def check_file(directory: Directory, descriptor: SnapshotDescriptor, name: str = "") -> None:
     """Read the whole file, and check that it matches `descriptor`.
 
     Raises:
         StorageCorrupted: it is missing, or has another size or checksum.
         StorageError: the disk cannot read it.
     """
+    name = name or name_of(descriptor.file_id)
     try:
-        with CheckedFile(directory, descriptor) as file:
+        with CheckedFile(directory, descriptor, name) as file:
             buffer = bytearray(_READ_BYTES)
             while file.readinto(buffer):
                 pass
     except OSError as error:
-        raise _read_error(directory.path / name_of(descriptor.file_id), error) from error
+        raise _read_error(directory.path / name, error) from error
 
 
 def _read_error(path: Path, error: OSError) -> StorageError:

@@ -152,20 +152,20 @@ class Membership(_message.Message):
     def __init__(self, index: _Optional[int] = ..., conf_state: _Optional[_Union[_eraftpb_pb2.ConfState, _Mapping]] = ..., peers: _Optional[_Iterable[_Union[Peer, _Mapping]]] = ..., reservations: _Optional[_Iterable[_Union[Reservation, _Mapping]]] = ..., max_id: _Optional[int] = ..., cluster_uid: _Optional[str] = ..., predecessor_uids: _Optional[_Iterable[str]] = ..., feature_level: _Optional[int] = ..., blocked_names: _Optional[_Iterable[str]] = ...) -> None: ...
 
 class InternalCommand(_message.Message):
-    __slots__ = ("reserve_id_for", "set_addresses", "compare_states", "report_difference", "set_feature_level", "block_machines")
+    __slots__ = ("reserve_id_for", "set_addresses", "compare_states", "correct_state", "set_feature_level", "block_machines")
     RESERVE_ID_FOR_FIELD_NUMBER: _ClassVar[int]
     SET_ADDRESSES_FIELD_NUMBER: _ClassVar[int]
     COMPARE_STATES_FIELD_NUMBER: _ClassVar[int]
-    REPORT_DIFFERENCE_FIELD_NUMBER: _ClassVar[int]
+    CORRECT_STATE_FIELD_NUMBER: _ClassVar[int]
     SET_FEATURE_LEVEL_FIELD_NUMBER: _ClassVar[int]
     BLOCK_MACHINES_FIELD_NUMBER: _ClassVar[int]
     reserve_id_for: str
     set_addresses: PeerList
     compare_states: Empty
-    report_difference: StateDifference
+    correct_state: CorrectState
     set_feature_level: int
     block_machines: MachineNames
-    def __init__(self, reserve_id_for: _Optional[str] = ..., set_addresses: _Optional[_Union[PeerList, _Mapping]] = ..., compare_states: _Optional[_Union[Empty, _Mapping]] = ..., report_difference: _Optional[_Union[StateDifference, _Mapping]] = ..., set_feature_level: _Optional[int] = ..., block_machines: _Optional[_Union[MachineNames, _Mapping]] = ...) -> None: ...
+    def __init__(self, reserve_id_for: _Optional[str] = ..., set_addresses: _Optional[_Union[PeerList, _Mapping]] = ..., compare_states: _Optional[_Union[Empty, _Mapping]] = ..., correct_state: _Optional[_Union[CorrectState, _Mapping]] = ..., set_feature_level: _Optional[int] = ..., block_machines: _Optional[_Union[MachineNames, _Mapping]] = ...) -> None: ...
 
 class SessionTable(_message.Message):
     __slots__ = ("time", "elapsed", "sessions", "cluster", "recoveries")
@@ -209,7 +209,7 @@ class MachineNames(_message.Message):
     unblock: bool
     def __init__(self, names: _Optional[_Iterable[str]] = ..., unblock: bool = ...) -> None: ...
 
-class StateDifference(_message.Message):
+class CorrectState(_message.Message):
     __slots__ = ("index", "digest", "install_snapshot")
     INDEX_FIELD_NUMBER: _ClassVar[int]
     DIGEST_FIELD_NUMBER: _ClassVar[int]

@@ -124,13 +124,13 @@ class CompareStates:
 
 
 @dataclass(frozen=True, slots=True)
-class StateDifference:
-    """Internal command: the members had different states after the `CompareStates` at `index`.
+class CorrectState:
+    """Internal command: the result of the `CompareStates` at `index`.
 
     Attributes:
         digest: of the correct state.
-        install_snapshot: False if a majority has this state: the other members stop. True if there
-            is no majority: the other members install the leader's snapshot.
+        install_snapshot: False if a majority has this state: members with another one stop.
+            True if there is no majority: they install the leader's snapshot.
     """
 
     index: int
@@ -154,7 +154,7 @@ class BlockMachines:
 
 
 #: Internal commands that concern the state machine.
-StateCommand = CompareStates | StateDifference
+StateCommand = CompareStates | CorrectState
 #: A log entry for raftify itself, not for the state machine. A node that cannot decode it stops, so
 #: each new command needs a new feature level (decision 0022).
 InternalCommand = ReserveId | SetAddresses | SetFeatureLevel | BlockMachines | StateCommand
@@ -173,11 +173,9 @@ def encode_command(command: InternalCommand) -> bytes:
             wire = pb.InternalCommand(block_machines=pb.MachineNames(names=names, unblock=unblock))
         case CompareStates():
             wire = pb.InternalCommand(compare_states=pb.Empty())
-        case StateDifference(index, digest, install_snapshot):
-            difference = pb.StateDifference(
-                index=index, digest=digest, install_snapshot=install_snapshot
-            )
-            wire = pb.InternalCommand(report_difference=difference)
+        case CorrectState(index, digest, install_snapshot):
+            correct = pb.CorrectState(index=index, digest=digest, install_snapshot=install_snapshot)
+            wire = pb.InternalCommand(correct_state=correct)
     return wire.SerializeToString()
 
 
@@ -197,9 +195,9 @@ def decode_command(data: bytes) -> InternalCommand | None:
             return BlockMachines(tuple(wire.block_machines.names), wire.block_machines.unblock)
         case "compare_states":
             return CompareStates()
-        case "report_difference":
-            difference = wire.report_difference
-            return StateDifference(difference.index, difference.digest, difference.install_snapshot)
+        case "correct_state":
+            correct = wire.correct_state
+            return CorrectState(correct.index, correct.digest, correct.install_snapshot)
         case "set_feature_level" if wire.set_feature_level <= MAX_FEATURE_LEVEL:
             return SetFeatureLevel(wire.set_feature_level)
         case _:

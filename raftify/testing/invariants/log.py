@@ -279,10 +279,13 @@ class IndexOrder(Invariant):
         #: For each node the last snapshot that the current process did not create itself.
         self._received_snapshot: dict[int, int] = {}
         self._state_machine_index: dict[int, int] = {}
+        #: A new process can restore or replay these entries before its core has delivered them.
+        self._commit_at_start: dict[int, int] = {}
 
     def on_start(self, node: NodeView) -> None:
         self._received_snapshot[node.id] = node.disk.snapshot_index
         self._state_machine_index[node.id] = 0
+        self._commit_at_start[node.id] = node.disk.hard_state.commit
 
     def on_restore(self, node: NodeView, index: int) -> None:
         self._state_machine_index[node.id] = index
@@ -304,7 +307,8 @@ class IndexOrder(Invariant):
         if not (
             compacted <= snapshot <= committed
             and snapshot <= max(node.applied, received_snapshot)
-            and node.applied <= log.applied <= committed <= log.last_index()
+            and node.applied <= max(log.applied, self._commit_at_start.get(node.id, 0))
+            and log.applied <= committed <= log.last_index()
         ):
             self.fail(
                 f"the indexes of node {node.id} are out of order: compacted {compacted}, snapshot "

@@ -68,7 +68,7 @@ async def test_a_lost_response_leads_to_the_first_result(
 @simulated(snapshot_keep_entries=0)
 async def test_snapshots_contain_the_sessions(cluster: SimulatedCluster) -> None:
     leader, late = await cluster.leader(), await follower(cluster)
-    await late.stop()
+    late.crash()
     session = await leader.raft.propose(OPEN_ENTRY)
     await leader.raft.propose_many([request(session, 0), request(session, 1, 1)])
     await leader.raft.purge_log(await leader.raft.make_snapshot())

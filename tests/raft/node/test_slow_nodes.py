@@ -60,7 +60,7 @@ async def test_a_slow_state_machine_causes_no_election(
     leader = await cluster.leader()
     before = terms(cluster)
     late = next(node for node in cluster.running() if node is not leader)
-    await late.stop()
+    late.crash()
     for i in range(30):
         await leader.raft.propose(f"k{i}".encode(), timeout=60)
     await leader.raft.make_snapshot(timeout=60)

@@ -6,7 +6,8 @@ import asyncio
 import errno
 import logging
 from collections import deque
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
+from contextlib import suppress
 from typing import BinaryIO, Final
 
 from raftify.core.types import INVALID_INDEX, Entry, EntryType, Snapshot
@@ -14,6 +15,7 @@ from raftify.errors import (
     Compacted,
     InvariantViolation,
     LogTemporarilyUnavailable,
+    MalformedMessage,
     SnapshotOutOfDate,
     StateMachineError,
     StorageCorrupted,
@@ -22,7 +24,7 @@ from raftify.errors import (
 from raftify.raft.latency import Latencies
 from raftify.raft.node.apply.runner import StateMachineRunner
 from raftify.raft.storage.interface import StableStorage
-from raftify.raft.wire.records import SnapshotDescriptor, StateCommand
+from raftify.raft.wire.records import CorrectState, SnapshotDescriptor, StateCommand, decode_command
 
 #: `Entry.context` of a proposal without data, which would otherwise look like the empty entry of a
 #: new leader.
@@ -102,11 +104,25 @@ class Applier:
         """True if a received snapshot is about to replace the state."""
         return self.applied < self._pending_snapshot_index
 
+    @property
+    def has_snapshot(self) -> bool:
+        """True if a received snapshot is durable, and is restored next."""
+        return self._snapshot is not None
+
+    @property
+    def is_behind(self) -> bool:
+        """True if entries wait to be applied."""
+        return self.applied < self._target and not self.expects_snapshot
+
     def advance_to(self, index: int) -> None:
         """Allow entries up to `index` to be applied. They are committed, and durable here."""
         if index > self._target:
             self._target = index
             self._wake.set()
+
+    def end_after_batch(self) -> None:
+        """Begin no further batch, because the node stops."""
+        self._target = min(self._target, max(self.applied, self._busy_until))
 
     def pause_for_snapshot(self, index: int) -> None:
         """Apply nothing until `restore`: a received snapshot is about to replace the log."""
@@ -143,6 +159,17 @@ class Applier:
         """Check whether the state is damaged."""
         self._wake.set()
 
+    async def restore_file(self, snapshot: Snapshot, file: BinaryIO) -> None:
+        """Replace the state by that of `snapshot`, which is in `file`."""
+        await self._runner.restore(snapshot.metadata.index, file)
+        self._finish_restore(snapshot)
+
+    async def replay(self, index: int) -> None:
+        """Apply the committed entries up to `index` when the node starts, before `run`."""
+        self.advance_to(index)
+        while self.is_behind:
+            await self._apply_batch()
+
     async def run(self, on_command: Callable[[int, StateCommand], Awaitable[None]]) -> None:
         """Apply entries until cancelled.
 
@@ -166,8 +193,7 @@ class Applier:
                     await self._restore(snapshot)
 
     def _can_apply(self) -> bool:
-        has_work = self.applied < self._target or bool(self._runner.damage)
-        return has_work and not self.expects_snapshot
+        return self.is_behind or (bool(self._runner.damage) and not self.expects_snapshot)
 
     async def _rebuild(self) -> None:
         """Build the state at `applied` again from the latest snapshot and the log."""
@@ -294,6 +320,29 @@ class Applier:
         self.applied = snapshot.metadata.index
         self._target = max(self._target, self.applied)
         self._on_restored(snapshot)
+
+
+async def read_log(storage: StableStorage, after: int, last: int) -> AsyncIterator[list[Entry]]:
+    """Yield the entries after the index `after` up to `last`, in batches."""
+    while after < last:
+        try:
+            entries = storage.entries(after + 1, last + 1, _BATCH_BYTES)
+        except LogTemporarilyUnavailable:
+            await asyncio.sleep(FETCH_RETRY_INTERVAL)
+            continue
+        yield entries
+        after = entries[-1].index
+        await asyncio.sleep(0)
+
+
+def agreed_state(entry: Entry) -> CorrectState | None:
+    """Return the command in `entry` if it has a digest on which a majority has agreed."""
+    if entry.context and not entry.entry_type and entry.context != EMPTY_PROPOSAL:
+        with suppress(MalformedMessage):  # all nodes ignore such an entry
+            command = decode_command(entry.context)
+            if isinstance(command, CorrectState) and not command.install_snapshot:
+                return command
+    return None
 
 
 def state_machine_payload(entry: Entry) -> bytes | None:

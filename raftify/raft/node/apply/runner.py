@@ -6,7 +6,8 @@ import asyncio
 import inspect
 import io
 import traceback
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
+from contextlib import ExitStack, asynccontextmanager
 from functools import partial
 from hashlib import blake2b
 from pathlib import Path
@@ -78,7 +79,13 @@ class StateMachineRunner:
         #: The last entry in the state that a persistent state machine has loaded. Until the node
         #: has reached it again, the state is newer than `NodeState.applied`.
         self.stored_index = 0
+        #: The state machine keeps its state on a disk: it is `persistent`, or has `applied_index`.
+        self.has_own_files = self.persistent is not None
+        #: The state differs from the correct one. No snapshot is taken of it.
+        self.is_wrong = False
         self.sessions = SessionTable(state_machine)
+        self._may_read = asyncio.Event()
+        self._may_read.set()
         self._worker = executors.machine
         self._writer = executors.writer
         self._lock = asyncio.Lock()
@@ -122,7 +129,22 @@ class StateMachineRunner:
             self.state_machine.entry_index = index
             self.stored_index = 0
             await self._guard("restore", index, self._restore(file))
-            self._is_inconsistent = False
+            self._is_inconsistent = self.is_wrong = False
+        self._may_read.set()
+
+    @property
+    def may_read(self) -> bool:
+        """False between `hold_reads` and its end."""
+        return self._may_read.is_set()
+
+    def hold_reads(self) -> None:
+        """Let queries wait until `release_reads` or `restore`, because the state may be wrong."""
+        self._may_read.clear()
+
+    def release_reads(self, *, fail: bool = False) -> None:
+        """End `hold_reads`. With `fail`, the held queries and all later ones raise NodeStopped."""
+        self._is_inconsistent |= fail and not self._may_read.is_set()
+        self._may_read.set()
 
     def _read_sessions(self, file: BinaryIO) -> BinaryIO:
         """Read the sessions from a snapshot file; return its remaining part. This can block."""
@@ -142,7 +164,9 @@ class StateMachineRunner:
         """
         if type(self.state_machine).applied_index is AbstractStateMachine.applied_index:
             return
-        index: object = await self.call("applied_index", self.state_machine.applied_index) or 0
+        index: object = await self.call("applied_index", self.state_machine.applied_index)
+        if index is None:
+            return
         if not isinstance(index, int):
             error = TypeError(f"it returned {type(index).__name__}, not an index")
             raise self._failure("applied_index", last_index, error)
@@ -154,7 +178,7 @@ class StateMachineRunner:
                 index=last_index,
                 operation="applied_index",
             )
-        self.stored_index = index
+        self.stored_index, self.has_own_files = index, True
 
     async def call(self, name: str, method: Callable[[], T]) -> T:
         """Call a method of the state machine on its thread. Raises StateMachineError."""
@@ -212,7 +236,9 @@ class StateMachineRunner:
         if damage := self.damage:
             raise QueryFailed(f"this node builds its state again: {damage}")
         if self._is_inconsistent:
-            raise NodeStopped("the state machine was stopped in the middle of an entry")
+            raise NodeStopped(
+                "the state machine was stopped in the middle of an entry, or is wrong"
+            )
 
     async def _apply_on_loop(
         self, first_index: int, payloads: Sequence[bytes | None]
@@ -341,12 +367,12 @@ class StateMachineRunner:
         machine, loop = self.state_machine, asyncio.get_running_loop()
         file = _SnapshotWriter(sink)
         try:
-            async with self._lock:
+            async with self._lock_until_idle():
                 if self.damage:
                     return None
                 self._check_consistent()
                 metadata = get_metadata()
-                if metadata is None or metadata.index < self.stored_index:
+                if metadata is None or self.is_wrong or metadata.index < self.stored_index:
                     return None
                 self._set_call("snapshot")
                 start = loop.time()
@@ -366,6 +392,19 @@ class StateMachineRunner:
             file.stop()
         self.snapshot_seconds = loop.time() - start
         return None if self.damage else metadata
+
+    @asynccontextmanager
+    async def _lock_until_idle(self) -> AsyncIterator[None]:
+        """Hold the lock. After a cancellation, also until the call on the thread has returned."""
+        await self._lock.acquire()
+        with ExitStack() as stack:
+            stack.callback(self._lock.release)
+            try:
+                yield
+            except asyncio.CancelledError:
+                self._worker.run(lambda: None).add_done_callback(self._on_read)
+                stack.pop_all()
+                raise
 
     async def _snapshot_bytes(self, index: int) -> bytes:
         machine = self.state_machine
@@ -413,6 +452,7 @@ class StateMachineRunner:
 
     async def query(self, data: bytes) -> bytes:
         """Return the state machine's response to a query, or raise QueryFailed."""
+        await self._may_read.wait()
         return await self._read("query", self.state_machine.query, data)
 
     async def query_some(
@@ -435,6 +475,7 @@ class StateMachineRunner:
                 if clock() > end:
                     break
 
+        await self._may_read.wait()
         await self._read_on_thread("query", run)
 
     @property
@@ -453,6 +494,7 @@ class StateMachineRunner:
         """Return the encoded state machine, or raise QueryFailed."""
         machine = self.state_machine
         is_coroutine = has_default_encode(machine) and inspect.iscoroutinefunction(machine.snapshot)
+        await self._may_read.wait()
         return await self._read("encode", machine.snapshot if is_coroutine else machine.encode)
 
     async def _read(self, operation: str, method: Callable[..., object], *args: object) -> bytes:

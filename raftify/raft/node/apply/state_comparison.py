@@ -7,22 +7,30 @@ from collections.abc import Mapping
 from contextlib import suppress
 from typing import Final
 
+from raftify.concurrency.tasks import Deadline
 from raftify.core.types import Entry
-from raftify.errors import DeadlineExceeded, QueryFailed, RaftifyError, Rejected, StateDiverged
+from raftify.errors import (
+    DeadlineExceeded,
+    QueryFailed,
+    RaftifyError,
+    Rejected,
+    StateDiverged,
+    StorageError,
+)
+from raftify.raft.node.apply.applier import Applier, agreed_state, read_log
 from raftify.raft.node.apply.runner import StateMachineRunner
 from raftify.raft.node.leader.leader_client import LeaderClient
+from raftify.raft.node.leader.leader_transfer import LeaderTransfer
 from raftify.raft.node.shared.context import NodeContext
-from raftify.raft.wire.records import CompareStates, StateCommand, StateDifference, encode_command
+from raftify.raft.wire.records import CompareStates, CorrectState, StateCommand, encode_command
 
 #: Number of comparisons for which this node remembers its digest.
 _MAX_DIGESTS: Final = 4
 #: Seconds until the leader's snapshot is requested again.
 _REQUEST_INTERVAL: Final = 1.0
 _CAUSES: Final = (
-    "A read has changed the state, or a command or `apply` is not deterministic: typical causes "
-    "are the order of a set, clocks, random numbers and different versions of the program. Test a "
-    "State class with raftify.testing.check or Node(..., debug=True), and another state machine "
-    "with StateMachineSuite"
+    "Probably `apply` or `digest` was changed in this release, or is not deterministic (clocks, "
+    "random numbers, the order of a set), or a read has changed the state"
 )
 
 
@@ -30,14 +38,25 @@ class StateComparison:
     """Compares the digests of all members at a common log index; see `AbstractStateMachine.digest`.
 
     The leader appends a `CompareStates` entry. Each member computes the digest of its state after
-    this entry, and the leader asks for it. If the digests differ, the leader appends a
-    `StateDifference` with the correct one, so that members that are down at the moment learn it,
-    too.
+    this entry, and the leader asks for it. The leader then appends a `CorrectState`, so that
+    members that are down at the moment, and each later replay, can check their state, too.
+
+    A member with another digest stops, and keeps its log. If its next start does not produce the
+    correct state either, it installs the leader's snapshot (decision 23).
     """
 
     def __init__(
-        self, context: NodeContext, runner: StateMachineRunner, members: LeaderClient
+        self,
+        context: NodeContext,
+        runner: StateMachineRunner,
+        applier: Applier,
+        members: LeaderClient,
+        transfer: LeaderTransfer,
     ) -> None:
+        self._config = context.config
+        self._applier = applier
+        self._transfer = transfer
+        self._files = context.storage.restart_files()
         self._state = context.state
         self._raw = context.raw
         self._members = members
@@ -52,8 +71,10 @@ class StateComparison:
         #: Digests by the index of the comparison. They are empty if they could not be computed.
         self._digests: dict[int, bytes] = {}
         self._next_time = float("inf")
-        #: The state of this node is wrong, and the leader's snapshot replaces it.
-        self._needs_snapshot = False
+        #: The difference that `check_replay` has found again, if a leader's snapshot can repair it.
+        self._unrepaired: StateDiverged | None = None
+        #: The result of `RestartFiles.has_diverged`.
+        self._has_diverged = False
 
     # -- on the leader ----------------------------------------------------------------------
 
@@ -61,23 +82,24 @@ class StateComparison:
         """Start a comparison if one is due.
 
         It is also needed without new entries: a member may have been restarted with a wrong state.
+        The digest of a single member serves to check its replay.
         """
         state, now = self._state, asyncio.get_running_loop().time()
+        self._next_time = min(self._next_time, now + self._interval)
         if not state.is_leader or not self._interval or not self._runner.has_digest:
             self._next_time = now + self._interval
         elif now >= self._next_time:
             self._next_time = now + self._interval
-            if state.membership.member_ids() - {state.node_id}:
-                self._background.add(
-                    asyncio.create_task(self._compare()), "compare the states of the members"
-                )
+            self._background.add(
+                asyncio.create_task(self._compare()), "compare the states of the members"
+            )
 
     async def _compare(self) -> None:
         index = await self._append(CompareStates())
         peers = self._state.membership.peers
         found = await asyncio.gather(*(self._ask(i, index) for i in peers))
         digests = {i: digest for i, digest in zip(peers, found, strict=True) if digest}
-        if len(set(digests.values())) > 1:
+        if digests:
             await self._report(index, digests)
 
     async def _append(self, command: StateCommand) -> int:
@@ -115,15 +137,16 @@ class StateComparison:
             result = f"There is no majority, so the nodes {differing} install the leader's snapshot"
         else:
             result = f"The next comparison decides, because the nodes {missing} did not answer"
-        self._logger.error(
-            "the state machines differ at index %d: %s. %s. %s",
-            index,
-            ", ".join(f"node {i} has digest {digests[i].hex()}" for i in sorted(digests)),
-            result,
-            _CAUSES,
-        )
-        if correct and is_decided:
-            await self._append(StateDifference(index, correct, install_snapshot=not has_majority))
+        if differing:
+            self._logger.error(
+                "the state machines differ at index %d: %s. %s. %s",
+                index,
+                ", ".join(f"node {i} has digest {digests[i].hex()}" for i in sorted(digests)),
+                result,
+                _CAUSES,
+            )
+        if has_majority or (correct and is_decided and differing):
+            await self._append(CorrectState(index, correct, install_snapshot=not has_majority))
 
     # -- on each member ---------------------------------------------------------------------
 
@@ -148,7 +171,7 @@ class StateComparison:
                 del self._digests[min(self._digests)]
             self._state.notify()
             return
-        assert isinstance(command, StateDifference)
+        assert isinstance(command, CorrectState)
         own = self._digests.get(command.index, b"")
         if not own or own == command.digest:
             return
@@ -159,32 +182,142 @@ class StateComparison:
                 self._state.node_id,
                 command.index,
             )
-            self._needs_snapshot = True
+            self._runner.is_wrong = True
             self._background.add(
-                asyncio.create_task(self._replace_state()), "install the leader's snapshot"
+                asyncio.create_task(self._follow_leader()), "install the leader's snapshot"
             )
+        elif not self._is_accepted(command.index):
+            self._runner.is_wrong = True
+            self._runner.hold_reads()
+            await self._set_diverged(has_diverged=True)
+            raise self._error(command.index)
+
+    async def check_replay(self) -> None:
+        """At the start, apply the log up to the last agreed digest, and compare the state with it.
+
+        Raises:
+            StateDiverged: the state differs. If the previous process has ended with this error,
+                too, and there are other members, `run_applier` repairs the state instead.
+        """
+        runner, state = self._runner, self._state
+        if not runner.has_digest or runner.persistent is not None:
             return
-        # After a restart, the node must not continue with this state, or even lead with it.
-        await self._storage_worker.run(self._storage.invalidate)
-        raise StateDiverged(
-            f"the state machine of {self._state.label} differed from those of the majority at "
-            f"index {command.index}. {_CAUSES}. Correct the program, and start this node again: "
-            "with Node, `raftify-cli serve` or Raft.open, it joins with a new id and receives the "
-            "state from the others. Otherwise start it with an empty directory",
-            index=command.index,
+        runner.hold_reads()
+        if self._files is not None:
+            self._has_diverged = await self._storage_worker.run(self._files.has_diverged)
+        agreed = await self._last_agreed_state()
+        if agreed and await self._differs(agreed) and not self._is_accepted(agreed.index):
+            runner.is_wrong = True
+            if self._has_diverged and {*state.membership.conf_state.voters} - {state.node_id}:
+                self._unrepaired = self._error(agreed.index)
+                return
+            await self._set_diverged(has_diverged=True)
+            raise self._error(agreed.index)
+        await self._set_diverged(has_diverged=False)
+        runner.release_reads()
+
+    async def _last_agreed_state(self) -> CorrectState | None:
+        """Return the last digest of a majority among the entries that the state lacks."""
+        storage, last = self._storage, None
+        start = max(self._state.applied, self._runner.stored_index)
+        commit = storage.initial_state().hard_state.commit
+        async for entries in read_log(storage, start, storage.last_index()):
+            for agreed in filter(None, map(agreed_state, entries)):
+                if agreed.index <= commit:
+                    last = agreed
+        return last
+
+    async def _differs(self, agreed: CorrectState) -> bool:
+        """Replay up to `agreed`. Without a digest to compare, an earlier difference remains."""
+        own = b""
+        if agreed.index >= self._state.applied:
+            await self._applier.replay(agreed.index)
+            own = await self._compute(agreed.index)
+        return own != agreed.digest if own else self._has_diverged
+
+    def _is_accepted(self, index: int) -> bool:
+        # An index after the end of the log would also accept future differences.
+        until = self._config.accept_state_difference_until
+        if is_accepted := index <= until <= self._storage.last_index():
+            self._logger.warning(
+                "node %d accepts that its state differs from the agreed one at index %d, because "
+                "of Config.accept_state_difference_until",
+                self._state.node_id, index,
+            )  # fmt: skip
+        return is_accepted
+
+    def _error(self, index: int) -> StateDiverged:
+        return StateDiverged(
+            f"the state of {self._state.label} at index {index} differs from the one that the "
+            f"members agreed on. {_CAUSES}. The log is intact: start the previous release or a "
+            "corrected one. If the state still differs then, the node installs the snapshot of a "
+            "leader. If the difference is intended, start all members with "
+            f"Config(accept_state_difference_until={self._storage.last_index()})",
+            index=index,
         )
 
-    async def _replace_state(self) -> None:
-        """Request the leader's snapshot until it has replaced the state of this node."""
-        while self._needs_snapshot and not self._state.is_leader:
-            # The request is rejected while there is no leader, or a snapshot is on its way.
-            with suppress(Rejected, DeadlineExceeded):
-                await self._executor.call(self._raw.request_snapshot, self._timeout)
+    async def _set_diverged(self, *, has_diverged: bool) -> None:
+        if self._files is not None and has_diverged != self._has_diverged:
+            self._has_diverged = has_diverged
+            try:
+                await self._storage_worker.run(self._files.set_diverged, has_diverged=has_diverged)
+            except StorageError as error:
+                self._logger.warning("cannot record the result of a comparison: %s", error)
+
+    # -- repair -----------------------------------------------------------------------------
+
+    async def run_applier(self) -> None:
+        """Run the applier until cancelled. First repair a state that `check_replay` found wrong."""
+        if self._unrepaired is not None:
+            await self.replace_state(self._unrepaired)
+            await self._set_diverged(has_diverged=False)
+        await self._applier.run(self.apply)
+
+    async def replace_state(self, error: StateDiverged) -> None:
+        """Wait in the applier's task for a leader's snapshot, which the applier restores next.
+
+        The node votes meanwhile, but answers no query and takes no snapshot. It may win an
+        election, because its log can be the only complete one. It then transfers the leadership.
+
+        Raises:
+            StateDiverged: `error`, if no snapshot arrives within `Config.snapshot_timeout`.
+        """
+        state, applier = self._state, self._applier
+        self._runner.is_wrong = True
+        self._runner.hold_reads()
+        self._logger.error("%s waits for the snapshot of a leader: %s", state.label, error)
+        deadline, transfers = Deadline(self._config.snapshot_timeout), 0
+        while not applier.has_snapshot:
+            if not deadline.remaining():
+                raise error
+            if not state.is_leader:
+                await self._request_snapshot()
+            elif others := sorted({*state.membership.conf_state.voters} - {state.node_id}):
+                # Each voter in turn, because the best one may have a wrong state, too.
+                await self._transfer.transfer_to_best(among={others[transfers % len(others)]})
+                transfers += 1
+            with suppress(DeadlineExceeded):
+                await state.wait_until(
+                    lambda: applier.has_snapshot, timeout=_REQUEST_INTERVAL, what="the snapshot"
+                )
+
+    async def _follow_leader(self) -> None:
+        """Without a majority: request the leader's snapshot until it has replaced the state."""
+        while self._runner.is_wrong and self._runner.may_read:
+            if self._state.is_leader:
+                self._runner.is_wrong = False  # no state is better than the leader's
+                return
+            await self._request_snapshot()
             await asyncio.sleep(_REQUEST_INTERVAL)
 
+    async def _request_snapshot(self) -> None:
+        # The request is rejected while there is no leader, or a snapshot is on its way.
+        with suppress(Rejected, DeadlineExceeded):
+            await self._executor.call(self._raw.request_snapshot, self._timeout)
+
     def on_restored(self) -> None:
-        """Record that a snapshot has replaced the state of this node."""
-        self._needs_snapshot = False
+        """Forget the digests of the state that a snapshot has replaced."""
+        self._digests.clear()
 
     async def _compute(self, index: int) -> bytes:
         if not self._runner.has_digest or index < self._runner.stored_index:

@@ -27,11 +27,11 @@ from raftify.raft.peers import Membership, Peer
 from raftify.raft.wire.records import (
     BlockMachines,
     CompareStates,
+    CorrectState,
     ReserveId,
     SetAddresses,
     SetFeatureLevel,
     StateCommand,
-    StateDifference,
     decode_command,
     decode_peers,
 )
@@ -112,7 +112,7 @@ class ConfChangeApplier:
                 self._logger.info(
                     "%s the machines %s", "unblocked" if unblock else "blocked", list(names)
                 )
-            case CompareStates() | StateDifference() as command:
+            case CompareStates() | CorrectState() as command:
                 self._on_state_command(entry.index, command)
             case SetFeatureLevel(level):
                 level = max(level, self.membership.feature_level)

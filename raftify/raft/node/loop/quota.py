@@ -83,6 +83,11 @@ class StorageQuota:
         return self._space.log_bytes > max(self._measured - self._wanted, self._reserve // 32)
 
     @property
+    def wants_space(self) -> bool:
+        """True if the log needs a compaction, or this node has no space for some data."""
+        return self.needs_compaction or self._is_short
+
+    @property
     def _available(self) -> int:
         return self._measured - (self._admitted - self._counted)
 

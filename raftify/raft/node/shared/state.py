@@ -57,7 +57,8 @@ _RUNNING: Final = RunningState.RUNNING
 class NodeState:
     """The current state of this node. It can be read at any time, and waited for.
 
-    Three indexes show the progress: `committed` >= `conf_applied_index` >= `applied`.
+    Three indexes show the progress: `committed` >= `conf_applied_index` >= `applied`. At the
+    start, `applied` can be ahead of the others, up to the stored commit index.
     """
 
     def __init__(

@@ -20,7 +20,11 @@ from raftify.errors import (
     StorageCorrupted,
     Unavailable,
 )
-from raftify.raft.node.apply.applier import FETCH_RETRY_INTERVAL, state_machine_payload
+from raftify.raft.node.apply.applier import (
+    FETCH_RETRY_INTERVAL,
+    agreed_state,
+    state_machine_payload,
+)
 from raftify.raft.node.leader.leader_client import LeaderClient
 from raftify.raft.node.shared.context import NodeContext
 from raftify.raft.node.snapshots.manager import SnapshotManager
@@ -205,7 +209,7 @@ class BackupSource:
 
 
 def _for_backup(entry: Entry) -> Entry:
-    """Return `entry` if the state depends on it. Others can contain store ids, and become empty."""
-    if state_machine_payload(entry) is not None:
+    """Return `entry` if a replay needs it. Others can contain store ids, and become empty."""
+    if state_machine_payload(entry) is not None or agreed_state(entry):
         return entry
     return Entry(term=entry.term, index=entry.index)

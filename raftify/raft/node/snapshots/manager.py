@@ -152,7 +152,7 @@ class SnapshotManager:
         config, applied = self._config, self._state.applied
         snapshot = self._storage.latest_snapshot()
         latest = snapshot.metadata.index
-        if self._state.membership.index > applied or self._runner.damage:
+        if self._state.membership.index > applied or self._runner.damage or self._runner.is_wrong:
             return False
         now = asyncio.get_running_loop().time()
         if now < self._retry_time:
@@ -321,8 +321,8 @@ class SnapshotManager:
         membership = self._state.membership
         index = self._state.applied
         # The snapshot must contain the membership at its index. With a newer one, a follower would
-        # apply the changes in between a second time.
-        if membership.index > index:
+        # apply the changes in between a second time. At the start, the membership can be older.
+        if not membership.index <= index <= self._state.conf_applied_index:
             return None
         try:
             term = self._storage.term(index)

@@ -194,10 +194,7 @@ def open_data_directory(
 def _reason_to_set_aside(storage: StableStorage, *, rejoin: bool) -> str:
     """Return why the node cannot continue with its data; empty if it can. Raises NodeRemoved."""
     if storage.was_copied():
-        return (
-            f"{storage.path} was copied or restored from a backup, so votes may be missing, or the "
-            "state of this node differed from that of the majority"
-        )
+        return f"{storage.path} was copied or restored from a backup, so votes may be missing"
     identity = storage.identity()
     if identity is None or not storage.membership().was_removed(identity.node_id):
         return ""
@@ -222,8 +219,7 @@ def _check_not_copied(storage: StableStorage) -> None:
     if storage.was_copied():
         raise StorageCopied(
             f"{storage.path} was copied or restored from a backup. Votes and entries that the node "
-            "has acknowledged since may be missing, so it does not start. The same applies if the "
-            "state of this node differed from that of the majority. Start the machine with "
+            "has acknowledged since may be missing, so it does not start. Start the machine with "
             "an empty directory instead, so that it joins the cluster with a new id. To move a "
             "cluster to other disks, do this for one node at a time. If a majority of the voters "
             f"is permanently lost, run: raftify-cli recover {storage.path}"

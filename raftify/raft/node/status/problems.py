@@ -98,7 +98,12 @@ class HealthMonitor:
                 self._delay_end - self._delay,
             )
         name, seconds = self._runner.current_call(now)
-        if seconds > _SLOW_CALL:
+        if self._runner.is_wrong:
+            found["state machine"] = (
+                "the state has diverged, and the node waits for a leader's snapshot",
+                self._first_seen("state machine", now),
+            )
+        elif seconds > _SLOW_CALL:
             found["state machine"] = (
                 (
                     f"`{name}` of the state machine has not returned for {seconds:.0f} s, and no "

@@ -52,6 +52,7 @@ from raftify.raft.storage.records import format as schema
 from raftify.raft.storage.records import metadata as records
 from raftify.raft.storage.records.directory import LogDirectory
 from raftify.raft.storage.records.origin import existing_origins
+from raftify.raft.storage.restart_files import RestartFiles
 from raftify.raft.wire.codec import encode_entries
 from raftify.raft.wire.records import SnapshotSink
 
@@ -220,6 +221,9 @@ class RecordStorage(StableStorage):
     def was_copied(self) -> bool:
         return self._was_copied
 
+    def restart_files(self) -> RestartFiles:
+        return RestartFiles(self._files.directory)
+
     def create_snapshot_sink(self, file_id: str = "") -> SnapshotSink:
         self._current()
         return self._files.create_sink(file_id)
@@ -327,19 +331,6 @@ class RecordStorage(StableStorage):
                 checksums = records.put_record(self._env, txn, self._checksums, key, data)
                 checksums = records.put_state(self._env, txn, view.state, view.state, checksums)
             self._store_ids, self._checksums = store_ids, checksums
-            self._publish(view.state, view.cache, view.generation)
-
-    def invalidate(self) -> None:
-        with self._write_lock:
-            view = self._initialized()
-            # No file has these values, see `is_copy`.
-            data = schema.encode_origins({"invalid": (0, 0)})
-            with self._env.reserved_space(), self._env.writing() as txn:
-                checksums = records.put_record(
-                    self._env, txn, self._checksums, schema.ORIGIN_KEY, data
-                )
-                checksums = records.put_state(self._env, txn, view.state, view.state, checksums)
-            self._checksums = checksums
             self._publish(view.state, view.cache, view.generation)
 
     def recover(self, address: str = "") -> None:

@@ -7,7 +7,7 @@ import logging
 
 import pytest
 
-from raftify.errors import StateDiverged, StorageCopied
+from raftify.errors import StateDiverged
 from raftify.testing.simulation import SimulatedCluster, SimulatedNode
 from tests.support.machines import Tally
 from tests.support.simulation import simulated, tally
@@ -65,15 +65,16 @@ async def test_a_member_that_differs_from_the_majority_stops(
     leader, good, bad = await diverge(cluster, "", "", "!")
     await stopped(bad)
     assert isinstance(bad.failure, StateDiverged)
-    assert "differed from those of the majority" in str(bad.failure)
+    assert "differs from the one that the members agreed on" in str(bad.failure)
     assert leader.leads
     assert good.running
     (record,) = [r for r in caplog.records if r.levelno == logging.ERROR and r.name == LOG.name][:1]
     assert f"The nodes [{bad.id}] differ from the majority and stop" in record.getMessage()
     await write(cluster)
-    # After a restart, it could become leader and return wrong values until the next comparison.
-    with pytest.raises(StorageCopied, match="differed from that of the majority"):
-        bad.start()
+    node_id = bad.id
+    bad.start()  # the log is intact, and the new process applies it correctly
+    await cluster.converge()
+    assert (bad.id, tally(bad).counts, tally(bad).restored) == (node_id, tally(good).counts, 0)
 
 
 @simulated(machine=Digested, state_check_interval=INTERVAL, invariants=False)

@@ -27,7 +27,7 @@ def _small_steps(monkeypatch: pytest.MonkeyPatch) -> None:
 async def leader_and_late(cluster: SimulatedCluster) -> tuple[SimulatedNode, SimulatedNode]:
     """Return the leader, and a follower that has just started and lacks 500 entries."""
     leader, late = await cluster.leader(), await follower(cluster)
-    await late.stop()
+    late.crash()
     await asyncio.sleep(3)
     await leader.raft.propose_many([ENTRY] * 500)
     await asyncio.sleep(3)

@@ -10,6 +10,7 @@ import asyncio
 import pytest
 
 from raftify.errors import OutcomeUnknown, RaftifyError, StorageError, StorageFull
+from raftify.raft.wire.report import RunningState
 from raftify.testing.simulation import SimulatedCluster, SimulatedNode
 from tests.support.simulation import simulated, tally
 
@@ -123,7 +124,7 @@ async def test_an_io_error_during_a_call_stops_the_node_with_this_error(
     node.crash()
     # After the restart, only the last entries are cached in memory, and not the last committed one.
     node.start()
-    await cluster.until(lambda: node.running and node.raft.metrics().last_index > 0)
+    await cluster.until(lambda: node.runtime.state.running is RunningState.RUNNING)
     node.storage.fail_reads = True
     with pytest.raises(StorageError, match="cannot read"):
         await node.raft.campaign()

@@ -64,7 +64,7 @@ async def test_a_restarted_node_applies_entries_when_they_are_fetched(
     node = cluster.nodes[1]
     for _ in range(5):
         await node.raft.propose(b"a")
-    await node.stop()
+    node.crash()
     reads = fetch_slowly(monkeypatch)
     node.start()
     await node.applied(7)

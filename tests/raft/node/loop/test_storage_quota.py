@@ -34,6 +34,7 @@ async def start(cluster: SimulatedCluster, *sizes: int) -> list[SimulatedNode]:
         node.start()
         await cluster.wait_applied()
     await nodes[0].raft.transfer_leader(1)
+    await asyncio.sleep(0.5)  # heartbeat responses replace the reports about the unlimited disks
     return nodes
 
 

@@ -1,0 +1,176 @@
+"""StopSnapshot: the snapshot that a node takes at a clean stop, and restores at its next start."""
+
+from __future__ import annotations
+
+import asyncio
+from dataclasses import replace
+from typing import BinaryIO
+
+from raftify.core.types import Snapshot, SnapshotMetadata
+from raftify.errors import StateMachineError, StorageCorrupted, StorageError
+from raftify.raft.node.apply.applier import Applier, read_log
+from raftify.raft.node.apply.runner import StateMachineRunner
+from raftify.raft.node.loop.quota import StorageQuota
+from raftify.raft.node.shared.context import NodeContext
+from raftify.raft.node.snapshots.manager import SnapshotManager
+from raftify.raft.storage.interface import WriteBatch
+from raftify.raft.storage.restart_files import RestartFiles
+from raftify.raft.wire.records import SnapshotSink
+
+
+class StopSnapshot:
+    """Keeps a new release of the program from applying old entries again (decision 23).
+
+    The stop snapshot is not the latest snapshot of the storage: it causes no compaction, and no
+    other node receives it. So the latest snapshot and the log after it remain complete. It is
+    deleted when a newer snapshot of either kind exists, or when space is short.
+    """
+
+    def __init__(
+        self,
+        context: NodeContext,
+        runner: StateMachineRunner,
+        applier: Applier,
+        snapshots: SnapshotManager,
+        quota: StorageQuota,
+    ) -> None:
+        self._context = context
+        self._state = context.state
+        self._storage = context.storage
+        self._logger = context.logger
+        self._runner = runner
+        self._applier = applier
+        self._snapshots = snapshots
+        self._quota = quota
+        self._files = context.storage.restart_files()
+        #: The index of the stored stop snapshot, or 0.
+        self._index = 0
+
+    # -- at the start -----------------------------------------------------------------------
+
+    async def restore(self) -> bool:
+        """Restore the stop snapshot. Return False if there is none that can be used.
+
+        Raises:
+            StateMachineError: the state machine cannot restore it.
+        """
+        files, latest = self._files, self._storage.latest_snapshot()
+        if files is None:
+            return False
+        found = await self._context.executors.writer.run(self._open, files)
+        if found is None:
+            return False
+        metadata, file = found
+        try:
+            with file:
+                await self._applier.restore_file(Snapshot(latest.data, metadata), file)
+        except StateMachineError as error:
+            raise StateMachineError(
+                f"{error}. The last clean stop wrote this snapshot: start that release again. Or "
+                f"delete {files.path / '*.stop'}; the node then uses its older snapshot and its "
+                "log",
+                index=error.index,
+                operation=error.operation,
+            ) from error.__cause__
+        self._index = metadata.index
+        # Otherwise a node that restarts often would never reach `Config.snapshot_bytes`.
+        async for entries in read_log(self._storage, latest.metadata.index, metadata.index):
+            self._snapshots.on_applied(entries)
+        return True
+
+    def _open(self, files: RestartFiles) -> tuple[SnapshotMetadata, BinaryIO] | None:
+        """Open the stop snapshot, or delete it if it is obsolete or damaged."""
+        storage, found = self._storage, files.stop_snapshot()
+        if found is None:
+            return None
+        index, term = found
+        latest, commit = storage.latest_snapshot(), storage.initial_state().hard_state.commit
+        is_of_this_log = latest.metadata.index < index <= commit and storage.term(index) == term
+        if is_of_this_log and not self._runner.has_own_files:
+            try:
+                return replace(latest.metadata, index=index, term=term), files.open_stop_snapshot()
+            except StorageCorrupted:
+                self._logger.warning(
+                    "the snapshot of the last stop is corrupted, so node %d applies its log again: "
+                    "check the disk of %s",
+                    self._state.node_id, files.path,
+                )  # fmt: skip
+        self._remove(files)
+        return None
+
+    # -- while the node runs ----------------------------------------------------------------
+
+    def on_tick(self) -> None:
+        """Delete the stop snapshot if the latest snapshot covers it, or may need its space."""
+        if not (self._index and self._files):
+            return
+        if self._index <= self._storage.latest_snapshot().metadata.index or self._quota.wants_space:
+            self._index = 0
+            self._context.executors.writer.run(self._remove, self._files)
+
+    def _remove(self, files: RestartFiles) -> None:
+        try:
+            files.remove_stop_snapshots()
+        except StorageError as error:
+            self._logger.warning("deleting the snapshot of the last stop failed: %s", error)
+
+    # -- at the stop ------------------------------------------------------------------------
+
+    async def take(self, timeout: float) -> None:
+        """Take the stop snapshot within `timeout` seconds, or log why that was not possible.
+
+        If the duration is unknown, the node tries it. An abandoned attempt changes no file.
+        """
+        files, runner = self._files, self._runner
+        covered = max(self._index, self._storage.latest_snapshot().metadata.index)
+        if files is None or runner.has_own_files or self._state.applied <= covered:
+            return
+        seconds = runner.snapshot_seconds or runner.snapshot_pause or 0.0
+        reason = f"the last one took {seconds:.1f} s: increase Config.shutdown_timeout"
+        if seconds <= timeout:
+            try:
+                async with asyncio.timeout(timeout):
+                    await self._write(files)
+            except TimeoutError:
+                reason = "it was not finished in time: increase Config.shutdown_timeout"
+            except Exception as error:  # noqa: BLE001 - the log has all entries, and the node must stop
+                reason = str(error)
+            else:
+                return
+        self._logger.warning(
+            "node %d stops without a snapshot, so its next start applies old entries again (%s)",
+            self._state.node_id, reason,
+        )  # fmt: skip
+
+    async def _write(self, files: RestartFiles) -> None:
+        executors, sinks = self._context.executors, list[SnapshotSink]()
+        try:
+            await executors.writer.run(lambda: sinks.append(self._quota.create_snapshot_sink()))
+            metadata = await self._runner.snapshot(self._metadata, sinks[0])
+            if metadata is None or self._runner.is_wrong:
+                return
+            await executors.storage.run(self._save_commit_index, metadata.index)
+
+            def save() -> None:
+                file_id, _, crc32 = sinks[0].finish()
+                files.save_stop_snapshot(metadata.index, metadata.term, file_id, crc32)
+
+            await executors.writer.run(save)
+        finally:
+            # Without waiting: after a timeout, the state machine may still occupy the thread.
+            if sinks:
+                executors.writer.run(sinks[0].abort)
+        self._logger.info(
+            "node %d took a snapshot at index %d for its next start",
+            self._state.node_id, metadata.index,
+        )  # fmt: skip
+
+    def _metadata(self) -> SnapshotMetadata:
+        index = self._state.applied
+        return SnapshotMetadata(self._state.membership.conf_state, index, self._storage.term(index))
+
+    def _save_commit_index(self, index: int) -> None:
+        """The stored commit index can be old (decision 7), but no state may be ahead of it."""
+        hard_state = self._storage.initial_state().hard_state
+        if hard_state.commit < index:
+            self._storage.write(WriteBatch(hard_state=replace(hard_state, commit=index)))

@@ -1,0 +1,81 @@
+"""RestartFiles: the files that a node leaves for its next start (decision 23)."""
+
+from __future__ import annotations
+
+import io
+import re
+from typing import BinaryIO, Final
+
+from raftify.raft.storage.backend import Directory, os_errors
+from raftify.raft.storage.snapshot_files import CheckedFile, check_file, name_of
+from raftify.raft.wire.records import SnapshotDescriptor
+
+#: The index and the term of the last entry in the state, and the checksum of the file.
+_STOP_NAME: Final = re.compile(r"(\d{1,20})-(\d{1,20})-([0-9a-f]{8})\.stop")
+_DIVERGED_NAME: Final = "DIVERGED"
+
+
+class RestartFiles:
+    """The snapshot of the last clean stop, and the mark of a node whose state has diverged.
+
+    The log does not refer to these files, so an operator can delete them. All methods can block,
+    and raise StorageError.
+    """
+
+    def __init__(self, directory: Directory) -> None:
+        self._directory = directory
+        self.path = directory.path
+
+    def stop_snapshot(self) -> tuple[int, int] | None:
+        """Return the index and the term of the stop snapshot, or None if there is none."""
+        names = self._stop_names()
+        return (int(names[-1][1]), int(names[-1][2])) if names else None
+
+    def open_stop_snapshot(self) -> BinaryIO:
+        """Open the stop snapshot. Raises StorageCorrupted before a state machine reads bad data."""
+        match = self._stop_names()[-1]
+        with os_errors(self.path / match[0], "read"):
+            size = self._directory.size(match[0])
+            descriptor = SnapshotDescriptor(size_bytes=size, crc32=int(match[3], 16))
+            check_file(self._directory, descriptor, match[0])
+            return io.BufferedReader(CheckedFile(self._directory, descriptor, match[0]), 1 << 20)
+
+    def save_stop_snapshot(self, index: int, term: int, file_id: str, crc32: int) -> None:
+        """Replace the stop snapshot by the file `file_id`, which a `SnapshotSink` has finished."""
+        name = f"{index}-{term}-{crc32:08x}.stop"
+        with os_errors(self.path, "save a snapshot in"):
+            self._directory.rename(name_of(file_id), name)
+        self._directory.sync()
+        self.remove_stop_snapshots(keep=name)
+
+    def remove_stop_snapshots(self, keep: str = "") -> None:
+        """Delete all stop snapshots except `keep`. A crash can leave more than one."""
+        with os_errors(self.path, "delete a snapshot in"):
+            for match in self._stop_names():
+                if match[0] != keep:
+                    self._directory.remove(match[0])
+        self._directory.sync()
+
+    def has_diverged(self) -> bool:
+        """Return True if the node has stopped with StateDiverged, and was not repaired since."""
+        return _DIVERGED_NAME in self._names()
+
+    def set_diverged(self, *, has_diverged: bool) -> None:
+        """Set the result of `has_diverged`."""
+        if has_diverged == self.has_diverged():
+            return
+        with os_errors(self.path / _DIVERGED_NAME, "change"):
+            if has_diverged:
+                self._directory.create(_DIVERGED_NAME).close()
+            else:
+                self._directory.remove(_DIVERGED_NAME)
+        self._directory.sync()
+
+    def _names(self) -> list[str]:
+        with os_errors(self.path, "read"):
+            return self._directory.names()
+
+    def _stop_names(self) -> list[re.Match[str]]:
+        """Return the names of the stop snapshots, the newest last."""
+        matches = filter(None, map(_STOP_NAME.fullmatch, self._names()))
+        return sorted(matches, key=lambda match: int(match[1]))
