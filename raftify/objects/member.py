@@ -12,10 +12,11 @@ from typing import Final, cast
 
 from raftify.concurrency.tasks import Deadline
 from raftify.concurrency.threads import MACHINE_THREAD, InterruptibleExecutor, ThreadWorker
-from raftify.errors import ConfigError, DeadlineExceeded, QueryFailed
+from raftify.errors import ConfigError, DeadlineExceeded
 from raftify.objects.caller import R, S, StateCaller
 from raftify.objects.leader.executor import MAX_ENTRY_BYTES
 from raftify.objects.leader.pipeline import Pipeline
+from raftify.objects.leader.shapes import ACCEPT_PREFIX
 from raftify.objects.leader.threads import Runner, ThreadRunner, Threads
 from raftify.objects.reads import Reads
 from raftify.objects.state.context import Context
@@ -24,7 +25,6 @@ from raftify.objects.state.transaction import run_function, run_query
 from raftify.objects.store.records import Reader
 from raftify.objects.store.replica import Replica
 from raftify.objects.values.methods import split_call
-from raftify.objects.values.shape import Shape
 from raftify.objects.watch.history import POSITION_QUERY, ChangeHistory, WatchRequest, WatchUpdate
 from raftify.raft.api.raft import Raft
 from raftify.raft.config import Config
@@ -67,8 +67,7 @@ class MemberService:
         self._pipeline = Pipeline(raft, definition, self._runner, environment.clocks, logger)
         self._reads = Reads(replica, self._threads)
         self.history = ChangeHistory(raft)
-        #: The last stored shape that this member could read.
-        self._readable: bytes | None = None
+        self._shapes = self._pipeline.shapes
         raft.serve(self)
         raft.on_leader_change(self._pipeline.lead)
         self._closing = asyncio.create_task(self._close_after(raft), name="raftify-member")
@@ -85,10 +84,13 @@ class MemberService:
         finally:
             self.history.end()
             self._reads.close()
+            self._shapes.close()
             await self._runner.close()
             await self._threads.background.end(timeout=_STOP_TIMEOUT)
 
     def request(self, data: bytes, caller: Caller, deadline: float) -> asyncio.Future[bytes]:
+        if data.startswith(ACCEPT_PREFIX):
+            return self._shapes.accept(data, caller)
         return self._pipeline.request(data)
 
     async def query(self, data: bytes) -> bytes:
@@ -111,14 +113,7 @@ class MemberService:
         """Run `function` on the applied records; see `Reads.run`."""
 
         def checked(reader: Reader, context: Context, shape: bytes | None) -> R:
-            if shape is not None and shape != self._readable:
-                if not self._definition.shape.can_read(Shape.decode(shape)):
-                    raise QueryFailed(
-                        f"this member's {self._definition.name} cannot read the data of the "
-                        "cluster, which has another shape: install the cluster's release"
-                    )
-                self._readable = shape
-            return function(reader, context)
+            return function(self._shapes.view.readable(reader, shape), context)
 
         return await self._reads.run(checked, label, time_limit)
 

@@ -1,4 +1,4 @@
-"""The commands that change a cluster: `raftify-cli member`, `init`, `transfer` and `snapshot`."""
+"""The commands that change a cluster: `member`, `init`, `transfer`, `snapshot`, `accept-shape`."""
 
 from __future__ import annotations
 
@@ -27,6 +27,8 @@ from raftify.cli.output import (
     print_warning,
 )
 from raftify.errors import ConfChangeRejected, RaftifyError
+from raftify.errors.text import printable
+from raftify.objects.leader.shapes import accept_request
 from raftify.raft.client import RaftServiceClient
 from raftify.raft.peers import ClusterView, InitialRole, Membership, Peer, Peers
 from raftify.raft.wire.report import describe_membership
@@ -382,6 +384,19 @@ def add_cluster(commands: Commands) -> None:
         commands, "snapshot", "take a snapshot on a node now", _snapshot, changes=True
     )
     add_address(snapshot, timeout=_SNAPSHOT_TIMEOUT, single=True)
+    accept = add_command(
+        commands,
+        "accept-shape",
+        "let a State class run that lacks stored fields, or has a lower version",
+        _accept_shape,
+        details="Without --yes, the command only shows what would be lost.",
+        changes=True,
+    )
+    add_address(accept, timeout=_CHANGE_TIMEOUT)
+    accept.add_argument(
+        "shape", metavar="SHAPE", help="name of the new shape, as `status` shows it"
+    )
+    accept.add_argument("--yes", action="store_true", help="switch the shape, and lose the data")
 
 
 def _init(arguments: argparse.Namespace, _decoders: Decoders) -> None:
@@ -398,3 +413,15 @@ def _transfer(arguments: argparse.Namespace, _decoders: Decoders) -> None:
 def _snapshot(arguments: argparse.Namespace, _decoders: Decoders) -> None:
     index = _call(arguments, lambda client: client.make_snapshot())
     print_result({"index": index}, f"the latest snapshot is at index {index}", raw=arguments.raw)
+
+
+def _accept_shape(arguments: argparse.Namespace, _decoders: Decoders) -> None:
+    request = accept_request(arguments.shape, is_confirmed=arguments.yes)
+    response = _call(arguments, lambda client: client.request(request))
+    losses = [printable(line) for line in response.decode(errors="replace").splitlines()]
+    if arguments.yes:
+        lines = [*(f"accepted: {loss}" for loss in losses), "the cluster has this shape now"]
+    else:
+        lines = [*(losses or ["nothing would be lost"]), "nothing has changed: add --yes to accept"]
+    values = {"shape": arguments.shape, "losses": losses, "accepted": arguments.yes}
+    print_result(values, "; ".join(lines), raw=arguments.raw)

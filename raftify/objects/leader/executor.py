@@ -16,6 +16,7 @@ from raftify.objects.state.definition import Definition
 from raftify.objects.state.overlay import Overlay
 from raftify.objects.state.transaction import MAX_TRANSACTION_BYTES, run_command
 from raftify.objects.store.records import (
+    MAX_KEY_BYTES,
     Changes,
     Committed,
     Entry,
@@ -75,7 +76,7 @@ class Batch(Struct, array_like=True):
         entry: the encoded `Entry`. It is empty if the quota has refused all requests.
         results: of the first requests. Callers get them only when `apply` has accepted the entry.
         enlarges: a transaction enlarges the data, so the entry must not use the reserve.
-        warning: about a field that is too large.
+        warning: about a field that is too large, or why the shape cannot be stored.
     """
 
     entry: bytes = b""
@@ -141,7 +142,7 @@ class Executor:
             if job.requests:
                 entry = self._execute(job, head, view, batch)
             else:
-                entry = self._start(job, head, view)
+                entry = self._start(job, head, view, batch)
         finally:
             self.position = IDLE
             reader.close()
@@ -160,11 +161,18 @@ class Executor:
         self._pending = chain
         return head
 
-    def _start(self, job: ExecutorJob, head: Head, view: Overlay) -> Entry:
+    def _start(self, job: ExecutorJob, head: Head, view: Overlay, batch: Batch) -> Entry | None:
         revision, transactions = head.revision, []
         if head.cluster_uid not in ("", job.cluster_uid):
             revision += RECOVERY_STEP
         if (changes := shape_changes(self._definition, view)) is not None:
+            is_too_large = len(msgpack.encode(changes)) > MAX_ENTRY_BYTES - 1024
+            if is_too_large or max(map(len, changes.records)) > MAX_KEY_BYTES:
+                batch.warning = (
+                    "a dict is too large to become a Table in one entry, or has too long a key: "
+                    "add a Table with another name, and fill it with a command"
+                )
+                return None
             revision += 1
             transactions.append(Committed(revision, "", changes))
         new = structs.replace(head, id=job.id, revision=revision, cluster_uid=job.cluster_uid)

@@ -157,8 +157,11 @@ class Pipeline:
         """Store the shape of the class, and the UID of a new or recovered cluster."""
         if not self.shapes.is_done():
             await self.shapes.wait_until_allowed(leadership, self._refuse_queued)
-        if (batch := await self._execute(leadership, [], is_reset=True)) is not None:
+        batch = await self._execute(leadership, [], is_reset=True)
+        if batch is not None and batch.entry:
             self._append(leadership, batch, [])
+        elif batch is not None:
+            self.shapes.fail(batch.warning)
 
     async def _execute_until_refused(self, leadership: Leadership) -> None:
         queue, is_reset = self._queue, True

@@ -1,47 +1,289 @@
-"""Only a member with the stored shape executes commands. This module changes that shape."""
+"""Only a member with the stored shape executes commands. This module changes that shape.
+
+A member with another shape would drop the fields that it does not know, without an error.
+"""
 
 from __future__ import annotations
 
 import asyncio
+import itertools
 from collections.abc import Callable
+from contextlib import suppress
+from functools import lru_cache
+from typing import Final, NamedTuple
 
-from raftify.errors import RaftifyError, UnsupportedCommand
+from raftify.errors import (
+    NotLeader,
+    PermissionDenied,
+    QueryFailed,
+    RaftifyError,
+    UnsupportedCommand,
+)
+from raftify.errors.text import short_line
 from raftify.objects.state.definition import Definition
-from raftify.objects.store.records import SHAPE, Changes, Reader
+from raftify.objects.state.overlay import Overlay
+from raftify.objects.store.records import (
+    COUNT,
+    SHAPE,
+    Changes,
+    EntryId,
+    Reader,
+    after_prefix,
+    field_prefix,
+)
 from raftify.objects.store.replica import Replica
-from raftify.objects.values.shape import Shape
+from raftify.objects.values.comparison import Obstacles
+from raftify.objects.values.shape import Field, Shape, name_of
 from raftify.raft.api.raft import Raft
 from raftify.raft.api.service_calls import Leadership
+from raftify.raft.service import Caller
+
+#: Begins the request of an operator. "?" or "!" and the name of a shape follow.
+ACCEPT_PREFIX: Final = b"accept-shape "
+#: Seconds between two checks of the members' shapes by a leader that cannot execute.
+_CHECK_INTERVAL: Final = 0.02
+#: Seconds between two checks whether this member's class conflicts with the stored shape.
+_WARNING_INTERVAL: Final = 1.0
+#: An error has at most 1000 bytes, and must have room for the advice.
+_MAX_LIST_BYTES: Final = 500
+
+
+def accept_request(name: str, *, is_confirmed: bool) -> bytes:
+    """Return the request that accepts the losses of the shape `name`, or only asks for them.
+
+    The response has one line for each loss. It is empty if the cluster has this shape already.
+    """
+    return ACCEPT_PREFIX + (b"!" if is_confirmed else b"?") + name.encode(errors="replace")
 
 
 def shape_changes(definition: Definition, view: Reader) -> Changes | None:
     """Return the transaction that stores the shape of `definition`, or None if it is stored."""
-    if view.get(SHAPE) is not None:
+    shape, data = definition.shape, view.get(SHAPE)
+    stored = Shape(0, {}, b"") if data is None else Shape.decode(data)
+    if stored.name == shape.name:
         return None
-    fields = definition.fields.values()
-    defaults = {field.prefix: field.default for field in fields if field.default is not None}
-    return Changes({SHAPE: definition.shape.encode(), **defaults})
+    changes = Changes({SHAPE: shape.after(stored).encode()})
+    for name in sorted(stored.fields.keys() - shape.fields.keys()):
+        prefix = field_prefix(name)
+        changes.ranges.append((prefix, after_prefix(prefix)))
+        changes.records[COUNT + prefix] = None
+    for field in definition.fields.values():
+        if field.stored_name not in stored.fields and field.default is not None:
+            changes.records[field.prefix] = field.default
+    for field in _former_dicts(definition, stored):
+        changes.records.update(_table_records(field, view.get(field.prefix)))
+    return changes
+
+
+def _former_dicts(definition: Definition, stored: Shape) -> list[Field]:
+    """Return the tables that the store still has as plain fields."""
+    return [
+        field
+        for field in definition.fields.values()
+        if field.key and (old := stored.fields.get(field.stored_name)) and old.key is None
+    ]
+
+
+def _table_records(field: Field, data: bytes | None) -> dict[bytes, bytes | None]:
+    records: dict[bytes, bytes | None] = dict(field.records_of_dict(data) if data else ())
+    return records | {field.prefix: None, COUNT + field.prefix: b"%d" % len(records)}
+
+
+class _Stored(NamedTuple):
+    """A stored shape, as one class sees it."""
+
+    shape: Shape
+    obstacles: Obstacles
+    former_dicts: list[Field]
+
+
+class ShapeView:
+    """Compares stored shapes with the class of this member. Any thread can use it."""
+
+    def __init__(self, definition: Definition) -> None:
+        self._definition = definition
+        self.compare = lru_cache(maxsize=2)(self._compare)
+
+    def _compare(self, data: bytes) -> _Stored:
+        shape, definition = Shape.decode(data), self._definition
+        return _Stored(shape, definition.shape.obstacles(shape), _former_dicts(definition, shape))
+
+    def readable(self, reader: Reader, shape: bytes | None) -> Reader:
+        """Return the records as they would be after a switch from the stored `shape`.
+
+        Raises:
+            QueryFailed: the class would misread them.
+        """
+        if shape is None:
+            return reader
+        _, obstacles, former_dicts = self.compare(shape)
+        if obstacles.forbidden:
+            raise QueryFailed(
+                f"this member's {self._definition.name} cannot read the cluster's data: "
+                f"{_joined(obstacles.forbidden)}. Install the cluster's release"
+            )
+        if not former_dicts:
+            return reader
+        overlay = Overlay(reader)
+        for field in former_dicts:
+            overlay.update(Changes(_table_records(field, reader.get(field.prefix))))
+        return overlay
 
 
 class ShapeSwitch:
-    """Decides on the leader whether the cluster switches to the shape of its class."""
+    """Decides what a leader does whose class does not have the stored shape.
+
+    It prefers a member that has the stored shape, so that the old release can return until its last
+    voter has stopped. Then it switches, if a majority has its shape: another leader could not
+    execute otherwise.
+    """
 
     def __init__(self, raft: Raft[Replica], definition: Definition) -> None:
+        self.view = ShapeView(definition)
         self._raft = raft
         self._replica = raft.state_machine()
-        self._definition = definition
+        self._name, self._shape = definition.name, definition.shape
+        self._approvals: list[asyncio.Future[bytes]] = []
+        #: Why this leader neither executes nor switches. It is empty on other members.
+        self._refusal = ""
+        #: The state on which the transaction of the switch has failed, and the reason.
+        self._failure: tuple[EntryId, str] | None = None
+        self._timer = asyncio.get_running_loop().call_later(_WARNING_INTERVAL, self._warn)
+
+    def _stored(self) -> _Stored | None:
+        data = self._replica.shape
+        return None if data is None else self.view.compare(data)
 
     def is_done(self) -> bool:
         """Return True if the stored shape is that of this member."""
-        stored = self._replica.shape
-        return bool(
-            stored and Shape.decode(stored).fingerprint == self._definition.shape.fingerprint
-        )
+        stored = self._stored()
+        return stored is not None and stored.shape.name == self._shape.name and not stored.obstacles
+
+    def fail(self, problem: str) -> None:
+        """Record that the switch is impossible with the current records."""
+        self._failure = self._replica.head.id, problem
+
+    def _warn(self) -> None:
+        """Report a conflict early, while members of the old release still lead."""
+        self._timer = asyncio.get_running_loop().call_later(_WARNING_INTERVAL, self._warn)
+        stored = self._stored()
+        conflict = self._conflict(stored.obstacles) if stored else ""
+        self._replica.warn("shape", self._refusal or conflict)
+
+    def close(self) -> None:
+        self._timer.cancel()
 
     async def wait_until_allowed(
         self, leadership: Leadership, refuse: Callable[[RaftifyError], None]
     ) -> None:
         """Return when the leader may store its shape. `refuse` fails the waiting requests."""
-        while self._replica.shape is not None:
-            refuse(UnsupportedCommand("the cluster has another shape"))
-            await asyncio.sleep(0.1)
+        try:
+            for attempt in itertools.count():
+                stored = self._stored()
+                if stored is None or self.is_done():
+                    return
+                conf = self._raft.metrics().membership.conf_state
+                groups = [group for group in (conf.voters, conf.voters_outgoing) if group]
+                reported = leadership.versions()
+                versions = {i: reported[i] for group in groups for i in group if i in reported}
+                self._refusal = ""
+                if able := self._able_members(stored.shape, versions):
+                    with suppress(RaftifyError):
+                        await self._raft.transfer_leader(able[attempt % len(able)])
+                elif all(versions.values()) and _is_quorum(groups, [*versions]):
+                    same = [i for i, v in versions.items() if name_of(v) == self._shape.name]
+                    self._refusal = self._reason(stored.obstacles, groups, same)
+                    if not self._refusal:
+                        return
+                    self._replica.warn("shape", self._refusal)
+                    refuse(error := UnsupportedCommand(self._refusal))
+                    self._end_approvals(error)
+                await asyncio.sleep(_CHECK_INTERVAL)
+        finally:
+            self._refusal = ""
+
+    def _able_members(self, stored: Shape, versions: dict[int, bytes]) -> list[int]:
+        """Return the voters that can execute. Other defaults can prevent it, but rarely do."""
+        exact = [i for i, version in versions.items() if version == stored.fingerprint]
+        if exact or stored.name == self._shape.name:  # else two such members would take turns
+            return exact
+        return [i for i, version in versions.items() if name_of(version) == stored.name]
+
+    def _reason(self, obstacles: Obstacles, groups: list[tuple[int, ...]], same: list[int]) -> str:
+        """Return why the switch is refused, or ""."""
+        if obstacles.forbidden:
+            return self._conflict(obstacles)
+        if self._failure and self._failure[0] == self._replica.head.id:
+            return self._conflict(Obstacles([self._failure[1]]))
+        if not _is_quorum(groups, same):
+            return (
+                f"no command can run: no voter has the stored shape of {self._name}, and only the "
+                f"nodes {same} have that of the leader. Install one release on a majority"
+            )
+        return "" if any(not f.done() for f in self._approvals) else self._conflict(obstacles)
+
+    def _conflict(self, obstacles: Obstacles) -> str:
+        if not obstacles:
+            return ""
+        start = f"{self._name} of node {self._raft.get_id()} cannot run commands on the stored data"
+        if obstacles.forbidden:
+            return (
+                f"{start}: {_joined(obstacles.forbidden)}. Install the release that ran last, or "
+                "correct this one"
+            )
+        return (
+            f"{start}: {_joined(obstacles.losses)}. Install the release that ran last, or add "
+            "`StoredAs` after a rename. If the loss is intended, list the fields in `removes`, or "
+            "install this release on all voters and run "
+            f"`raftify-cli accept-shape ADDR {self._shape.name}`"
+        )
+
+    # -- the command of an operator ---------------------------------------------------------
+
+    def accept(self, request: bytes, caller: Caller) -> asyncio.Future[bytes]:
+        """Answer an `accept_request`. The approval ends with the request."""
+        if not caller.is_administrator:
+            raise PermissionDenied("only an administrator can accept the loss of data")
+        text = request[len(ACCEPT_PREFIX) :][:40].decode(errors="replace")
+        if text[1:] != self._shape.name:
+            raise UnsupportedCommand(
+                f"the leader has the shape {self._shape.name}, not {text[1:]}. Install the "
+                "release on all voters, and take the name from `raftify-cli status`"
+            )
+        future = asyncio.get_running_loop().create_future()
+        stored = self._stored()
+        if stored is not None and stored.obstacles.forbidden:
+            raise UnsupportedCommand(self._conflict(stored.obstacles))
+        losses = "\n".join(self._shape.all_losses(stored.shape) if stored else ()).encode()
+        if text[0] == "!":
+            self._approvals.append(future)
+            self._answer_when_done(future, losses)
+        else:
+            future.set_result(losses)
+        return future
+
+    def _answer_when_done(self, future: asyncio.Future[bytes], losses: bytes) -> None:
+        if not future.done():
+            if self.is_done():
+                future.set_result(losses)
+            elif not self._raft.is_leader():
+                future.set_exception(NotLeader())
+            else:
+                future.get_loop().call_later(
+                    _CHECK_INTERVAL, self._answer_when_done, future, losses
+                )
+                return
+        self._approvals.remove(future)
+
+    def _end_approvals(self, error: RaftifyError) -> None:
+        for future in self._approvals:
+            if not future.done():
+                future.set_exception(error)
+
+
+def _is_quorum(groups: list[tuple[int, ...]], members: list[int]) -> bool:
+    return all(2 * len({*group} & {*members}) > len(group) for group in groups)
+
+
+def _joined(problems: list[str]) -> str:
+    return short_line("; ".join(problems), _MAX_LIST_BYTES)

@@ -227,7 +227,7 @@ def _subclasses(kinds: Iterable[type[Exception]]) -> Iterator[type[Exception]]:
 
 
 @cache
-def _attribute_forms(kind: type[BaseException]) -> dict[str, Form]:
+def _attribute_forms(kind: Any) -> dict[str, Form]:
     """Return the forms of the attributes that the class or its constructor gives a hint."""
     found = {}
     for owner in (*(base.__init__ for base in reversed(kind.__mro__)), kind):
@@ -251,12 +251,13 @@ def _take_apart(error: BaseException) -> tuple[list[tuple[bool, Any]], dict[str,
         except Mismatch:
             return short_line(repr(value))
 
-    known = _attribute_forms(type(error))
+    kind: Any = type(error)
+    known = _attribute_forms(kind)
     values = {name: getattr(error, name) for name in known if hasattr(error, name)} | vars(error)
     values = {name: value for name, value in values.items() if not name.startswith("__")}
     attributes = {name: plain_of(known.get(name, ANY), value) for name, value in values.items()}
     # Unlike `args`, this includes the file name of an OSError.
-    args = _builtin_base(type(error)).__reduce__(error)[1]
+    args = _builtin_base(kind).__reduce__(error)[1]
     names = {id(value): name for name, value in values.items()}
     return [(id(a) in names, names.get(id(a)) or plain_of(ANY, a)) for a in args], attributes
 

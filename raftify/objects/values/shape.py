@@ -114,7 +114,11 @@ class Shape(Struct):
 
     @property
     def name(self) -> str:
-        """Identifies the fields, the types and the version."""
+        """Identifies the fields, the types and the version.
+
+        It omits the defaults, because one such as `date.today()` differs between processes. A
+        default matters only if records lack its field, and `obstacles` finds that case.
+        """
         return name_of(self.fingerprint)
 
     def encode(self) -> bytes:
@@ -128,21 +132,13 @@ class Shape(Struct):
         except (Mismatch, MsgspecError, RecursionError) as error:
             raise MalformedMessage(f"cannot decode the stored shape: {error}") from None
 
-    def matches(self, stored: Shape) -> bool:
-        """Return True if this class can execute commands on the records of `stored`.
-
-        A default matters only if records lack its field. The others can differ, because a default
-        such as `date.today()` differs between processes, and must not stop the cluster.
-        """
-        return self.name == stored.name and not self.obstacles(stored)
-
-    def can_read(self, stored: Shape) -> bool:
-        """Return True if this class decodes the records of `stored` with their meaning."""
-        return not self.obstacles(stored).forbidden
-
     def obstacles(self, stored: Shape) -> Obstacles:
         """Return what prevents a switch from `stored` to this shape."""
         return self._compare(stored)[1]
+
+    def all_losses(self, stored: Shape) -> list[str]:
+        """Return the losses of a switch from `stored`, also those that `removes` accepts."""
+        return structs.replace(self, removes=[]).obstacles(stored).losses
 
     def after(self, stored: Shape) -> Shape:
         """Return the shape that a switch from `stored` stores: this one, with the history."""

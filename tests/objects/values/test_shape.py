@@ -137,7 +137,7 @@ def test_a_type_can_be_widened_but_not_narrowed(old: Any, new: Any, value: Any) 
     assert table(old).name != table(new).name
     assert not table(new).obstacles(table(old))
     assert repr(Codec(new, "").decode(Codec(old, "").encode(value))) == repr(value)
-    assert not table(old).can_read(table(new))
+    assert table(old).obstacles(table(new)).forbidden
 
 
 @pytest.mark.parametrize(
@@ -189,13 +189,13 @@ def test_an_old_record_gets_a_copy_of_the_default() -> None:
 
 def test_a_default_can_change_unless_records_lack_the_field() -> None:
     first, other = table(account(("limit", int, 1))), table(account(("limit", int, 2)))
-    assert other.matches(first)
-    assert shape(n=(int, 1)).matches(shape(n=(int, 2)))
+    assert other.name == first.name
+    assert not other.obstacles(first)
+    assert shape(n=(int, 1)) == shape(n=(int, 2))
     later = table(account(("limit", int, 1), ("note", str, ""))).after(
         first.after(table(account()))
     )
     edited = table(account(("limit", int, 2), ("note", str, "")))
-    assert not edited.matches(later)
     assert edited.obstacles(later).forbidden == [
         "`t.limit` must keep its default 1, because old records lack the field"
     ]
@@ -212,7 +212,7 @@ def test_a_class_in_a_default_can_gain_a_field() -> None:
 def test_a_loss_needs_removes_and_the_name_is_never_used_again() -> None:
     old = shape(1, t=Table[str, List[account(("email", str, ""))]], n=(int, 0))
     kept = Table[str, List[account()]]
-    assert shape(t=kept).can_read(old)
+    assert not shape(t=kept).obstacles(old).forbidden
     assert shape(t=kept).obstacles(old).losses == [
         "the version would fall from 1 to 0",
         "the data of `t.email` would be lost",

@@ -1,0 +1,289 @@
+"""Rolling releases that change the shape of a class, in the simulation."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from dataclasses import dataclass
+from typing import Annotated, Any
+
+import pytest
+
+from raftify import State, StoredAs, Table, command, query
+from raftify.errors import PermissionDenied, QueryFailed, UnsupportedCommand
+from raftify.objects.leader.shapes import accept_request
+from raftify.objects.state.definition import definition_of
+from raftify.raft.service import Caller
+from raftify.testing.simulation import SimulatedNode
+from tests.support.states import Members, SimulatedClient, all_records, replicated
+
+
+@dataclass
+class Account:
+    balance: int
+
+
+@dataclass
+class NewAccount:
+    cents: Annotated[int, StoredAs("balance")]
+    frozen: bool = False
+
+
+class V1(State):
+    accounts: Table[str, Account]
+    limits: dict[str, int] = {}  # noqa: RUF012 - a field
+    notes: Table[int, str]
+
+    @command
+    def deposit(self, name: str) -> int:
+        account = self.accounts.setdefault(name, Account(0))
+        account.balance += 1
+        self.limits[name] = account.balance
+        self.notes[account.balance] = name
+        return account.balance
+
+    @query
+    def show(self, name: str) -> tuple[Account, dict[str, int]]:
+        return self.accounts[name], self.limits
+
+
+class V2(State, removes=("notes",)):
+    """It renames, adds and removes, and turns a dict into a table."""
+
+    customers: Annotated[Table[str, NewAccount], StoredAs("accounts")]
+    limits: Table[str, int]
+    fee: int = 3
+
+    @command
+    def deposit(self, name: str, frozen: bool = False) -> int:
+        account = self.customers.setdefault(name, NewAccount(0))
+        account.cents += 1
+        account.frozen |= frozen
+        self.limits[name] = account.cents
+        return account.cents
+
+    @query
+    def show(self, name: str) -> tuple[NewAccount, dict[str, int]]:
+        assert len(self.limits) == len(dict(self.limits))
+        return self.customers[name], dict(self.limits)
+
+
+class Plain(State):
+    accounts: Table[str, Account]
+
+    @command
+    def deposit(self, name: str) -> int:
+        self.accounts[name] = Account(self.accounts.get(name, Account(0)).balance + 1)
+        return self.accounts[name].balance
+
+
+class Freezing(State):
+    accounts: Table[str, NewAccount]
+    frozen: int = 0
+
+    @command
+    def deposit(self, name: str) -> int:
+        self.accounts[name] = NewAccount(self.accounts.get(name, NewAccount(0)).cents + 1, True)
+        self.frozen += 1
+        return self.accounts[name].cents
+
+
+class Doubling(Plain, version=2):
+    @command
+    def deposit(self, name: str) -> int:
+        super().deposit(name)
+        return super().deposit(name)
+
+
+async def deposit(members: Members, node: SimulatedNode[Any]) -> Any:
+    kind: Any = members.callers[node].kind
+    return await members.call(node, kind.deposit, "ann")
+
+
+async def install(members: Members, kind: type[State], *nodes: SimulatedNode[Any]) -> None:
+    for node in nodes:
+        await members.restart(node, kind)
+        await members.cluster.converge()
+
+
+async def elect(members: Members, node: SimulatedNode[Any]) -> None:
+    await node.call(lambda raft: raft.transfer_leader(node.id))
+
+
+def name_of(kind: type[State]) -> str:
+    return definition_of(kind).shape.name
+
+
+@replicated(Freezing)
+async def test_schedule_15_an_old_leader_executes_nothing(members: Members) -> None:
+    a, _, c = await members.roles()
+    await deposit(members, a)
+    await install(members, Plain, c)
+    await elect(members, c)
+    assert await deposit(members, c) == 2
+    assert await members.cluster.leader() is not c
+    assert await members.agreed(lambda s: (s.accounts["ann"], s.frozen)) == (NewAccount(2, True), 2)
+    assert await members.read(c, lambda s: s.accounts["ann"]) == Account(2)
+
+
+@replicated(Plain)
+async def test_schedule_16_a_return_that_loses_fields_needs_an_operator(
+    members: Members, caplog: pytest.LogCaptureFixture
+) -> None:
+    a, b, c = await members.roles()
+    await install(members, Freezing, a, b)
+    await deposit(members, a)
+    assert await members.read(a, lambda s: s.frozen) == 0  # C has run it
+    await c.stop()
+    assert await deposit(members, a) == 2
+    before = all_records(a.machine)
+    for node in (a, b):
+        await node.stop()
+    for node in (a, b, c):
+        await members.restart(node, Plain)
+    with pytest.raises(UnsupportedCommand) as refusal:
+        await deposit(members, a)
+    message = str(refusal.value)
+    assert "the data of `accounts.frozen` would be lost; the data of `frozen` would be" in message
+    assert f"`raftify-cli accept-shape ADDR {name_of(Plain)}`" in message
+    await asyncio.sleep(8)
+    leader = await members.cluster.leader()
+    assert message in [problem.text for problem in leader.raft.metrics().problems]
+    assert any(message in r.getMessage() for r in caplog.records if r.levelno >= logging.WARNING)
+
+    async with members.cluster.client() as client:
+        with pytest.raises(UnsupportedCommand, match=f"the leader has the shape {name_of(Plain)}"):
+            await client.request(accept_request(name_of(Freezing), is_confirmed=True))
+        request, service = (
+            accept_request(name_of(Plain), is_confirmed=True),
+            members.callers[leader],
+        )
+        assert service._service is not None
+        with pytest.raises(PermissionDenied):
+            service._service.request(request, Caller("app", is_administrator=False), 0.0)
+        losses = await client.request(accept_request(name_of(Plain), is_confirmed=False))
+        assert len(losses.splitlines()) == 2
+        await asyncio.sleep(1)
+        assert all_records(leader.machine) == before
+        assert await client.request(request) == losses
+        assert await client.request(request) == b""
+    assert await deposit(members, a) == 3
+    assert b"frozen\0" not in all_records(a.machine)
+    await asyncio.sleep(8)
+    assert not leader.raft.metrics().problems
+
+
+@replicated(Doubling)
+async def test_schedule_17_a_lower_version_never_runs(members: Members) -> None:
+    a, b, c = await members.roles()
+    assert await deposit(members, a) == 2
+    await install(members, Plain, b, c)
+    await elect(members, b)
+    assert await deposit(members, b) == 4
+    await a.stop()
+    with pytest.raises(UnsupportedCommand, match="the version would fall from 2 to"):
+        await deposit(members, b)
+    await install(members, Doubling, a)
+    assert await deposit(members, b) == 6
+
+
+@pytest.mark.parametrize("seed", range(4))
+@replicated(V1)
+async def test_schedule_23_a_rolling_release_fails_no_request(members: Members, seed: int) -> None:
+    loop, nodes = asyncio.get_running_loop(), await members.roles()
+    results: list[int] = []
+    pauses: list[float] = []
+    is_done = False
+
+    async def work(kind: Any) -> None:
+        caller = SimulatedClient(kind, members.cluster)
+        async with caller.client:
+            while not is_done:
+                start = loop.time()
+                results.append(count := await caller.call(kind.deposit, "ann"))
+                pauses.append(loop.time() - start)
+                account, limits = await caller.read(kind.show, "ann")
+                assert limits["ann"] == next(iter(vars(account).values())) >= count
+                await asyncio.sleep(0.1)
+
+    await deposit(members, nodes[0])
+    async with asyncio.TaskGroup() as tasks:
+        for kind in (V1, V2):
+            tasks.create_task(work(kind))
+        for number, node in enumerate(nodes[seed % 3 :] + nodes[: seed % 3]):
+            await members.restart(node, V2)
+            await asyncio.sleep(1)
+            if number == 0:
+                await elect(members, node)
+            await asyncio.sleep(0.5)
+            account, limits = await members.read(node, V2.show, "ann")
+            assert limits == {"ann": account.cents}
+            assert (b"fee\0" in all_records(node.machine)) == (number == 2)
+        is_done = True
+    assert sorted(results) == list(range(2, len(results) + 2))
+    config = members.cluster.config
+    assert max(pauses) < config.raft_config.election_tick * config.tick_interval
+    assert await members.agreed(lambda s: s.customers["ann"]) == NewAccount(len(results) + 1)
+    assert not [key for key in all_records(nodes[0].machine) if b"notes" in key]
+
+
+@replicated(V1)
+async def test_a_new_argument_waits_for_the_switch_and_old_members_refuse_reads(
+    members: Members,
+) -> None:
+    a, b, c = await members.roles()
+    await install(members, V2, b, c)
+    with pytest.raises(UnsupportedCommand, match=r"`frozen` of V1\.deposit"):
+        await members.call(b, V2.deposit, "ann", frozen=True)
+    a.crash()
+    await members.cluster.leader()
+    assert await members.call(b, V2.deposit, "ann", frozen=True) == 1
+    await install(members, V1, a)
+    with pytest.raises(QueryFailed, match="`limits` is stored as a Table"):
+        await members.read(a, V1.show, "ann")
+    assert await deposit(members, a) == 2
+    await asyncio.sleep(8)
+    (problem,) = a.raft.metrics().problems
+    assert "`notes` was removed earlier" in problem.text
+
+
+class Larger(Plain):
+    more: int = 0
+
+
+class Largest(Larger):
+    most: int = 0
+
+
+@replicated(Plain)
+async def test_the_switch_needs_a_majority(members: Members) -> None:
+    a, b, c = await members.roles()
+    await deposit(members, a)
+    await install(members, Larger, b)
+    await install(members, Largest, c)
+    await a.stop()
+    with pytest.raises(UnsupportedCommand, match="Install one release on a majority"):
+        await deposit(members, b)
+    await install(members, Larger, c)
+    assert await deposit(members, b) == 2
+
+
+@replicated(V1, size=1)
+async def test_a_dict_that_cannot_become_a_table_stays(members: Members) -> None:
+    class Texts(State):
+        texts: dict[str, int] = {"k" * 600: 1}  # noqa: RUF012 - a field
+
+    class WithTexts(V1, Texts):
+        pass
+
+    class Converted(V1):
+        texts: Table[str, int]
+
+    (node,) = await members.roles()
+    await install(members, WithTexts, node)
+    assert await deposit(members, node) == 1
+    await install(members, Converted, node)
+    with pytest.raises(UnsupportedCommand, match="too long a key"):
+        await deposit(members, node)
+    await install(members, WithTexts, node)
+    assert await deposit(members, node) == 2
