@@ -88,6 +88,7 @@ class FieldsForm(Form):
         self._sorted = sorted(attributes, key=lambda a: a.stored_name)
         self._writers = [(a.name, a.stored_name, a.form.write) for a in self._sorted]
         self._with_default: list[Attribute] = []
+        self._has_immutable_fields = all(a.form.is_immutable for a in attributes)
 
     def encode_defaults(self) -> None:
         """Encode the constant defaults. All forms of the hint must be defined."""
@@ -164,7 +165,7 @@ class FieldsForm(Form):
             self._check_unknown(plain, is_complete=is_complete)
         if self.validates:
             try:
-                self.validate(deepcopy(values), plain)
+                self.validate(values if self._has_immutable_fields else deepcopy(values), plain)
             except Exception as error:  # noqa: BLE001 - a validator can raise any
                 raise Mismatch(f"{self.label} does not accept its fields: {error}") from None
         return self.build(values, plain)
@@ -211,7 +212,7 @@ class NamedTupleForm(FieldsForm):
 
     def define(self, attributes: list[Attribute]) -> None:
         super().define(attributes)
-        self.is_immutable = all(a.form.is_immutable for a in attributes)
+        self.is_immutable = self._has_immutable_fields
 
     def take_apart(self, value: Any) -> dict[str, Any]:
         return dict(zip(value._fields, value, strict=True))
@@ -232,7 +233,7 @@ class DataclassForm(FieldsForm):
     def define(self, attributes: list[Attribute]) -> None:
         super().define(attributes)
         is_frozen = self.owner.__dataclass_params__.frozen
-        self.is_immutable = is_frozen and all(a.form.is_immutable for a in attributes)
+        self.is_immutable = is_frozen and self._has_immutable_fields
         if self.purpose is Purpose.ARGUMENT:
             self._parameters = signature(self.owner).parameters.keys()
             # The value of an `InitVar` is not known.
@@ -318,13 +319,18 @@ class ModelForm(FieldsForm):
 def _run_pydantic(owner: Any, values: object) -> None:
     try:
         owner.__pydantic_validator__.validate_python(values, by_alias=False, by_name=True)
-    except (TypeError, AttributeError):
-        return  # a validator expects raw input, such as a text that it splits
     except ValueError as error:
-        # The text of the error has the input, which can be a secret.
         found: Any = error
-        problems = [f"{'.'.join(map(str, e['loc']))}: {e['msg']}" for e in found.errors()]
-        raise ValueError("; ".join(problems)) from None
+        # The text of the error has the input, which can be a secret.
+        problems = [
+            f"{'.'.join(map(str, problem['loc']))}: {problem['msg']}"
+            for problem in found.errors()
+            if not problem["type"].startswith(("json_", "base64_"))  # it is decoded already
+        ]
+        if problems:
+            raise ValueError("; ".join(problems)) from None
+    except (TypeError, AttributeError, LookupError):
+        return  # a validator expects raw input, such as a text that it splits
 
 
 def _listed(plain: dict[Any, Any], key: int) -> Iterable[str]:

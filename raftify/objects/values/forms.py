@@ -98,7 +98,9 @@ class Form:
 
     def wrong(self, value: object) -> Mismatch:
         found = "None" if value is None else type(value).__name__
-        return Mismatch(f"expected {self.label}, not {found}")
+        is_subclass = self.kind == "class" and isinstance(value, self.types)
+        advice = ". A subclass needs a union that names it" if is_subclass else ""
+        return Mismatch(f"expected {self.label}, not {found}{advice}")
 
     def unreadable(self, plain: object) -> Mismatch:
         wire = wire_of(plain)

@@ -12,6 +12,7 @@ from datetime import date, datetime
 from decimal import Decimal
 from enum import Enum
 from functools import partial
+from inspect import isabstract
 from ipaddress import IPv4Address, IPv6Address
 from pathlib import Path, PurePath
 from types import FunctionType, NoneType, UnionType
@@ -94,7 +95,7 @@ class FormBuilder:
         if len(self._open) > 60:
             raise ConfigError(f"{place:.200} has a hint with too many levels")
         for other, later in self._open:
-            if other is hint and _is_alias(get_origin(hint) or hint):
+            if other == hint:  # a recursive alias
                 return later
         later = forms.LaterForm()
         self._open.append((hint, later))
@@ -152,6 +153,10 @@ class FormBuilder:
         for key, known in self._known:
             if key == (kind, arguments):
                 return known
+        if isabstract(kind):
+            raise ConfigError(
+                f"{place} has the abstract class {kind.__name__}: use a union of its subclasses"
+            )
         form: FieldsForm
         if hasattr(kind, "__pydantic_root_model__"):
             form = classes.ModelForm(kind, self.purpose, partial(_private_defaults, kind))
@@ -164,10 +169,10 @@ class FormBuilder:
         else:
             raise _unsupported(kind, place)
         self._known.append(((kind, arguments), form))
-        outer = self._allows_enum_values
+        outer, self._open = (self._allows_enum_values, self._open), []
         self._allows_enum_values = getattr(kind, "model_config", {}).get("use_enum_values", False)
         self.define(form, _declarations(kind, _type_arguments(kind, arguments), place), place)
-        self._allows_enum_values = outer
+        self._allows_enum_values, self._open = outer
         return form
 
     def define(self, form: FieldsForm, fields: abc.Iterable[Declaration], place: str) -> None:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import enum
 import math
+import sys
 from collections import Counter, OrderedDict, defaultdict, deque
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
@@ -245,7 +246,7 @@ class OwnZone(tzinfo):
 LOOP: list[Any] = []
 LOOP.append(LOOP)
 REFUSED: list[tuple[Any, Any, str]] = [
-    (Account, Vip(1), "S.t: expected Account, not Vip"),
+    (Account, Vip(1), "S.t: expected Account, not Vip. A subclass needs a union"),
     (list[int], (1, 2), "S.t: expected list, not tuple"),
     (list[Account], [Account(1), changed(Account(1), balance="1")], "S.t[1].balance: expected int"),
     (dict[str, Account], {"a": changed(Account(1), balance=1.0)}, "S.t['a'].balance: expected"),
@@ -316,6 +317,15 @@ def test_a_record_of_an_older_class_is_written_only_after_a_change() -> None:
     limited = Codec(list[pydantic.PositiveInt], "S.t")
     old = Codec(list[int], "S.t").encode([0])
     assert limited.changed(limited.decode(old), old) is None
+
+
+@pytest.mark.skipif(sys.version_info < (3, 12), reason="needs the `type` statement")
+def test_recursive_aliases() -> None:
+    names: dict[str, Any] = {}
+    exec("type Rows = list[Rows | None]\ntype Nest[T] = T | list[Nest[T]]", names)
+    for hint, value in [(names["Rows"], [[None]]), (names["Nest"][int], [1, [2]])]:
+        codec = Codec(hint, "S.t")
+        assert codec.decode(codec.encode(value)) == value
 
 
 def test_a_cached_property_is_not_stored() -> None:

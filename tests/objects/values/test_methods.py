@@ -69,7 +69,12 @@ class Items:
         self.names.append("bag")
 
 
+class Upload(pydantic.BaseModel):
+    content: pydantic.Base64Bytes
+
+
 def test_validators_do_not_change_an_argument_again() -> None:
+    assert call(taking(Upload), taking(Upload), Upload(content=b"aGk=")).content == b"hi"
     assert call(taking(Price), taking(Price), Price(euros=2)).cents == 200
     price = Price.model_validate({"euros": 2, "tags": "a,b"})
     assert call(taking(Price), taking(Price), price) == price
