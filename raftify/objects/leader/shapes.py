@@ -179,6 +179,9 @@ class ShapeSwitch:
         """Return when the leader may store its shape. `refuse` fails the waiting requests."""
         try:
             for attempt in itertools.count():
+                # A store that is being rebuilt has an earlier shape, or none.
+                while not self._replica.is_usable:  # noqa: ASYNC110 - it has no event
+                    await asyncio.sleep(_CHECK_INTERVAL)
                 stored = self._stored()
                 if stored is None or self.is_done():
                     return

@@ -268,6 +268,23 @@ async def test_the_switch_needs_a_majority(members: Members) -> None:
     assert await deposit(members, b) == 2
 
 
+@replicated(Freezing, size=1)
+async def test_a_leader_does_not_switch_while_its_store_is_rebuilt(
+    members: Members, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    (node,) = await members.roles()
+    await deposit(members, node)
+    await install(members, Plain, node)
+    with pytest.raises(UnsupportedCommand):
+        await deposit(members, node)
+    before = all_records(node.machine)
+    with monkeypatch.context() as rebuild:
+        rebuild.setattr(type(node.machine), "is_usable", False)
+        rebuild.setattr(node.machine, "shape", None)
+        await asyncio.sleep(0.5)
+    assert all_records(node.machine) == before
+
+
 @replicated(V1, size=1)
 async def test_a_dict_that_cannot_become_a_table_stays(members: Members) -> None:
     class Texts(State):
