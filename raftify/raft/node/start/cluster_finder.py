@@ -189,7 +189,9 @@ class ClusterFinder:
         own = self._find_own(newest)
         is_new = self.discovery.is_new()
         if is_new and own and not self._is_assigned(own.node_id, newest.cluster_uid):
-            self._start(self._adopt(newest, own), "start with the membership of the cluster")
+            # The first static member with a log can be a learner, which never campaigns.
+            adopt = self._adopt(newest, own, creates=self._settings.initial_peers is not None)
+            self._start(adopt, "start with the membership of the cluster")
             return
         leader = next((a for a in members if a.leader_id != INVALID_ID and a.leader_address), None)
         if leader is None or leader.leader_id == state.node_id:
