@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import inspect
 import logging
 from collections.abc import Awaitable, Callable
@@ -12,6 +13,8 @@ from typing import Any, TypeVar
 
 from raftify import Config, State, Table, command, context, query
 from raftify.objects.caller import S, StateCaller
+from raftify.objects.leader.executor import IDLE, Batch, Executor, ExecutorJob
+from raftify.objects.leader.threads import ThreadRunner
 from raftify.objects.member import Member, MemberEnvironment
 from raftify.objects.state.definition import definition_of
 from raftify.objects.store.replica import Replica
@@ -73,6 +76,49 @@ def replica_of(kind: type[State]) -> Replica:
     return replica
 
 
+_spent: list[float] = []
+
+
+def spend(seconds: float) -> None:
+    """Let the running command of a `SimulatedMember` take virtual time, at least 0.05 s."""
+    _spent.append(seconds)
+
+
+class SimulatedRunner(ThreadRunner):
+    """A simulated thread runs a job at one moment. This class then waits as `spend` has asked."""
+
+    _position = IDLE
+
+    def _create(self) -> None:
+        super()._create()
+        self._executor = self.create_executor(lambda: sum(_spent))
+
+    def create_executor(self, clock: Callable[[], float]) -> Executor:
+        return Executor(self._definition, self._replica.reader, clock)
+
+    def run(self, job: ExecutorJob) -> asyncio.Future[Batch]:
+        task = asyncio.create_task(self._run(self._executor, job), name="slow job")
+        self._threads.background.add(task)
+        return task
+
+    def position(self) -> int:
+        return self._position
+
+    async def _run(self, executor: Executor, job: ExecutorJob) -> Batch:
+        def execute() -> tuple[Batch, float]:
+            _spent.clear()
+            return executor.run(job), sum(_spent)
+
+        batch, seconds = await self._thread.run(execute)
+        if seconds:
+            self._position = len(batch.results) - 1  # a slow command ends its batch
+            try:
+                await asyncio.sleep(seconds)
+            finally:
+                self._position = IDLE
+        return batch
+
+
 class SimulatedMember(Member[S]):
     """The `Node` of one process of `node`. Create one after each start, also if it is not used.
 
@@ -80,7 +126,12 @@ class SimulatedMember(Member[S]):
         latency: mean seconds of a job on one of its threads, which execute commands and reads.
     """
 
-    def __init__(self, kind: type[S], node: SimulatedNode[Replica]) -> None:
+    def __init__(
+        self,
+        kind: type[S],
+        node: SimulatedNode[Replica],
+        create_runner: Callable[..., SimulatedRunner] = SimulatedRunner,
+    ) -> None:
         super().__init__(kind, node.runtime.config)
         process, loop, random = node.process, node.cluster.loop, Random(node.random.random())
         assert process is not None
@@ -91,8 +142,10 @@ class SimulatedMember(Member[S]):
             lambda: SimulatedWorker(
                 loop, process, Latency(random_latency(random, lambda: self.latency))
             ),
+            create_runner,
         )
-        process.run(self._attach, node.facade, environment, node.cluster.logger)
+        service = process.run(self._attach, node.facade, environment, node.cluster.logger)
+        node.cleanup = service.wait_until_closed
 
     async def run(self, function: Callable[[Member[S]], Awaitable[T]]) -> T:
         """Run `function` in the node's process; see `SimulatedNode.call`."""

@@ -100,6 +100,8 @@ class SimulatedNode(Generic[Machine_co]):
         apply_latency: mean duration of applying a batch of entries in seconds.
         process: the running process; None if the node is down.
         task: the task that runs `Raft.run` in the current or last process.
+        cleanup: the process awaits it after `Raft.run`, like the rest of a program. Each start
+            sets it to None.
         facade: the `Raft` object of the current or last process. Use `raft` to call its coroutines.
         view: the data that observers can read.
     """
@@ -128,6 +130,7 @@ class SimulatedNode(Generic[Machine_co]):
         self.last_end = ""
         self.process: Process | None = None
         self.task: asyncio.Task[None] | None = None
+        self.cleanup: Callable[[], Awaitable[None]] | None = None
         self.view = _NodeView(self)
         self.facade: Raft[Machine_co] | None = None
         self._disk_latency = 0.001
@@ -210,7 +213,7 @@ class SimulatedNode(Generic[Machine_co]):
         self.address = address or self.address
         self.start_count += 1
         self.view.applied = 0
-        self.failure = None
+        self.failure = self.cleanup = None
         process = self.cluster.loop.process(f"{self.name}.{self.start_count}")
         self._host = Host(self.name, process)
         try:
@@ -289,6 +292,8 @@ class SimulatedNode(Generic[Machine_co]):
             self.failure = error
             how = type(error).__name__
         # Not in a `finally` block: a process that was killed does not get here.
+        if self.cleanup is not None:
+            await self.cleanup()
         self._end(how)
 
     def crash(self, *, power_lost: bool = True) -> None:
