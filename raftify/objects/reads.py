@@ -120,7 +120,6 @@ class Reads:
             self._start_group()
             if not job.done():
                 await self._wait_for_slow_read(group, thread, job)
-                asyncio.get_running_loop().call_soon(self._start_group)
         except asyncio.CancelledError:
             thread.interrupt(Interrupted)
             raise
@@ -132,6 +131,9 @@ class Reads:
             _fail(group.waiting, NodeStopped("the node has stopped"))
             if group.reader is not None:
                 group.reader.close()
+            if self._is_closed:
+                self.close()  # `thread` may have become idle since the first call
+            self._start_group()  # reads may wait for a free thread
 
     async def _wait_for_slow_read(
         self, group: _Group, thread: InterruptibleExecutor, job: asyncio.Future[None]

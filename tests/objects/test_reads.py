@@ -1,0 +1,79 @@
+"""The threads of reads, without a cluster."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Callable
+from typing import Any, cast
+
+import pytest
+
+from raftify.errors import NodeStopped, Overloaded
+from raftify.objects.leader.threads import Threads
+from raftify.objects.reads import MAX_THREADS, Reads
+from raftify.objects.store.records import Changes
+from raftify.objects.store.replica import Replica
+from raftify.testing.simulation import virtual_time
+
+
+class Thread:
+    """Runs a job immediately, and reports its end a millisecond later."""
+
+    def __init__(self) -> None:
+        self.has_ended = False
+
+    def run(self, call: Callable[..., None], *args: object) -> asyncio.Future[None]:
+        call(*args)
+        return asyncio.create_task(asyncio.sleep(0.001))
+
+    def interrupt(self, error: type[BaseException]) -> None:
+        self.has_ended = True
+
+
+class Store:
+    def __init__(self) -> None:
+        self.replica, self.created = Replica(None), list[Thread]()
+        self.replica.reset()
+        self.threads = Threads(cast("Any", None), self._create, logging.getLogger("raftify"))
+        self.reads = Reads(self.replica, self.threads)
+
+    def _create(self) -> Any:
+        self.created.append(Thread())
+        return self.created[-1]
+
+    async def start_read(self) -> asyncio.Task[bytes | None]:
+        read = asyncio.create_task(self.reads.run(lambda view, *_: view.get(b"x"), "a read", 1))
+        await asyncio.sleep(0.0001)
+        return read
+
+
+@pytest.mark.parametrize("abandoned", [0, MAX_THREADS - 1])
+@virtual_time
+async def test_a_read_does_not_use_the_snapshot_of_an_earlier_one(abandoned: int) -> None:
+    """With one free thread, the second read must get it after the first."""
+    store = Store()
+    store.threads.abandoned = abandoned
+    first = await store.start_read()
+    store.replica.records.write(Changes({b"x": b"new"}))
+    second = await store.start_read()
+    assert (await first, await second, len(store.created)) == (None, b"new", 1)
+
+
+@virtual_time
+async def test_reads_are_refused_while_no_thread_ends() -> None:
+    store = Store()
+    store.threads.abandoned = MAX_THREADS
+    with pytest.raises(Overloaded, match="restart it"):
+        await (await store.start_read())
+
+
+@virtual_time
+async def test_a_thread_that_finishes_after_the_stop_ends() -> None:
+    store = Store()
+    running, waiting = await store.start_read(), await store.start_read()
+    store.reads.close()
+    with pytest.raises(NodeStopped):
+        await waiting
+    await running
+    assert [thread.has_ended for thread in store.created] == [True]
