@@ -6,10 +6,10 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Final
 
-from msgspec import Struct, msgpack, structs
+from msgspec import Struct, msgpack
 
 from raftify.errors import CommandFailed
-from raftify.objects.leader.sessions import Refusal, Sessions
+from raftify.objects.leader.sessions import MAX_NUMBER, Refusal, Sessions
 from raftify.objects.leader.shapes import shape_changes
 from raftify.objects.state.context import Context
 from raftify.objects.state.definition import Definition
@@ -59,6 +59,8 @@ class ExecutorJob(Struct, array_like=True):
         elapsed_offset: converts `Request.monotonic` to the elapsed time of the cluster.
         is_reset: the earlier batches are applied or will never be, so the overlay is emptied.
         available_bytes: what the quota admits for transactions that enlarge the data.
+        recoveries: `entry_recoveries`. It also counts the lost clusters between a backup and its
+            restore, but only after the first entry of the new cluster.
     """
 
     id: EntryId
@@ -67,6 +69,7 @@ class ExecutorJob(Struct, array_like=True):
     is_reset: bool
     available_bytes: int
     requests: list[Request]
+    recoveries: int = 0
 
 
 class Batch(Struct, array_like=True):
@@ -162,9 +165,9 @@ class Executor:
         return head
 
     def _start(self, job: ExecutorJob, head: Head, view: Overlay, batch: Batch) -> Entry | None:
-        revision, transactions = head.revision, []
-        if head.cluster_uid not in ("", job.cluster_uid):
-            revision += RECOVERY_STEP
+        is_recovered, transactions = head.cluster_uid not in ("", job.cluster_uid), []
+        recoveries = max(head.recoveries + is_recovered, job.recoveries)
+        revision = head.revision + (recoveries - head.recoveries) * RECOVERY_STEP
         if (changes := shape_changes(self._definition, view)) is not None:
             is_too_large = len(msgpack.encode(changes)) > MAX_ENTRY_BYTES - 1024
             if is_too_large or max(map(len, changes.records)) > MAX_KEY_BYTES:
@@ -175,7 +178,7 @@ class Executor:
                 return None
             revision += 1
             transactions.append(Committed(revision, "", changes))
-        new = structs.replace(head, id=job.id, revision=revision, cluster_uid=job.cluster_uid)
+        new = Head(job.id, revision, head.time, head.elapsed, job.cluster_uid, recoveries)
         return Entry(head.id, new, transactions, Changes())
 
     def _execute(self, job: ExecutorJob, head: Head, view: Overlay, batch: Batch) -> Entry | None:
@@ -191,14 +194,16 @@ class Executor:
         self.position = IDLE
         if results.count(Refusal.QUOTA) == len(results):
             return None  # an entry would use up the reserve that deletions need
-        new = Head(job.id, draft.revision, draft.time, draft.elapsed, job.cluster_uid)
+        new = Head(
+            job.id, draft.revision, draft.time, draft.elapsed, job.cluster_uid, head.recoveries
+        )
         return Entry(head.id, new, draft.transactions, sessions.finish())
 
     def _answer(self, draft: _Draft, request: Request) -> bytes | Refusal:
         draft.time = max(draft.time, request.time)
         draft.elapsed = max(draft.elapsed, request.monotonic + draft.job.elapsed_offset)
         parts = Session.split(request.data)
-        if parts is None:
+        if parts is None or parts[1] > MAX_NUMBER:
             return Refusal.INVALID
         session_id, number, lowest_pending, call = parts
         if not session_id:

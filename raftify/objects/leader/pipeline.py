@@ -142,7 +142,7 @@ class Pipeline:
             self._cluster_uid = self._raft.metrics().membership.cluster_uid
             self._elapsed_offset = self._replica.head.elapsed - self._clocks()[1]
             while True:
-                if self.shapes.is_done() and self._replica.head.cluster_uid == self._cluster_uid:
+                if self.shapes.is_done() and self._has_started():
                     await self._execute_until_refused(leadership)
                 else:
                     await self._start(leadership)
@@ -153,8 +153,12 @@ class Pipeline:
             self._appended = []
             self._refuse_queued(NotLeader())
 
+    def _has_started(self) -> bool:
+        head, recoveries = self._replica.head, self._replica.entry_recoveries
+        return head.cluster_uid == self._cluster_uid and head.recoveries >= recoveries
+
     async def _start(self, leadership: Leadership) -> None:
-        """Store the shape of the class, and the UID of a new or recovered cluster."""
+        """Store the shape of the class, and the UID and revision of a new or recovered cluster."""
         if not self.shapes.is_done():
             await self.shapes.wait_until_allowed(leadership, self._refuse_queued)
         batch = await self._execute(leadership, [], is_reset=True)
@@ -167,7 +171,8 @@ class Pipeline:
         queue, is_reset = self._queue, True
         self._must_reset = False
         while not self._must_reset and self._replica.is_usable:
-            if not queue or len(self._appended) >= _MAX_ENTRIES:
+            # After a transfer, `lead` is cancelled a moment later than the pause ends.
+            if not queue or len(self._appended) >= _MAX_ENTRIES or not self._raft.is_leader():
                 self._changed.clear()
                 await self._changed.wait()
                 continue
@@ -200,6 +205,7 @@ class Pipeline:
             is_reset,
             leadership.available_bytes if has_space else 0,
             requests,
+            self._replica.entry_recoveries,
         )
         future = self._job = self._runner.run(job)
         _TimeLimit(self._definition, self._runner, future, requests)

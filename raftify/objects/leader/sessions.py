@@ -31,6 +31,8 @@ _SEARCH_INTERVAL: Final = 60
 #: The number of sessions that one entry examines, so that a search delays no command.
 _SEARCH_STEP: Final = 64
 MAX_SESSIONS: Final = 65_536
+#: The highest number of a request. The next one is stored, and must fit into 64 bits.
+MAX_NUMBER: Final = 2**64 - 2
 #: Above these sizes of the stored results, of one session and of all, large results are dropped.
 MAX_SESSION_BYTES: Final = 8 << 20
 MAX_TOTAL_BYTES: Final = 64 << 20

@@ -66,6 +66,7 @@ class Head(Struct, array_like=True, frozen=True):
         time: the leader's wall clock, in seconds since the Unix epoch. It never goes back.
         elapsed: the seconds that leaders have measured.
         cluster_uid: differs from that of the running cluster after a recovery.
+        recoveries: the number of recoveries and restores that `revision` includes.
     """
 
     id: EntryId = (0, 0)
@@ -73,6 +74,7 @@ class Head(Struct, array_like=True, frozen=True):
     time: float = 0.0
     elapsed: float = 0.0
     cluster_uid: str = ""
+    recoveries: int = 0
 
 
 class Changes(Struct, array_like=True):

@@ -1,0 +1,200 @@
+"""The pauses and limits of the leader, and its revisions after a recovery."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from contextlib import closing, suppress
+from typing import Any
+
+import pytest
+
+from raftify.core.types import Entry
+from raftify.errors import (
+    CommandFailed,
+    NodeStopped,
+    OutcomeUnknown,
+    QuotaExceeded,
+    RaftifyError,
+    UnsupportedCommand,
+)
+from raftify.objects.leader.executor import RECOVERY_STEP
+from raftify.objects.leader.pipeline import DEFAULT_TIME_LIMIT
+from raftify.raft.node.loop.clock import clock_entry_of
+from raftify.raft.storage.interface import WriteBatch
+from raftify.raft.storage.records.store import RecordStorage
+from raftify.testing.simulation.instrumentation import SimulatedWorker
+from tests.objects.leader.ledger import (
+    LARGE_DISK,
+    LARGE_FILE,
+    RUNS,
+    SMALL_DISK,
+    Gate,
+    Ledger,
+    RawSession,
+    balance,
+    enable_quota,
+    resize_disks,
+    roles_with_sessions,
+)
+from tests.support.states import Members, SimulatedClient, replicated
+
+
+@pytest.mark.parametrize("earlier_restores", [0, 2])
+@replicated(Ledger, 1, invariants=False)
+async def test_a_recovery_skips_the_revisions_of_the_lost_clusters(
+    members: Members, earlier_restores: int
+) -> None:
+    (node,) = await members.roles()
+    for _ in range(2):
+        before = await members.call(node, Ledger.revision)
+        node.crash()
+        with closing(node.storage.open()) as storage:
+            assert isinstance(storage, RecordStorage)
+            for lost in range(earlier_restores):  # like `restore --earlier-restores`
+                index, data = storage.last_index(), clock_entry_of(str(lost))
+                entry = Entry(term=storage.term(index), index=index + 1, data=data)
+                storage.write(WriteBatch(entries=[entry]))
+            storage.recover()
+        await members.restart(node)
+        after = await members.call(node, Ledger.revision)
+        assert after == before + 1 + (1 + earlier_restores) * RECOVERY_STEP
+        await members.restart(node)
+        assert await members.call(node, Ledger.revision) == after + 1
+
+
+@replicated(Ledger)
+async def test_a_call_that_stops_each_leader_ends_after_three_attempts(members: Members) -> None:
+    client = SimulatedClient(Ledger, members.cluster).with_options(timeout=60)
+    call = asyncio.create_task(client.call(Ledger.work, 4.0))
+    for _ in range(3):
+        await members.cluster.until(lambda: bool(RUNS))
+        assert RUNS.pop() == "work"
+        leader = await members.cluster.leader()
+        leader.crash()
+        await members.restart(leader)
+    with pytest.raises(OutcomeUnknown, match="after 3 attempts"):
+        await call
+    assert (await balance(members), RUNS) == (0, [])
+    await client.client.close()
+
+
+@pytest.mark.parametrize("stays_alive", [False, True])
+@replicated(Ledger)
+async def test_a_leader_whose_thread_does_not_end_transfers_its_role(
+    members: Members, monkeypatch: pytest.MonkeyPatch, stays_alive: bool
+) -> None:
+    monkeypatch.setattr(SimulatedWorker, "is_alive", lambda _: stays_alive)
+    leader, follower, _ = await members.roles()
+    session = await RawSession.open(follower)
+    for _ in range(2):  # the failure is stored
+        with pytest.raises(CommandFailed, match=r"Ledger\.work has exceeded its time limit"):
+            await session.call(0, Ledger.work, DEFAULT_TIME_LIMIT + 1)
+    await asyncio.sleep(2)
+    assert ("Its thread still runs" in str(leader.raft.metrics().problems)) == stays_alive
+    assert (await members.cluster.leader() is not leader) == stays_alive
+    assert (await members.call(leader, Ledger.deposit, 1), RUNS) == (1, ["work", "deposit"])
+
+
+@pytest.mark.parametrize("succeeds", [False, True])
+@replicated(Ledger)
+async def test_the_executor_pauses_during_a_transfer(members: Members, succeeds: bool) -> None:
+    leader, target, _ = await roles_with_sessions(members)
+    work = asyncio.create_task(members.call(leader, Ledger.work, 0.1))
+    await members.cluster.until(lambda: bool(RUNS))
+    target.pause()
+    transfer = asyncio.create_task(leader.raft.transfer_leader(target.id, timeout=0.6))
+    await asyncio.sleep(0.2)  # the log has refused the entry of `work`
+    deposit = asyncio.create_task(members.call(leader, Ledger.deposit, 1))
+    await asyncio.sleep(0.2)
+    assert RUNS == ["work"]
+    if succeeds:
+        target.resume()
+    await work
+    assert await deposit in (1, 1001)
+    with suppress(RaftifyError):
+        await transfer
+    assert leader.leads != succeeds
+    target.resume()
+    assert (await balance(members), sorted(RUNS)) == (1001, ["deposit", "work", "work"])
+
+
+@replicated(Ledger)
+async def test_the_executor_pauses_while_its_entries_are_not_applied(members: Members) -> None:
+    leader, *_ = await roles_with_sessions(members)
+    leader.stall(disk=False)
+    calls = []
+    for _ in range(10):
+        calls.append(asyncio.create_task(members.call(leader, Ledger.deposit, 1)))
+        await asyncio.sleep(0.01)
+    assert len(RUNS) == 4
+    leader.unstall()
+    assert (await asyncio.gather(*calls), len(RUNS)) == ([*range(1, 11)], 10)
+
+
+@replicated(Ledger)
+async def test_a_reset_waits_for_the_entries_in_the_log(members: Members, gate: Gate) -> None:
+    leader, *_ = await roles_with_sessions(members)
+    first, entry = await gate.hold(members, members.call(leader, Ledger.deposit, 1))
+    work = asyncio.create_task(members.call(leader, Ledger.work, 60.0))
+    await asyncio.sleep(DEFAULT_TIME_LIMIT / 2)
+    second = asyncio.create_task(members.call(leader, Ledger.deposit, 1))
+    await asyncio.sleep(DEFAULT_TIME_LIMIT / 2 + 0.5)
+    entry.release()
+    assert (await first, await second, RUNS) == (1, 2, ["deposit", "work", "deposit"])
+    assert isinstance(work.exception(), CommandFailed)
+
+
+@replicated(Ledger)
+async def test_the_quota_does_not_reject_a_call_whose_first_attempt_can_take_effect(
+    members: Members,
+) -> None:
+    """A refusal is not stored in the session, so it says nothing about other attempts."""
+    await enable_quota(members)
+    leader, *_ = await members.roles()
+    client = SimulatedClient(Ledger, members.cluster).with_options(timeout=3)
+    await client.call(Ledger.revision)
+    await resize_disks(members, SMALL_DISK)
+    with pytest.raises(QuotaExceeded):
+        await client.call(Ledger.put, 0, LARGE_FILE)
+    session, delayed = client._connected()[1], list[bytes]()
+
+    async def delay_first_attempt(data: bytes, **options: Any) -> bytes:
+        if delayed:
+            return await client.client.request(data, **options)
+        delayed.append(data)
+        raise OutcomeUnknown("the connection broke")
+
+    session._propose = delay_first_attempt
+    with pytest.raises(OutcomeUnknown, match="quota"):
+        await client.call(Ledger.put, 0, LARGE_FILE)
+    await resize_disks(members, LARGE_DISK)
+    await leader.raft.request(delayed[0])
+    assert await members.agreed(lambda ledger: len(ledger.files)) == 1
+    await client.client.close()
+
+
+@replicated(Ledger, 1)
+async def test_a_request_with_the_highest_number_fails_alone(members: Members) -> None:
+    (node,) = await members.roles()
+    session = await RawSession.open(node)
+    other = asyncio.create_task(session.call(0, Ledger.deposit, 1))
+    with pytest.raises(UnsupportedCommand):
+        await session.call(2**64 - 1, Ledger.deposit, 10)
+    assert await other == 1
+
+
+@replicated(Ledger, 1)
+async def test_a_stop_with_waiting_requests_logs_no_error(
+    members: Members, caplog: pytest.LogCaptureFixture
+) -> None:
+    (node,) = await roles_with_sessions(members)
+    node.apply_latency = 0.2
+    calls = [asyncio.create_task(members.call(node, Ledger.deposit, 1))]
+    await members.cluster.until(lambda: bool(RUNS))
+    stop = asyncio.create_task(node.stop())
+    calls.append(asyncio.create_task(members.call(node, Ledger.deposit, 1)))
+    await stop
+    *_, last = await asyncio.gather(*calls, return_exceptions=True)
+    assert isinstance(last, NodeStopped | OutcomeUnknown)
+    assert [record for record in caplog.records if record.levelno >= logging.ERROR] == []
