@@ -72,10 +72,9 @@ async def test_results_are_returned_before_the_whole_batch_is_applied(tmp_path: 
         tasks = [asyncio.create_task(node.raft.propose(f"moment{i}".encode())) for i in range(100)]
         await tasks[0]
         assert not tasks[-1].done()
-        # A shutdown does not wait for the batch either. The rest is applied after the next start.
-        began = asyncio.get_running_loop().time()
+        # A stop applies entries for one election timeout, and leaves the rest for the next start.
         await cluster.stop(node)
-        assert asyncio.get_running_loop().time() - began < 0.8
+        assert len(node.machine.order) < 100
         await asyncio.gather(*tasks, return_exceptions=True)
         again = cluster.restart(node)
         await again.raft.read_index()
