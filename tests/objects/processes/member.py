@@ -1,0 +1,35 @@
+"""Runs a member until SIGTERM. The arguments are those of `main`; `kind` is MODULE:CLASS."""
+
+from __future__ import annotations
+
+import asyncio
+import signal
+import sys
+from pkgutil import resolve_name
+
+from raftify import Config, Node
+from raftify.raft.node.start import cluster_finder
+
+CONFIG = Config(tick_interval=0.05, state_check_interval=0.3, snapshot_keep_entries=0)
+
+
+async def main(kind: str, address: str, cluster: str, data_dir: str, runner: str) -> None:
+    stop = asyncio.Event()
+    asyncio.get_running_loop().add_signal_handler(signal.SIGTERM, stop.set)
+    async with Node(
+        resolve_name(kind),
+        address=address,
+        cluster=cluster.split(","),
+        data_dir=data_dir,
+        config=CONFIG,
+        subprocess=runner == "child",
+    ) as node:
+        await node.ready(timeout=60)
+        sys.stdout.write(f"{node.raft.get_id()}\n")
+        sys.stdout.flush()
+        await stop.wait()
+
+
+if __name__ == "__main__":
+    vars(cluster_finder).update(_LISTEN=0.5, _LISTEN_BEFORE_LEADING=0.1)  # a faster start
+    asyncio.run(main(*sys.argv[1:]))
