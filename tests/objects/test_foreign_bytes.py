@@ -41,15 +41,15 @@ class Attack:
         self.build = (
             f"c{Bank.__module__}\nBank\n(N(V__annotations__\n(Vaccounts\nV{self.expression}\nddtb."
         ).encode()
-        self.values = [self.pickle, self.build, msgpack.encode(msgpack.Ext(1, self.pickle))]
+        self.values = [self.pickle, self.build, msgpack.encode(msgpack.Ext(42, self.pickle))]
 
 
 @pytest.fixture
 def attack(tmp_path: Path) -> Iterator[Attack]:
     attack, annotations = Attack(tmp_path / "marker"), Bank.__annotations__
-    pickle.loads(attack.pickle)  # noqa: S301 - shows that the attacks work
+    pickle.loads(attack.pickle)
     attack.marker.rmdir()
-    pickle.loads(attack.build)  # noqa: S301
+    pickle.loads(attack.build)
     changed, Bank.__annotations__ = Bank.__annotations__, annotations
     assert changed == {"accounts": attack.expression}
     yield attack

@@ -14,6 +14,7 @@ import signal
 import sys
 
 from raftify import Config, Node, State, Table, command
+from raftify.raft.node.start import cluster_finder
 
 RELEASE = 1
 
@@ -85,4 +86,5 @@ async def main(address: str, data_dir: str, runner: str) -> None:
 
 
 if __name__ == "__main__":
+    vars(cluster_finder).update(_LISTEN=0.15, _LISTEN_BEFORE_LEADING=0)  # a faster start
     asyncio.run(main(*sys.argv[1:]))

@@ -140,4 +140,7 @@ async def test_a_bad_record_makes_the_member_rebuild_and_the_child_use_the_new_f
     assert await node.call(Hazards.swap, "key", b"new") == b"an intact note"
     assert records_of(node).path != old.path
     assert await node.call(Hazards.swap, "key", b"") == b"new"
+    assert str(old.path) not in await asyncio.to_thread(
+        Path(f"/proc/{processes[0]}/maps").read_text
+    )
     assert await node.call(Hazards.process) == processes

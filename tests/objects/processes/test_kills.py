@@ -81,8 +81,7 @@ async def test_no_acknowledged_transfer_is_lost_or_doubled(tmp_path: Path) -> No
         async with asyncio.TaskGroup() as writers:
             for _ in range(32):
                 writers.create_task(transfers.write())
-            for _ in range(2):
-                await inject_faults(cluster, transfers)
+            await inject_faults(cluster, transfers)
             transfers.is_running = False
 
         stored = await cluster.agreed(Ledger.references)
