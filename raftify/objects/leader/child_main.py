@@ -261,9 +261,12 @@ class _ChildExecutor(Executor):
         while True:
             if not _is_readable(channel.fileno(), _IDLE_SECONDS):
                 self._readers = open_readers(self._records)
+                gc.collect()
             job = decode(_receive(channel))
             try:
                 reply = JobReply(self.run(job))
             except StorageError as error:
                 reply = JobReply(None, str(error), isinstance(error, StorageCorrupted))
             channel.sendall(frame(reply))
+            if reply.batch is None:
+                gc.collect()  # the traceback of the error keeps the damaged file open
