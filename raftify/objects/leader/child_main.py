@@ -86,7 +86,8 @@ def frame(message: object) -> bytes:
 
 def digests_of(definition: Definition) -> dict[str, bytes]:
     """Return what two processes compare to find out whether they have the same class."""
-    digests = {"the shape of the data": definition.shape.fingerprint}
+    # The name omits the defaults: one such as `datetime.now()` differs in each process.
+    digests = {"the shape of the data": definition.shape.name.encode()}
     for name, method in definition.commands.items():
         code = getattr(inspect.unwrap(method.function), "__code__", None)
         if code is not None and "@pytest_ar" not in code.co_names:  # pytest rewrites `assert`

@@ -13,6 +13,7 @@ from functools import lru_cache
 from typing import Final, NamedTuple
 
 from raftify.errors import (
+    MalformedMessage,
     NotLeader,
     PermissionDenied,
     QueryFailed,
@@ -166,8 +167,10 @@ class ShapeSwitch:
     def _warn(self) -> None:
         """Report a conflict early, while members of the old release still lead."""
         self._timer = asyncio.get_running_loop().call_later(_WARNING_INTERVAL, self._warn)
-        stored = self._stored()
-        conflict = self._conflict(stored.obstacles) if stored else ""
+        try:
+            conflict = self._conflict(stored.obstacles) if (stored := self._stored()) else ""
+        except MalformedMessage as error:
+            conflict = str(error)
         self._replica.warn("shape", self._refusal or conflict)
 
     def close(self) -> None:

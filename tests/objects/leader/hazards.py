@@ -12,6 +12,7 @@ import ctypes
 import os
 import signal
 import sys
+from dataclasses import dataclass
 
 from raftify import Config, Node, State, Table, command
 from raftify.raft.node.start import cluster_finder
@@ -19,9 +20,16 @@ from raftify.raft.node.start import cluster_finder
 RELEASE = 1
 
 
+@dataclass
+class Origin:
+    pid: int = os.getpid()
+
+
 class Hazards(State):
     count: int = 0
     notes: Table[str, bytes]
+    #: Its record has a default that differs between the member and the template.
+    origin: Origin | None = None
 
     @command
     def add(self) -> int:
