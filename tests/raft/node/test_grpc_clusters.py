@@ -66,8 +66,8 @@ async def test_blocking_state_machine_methods_delay_no_heartbeat(tmp_path: Path)
 
 
 async def test_results_are_returned_before_the_whole_batch_is_applied(tmp_path: Path) -> None:
-    """Each of a hundred entries takes 10 ms."""
-    async with LocalCluster(tmp_path, SlowPlain) as cluster:
+    """Each of a hundred entries takes 10 ms, and the election timeout is 0.2 s."""
+    async with LocalCluster(tmp_path, SlowPlain, tick_interval=0.02) as cluster:
         node = await cluster.bootstrap()
         tasks = [asyncio.create_task(node.raft.propose(f"moment{i}".encode())) for i in range(100)]
         await tasks[0]

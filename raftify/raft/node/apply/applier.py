@@ -121,8 +121,8 @@ class Applier:
             self._wake.set()
 
     def end_after_batch(self) -> None:
-        """Begin no further batch, because the node stops."""
-        self._target = min(self._target, max(self.applied, self._busy_until))
+        """Apply nothing after the running or next call of the runner, because the node stops."""
+        self._target = min(self._target, self.applied + 1)
 
     def pause_for_snapshot(self, index: int) -> None:
         """Apply nothing until `restore`: a received snapshot is about to replace the log."""
