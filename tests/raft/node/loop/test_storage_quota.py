@@ -15,10 +15,10 @@ from raftify.errors import OutcomeUnknown, QuotaExceeded, StorageFull
 from raftify.raft.client import create_client
 from raftify.raft.sessions import RESERVE_HEADER
 from raftify.testing.simulation import SimulatedCluster, SimulatedNode
-from tests.raft.node.small_disk import small_disk
 from tests.support.machines import Tally
 from tests.support.processes import ProcessCluster
 from tests.support.simulation import simulated, tally
+from tests.support.small_disk import small_disk
 
 SMALL, LARGE = 1 << 20, 1 << 30
 #: Repetitions of this entry do not enlarge the state.

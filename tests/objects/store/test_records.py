@@ -1,0 +1,283 @@
+"""The records in memory and in LMDB, without a node."""
+
+from __future__ import annotations
+
+import os
+import subprocess
+import sys
+import threading
+from collections.abc import Iterator
+from contextlib import closing, suppress
+from pathlib import Path
+from random import Random
+
+import pytest
+from msgspec import msgpack
+
+from raftify.errors import ConfigError, RejectEntry, StorageCorrupted, StorageError
+from raftify.objects.store.lmdb_file import LmdbRecords
+from raftify.objects.store.records import MAX_KEY_BYTES, SHAPE, Changes, Entry, Head, read_head
+from raftify.objects.store.replica import Replica
+from raftify.objects.store.snapshot import MAGIC
+from tests.objects.store.replicas import apply, contents, entry_after, file_of, flip_bit
+
+
+@pytest.fixture
+def on_disk(tmp_path: Path) -> Iterator[Replica]:
+    replica = Replica(tmp_path)
+    replica.reset()
+    yield replica
+    replica.close(None)
+
+
+@pytest.fixture(params=["memory", "lmdb"])
+def replica(request: pytest.FixtureRequest, on_disk: Replica) -> Replica:
+    return on_disk if request.param == "lmdb" else Replica(None)
+
+
+def numbered(count: int, value: bytes = b"v") -> Changes:
+    return Changes({b"t\0%07d" % number: value for number in range(count)})
+
+
+def test_the_records_behave_like_a_sorted_dict_and_readers_keep_their_view(
+    replica: Replica,
+) -> None:
+    random, model, views = Random(1), dict[bytes, bytes](), []
+
+    def key() -> bytes:
+        return b"k%d" % random.randrange(3000)
+
+    for step in range(40):
+        changes = [
+            Changes(
+                {key(): random.choice([None, b"", b"%d" % step]) for _ in range(150)},
+                [(key(), key())] if random.random() < 0.15 else [],
+            )
+            for _ in range(3)
+        ]
+        for change in changes:
+            for low, high in change.ranges:
+                model = {k: v for k, v in model.items() if not low <= k < high}
+            model = {k: v for k, v in (model | change.records).items() if v is not None}
+        apply(replica, *changes)
+        views.append((replica.reader(), model))
+    assert max(len(model) for _, model in views) > 1000
+    for reader, model in views:
+        for low, high in [(key(), key()), (b"a", key()), (key(), b"z"), (b"x", b"z")]:
+            expected = sorted(item for item in model.items() if low <= item[0] < high)
+            assert [*reader.scan(low, high)] == expected
+            assert [*reader.scan(low, high, reverse=True)] == expected[::-1]
+            assert reader.get(low) == model.get(low)
+        assert contents(reader) == model
+
+
+def test_the_limits_of_keys_and_ranges(replica: Replica) -> None:
+    records = {b"\xff" * (MAX_KEY_BYTES - 1) + bytes([last]): b"v" for last in range(250, 256)}
+    apply(replica, Changes({**records}))
+    low, high = b"\xff" * 10, b"\xff" * 2000
+    with closing(replica.reader()) as reader:
+        assert dict(reader.scan(low, high)) == dict(reader.scan(low, high, reverse=True)) == records
+        assert [*reader.scan(high, high)] == [*reader.scan(b"", b"", reverse=True)] == []
+        assert reader.get(high) is None
+    assert replica.snapshot().count(low * 50) == len(records)
+    apply(replica, Changes({}, [(low, high)]))
+    assert low not in replica.snapshot()
+
+
+def test_only_an_entry_of_the_leader_with_the_stored_base_takes_effect(replica: Replica) -> None:
+    calls: list[tuple[Head, Entry | None]] = []
+    replica.on_applied = lambda *arguments: calls.append(arguments)
+    data = entry_after(Head(), Changes({b"a": b"1", SHAPE: b"shape"}))
+    with pytest.raises(RejectEntry, match="only the leader"):
+        replica.apply(data)
+    replica.entry_is_from_leader = True
+    replica.apply(data)
+    with pytest.raises(RejectEntry, match="another state"):
+        replica.apply(entry_after(Head(), Changes({b"a": b"2"})))
+    assert calls == [(Head(), msgpack.decode(data, type=Entry))]
+    reader = replica.reader()
+    assert (read_head(reader), replica.shape) == (replica.head, b"shape")
+    assert contents(reader) == {b"a": b"1"}
+
+
+def test_a_snapshot_has_the_state_of_its_start_and_replaces_no_open_view(
+    replica: Replica, tmp_path: Path
+) -> None:
+    source = Replica(None)
+    apply(source, numbered(1000), Changes({SHAPE: b"shape", b"large": bytes(1 << 19)}))
+    expected, head, digest = contents(source.reader()), source.head, source.start_digest()
+    with (tmp_path / "snapshot").open("wb") as file:
+        finish = source.write_snapshot(file)
+        apply(source, Changes({b"later": b""}))
+        finish()
+    apply(replica, Changes({b"old": b"1"}))
+    old = replica.reader()
+    replica.restore((tmp_path / "snapshot").read_bytes())
+    assert (replica.head, replica.shape, contents(replica.reader())) == (head, b"shape", expected)
+    assert replica.start_digest()() == digest() != source.start_digest()()
+    assert contents(old) == {b"old": b"1"}
+    assert len([*tmp_path.glob("records/*.mdb")]) == 1
+
+
+def block(*keys: bytes) -> bytes:
+    data = msgpack.encode([(key, b"") for key in keys])
+    return len(data).to_bytes(4) + data
+
+
+@pytest.mark.parametrize(
+    "rest",
+    [
+        block(b"b"),
+        block(b"b") + block(b"b") + bytes(4),
+        block(b"") + bytes(4),
+        block(bytes(MAX_KEY_BYTES + 1)) + bytes(4),
+        b"\xff\xff\xff\xff",
+        bytes(5),
+    ],
+)
+def test_an_invalid_snapshot_changes_nothing(replica: Replica, tmp_path: Path, rest: bytes) -> None:
+    apply(replica, Changes({b"a": b"1"}))
+    files = {*tmp_path.rglob("*")}
+    with pytest.raises(StorageCorrupted):
+        replica.restore(MAGIC + rest)
+    with pytest.raises(ConfigError, match="not that of a State class"):
+        replica.restore(rest)
+    assert (contents(replica.reader()), {*tmp_path.rglob("*")}) == ({b"a": b"1"}, files)
+
+
+@pytest.mark.parametrize("damaged", [b"the value", b"the key"])
+def test_reads_snapshots_and_digests_verify_the_checksums(on_disk: Replica, damaged: bytes) -> None:
+    apply(on_disk, Changes({b"t\0the key": b"the value"}))
+    flip_bit(file_of(on_disk), damaged)
+    reader, digest = on_disk.reader(), on_disk.start_digest()
+    key = b"t\0the kex" if damaged == b"the key" else b"t\0the key"
+    for read in (on_disk.snapshot, digest, lambda: reader.get(key), lambda: contents(reader)):
+        with pytest.raises(StorageCorrupted, match="a record of 't' has a wrong checksum"):
+            read()
+    assert not on_disk.is_usable
+    with pytest.raises(StorageCorrupted, match="rebuilds its records"):
+        on_disk.reader()
+
+
+def test_a_bad_record_in_a_replaced_file_is_no_damage(on_disk: Replica) -> None:
+    apply(on_disk, Changes({b"a": b"the value"}))
+    snapshot, old = on_disk.snapshot(), on_disk.reader()
+    flip_bit(file_of(on_disk), b"the value")
+    on_disk.restore(snapshot)
+    with pytest.raises(StorageCorrupted):
+        contents(old)
+    assert on_disk.is_usable
+
+
+def test_a_closed_reader_raises_also_within_a_scan(replica: Replica) -> None:
+    apply(replica, numbered(10))
+    reader = replica.reader()
+    scan = reader.scan(b"t", b"u")
+    next(scan)
+    reader.close()
+    reader.close()
+    for read in (lambda: next(scan), lambda: reader.get(b"a"), lambda: contents(reader)):
+        with pytest.raises(StorageError, match="closed"):
+            read()
+
+
+def test_another_thread_can_close_a_reader_and_the_file_during_reads(on_disk: Replica) -> None:
+    apply(on_disk, numbered(500, bytes(5000)))
+    for last in [False] * 20 + [True]:
+        reader, is_reading = on_disk.reader(), threading.Event()
+
+        def read(reader: object = reader, is_reading: threading.Event = is_reading) -> None:
+            with suppress(StorageError):
+                while True:
+                    for key, _ in reader.scan(b"t", b"u"):  # type: ignore[attr-defined]
+                        is_reading.set()
+                        reader.get(key)  # type: ignore[attr-defined]
+
+        thread = threading.Thread(target=read)
+        thread.start()
+        is_reading.wait()
+        on_disk.close(None) if last else reader.close()
+        thread.join()
+    assert on_disk.is_usable
+
+
+def test_a_thousand_readers_can_be_open(on_disk: Replica) -> None:
+    apply(on_disk, Changes({b"a": b"1"}))
+    assert {reader.get(b"a") for reader in [on_disk.reader() for _ in range(1000)]} == {b"1"}
+
+
+def test_the_checkpoint_exists_only_between_a_clean_stop_and_the_start(tmp_path: Path) -> None:
+    first, second, third = (Replica(tmp_path) for _ in range(3))
+    assert first.read_checkpoint() is None
+    first.reset()
+    apply(first, Changes({b"a": b"1"}))
+    first.close(b"position")
+    assert second.read_checkpoint() == b"position"
+    second.resume()
+    assert third.read_checkpoint() is None
+    assert (second.head, contents(second.reader())) == (first.head, {b"a": b"1"})
+    second.close(b"next")
+    assert third.read_checkpoint() == b"next"
+    os.utime(file_of(second), (0, 0))  # an older copy has replaced it
+    assert third.read_checkpoint() is None
+
+
+READ_ON_DEMAND = """
+import sys
+from pathlib import Path
+from raftify.objects.store.directory import open_readers
+
+new_reader, readers = open_readers(Path(sys.argv[1])), []
+for _ in sys.stdin:
+    readers.append(new_reader())
+    print(b"".join(reader.get(b"a") for reader in readers).decode(), flush=True)
+"""
+
+
+@pytest.mark.real
+def test_another_process_reads_across_an_install_and_leaves_no_reader(on_disk: Replica) -> None:
+    command = [sys.executable, "-c", READ_ON_DEMAND, str(on_disk.path)]
+    with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as child:
+
+        def read() -> bytes:
+            assert child.stdin and child.stdout  # noqa: PT018 - for the type checker
+            os.write(child.stdin.fileno(), b"\n")
+            return child.stdout.readline().strip()
+
+        apply(on_disk, Changes({b"a": b"1"}))
+        snapshot = on_disk.snapshot()
+        assert read() == b"1"
+        apply(on_disk, Changes({b"a": b"2"}))
+        assert read() == b"12"
+        on_disk.restore(snapshot)
+        apply(on_disk, Changes({b"a": b"3"}))
+        assert read() == b"123"
+        child.kill()
+    on_disk.clear_dead_readers()
+    for number in range(200):
+        apply(on_disk, Changes({b"a": b"%d" % number}))
+    assert file_of(on_disk).stat().st_size < 100 * on_disk.size_bytes
+
+
+CLEAR_MANY = """
+import resource, sys
+from pathlib import Path
+from raftify.objects.store.lmdb_file import LmdbRecords
+from raftify.objects.store.records import Changes
+
+resource.setrlimit(resource.RLIMIT_AS, (8 << 30, 8 << 30))
+records = LmdbRecords(Path(sys.argv[1]))
+for start in range(0, 100_000, 1000):
+    records.append([(b"t%07d" % number, bytes(900)) for number in range(start, start + 1000)])
+data = int(Path("/proc/self/statm").read_text().split()[5]) * resource.getpagesize()
+resource.setrlimit(resource.RLIMIT_DATA, (data + (10 << 20), data + (10 << 20)))
+records.write(Changes({}, [(b"t0000001", b"u")]))
+"""
+
+
+@pytest.mark.real
+@pytest.mark.skipif(sys.platform != "linux", reason="uses /proc")
+def test_deleting_100_mb_needs_little_memory_and_address_space(tmp_path: Path) -> None:
+    subprocess.run([sys.executable, "-c", CLEAR_MANY, tmp_path / "file"], check=True)
+    with closing(LmdbRecords(tmp_path / "file")) as records:
+        assert [*contents(records.reader())] == [b"t0000000"]

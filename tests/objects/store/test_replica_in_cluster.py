@@ -1,0 +1,395 @@
+"""A `Replica` with its LMDB file in a node: starts, damage, snapshots and a lack of space."""
+
+from __future__ import annotations
+
+import asyncio
+import shutil
+from contextlib import suppress
+from pathlib import Path
+from typing import Any, cast
+
+import pytest
+
+from raftify import Raft
+from raftify.errors import QuotaExceeded, StateMachineError, StorageCorrupted, StorageFull
+from raftify.objects.store.lmdb_file import LmdbRecords
+from raftify.objects.store.records import Changes
+from raftify.objects.store.replica import Replica
+from raftify.testing.simulation import SimulatedCluster, SimulatedNode
+from tests.objects.store.replicas import contents, file_of, flip_bit, write
+from tests.support.local_cluster import LocalCluster
+from tests.support.simulation import follower, simulated, until
+from tests.support.small_disk import small_disk
+
+Member = SimulatedNode[Replica]
+
+
+class Members:
+    """Simulated nodes whose records are in real files."""
+
+    def __init__(self, cluster: SimulatedCluster, directory: Path) -> None:
+        self.cluster, self.directory = cluster, directory
+        self.expected: dict[bytes, bytes] = {}
+
+    async def create(self, size: int = 3) -> list[Member]:
+        numbers = iter(range(1, size + 1))
+        self.cluster.make_machine = lambda: Replica(self.directory / str(next(numbers)))
+        return await self.cluster.start(size)
+
+    async def start(self, node: Member) -> bool:
+        """Start a stopped node. Return True if it has continued with its file."""
+        file = file_of(node.machine)
+        self.cluster.make_machine = lambda: Replica(self.directory / str(node.id))
+        node.start()
+        await self.cluster.until(lambda: isinstance(node.machine.records, LmdbRecords))
+        return file_of(node.machine) == file
+
+    async def put(self, key: bytes, value: bytes = b"v") -> None:
+        leader = await self.cluster.leader()
+        await leader.call(lambda raft: write(raft, Changes({key: value})))
+        self.expected[key] = value
+        await self.cluster.wait_applied()
+
+    async def check(self) -> None:
+        await self.put(b"check")
+        for node in self.cluster.nodes.values():
+            assert node.running
+            assert contents(node.machine.reader()) == self.expected
+
+
+def problems(raft: Raft) -> str:
+    return " ".join(problem.text for problem in raft.metrics().problems)
+
+
+# -- starts ---------------------------------------------------------------------------------
+
+
+@simulated(0)
+async def test_a_clean_restart_reads_neither_the_snapshot_nor_the_log(
+    cluster: SimulatedCluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    members = Members(cluster, tmp_path)
+    await members.create()
+    await members.put(b"a")
+    node = await follower(cluster)
+    await node.raft.make_snapshot()
+    await members.put(b"b")
+    await members.put(b"c")
+    elapsed = node.machine.entry_elapsed
+    await node.stop()
+    starting = asyncio.create_task(members.start(node))
+    await asyncio.sleep(0)
+    with monkeypatch.context() as patch:
+        patch.delattr(type(node.runtime.storage).__mro__[2], "open_snapshot")
+        patch.setattr(node.runtime.storage, "entries", None)
+        assert await starting
+        await cluster.converge()
+    assert node.machine.entry_elapsed == elapsed > 0
+    await members.check()
+
+
+@simulated(0)
+async def test_a_stop_under_load_is_clean(cluster: SimulatedCluster, tmp_path: Path) -> None:
+    members = Members(cluster, tmp_path)
+    await members.create()
+    leader, node = await cluster.leader(), await follower(cluster)
+    node.apply_latency = 0.05
+    for number in range(10):
+        changes = Changes({b"a": b"%d" % number})
+        await leader.call(lambda raft, changes=changes: write(raft, changes))  # type: ignore[misc]
+    assert node.runtime.state.applied < node.runtime.state.committed
+    await node.stop()
+    assert await members.start(node)
+    await members.put(b"a")
+    await members.check()
+
+
+@simulated(0)
+async def test_schedule_11_a_torn_file_is_not_opened_after_a_power_failure(
+    cluster: SimulatedCluster, tmp_path: Path
+) -> None:
+    members = Members(cluster, tmp_path)
+    [node, *_] = await members.create()
+    await members.put(b"a", b"old")
+    await node.stop()
+    old = file_of(node.machine).read_bytes()
+    assert await members.start(node)
+    for value in (b"new", b"newer", b"newest"):
+        await members.put(b"a", value)
+    node.crash()
+    node.machine.close(None)
+    meta_bytes = 2 * node.machine.size_bytes  # two pages
+    file = file_of(node.machine)
+    file.write_bytes(file.read_bytes()[:meta_bytes] + old[meta_bytes:])
+    assert not await members.start(node)
+    assert not file.exists()
+    await members.check()
+
+
+@simulated(0, snapshot_keep_entries=0)
+async def test_schedule_12a_a_store_behind_the_saved_snapshot_is_rebuilt(
+    cluster: SimulatedCluster, tmp_path: Path
+) -> None:
+    members = Members(cluster, tmp_path)
+    await members.create()
+    node = await follower(cluster)
+    await members.put(b"a")
+    await node.stop()
+    records = tmp_path / str(node.id) / "records"
+    shutil.copytree(records, tmp_path / "old")
+    old = node.machine
+    await members.put(b"b")
+    await (await cluster.leader()).raft.make_snapshot()
+    assert await members.start(node)
+    await cluster.until(lambda: node.storage.durable.snapshot_index > node.runtime.state.applied)
+    node.crash()
+    node.machine.close(None)
+    shutil.rmtree(records)
+    (tmp_path / "old").rename(records)  # as if even the checkpoint had survived
+    assert old.read_checkpoint()
+    assert not await members.start(node)
+    await members.check()
+
+
+@pytest.mark.parametrize("has_other_entries", [True, False])
+@simulated(0, invariants=False)
+async def test_schedules_12b_and_12c_a_store_without_its_entry_in_the_log_is_rebuilt(
+    cluster: SimulatedCluster, tmp_path: Path, has_other_entries: bool
+) -> None:
+    members = Members(cluster, tmp_path)
+    [node] = await members.create(1)
+    await members.put(b"a")
+    await node.stop()
+    early = node.storage.backup()
+    await members.start(node)
+    await node.stop() if has_other_entries else await members.put(b"lost")
+    if has_other_entries:  # the next term is used twice, but at different indexes
+        await members.start(node)
+        await members.put(b"lost")
+    await node.stop()
+    records, lost = tmp_path / "1" / "records", node.machine
+    shutil.copytree(records, tmp_path / "lost")
+    node.storage.restore(early)
+    members.expected = {b"a": b"v"}
+    if has_other_entries:
+        await members.start(node)
+        for key in (b"b", b"c", b"d"):
+            await members.put(key)
+        await node.stop()
+        shutil.rmtree(records)
+        (tmp_path / "lost").rename(records)
+    assert lost.read_checkpoint()
+    await members.start(node)
+    await members.check()
+
+
+@simulated(0)
+async def test_the_records_of_another_member_are_not_used(
+    cluster: SimulatedCluster, tmp_path: Path
+) -> None:
+    members = Members(cluster, tmp_path)
+    first, second, _ = await members.create()
+    await members.put(b"a")
+    await second.stop(handover=False)
+    await first.stop(handover=False)
+    shutil.rmtree(tmp_path / "1")
+    shutil.copytree(tmp_path / "2", tmp_path / "1")
+    assert first.machine.read_checkpoint()
+    await members.start(first)
+    assert file_of(first.machine).name != file_of(second.machine).name
+    assert await members.start(second)
+    await members.check()
+
+
+@simulated(0)
+async def test_a_bad_head_at_a_clean_start_causes_a_rebuild(
+    cluster: SimulatedCluster, tmp_path: Path
+) -> None:
+    members = Members(cluster, tmp_path)
+    [node] = await members.create(1)
+    await members.put(b"a")
+    flip_bit(file_of(node.machine), b"\0h\x95")
+    await node.stop()
+    assert not await members.start(node)
+    await members.check()
+
+
+# -- damage ---------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize("has_snapshot", [False, True])
+@simulated(0)
+async def test_a_leader_with_a_bad_record_hands_over_and_rebuilds_its_store(
+    cluster: SimulatedCluster, tmp_path: Path, has_snapshot: bool
+) -> None:
+    members = Members(cluster, tmp_path)
+    await members.create()
+    node = await cluster.leader()
+    await members.put(b"a", b"the value")
+    if has_snapshot:
+        await node.raft.make_snapshot()
+    await members.put(b"b")
+    flip_bit(file_of(node.machine), b"the value")
+    node.apply_latency = 2.0
+    with pytest.raises(StorageCorrupted):
+        contents(node.machine.reader())
+    await cluster.until(lambda: "has a wrong checksum" in problems(node.raft) and not node.leads)
+    await cluster.until(lambda: node.machine.is_usable)
+    assert contents(node.machine.reader()) == members.expected
+    await cluster.until(lambda: not problems(node.raft))
+    await members.check()
+
+
+@simulated(0)
+async def test_no_snapshot_is_saved_with_a_bad_record(
+    cluster: SimulatedCluster, tmp_path: Path
+) -> None:
+    members = Members(cluster, tmp_path)
+    [node] = await members.create(1)
+    await members.put(b"a", b"the value")
+    before = node.storage.durable.snapshot_index
+    flip_bit(file_of(node.machine), b"the value")
+    with pytest.raises(StateMachineError, match="wrong checksum"):
+        await node.raft.make_snapshot()
+    assert node.storage.durable.snapshot_index == before
+    await members.check()
+    await node.raft.make_snapshot()
+
+
+@simulated(0)
+async def test_an_entry_that_meets_a_damaged_page_is_applied_after_the_rebuild(
+    cluster: SimulatedCluster, tmp_path: Path
+) -> None:
+    members = Members(cluster, tmp_path)
+    await members.create()
+    await members.put(b"a")
+    records: Any = (await follower(cluster)).machine.records
+
+    def fail(*_: Changes) -> None:
+        raise records.damaged("a page is missing")
+
+    records.write = fail
+    await members.put(b"b")
+    await members.check()
+
+
+@simulated(0)
+async def test_a_damaged_store_gets_no_checkpoint(
+    cluster: SimulatedCluster, tmp_path: Path
+) -> None:
+    members = Members(cluster, tmp_path)
+    [node] = await members.create(1)
+    await members.put(b"a")
+    node.machine.damage = "a test"
+    await node.stop()
+    assert not await members.start(node)
+    await members.check()
+
+
+@simulated(1, machine=lambda: Replica(None))
+async def test_a_warning_is_in_the_status_until_it_ends(cluster: SimulatedCluster) -> None:
+    node: Member = await cluster.leader()
+    node.machine.warn("field", "Bank.names is large")
+    await cluster.until(lambda: problems(node.raft) == "Bank.names is large")
+    node.machine.warn("field", "")
+    await cluster.until(lambda: not problems(node.raft))
+
+
+# -- snapshots and space --------------------------------------------------------------------
+
+
+@simulated(0, snapshot_entries=2, snapshot_bytes=1000)
+async def test_a_snapshot_is_due_when_the_log_is_larger_than_the_records(
+    cluster: SimulatedCluster, tmp_path: Path
+) -> None:
+    members = Members(cluster, tmp_path)
+    [node] = await members.create(1)
+    await members.put(b"large", bytes(1_000_000))
+    index = await node.raft.make_snapshot() and node.storage.durable.snapshot_index
+    for _ in range(8):
+        await members.put(b"small", bytes(100_000))
+    await node.stop()
+    assert await members.start(node)
+    await asyncio.sleep(5)  # virtual time
+    assert node.storage.durable.snapshot_index == index
+    for _ in range(4):
+        await members.put(b"small", bytes(100_000))
+    await cluster.until(lambda: node.storage.durable.snapshot_index > index)
+
+
+@simulated(0)
+async def test_schedule_19_the_quota_keeps_space_for_copies_and_allows_a_deletion(
+    cluster: SimulatedCluster, tmp_path: Path
+) -> None:
+    members, disk_bytes = Members(cluster, tmp_path), 4 << 20
+    [node] = await members.create(1)
+    await node.stop()
+    node.storage.size_bytes = disk_bytes  # it lacks the store, which is in a real file
+    await members.start(node)
+    for number in range(200):
+        with suppress(QuotaExceeded):
+            await members.put(b"t%d" % number, bytes(16_000))
+        await asyncio.sleep(1)  # virtual time
+    assert disk_bytes / 8 < node.machine.size_bytes < disk_bytes / 3
+    with pytest.raises(QuotaExceeded):
+        await members.put(b"more", bytes(16_000))
+    await node.call(lambda raft: write(raft, Changes({}, [(b"t", b"u")]), use_reserve=True))
+    await asyncio.sleep(2)  # virtual time
+    await members.put(b"more", bytes(16_000))
+
+
+def fill(path: Path) -> None:
+    with suppress(OSError), path.open("wb", buffering=0) as file:
+        while True:
+            file.write(bytes(4096))
+
+
+@pytest.mark.real
+@pytest.mark.parametrize("installs", [False, True])
+async def test_schedule_19_a_member_with_a_full_disk_skips_nothing(
+    tmp_path: Path, installs: bool
+) -> None:
+    """With `installs`, the disk is full when the member starts and receives a snapshot."""
+    with small_disk(tmp_path / "small", 4) as disk:
+        directories = iter([tmp_path / "1", tmp_path / "2", disk, disk])
+        make: Any = lambda: Replica(next(directories))  # noqa: E731
+        async with LocalCluster(tmp_path, make, snapshot_keep_entries=0) as cluster:
+            leader = cast("Raft[Replica]", (await cluster.grow_to(3)).raft)
+            node, expected = cluster.nodes[3], {}
+            if installs:
+                await cluster.stop(node)
+            fill(disk / "ballast")
+            for number in range(5):
+                expected[b"t%d" % number] = value = bytes(100_000)
+                await write(leader, Changes({b"t%d" % number: value}))
+            if installs:
+                await leader.make_snapshot()
+                node = cluster.restart(node)
+            replica = cast("Replica", node.machine)
+            await until(lambda: "until there is disk space" in problems(node.raft), 20)
+            assert not replica.is_usable
+            (disk / "ballast").unlink()
+            await cluster.wait_until_applied()
+            assert replica.is_usable
+            assert contents(replica.reader()) == expected
+
+
+@pytest.mark.real
+async def test_a_member_that_waits_for_space_can_stop(tmp_path: Path) -> None:
+    make: Any = lambda: Replica(tmp_path)  # noqa: E731
+    async with LocalCluster(tmp_path, make, shutdown_timeout=60) as cluster:
+        node = await cluster.bootstrap()
+        raft = cast("Raft[Replica]", node.raft)
+
+        def fail(*_: Changes) -> None:
+            raise StorageFull("a test")
+
+        raft.state_machine().records.write = fail  # type: ignore[method-assign]
+        writing = asyncio.create_task(write(raft, Changes({b"a": b"1"})))
+        await until(lambda: not raft.state_machine().is_usable, 20)
+        async with asyncio.timeout(20):
+            await cluster.stop(node)
+        await asyncio.gather(writing, return_exceptions=True)
+        node = cluster.restart(node)
+        await cluster.wait_until_applied()
+        assert contents(cast("Replica", node.machine).reader()) == {b"a": b"1"}
