@@ -80,8 +80,8 @@ async def test_a_clean_restart_reads_neither_the_snapshot_nor_the_log(
     starting = asyncio.create_task(members.start(node))
     await asyncio.sleep(0)
     with monkeypatch.context() as patch:
-        patch.delattr(type(node.runtime.storage).__mro__[2], "open_snapshot")
-        patch.setattr(node.runtime.storage, "entries", None)
+        for method in ("open_snapshot", "entries"):
+            patch.setattr(node.runtime.storage, method, None)
         assert await starting
         await cluster.converge()
     assert node.machine.entry_elapsed == elapsed > 0
@@ -160,26 +160,28 @@ async def test_schedules_12b_and_12c_a_store_without_its_entry_in_the_log_is_reb
     [node] = await members.create(1)
     await members.put(b"a")
     await node.stop()
-    early = node.storage.backup()
+    early = node.storage._tables.last_txn_id
     await members.start(node)
-    await node.stop() if has_other_entries else await members.put(b"lost")
-    if has_other_entries:  # the next term is used twice, but at different indexes
+    if has_other_entries:  # so that the lost entry has another term than its replacement
+        await members.put(b"also lost")
+        await node.stop()
         await members.start(node)
-        await members.put(b"lost")
+    await members.put(b"lost")
     await node.stop()
     records, lost = tmp_path / "1" / "records", node.machine
     shutil.copytree(records, tmp_path / "lost")
-    node.storage.restore(early)
+    node.storage.roll_back(node.storage._tables.last_txn_id - early)
     members.expected = {b"a": b"v"}
     if has_other_entries:
         await members.start(node)
-        for key in (b"b", b"c", b"d"):
+        for key in (b"b", b"c", b"d", b"e"):
             await members.put(key)
         await node.stop()
         shutil.rmtree(records)
         (tmp_path / "lost").rename(records)
     assert lost.read_checkpoint()
     await members.start(node)
+    assert file_of(node.machine) != file_of(lost)
     await members.check()
 
 

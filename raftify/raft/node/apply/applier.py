@@ -8,6 +8,7 @@ import logging
 from collections import deque
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from contextlib import suppress
+from dataclasses import replace
 from typing import BinaryIO, Final
 
 from raftify.core.types import INVALID_INDEX, Entry, EntryType, Snapshot
@@ -152,8 +153,9 @@ class Applier:
 
     def resume(self, index: int) -> None:
         """Continue after `index`, whose state a `PersistentStateMachine` has kept, before `run`."""
-        self._finish_restore(self._storage.latest_snapshot())
-        self.applied = self._target = index
+        latest = self._storage.latest_snapshot()
+        metadata = replace(latest.metadata, index=index, term=self._storage.term(index))
+        self._finish_restore(Snapshot(latest.data, metadata))
 
     def wake(self) -> None:
         """Check whether the state is damaged."""

@@ -102,7 +102,7 @@ class PersistentState:
         await self._runner.call("resume", machine.resume)
         self._context.raw.resume_applied(index)
         self._applier.resume(index)
-        self._state.applied = self._state.conf_applied_index = index
+        self._state.conf_applied_index = index
 
     def on_tick(self) -> None:
         """Start a rebuild after damage. A leader with an unusable state transfers leadership."""
