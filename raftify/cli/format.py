@@ -72,6 +72,8 @@ class Decoders:
 
     decoder: EntryDecoder | None = None
     machine: MachineDecoder | None = None
+    #: Takes a proposal and a maximum length. Returns a text for an entry of a `State` class.
+    transactions: Callable[[bytes, int | None], str | None] = lambda _data, _max_length: None
 
     def __post_init__(self) -> None:
         """Raise ConfigError if a decoder cannot be called."""
@@ -227,6 +229,8 @@ def _view_proposal(data: bytes, preview_bytes: int | None, decoders: Decoders) -
 
         if text := protocol.entry_text(data):
             return EntryView("normal", text, {**content, "entry": text})
+    if decoded is None and (text := decoders.transactions(data, preview_bytes)):
+        return EntryView("normal", text, {**content, "entry": text})
     if decoded is None:
         return EntryView("normal", preview(data, preview_bytes), content)
     if decoded.error:

@@ -22,6 +22,7 @@ from raftify.objects.reads import Reads
 from raftify.objects.state.context import Context
 from raftify.objects.state.definition import Definition
 from raftify.objects.state.transaction import run_function, run_query
+from raftify.objects.store.pages import PAGE_PREFIX, answer_page_query
 from raftify.objects.store.records import Reader
 from raftify.objects.store.replica import Replica
 from raftify.objects.values.methods import split_call
@@ -96,6 +97,12 @@ class MemberService:
     async def query(self, data: bytes) -> bytes:
         if data == POSITION_QUERY:
             return await self.history.position()
+        if data.startswith(PAGE_PREFIX):  # this needs no class, so any shape can be read
+            return await self._reads.run(
+                lambda reader, _context, _shape: answer_page_query(reader, data),
+                "a page of records",
+                self._config.proposal_timeout,
+            )
         definition = self._definition
         method = definition.queries.get(split_call(data)[0])
         return await self.read(

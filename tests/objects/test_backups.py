@@ -1,4 +1,4 @@
-"""Backups of simulated members. `raftify-cli replay` reads the restored directories."""
+"""Backups of simulated members. `raftify-cli describe records` reads the restored directories."""
 
 from __future__ import annotations
 
@@ -14,8 +14,7 @@ from raftify.cli.main import main
 from raftify.errors import Overloaded, Rejected
 from raftify.raft.wire.records import BackupChunk
 from raftify.testing.simulation import SimulatedNode
-from tests.model.journal import Journal
-from tests.support.states import Members, replicated
+from tests.support.states import Bank, Members, all_records, replicated
 
 Capture = pytest.CaptureFixture[str]
 
@@ -28,7 +27,7 @@ async def read(
 
 @pytest.fixture
 def restored(tmp_path: Path, capsys: Capture) -> Any:
-    """A function that completes a backup, restores it, and returns the lines of the journal."""
+    """A function that completes a backup, restores it, and returns the names of the accounts."""
 
     async def run(node: SimulatedNode[Any], chunk: BackupChunk) -> Any:
         data, file, directory = chunk.data, tmp_path / "backup", str(tmp_path / "data")
@@ -39,36 +38,36 @@ def restored(tmp_path: Path, capsys: Capture) -> Any:
         assert main(["restore", str(file), "--data-dir", directory, "--address=new:1"]) == 0
         capsys.readouterr()
         with ThreadPoolExecutor() as pool:  # the command needs its own event loop
-            replay = ["replay", directory, f"{Journal.__module__}:Journal", "--json"]
-            assert pool.submit(main, replay).result() == 0
-        return json.loads(capsys.readouterr().out)["state"]["lines"]
+            describe = ["describe", "records", directory, "--table=accounts", "--json"]
+            assert pool.submit(main, describe).result() == 0
+        return [json.loads(line)["key"] for line in capsys.readouterr().out.splitlines()]
 
     return run
 
 
-@replicated(Journal)
+@replicated(Bank)
 async def test_a_lagging_follower_waits_for_all_writes(members: Members, restored: Any) -> None:
     leader, follower, _ = await members.roles()
     follower.disk_latency = 0.5
-    await members.call(leader, Journal.add, "a")
+    await members.call(leader, Bank.deposit, "a")
     term = leader.runtime.state.term
-    assert not follower.machine.state.lines
+    assert all_records(follower.machine) != all_records(leader.machine)
     assert await restored(follower, await read(follower)) == ["a"]
     assert (leader.runtime.state.term, follower.runtime.storage.first_index()) == (term, 2)
 
 
 @pytest.mark.parametrize("role", [0, 1])
-@replicated(Journal)
+@replicated(Bank)
 async def test_an_isolated_member_needs_stale(members: Members, restored: Any, role: int) -> None:
     node = (await members.roles())[role]
-    await members.call(node, Journal.add, "a")
+    await members.call(node, Bank.deposit, "a")
     members.cluster.network.isolate(node.name)
     with pytest.raises(Rejected, match="--stale"):
         await read(node)
     assert await restored(node, await read(node, stale=True)) == ["a"]
 
 
-@replicated(Journal)
+@replicated(Bank)
 async def test_abandoned_backups_are_limited_and_end(members: Members) -> None:
     leader, *_ = await members.roles()
     chunks = [await read(leader) for _ in range(8)]

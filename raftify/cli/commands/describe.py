@@ -64,6 +64,7 @@ def add_describe(commands: Commands) -> None:
     _add_logs(group)
     _add_metadata(group)
     _add_node(group)
+    _add_tables(group)
     metrics = add_command(
         group, "metrics", "show the metrics of a running node, as in raft.metrics()", _metrics
     )
@@ -124,6 +125,43 @@ def _add_node(group: Commands) -> None:
         help="like --state, decoded by this state machine class or function, for example "
         "myapp.store:Store",
     )
+
+
+def _add_tables(group: Commands) -> None:
+    details = (
+        "The class is not needed. ADDR can also be a data directory or a backup file: the records "
+        "are then built in the temporary directory, which needs space for them."
+    )
+    tables = add_command(
+        group, "tables", "show the fields and tables of a State class", _tables, details=details
+    )
+    records = add_command(
+        group, "records", "show the records of a table, or a field", _records, details=details
+    )
+    add = records.add_argument
+    add("--table", required=True, metavar="NAME", help="as in `describe tables`")
+    for option, end in (("--from", "first"), ("--to", "last")):
+        purpose = f"the {end} key; for a tuple, repeat it for the first items"
+        add(option, dest=end, action="append", metavar="KEY", help=purpose)
+    add("--reverse", action="store_true", help="begin with the last key")
+    add("--limit", type=log_index, default=100, metavar="N", help="default: 100; 0 shows all")
+    for parser in (tables, records):
+        add = parser.add_argument
+        add("--stale", action="store_true", help="read the first member's state, without a leader")
+        add("--until", type=log_index, metavar="INDEX", help="show the state after this entry")
+        add_address(parser, timeout=_TIMEOUT)
+
+
+def _tables(arguments: argparse.Namespace, _defaults: Decoders) -> None:
+    from raftify.cli.objects.tables import describe_tables  # noqa: PLC0415 - it delays the start
+
+    describe_tables(arguments)
+
+
+def _records(arguments: argparse.Namespace, _defaults: Decoders) -> None:
+    from raftify.cli.objects.tables import describe_records  # noqa: PLC0415 - it delays the start
+
+    describe_records(arguments)
 
 
 def _add_decoder(parser: argparse.ArgumentParser) -> None:

@@ -6,7 +6,7 @@ import os
 import sys
 from collections.abc import Iterator
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Final
 
@@ -88,7 +88,7 @@ def describe_logs(path: Path, selection: Selection, *, raw: bool, decoders: Deco
     with LogReader.open(path) as reader:
         warn_unregistered_reader(reader)
         low, high = selection.bounds(reader.first_index, reader.last_index)
-        entries = _read_entries(reader, low, high)
+        entries, decoders = _read_entries(reader, low, high), _with_transactions(decoders, reader)
         if raw:
             _print_raw(entries, decoders)
         else:
@@ -115,12 +115,18 @@ def describe_archive(path: Path, selection: Selection, *, raw: bool, decoders: D
     """
     archive = ArchiveReader(path)
     low, high = selection.bounds(archive.first_index, archive.last_index)
-    entries = archive.entries(low, high)
+    entries, decoders = archive.entries(low, high), _with_transactions(decoders, None)
     if raw:
         _print_raw(entries, decoders)
     else:
         count = _print_table(entries, high, 0, decoders)
         _print_summary(count, "archive", archive.first_index, archive.last_index)
+
+
+def _with_transactions(decoders: Decoders, reader: LogReader | None) -> Decoders:
+    from raftify.cli.objects.entries import EntryTexts  # noqa: PLC0415 - it delays the start
+
+    return replace(decoders, transactions=EntryTexts(reader).describe)
 
 
 def _read_entries(reader: LogReader, low: int, high: int) -> Iterator[Entry]:

@@ -16,7 +16,15 @@ from msgspec import msgpack
 
 from raftify.errors import ConfigError, RejectEntry, StorageCorrupted, StorageError
 from raftify.objects.store.lmdb_file import LmdbRecords
-from raftify.objects.store.records import MAX_KEY_BYTES, SHAPE, Changes, Entry, Head, read_head
+from raftify.objects.store.records import (
+    MAX_KEY_BYTES,
+    SHAPE,
+    Changes,
+    Entry,
+    Head,
+    StoreReader,
+    read_head,
+)
 from raftify.objects.store.replica import Replica
 from raftify.objects.store.snapshot import MAGIC
 from tests.objects.store.replicas import apply, contents, entry_after, file_of, flip_bit
@@ -183,17 +191,17 @@ def test_a_closed_reader_raises_also_within_a_scan(replica: Replica) -> None:
 
 def test_another_thread_can_close_a_reader_and_the_file_during_reads(on_disk: Replica) -> None:
     apply(on_disk, numbered(500, bytes(5000)))
+
+    def read(reader: StoreReader) -> None:
+        with suppress(StorageError):
+            while True:
+                for key, _ in reader.scan(b"t", b"u"):
+                    is_reading.set()
+                    reader.get(key)
+
     for last in [False] * 20 + [True]:
         reader, is_reading = on_disk.reader(), threading.Event()
-
-        def read(reader: object = reader, is_reading: threading.Event = is_reading) -> None:
-            with suppress(StorageError):
-                while True:
-                    for key, _ in reader.scan(b"t", b"u"):  # type: ignore[attr-defined]
-                        is_reading.set()
-                        reader.get(key)  # type: ignore[attr-defined]
-
-        thread = threading.Thread(target=read)
+        thread = threading.Thread(target=read, args=(reader,))
         thread.start()
         is_reading.wait()
         on_disk.close(None) if last else reader.close()

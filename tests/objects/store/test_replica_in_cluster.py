@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import shutil
 from contextlib import suppress
+from functools import partial
 from pathlib import Path
 from typing import Any, cast
 
@@ -18,16 +19,17 @@ from raftify.objects.store.replica import Replica
 from raftify.testing.simulation import SimulatedCluster, SimulatedNode
 from tests.objects.store.replicas import contents, file_of, flip_bit, write
 from tests.support.local_cluster import LocalCluster
-from tests.support.simulation import follower, simulated, until
+from tests.support.simulation import simulated, until
 from tests.support.small_disk import small_disk
 
+Cluster = SimulatedCluster[Replica]
 Member = SimulatedNode[Replica]
 
 
 class Members:
     """Simulated nodes whose records are in real files."""
 
-    def __init__(self, cluster: SimulatedCluster, directory: Path) -> None:
+    def __init__(self, cluster: Cluster, directory: Path) -> None:
         self.cluster, self.directory = cluster, directory
         self.expected: dict[bytes, bytes] = {}
 
@@ -57,6 +59,11 @@ class Members:
             assert contents(node.machine.reader()) == self.expected
 
 
+async def follower(cluster: Cluster) -> Member:
+    leader = await cluster.leader()
+    return next(node for node in cluster.running() if node is not leader)
+
+
 def problems(raft: Raft) -> str:
     return " ".join(problem.text for problem in raft.metrics().problems)
 
@@ -66,7 +73,7 @@ def problems(raft: Raft) -> str:
 
 @simulated(0)
 async def test_a_clean_restart_reads_neither_the_snapshot_nor_the_log(
-    cluster: SimulatedCluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    cluster: Cluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     members = Members(cluster, tmp_path)
     await members.create()
@@ -89,14 +96,13 @@ async def test_a_clean_restart_reads_neither_the_snapshot_nor_the_log(
 
 
 @simulated(0)
-async def test_a_stop_under_load_is_clean(cluster: SimulatedCluster, tmp_path: Path) -> None:
+async def test_a_stop_under_load_is_clean(cluster: Cluster, tmp_path: Path) -> None:
     members = Members(cluster, tmp_path)
     await members.create()
     leader, node = await cluster.leader(), await follower(cluster)
     node.apply_latency = 0.05
     for number in range(10):
-        changes = Changes({b"a": b"%d" % number})
-        await leader.call(lambda raft, changes=changes: write(raft, changes))  # type: ignore[misc]
+        await leader.call(partial(write, changes=Changes({b"a": b"%d" % number})))
     assert node.runtime.state.applied < node.runtime.state.committed
     await node.stop()
     assert await members.start(node)
@@ -106,7 +112,7 @@ async def test_a_stop_under_load_is_clean(cluster: SimulatedCluster, tmp_path: P
 
 @simulated(0)
 async def test_schedule_11_a_torn_file_is_not_opened_after_a_power_failure(
-    cluster: SimulatedCluster, tmp_path: Path
+    cluster: Cluster, tmp_path: Path
 ) -> None:
     members = Members(cluster, tmp_path)
     [node, *_] = await members.create()
@@ -128,7 +134,7 @@ async def test_schedule_11_a_torn_file_is_not_opened_after_a_power_failure(
 
 @simulated(0, snapshot_keep_entries=0)
 async def test_schedule_12a_a_store_behind_the_saved_snapshot_is_rebuilt(
-    cluster: SimulatedCluster, tmp_path: Path
+    cluster: Cluster, tmp_path: Path
 ) -> None:
     members = Members(cluster, tmp_path)
     await members.create()
@@ -154,7 +160,7 @@ async def test_schedule_12a_a_store_behind_the_saved_snapshot_is_rebuilt(
 @pytest.mark.parametrize("has_other_entries", [True, False])
 @simulated(0, invariants=False)
 async def test_schedules_12b_and_12c_a_store_without_its_entry_in_the_log_is_rebuilt(
-    cluster: SimulatedCluster, tmp_path: Path, has_other_entries: bool
+    cluster: Cluster, tmp_path: Path, has_other_entries: bool
 ) -> None:
     members = Members(cluster, tmp_path)
     [node] = await members.create(1)
@@ -186,9 +192,7 @@ async def test_schedules_12b_and_12c_a_store_without_its_entry_in_the_log_is_reb
 
 
 @simulated(0)
-async def test_the_records_of_another_member_are_not_used(
-    cluster: SimulatedCluster, tmp_path: Path
-) -> None:
+async def test_the_records_of_another_member_are_not_used(cluster: Cluster, tmp_path: Path) -> None:
     members = Members(cluster, tmp_path)
     first, second, _ = await members.create()
     await members.put(b"a")
@@ -205,7 +209,7 @@ async def test_the_records_of_another_member_are_not_used(
 
 @simulated(0)
 async def test_a_bad_head_at_a_clean_start_causes_a_rebuild(
-    cluster: SimulatedCluster, tmp_path: Path
+    cluster: Cluster, tmp_path: Path
 ) -> None:
     members = Members(cluster, tmp_path)
     [node] = await members.create(1)
@@ -222,7 +226,7 @@ async def test_a_bad_head_at_a_clean_start_causes_a_rebuild(
 @pytest.mark.parametrize("has_snapshot", [False, True])
 @simulated(0)
 async def test_a_leader_with_a_bad_record_hands_over_and_rebuilds_its_store(
-    cluster: SimulatedCluster, tmp_path: Path, has_snapshot: bool
+    cluster: Cluster, tmp_path: Path, has_snapshot: bool
 ) -> None:
     members = Members(cluster, tmp_path)
     await members.create()
@@ -243,9 +247,7 @@ async def test_a_leader_with_a_bad_record_hands_over_and_rebuilds_its_store(
 
 
 @simulated(0)
-async def test_no_snapshot_is_saved_with_a_bad_record(
-    cluster: SimulatedCluster, tmp_path: Path
-) -> None:
+async def test_no_snapshot_is_saved_with_a_bad_record(cluster: Cluster, tmp_path: Path) -> None:
     members = Members(cluster, tmp_path)
     [node] = await members.create(1)
     await members.put(b"a", b"the value")
@@ -260,7 +262,7 @@ async def test_no_snapshot_is_saved_with_a_bad_record(
 
 @simulated(0)
 async def test_an_entry_that_meets_a_damaged_page_is_applied_after_the_rebuild(
-    cluster: SimulatedCluster, tmp_path: Path
+    cluster: Cluster, tmp_path: Path
 ) -> None:
     members = Members(cluster, tmp_path)
     await members.create()
@@ -276,9 +278,7 @@ async def test_an_entry_that_meets_a_damaged_page_is_applied_after_the_rebuild(
 
 
 @simulated(0)
-async def test_a_damaged_store_gets_no_checkpoint(
-    cluster: SimulatedCluster, tmp_path: Path
-) -> None:
+async def test_a_damaged_store_gets_no_checkpoint(cluster: Cluster, tmp_path: Path) -> None:
     members = Members(cluster, tmp_path)
     [node] = await members.create(1)
     await members.put(b"a")
@@ -289,7 +289,7 @@ async def test_a_damaged_store_gets_no_checkpoint(
 
 
 @simulated(1, machine=lambda: Replica(None))
-async def test_a_warning_is_in_the_status_until_it_ends(cluster: SimulatedCluster) -> None:
+async def test_a_warning_is_in_the_status_until_it_ends(cluster: Cluster) -> None:
     node: Member = await cluster.leader()
     node.machine.warn("field", "Bank.names is large")
     await cluster.until(lambda: problems(node.raft) == "Bank.names is large")
@@ -302,12 +302,13 @@ async def test_a_warning_is_in_the_status_until_it_ends(cluster: SimulatedCluste
 
 @simulated(0, snapshot_entries=2, snapshot_bytes=1000)
 async def test_a_snapshot_is_due_when_the_log_is_larger_than_the_records(
-    cluster: SimulatedCluster, tmp_path: Path
+    cluster: Cluster, tmp_path: Path
 ) -> None:
     members = Members(cluster, tmp_path)
     [node] = await members.create(1)
     await members.put(b"large", bytes(1_000_000))
-    index = await node.raft.make_snapshot() and node.storage.durable.snapshot_index
+    await node.raft.make_snapshot()
+    index = node.storage.durable.snapshot_index
     for _ in range(8):
         await members.put(b"small", bytes(100_000))
     await node.stop()
@@ -321,7 +322,7 @@ async def test_a_snapshot_is_due_when_the_log_is_larger_than_the_records(
 
 @simulated(0)
 async def test_schedule_19_the_quota_keeps_space_for_copies_and_allows_a_deletion(
-    cluster: SimulatedCluster, tmp_path: Path
+    cluster: Cluster, tmp_path: Path
 ) -> None:
     members, disk_bytes = Members(cluster, tmp_path), 4 << 20
     [node] = await members.create(1)
@@ -353,8 +354,8 @@ async def test_schedule_19_a_member_with_a_full_disk_skips_nothing(
 ) -> None:
     """With `installs`, the disk is full when the member starts and receives a snapshot."""
     with small_disk(tmp_path / "small", 4) as disk:
-        directories = iter([tmp_path / "1", tmp_path / "2", disk, disk])
-        make: Any = lambda: Replica(next(directories))  # noqa: E731
+        directories = [tmp_path / "1", tmp_path / "2", disk, disk]
+        make: Any = partial(next, map(Replica, directories))
         async with LocalCluster(tmp_path, make, snapshot_keep_entries=0) as cluster:
             leader = cast("Raft[Replica]", (await cluster.grow_to(3)).raft)
             node, expected = cluster.nodes[3], {}
@@ -372,13 +373,13 @@ async def test_schedule_19_a_member_with_a_full_disk_skips_nothing(
             assert not replica.is_usable
             (disk / "ballast").unlink()
             await cluster.wait_until_applied()
-            assert replica.is_usable
+            await until(lambda: replica.is_usable, 20)
             assert contents(replica.reader()) == expected
 
 
 @pytest.mark.real
 async def test_a_member_that_waits_for_space_can_stop(tmp_path: Path) -> None:
-    make: Any = lambda: Replica(tmp_path)  # noqa: E731
+    make: Any = partial(Replica, tmp_path)
     async with LocalCluster(tmp_path, make, shutdown_timeout=60) as cluster:
         node = await cluster.bootstrap()
         raft = cast("Raft[Replica]", node.raft)

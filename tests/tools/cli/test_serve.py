@@ -1,4 +1,4 @@
-"""`raftify-cli serve` with one node. tests/examples/test_bank.py runs a cluster."""
+"""`raftify-cli serve` with one node."""
 
 from __future__ import annotations
 
@@ -7,7 +7,6 @@ from unittest.mock import AsyncMock, Mock
 
 import pytest
 
-from examples.bank.v1 import Bank
 from raftify import Client
 from raftify.cli.main import main
 from raftify.errors import CommittedLogConflict, NodeRemoved, PeerRejected, StoreIdMismatch
@@ -15,9 +14,10 @@ from raftify.raft.storage import LogReader
 from tests.support.cli_process import CliProcess
 from tests.support.ports import free_address
 from tests.support.programs import program, read_until
+from tests.support.states import Bank
 
 pytestmark = pytest.mark.real
-BANK = "examples.bank.v1:Bank"
+BANK = "tests.support.states:Bank"
 
 
 @pytest.mark.long
@@ -47,10 +47,6 @@ async def test_a_start_a_stop_and_the_exit_codes(tmp_path: Path, cli: CliProcess
     with LogReader.open(data) as log:
         assert log.identity is not None
         assert (log.identity.cluster_id, log.membership.peers[1].name) == ("bank", "alpha")
-
-    config.write_text('cluster_id = "bank"')
-    code, _, error = await cli.run(*serve, "tests.model.test_replay:Notes", f"--config={config}")
-    assert (code, "lacks fields or commands" in error) == (1, True), error
 
 
 @pytest.mark.parametrize("kind", [NodeRemoved, PeerRejected, StoreIdMismatch])

@@ -26,7 +26,6 @@ from raftify.raft.wire.records import (
     encode_command,
     encode_peers,
 )
-from tests.support.states import Bank, started
 
 ADD, REMOVE, LEARN = (
     ConfChangeType.ADD_NODE,
@@ -149,13 +148,3 @@ def test_preview_never_splits_a_character(data: bytes, limit: int | None, shown:
 
 def test_incomplete_character_is_binary_data() -> None:
     assert bytes_content("é".encode()[:1]) == {"data_hex": "c3"}
-
-
-def test_entries_of_a_state_class() -> None:
-    replica = started(Bank)
-    data = replica.definition.commands["deposit"].encode_call(("ann", 5), {})
-    view = view_entry(Entry(data=data))
-    assert view.text == view.content["entry"] == "deposit('ann', 5)"
-    assert view_entry(Entry(data=data[:-1])).text.startswith("0x")
-    schema = view_entry(Entry(data=replica.upgrade_entry())).text
-    assert schema.startswith("schema version 1; fields: accounts")

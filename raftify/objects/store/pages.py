@@ -1,0 +1,67 @@
+"""The query with which a tool reads the records of a cluster in pages, without the user's class."""
+
+from __future__ import annotations
+
+from typing import Annotated, Final
+
+from msgspec import Meta, MsgspecError, Struct, msgpack
+
+from raftify.errors import QueryFailed
+from raftify.objects.store.records import COUNT, SHAPE, Reader, after_prefix, field_prefix
+
+#: Begins the query and its response. No MessagePack value, and so no call, begins with 0xC1.
+PAGE_PREFIX: Final = b"\xc1records"
+MAX_PAGE_RECORDS: Final = 1000
+_PAGE_BYTES: Final = 1 << 18
+
+
+class PageRequest(Struct, frozen=True):
+    """Selects records with `low <= key < high`. The keys lack the prefix of their field.
+
+    Attributes:
+        field: a stored name. Without it, the keys are the prefixes of the tables, and the values
+            are their counts. The other records of the framework, such as sessions, are secret.
+    """
+
+    field: Annotated[str, Meta(pattern=r"^[^\x00]*$", max_length=500)] = ""
+    low: bytes = b""
+    high: bytes | None = None
+    reverse: bool = False
+    limit: Annotated[int, Meta(ge=1, le=MAX_PAGE_RECORDS)] = MAX_PAGE_RECORDS
+
+    def encode(self) -> bytes:
+        return PAGE_PREFIX + msgpack.encode(self)
+
+
+class RecordPage(Struct):
+    """The first records of a request, and the stored shape."""
+
+    shape: bytes | None
+    records: list[tuple[bytes, bytes]] = []
+    has_more: bool = False
+
+    @classmethod
+    def decode(cls, data: bytes) -> RecordPage:
+        """Return the page in a response, or raise QueryFailed."""
+        try:
+            return msgpack.decode(data.removeprefix(PAGE_PREFIX), type=cls)
+        except (MsgspecError, RecursionError):
+            raise QueryFailed("the response is not a page of records") from None
+
+
+def answer_page_query(reader: Reader, data: bytes) -> bytes:
+    """Return the response to `PageRequest.encode`, or raise QueryFailed."""
+    try:
+        request = msgpack.decode(data.removeprefix(PAGE_PREFIX), type=PageRequest)
+    except (MsgspecError, ValueError, RecursionError) as error:
+        raise QueryFailed(f"invalid request for records: {error}") from None
+    prefix = field_prefix(request.field) if request.field else COUNT
+    high = after_prefix(prefix) if request.high is None else prefix + request.high
+    page, size = RecordPage(reader.get(SHAPE)), 0
+    for key, value in reader.scan(prefix + request.low, high, reverse=request.reverse):
+        if size > _PAGE_BYTES or len(page.records) == request.limit:
+            page.has_more = True
+            break
+        page.records.append((key[len(prefix) :], value))
+        size += len(key) + len(value)
+    return PAGE_PREFIX + msgpack.encode(page)
