@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import json
+import shutil
 import sys
 import tempfile
 from collections.abc import AsyncIterator, Callable, Mapping, Sequence
@@ -94,6 +95,10 @@ class Cluster:
 
     async def kill(self, index: int) -> None:
         await self.nodes.pop(index).kill()
+
+    def wipe(self, index: int) -> None:
+        """Delete the data of a node that does not run."""
+        shutil.rmtree(self._directory / f"node-{index + 1}")
 
     async def spawn(self, name: str, index: int, directory: str, *command: str) -> Child:
         """Start a process with a `Setup`. The default command is that of the system."""

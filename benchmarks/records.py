@@ -1,0 +1,114 @@
+"""Measure the memory, the restarts and the pauses of members with a large table. Needs Linux."""
+
+from __future__ import annotations
+
+import asyncio
+import re
+import sys
+from collections.abc import Awaitable, Callable
+from contextlib import suppress
+from functools import partial
+from pathlib import Path
+from time import perf_counter
+
+from benchmarks.driver import Cluster, InvalidRun, Program
+from benchmarks.run import Run, create_parser
+from examples.support.children import Child
+
+_TIMEOUT = 3600.0
+SECONDS, SLOWEST, MEMORY = "seconds", "slowest write, s", "peak MiB"
+_NOTE = (
+    "During most steps, a client changes one record at a time. The memory is the anonymous memory "
+    "of the largest member. A start lasts from that of the process until a linearizable read."
+)
+
+
+def anonymous_mib(node: Child) -> float:
+    with suppress(OSError):  # the process has just ended
+        if found := re.search(r"RssAnon:\s*(\d+)", Path(f"/proc/{node.pid}/status").read_text()):
+            return int(found[1]) / 1024
+    return 0.0
+
+
+class Steps:
+    """Runs the steps on one cluster, and records a row for each."""
+
+    def __init__(self, run: Run, cluster: Cluster, client: Child) -> None:
+        self.records: int = 1000 if run.arguments.quick else run.arguments.records
+        self.table = run.results.table(f"{self.records:,} records of 100 bytes", _NOTE)
+        self.cluster, self.client = cluster, client
+
+    async def measure(
+        self, name: str, step: Callable[[], Awaitable[object]], *, writes: bool = True
+    ) -> None:
+        cluster, client = self.cluster, self.client
+        if writes:
+            writing = asyncio.create_task(
+                client.call("write_until_end", self.records, timeout=_TIMEOUT)
+            )
+        start, peak, task = perf_counter(), 0.0, asyncio.ensure_future(step())
+        while not task.done():
+            await asyncio.wait([task], timeout=0.05)
+            peak = max([peak, *map(anonymous_mib, cluster.nodes.values())])
+        task.result()
+        values = {SECONDS: perf_counter() - start, MEMORY: peak}
+        if writes:
+            await client.call("end")
+            calls, values[SLOWEST] = await writing
+            values["writes per second"] = calls / values[SECONDS]
+            cluster.acknowledged += calls
+        self.table.record(name, values)
+
+    async def wait_for(self, node: Child, records: int) -> None:
+        if (found := await node.call("count", timeout=_TIMEOUT)) != records:
+            raise InvalidRun(f"a node has {found:,} records instead of {records:,}")
+
+    async def change(self, records: int, command: str, *arguments: object) -> None:
+        await self.client.call(command, *arguments, timeout=_TIMEOUT)
+        for node in self.cluster.nodes.values():
+            await self.wait_for(node, records)
+
+    async def snapshots(self) -> None:
+        for node in self.cluster.nodes.values():
+            await node.call("snapshot", timeout=_TIMEOUT)
+
+    async def start(self, index: int) -> None:
+        await self.wait_for(await self.cluster.start(index), self.records)
+
+    async def run(self) -> None:
+        cluster, measure = self.cluster, self.measure
+        await measure("fill", lambda: self.change(self.records, "fill", self.records), writes=False)
+        await cluster.find_leader()
+        index = cluster.follower_index
+        start = partial(self.start, index)
+        await measure("clean stop", cluster.nodes.pop(index).quit)
+        await measure("clean start", start)
+        await measure("a snapshot on each member", self.snapshots)
+        await cluster.kill(index)
+        await measure("start after a crash", start)
+        await cluster.kill(index)
+        await asyncio.to_thread(cluster.wipe, index)
+        await measure("join with an empty disk", start)
+        await measure("clear", lambda: self.change(0, "clear"), writes=False)
+
+
+async def measure(run: Run) -> None:
+    program = Program((sys.executable, "-m", "benchmarks.records_node"))
+    with run.part("records"):
+        async with Cluster.open(program, run.directory) as cluster:
+            cluster.allows_elections = True  # a pause shows in the slowest write
+            steps = Steps(run, cluster, await cluster.client())
+            await steps.run()
+        median, add_target = steps.table.median, partial(run.results.add_target, at_most=True)
+        add_target(MEMORY, max(median(row, MEMORY) for row in steps.table.rows), 300)
+        restart = median("clean stop", SECONDS) + median("clean start", SECONDS)
+        add_target("clean stop and start, s", restart, 3)
+        for row in ("a snapshot on each member", "join with an empty disk"):
+            add_target(f"{SLOWEST}: {row}", median(row, SLOWEST), 0.5)
+
+
+if __name__ == "__main__":
+    parser = create_parser("records", __doc__, ["records"], seconds=1, storage=False)
+    parser.add_argument("--records", type=int, default=10_000_000, help="default: %(default)s")
+    parser.set_defaults(rounds=1)
+    sys.exit(Run(parser).main(measure))
