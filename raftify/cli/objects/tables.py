@@ -25,7 +25,8 @@ from raftify.objects.store.pages import (
 )
 from raftify.objects.store.records import after_prefix, field_prefix
 from raftify.objects.values.display import parse_key, show_key, show_type, show_value
-from raftify.objects.values.shape import FieldLayout, Shape
+from raftify.objects.values.keys import FieldLayout
+from raftify.objects.values.shape import Shape
 
 _ReadPage: TypeAlias = Callable[[PageRequest], Awaitable[RecordPage]]
 

@@ -108,6 +108,7 @@ class RaftNode(Generic[Machine_co]):
         log = WriteBehindLog(storage, self._on_snapshot_missing)
         self.context = self._create_context(log, transport, executors)
         self._runner = StateMachineRunner(state_machine, self.context.executors)
+        log.withholds_snapshot = lambda: self._runner.is_wrong
         self._create_loop_parts(log)
         self._create_cluster_parts(cluster)
         self._create_status_parts()

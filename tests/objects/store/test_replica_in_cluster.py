@@ -4,8 +4,10 @@ from __future__ import annotations
 
 import asyncio
 import shutil
+from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
+from itertools import count
 from pathlib import Path
 from typing import Any, cast
 
@@ -286,6 +288,72 @@ async def test_a_damaged_store_gets_no_checkpoint(cluster: Cluster, tmp_path: Pa
     await node.stop()
     assert not await members.start(node)
     await members.check()
+
+
+@pytest.mark.parametrize("role", [0, 1])
+@simulated(0, state_check_interval=5)
+async def test_a_member_with_another_digest_installs_a_snapshot_of_the_majority(
+    cluster: Cluster, tmp_path: Path, role: int
+) -> None:
+    members = Members(cluster, tmp_path)
+    await members.create()
+    await members.put(b"a", b"new")
+    node = [await cluster.leader(), await follower(cluster)][role]
+    node.machine.records.write(Changes({b"a": b"old"}))  # a lost write has a valid checksum
+    await node.raft.make_snapshot()  # so its own snapshot cannot repair it
+    node.apply_latency = 2.0
+    await cluster.until(lambda: "differs from the majority" in problems(node.raft))
+    assert not node.machine.is_usable
+    await cluster.until(lambda: node.machine.is_usable)
+    assert not node.leads
+    await members.check()
+
+
+@simulated(0, state_check_interval=5)
+async def test_the_comparison_finds_a_bad_record_that_no_read_touches(
+    cluster: Cluster, tmp_path: Path
+) -> None:
+    members = Members(cluster, tmp_path)
+    [node] = await members.create(1)
+    await members.put(b"a", b"the value")
+    flip_bit(file := file_of(node.machine), b"the value")
+    await cluster.until(lambda: not file.exists() and node.machine.is_usable)
+    await members.check()
+
+
+@simulated(3, machine=lambda: Replica(None), state_check_interval=5, snapshot_keep_entries=0)
+async def test_a_leader_with_a_wrong_state_sends_no_snapshot(cluster: Cluster) -> None:
+    leader, behind = await cluster.leader(), await follower(cluster)
+    await behind.stop()
+    await leader.call(partial(write, changes=Changes({b"a": b"1"})))
+    await leader.raft.make_snapshot()
+    leader.runtime._runner.is_wrong = True
+    behind.start()
+    await asyncio.sleep(4)  # virtual time
+    assert contents(behind.machine.reader()) == {}
+    leader.runtime._runner.is_wrong = False
+    await cluster.until(lambda: contents(behind.machine.reader()) == {b"a": b"1"})
+
+
+@simulated(0, state_check_interval=5)
+async def test_a_long_digest_delays_the_next_one_but_no_write(cluster: Cluster) -> None:
+    starts = []
+
+    class Slow(Replica):
+        def start_digest(self) -> Callable[[], bytes]:
+            starts.append(cluster.now)
+            return super().start_digest()
+
+    cluster.make_machine = lambda: Slow(None)
+    [node] = await cluster.start(1)
+    writer: Any = node.runtime.context.executors.writer
+    writer._latency.stalled, writer.clock = True, count(step=2).__next__  # a digest takes 2 s
+    await cluster.until(lambda: bool(starts))
+    await node.call(partial(write, changes=Changes({b"a": b"1"})))
+    await asyncio.sleep(20)  # virtual time
+    node.unstall()
+    await cluster.until(lambda: len(starts) == 2, timeout=200)
+    assert starts[1] - starts[0] > 120
 
 
 @simulated(1, machine=lambda: Replica(None))

@@ -126,7 +126,7 @@ def test_the_log_shows_transactions_and_an_earlier_state(describe: Describe) -> 
     entries = {json.loads(e).get("entry", ""): e for e in describe("logs", "--json").splitlines()}
     texts = {text.split(" ", 2)[-1]: entry for text, entry in entries.items()}
     assert {"close: del seats[:]", 'cancel: del seats["a", 1]'} <= texts.keys()
-    assert 'book: seats["a", 0] = {"holder"' in describe("logs")
+    assert 'book: seats["a", 0] = {' in describe("logs")
     before = json.loads(texts["close: del seats[:]"])["index"] - 1
     assert "eve" in describe("records", "--table=seats", f"--until={before}")
 

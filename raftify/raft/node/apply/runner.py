@@ -76,6 +76,8 @@ class StateMachineRunner:
         #: they are not known.
         self.snapshot_pause: float | None = None
         self.snapshot_seconds: float | None = None
+        #: Seconds that the last digest of a `PersistentStateMachine` took.
+        self.digest_seconds = 0.0
         #: The last entry in the state that a persistent state machine has loaded. Until the node
         #: has reached it again, the state is newer than `NodeState.applied`.
         self.stored_index = 0
@@ -222,7 +224,7 @@ class StateMachineRunner:
     @property
     def is_consistent(self) -> bool:
         """True if the state is correct, and no change of it was interrupted or is running."""
-        return not (self._is_inconsistent or self.damage)
+        return not (self._is_inconsistent or self.is_wrong or self.damage)
 
     @property
     def damage(self) -> str:
@@ -480,7 +482,9 @@ class StateMachineRunner:
 
     @property
     def has_digest(self) -> bool:
-        """Return True if the state machine implements `digest`."""
+        """Return True if the state machine implements `digest`, or `start_digest`."""
+        if self.persistent is not None:
+            return type(self.persistent).start_digest is not PersistentStateMachine.start_digest
         return type(self.state_machine).digest is not AbstractStateMachine.digest
 
     async def digest(self, index: int) -> bytes:
@@ -489,6 +493,21 @@ class StateMachineRunner:
         digest = await self._read("digest", self.state_machine.digest)
         # A state machine can return its complete state. That must not leave this node.
         return blake2b(digest, digest_size=16).digest()
+
+    async def start_digest(self, machine: PersistentStateMachine) -> asyncio.Future[bytes]:
+        """Like `digest`, but entries can be applied while the returned future is pending.
+
+        It raises the exceptions of the state machine. `digest_seconds` has its duration.
+        """
+        compute = await self._read_on_thread("start_digest", machine.start_digest)
+
+        def run() -> bytes:
+            start = self._writer.clock()
+            digest = compute()
+            self.digest_seconds = self._writer.clock() - start
+            return blake2b(digest, digest_size=16).digest()
+
+        return self._writer.run(run)
 
     async def encode(self) -> bytes:
         """Return the encoded state machine, or raise QueryFailed."""

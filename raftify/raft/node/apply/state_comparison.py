@@ -22,12 +22,16 @@ from raftify.raft.node.apply.runner import StateMachineRunner
 from raftify.raft.node.leader.leader_client import LeaderClient
 from raftify.raft.node.leader.leader_transfer import LeaderTransfer
 from raftify.raft.node.shared.context import NodeContext
+from raftify.raft.state_machine import PersistentStateMachine
 from raftify.raft.wire.records import CompareStates, CorrectState, StateCommand, encode_command
+from raftify.raft.wire.report import RunningState
 
 #: Number of comparisons for which this node remembers its digest.
 _MAX_DIGESTS: Final = 4
 #: Seconds until the leader's snapshot is requested again.
 _REQUEST_INTERVAL: Final = 1.0
+#: The interval of comparisons is at least this multiple of the time of a `start_digest`.
+_PAUSE_FACTOR: Final = 50
 _CAUSES: Final = (
     "Probably `apply` or `digest` was changed in this release, or is not deterministic (clocks, "
     "random numbers, the order of a set), or a read has changed the state"
@@ -42,7 +46,8 @@ class StateComparison:
     members that are down at the moment, and each later replay, can check their state, too.
 
     A member with another digest stops, and keeps its log. If its next start does not produce the
-    correct state either, it installs the leader's snapshot (decision 23).
+    correct state either, it installs the leader's snapshot (decision 23). A
+    `PersistentStateMachine` does that at once, because the likely cause is its disk.
     """
 
     def __init__(
@@ -71,6 +76,9 @@ class StateComparison:
         #: Digests by the index of the comparison. They are empty if they could not be computed.
         self._digests: dict[int, bytes] = {}
         self._next_time = float("inf")
+        #: The running digest of a `PersistentStateMachine`, by the index of its comparison.
+        self._running: dict[int, asyncio.Future[bytes]] = {}
+        self._start_index = context.storage.last_index()
         #: The difference that `check_replay` has found again, if a leader's snapshot can repair it.
         self._unrepaired: StateDiverged | None = None
         #: The result of `RestartFiles.has_diverged`.
@@ -85,17 +93,21 @@ class StateComparison:
         The digest of a single member serves to check its replay.
         """
         state, now = self._state, asyncio.get_running_loop().time()
-        self._next_time = min(self._next_time, now + self._interval)
-        if not state.is_leader or not self._interval or not self._runner.has_digest:
-            self._next_time = now + self._interval
+        interval = max(self._interval, _PAUSE_FACTOR * self._runner.digest_seconds)
+        self._next_time = min(self._next_time, now + interval)
+        if not (state.is_leader and self._interval and self._runner.has_digest) or self._running:
+            self._next_time = now + interval
         elif now >= self._next_time:
-            self._next_time = now + self._interval
+            self._next_time = now + interval
             self._background.add(
                 asyncio.create_task(self._compare()), "compare the states of the members"
             )
 
     async def _compare(self) -> None:
         index = await self._append(CompareStates())
+        if self._runner.persistent is not None:  # the others need about as long
+            await self.digest_at(index, timeout=self._config.snapshot_timeout)
+            self._next_time = float("inf")  # the next tick starts the interval
         peers = self._state.membership.peers
         found = await asyncio.gather(*(self._ask(i, index) for i in peers))
         digests = {i: digest for i, digest in zip(peers, found, strict=True) if digest}
@@ -113,7 +125,8 @@ class StateComparison:
         """Return the digest of a member, or b"" if it does not answer."""
         try:
             async with self._members.connect(node_id) as member:
-                return await member.state_digest(index, timeout=self._timeout)
+                timeout = self._timeout + 2 * self._runner.digest_seconds
+                return await member.state_digest(index, timeout=timeout)
         except RaftifyError as error:
             self._logger.debug("node %d sent no digest of its state: %s", node_id, error)
             return b""
@@ -131,8 +144,10 @@ class StateComparison:
         if not has_majority:
             correct = digests.get(self._state.node_id, b"")
         differing = sorted(i for i, digest in digests.items() if digest != correct)
+        is_persistent = self._runner.persistent is not None
         if has_majority:
-            result = f"The nodes {differing} differ from the majority and stop"
+            action = "install a leader's snapshot" if is_persistent else "stop"
+            result = f"The nodes {differing} differ from the majority and {action}"
         elif is_decided:
             result = f"There is no majority, so the nodes {differing} install the leader's snapshot"
         else:
@@ -143,7 +158,7 @@ class StateComparison:
                 index,
                 ", ".join(f"node {i} has digest {digests[i].hex()}" for i in sorted(digests)),
                 result,
-                _CAUSES,
+                "Check their disks" if is_persistent else _CAUSES,
             )
         if has_majority or (correct and is_decided and differing):
             await self._append(CorrectState(index, correct, install_snapshot=not has_majority))
@@ -153,7 +168,10 @@ class StateComparison:
     async def digest_at(self, index: int, *, timeout: float) -> bytes:
         """Return the digest after the comparison at `index`; see `NodeApi.state_digest`."""
         await self._state.wait_until(
-            lambda: index in self._digests or self._state.applied > index,
+            lambda: (
+                index in self._digests
+                or (self._state.applied > index and index not in self._running)
+            ),
             timeout=timeout,
             what=f"the comparison at index {index}",
         )
@@ -166,10 +184,10 @@ class StateComparison:
             StateDiverged: the state of this node differs from that of the majority.
         """
         if isinstance(command, CompareStates):
-            self._digests[index] = await self._compute(index)
-            if len(self._digests) > _MAX_DIGESTS:
-                del self._digests[min(self._digests)]
-            self._state.notify()
+            if self._runner.persistent is None:
+                self._remember(index, await self._compute(index))
+            else:
+                await self._start_digest(self._runner.persistent, index)
             return
         assert isinstance(command, CorrectState)
         own = self._digests.get(command.index, b"")
@@ -186,11 +204,41 @@ class StateComparison:
             self._background.add(
                 asyncio.create_task(self._follow_leader()), "install the leader's snapshot"
             )
+        elif (machine := self._runner.persistent) is not None:
+            machine.damage = f"its state at index {command.index} differs from the majority's"
+            await self.replace_state(StateDiverged(machine.damage, index=command.index))
         elif not self._is_accepted(command.index):
             self._runner.is_wrong = True
             self._runner.hold_reads()
             await self._set_diverged(has_diverged=True)
             raise self._error(command.index)
+
+    def _remember(self, index: int, digest: bytes) -> None:
+        self._digests[index] = digest
+        if len(self._digests) > _MAX_DIGESTS:
+            del self._digests[min(self._digests)]
+        self._state.notify()
+
+    async def _start_digest(self, machine: PersistentStateMachine, index: int) -> None:
+        """Begin a digest. It reads the whole state, so a replay of the log computes none."""
+
+        def on_done(future: asyncio.Future[bytes]) -> None:
+            is_valid = self._running.pop(index, None) is not None and not future.cancelled()
+            error = None if future.cancelled() else future.exception()
+            if error is not None and self._state.running is RunningState.RUNNING:
+                self._logger.warning("cannot compare the state of this node: %s", error)
+            self._remember(index, future.result() if is_valid and error is None else b"")
+
+        if self._running or index <= self._start_index or not self._runner.has_digest:
+            self._remember(index, b"")
+            return
+        try:
+            self._running[index] = await self._runner.start_digest(machine)
+        except Exception as error:  # noqa: BLE001 - a comparison must not stop the node
+            self._logger.warning("cannot compare the state of this node: %s", error)
+            self._remember(index, b"")
+        else:
+            self._running[index].add_done_callback(on_done)
 
     async def check_replay(self) -> None:
         """At the start, apply the log up to the last agreed digest, and compare the state with it.
@@ -318,6 +366,7 @@ class StateComparison:
     def on_restored(self) -> None:
         """Forget the digests of the state that a snapshot has replaced."""
         self._digests.clear()
+        self._running.clear()
 
     async def _compute(self, index: int) -> bytes:
         if not self._runner.has_digest or index < self._runner.stored_index:

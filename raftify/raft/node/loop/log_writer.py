@@ -210,6 +210,8 @@ class WriteBehindLog:
     def __init__(self, storage: StableStorage, on_missing: Callable[[int, int], None]) -> None:
         self._storage = storage
         self._on_missing = on_missing
+        #: Returns True while this node's snapshot must not be sent, because it may be wrong.
+        self.withholds_snapshot: Callable[[], bool] = lambda: False
         self._entries: list[Entry] = []
         self._offset = 0
         self._snapshot: Snapshot | None = None
@@ -281,6 +283,8 @@ class WriteBehindLog:
         return self._storage.last_index()
 
     def snapshot(self, request_index: int, to: int) -> Snapshot:
+        if self.withholds_snapshot():
+            raise SnapshotTemporarilyUnavailable("the state of this node is wrong")
         try:
             return self._storage.snapshot(request_index, to)
         except SnapshotTemporarilyUnavailable:
