@@ -36,7 +36,7 @@ USERS = {
     "grpc": ["raft/transport"],
     "hypothesis": ["testing"],
     "lmdb": ["raft/storage/lmdb", "objects/store"],
-    "msgspec": ["objects", "coordination", "monitoring", "testing"],
+    "msgspec": ["objects", "cli/objects", "coordination", "monitoring", "testing"],
     "prometheus_client": ["monitoring"],
     "pytest": ["testing"],
     "rich": ["cli"],
