@@ -177,7 +177,7 @@ async def test_measuring_a_restart(tmp_path: Path) -> None:
 @pytest.mark.long
 @pytest.mark.timeout(180)
 async def test_measuring_a_state_class(tmp_path: Path) -> None:
-    async with program("-m", "benchmarks.model", "--quick", "--results", str(tmp_path)) as bench:
+    async with program("-m", "benchmarks.objects", "--quick", "--results", str(tmp_path)) as bench:
         output, _ = await bench.communicate()
     assert bench.returncode == 0, output.decode()
-    assert "time of State / JSON, 1,024 in flight" in (tmp_path / "model.md").read_text()
+    assert "of hand-written" in (tmp_path / "objects.md").read_text()
