@@ -13,7 +13,7 @@ from msgspec import msgpack
 
 from raftify import Change, Client, Config, Node, State, Table, blocking, command, context, query
 from raftify.errors import ChangesLost, ConfigError, RejectEntry, TransportError, UnsupportedCommand
-from raftify.objects.store.records import Changes, Committed, Entry, Head
+from raftify.objects.store.records import ChangeEntry, Changes, Head, LoggedTransaction
 from raftify.objects.watch import history
 from raftify.raft.storage.records.store import RecordStorage
 from raftify.testing.simulation import SimulatedNode
@@ -225,8 +225,8 @@ async def test_schedule_21_b_a_restarted_member_has_all_changes_or_says_so(
 async def test_schedule_21_c_a_rejected_entry_is_not_shown(members: Members) -> None:
     leader, second, _ = await members.roles()
     revision = await deposit(members, leader)
-    closed = Committed(revision + 1, "close", Changes({b"accounts\0ann\0\0": None}))
-    entry = Entry((0, 99), Head((0, 100), revision + 1), [closed], Changes())
+    closed = LoggedTransaction(revision + 1, "close", Changes({b"accounts\0ann\0\0": None}))
+    entry = ChangeEntry((0, 99), Head((0, 100), revision + 1), [closed], Changes())
     with pytest.raises(RejectEntry, match="another state"):
         await leader.raft.leadership(leader.raft.metrics().term).append(msgpack.encode(entry))
     await deposit(members, leader)

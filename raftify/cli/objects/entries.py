@@ -11,7 +11,7 @@ from typing import Final
 from msgspec import MsgspecError, msgpack
 
 from raftify.errors import MalformedMessage, RaftifyError
-from raftify.objects.store.records import FRAMEWORK, SHAPE, Changes, Entry, after_prefix
+from raftify.objects.store.records import FRAMEWORK, SHAPE, ChangeEntry, Changes, after_prefix
 from raftify.objects.store.snapshot import MAGIC, read_records
 from raftify.objects.values.display import show_key, show_value
 from raftify.objects.values.keys import KeyLayout
@@ -61,7 +61,7 @@ class EntryTexts:
         if not data.startswith(_ENTRY_START):
             return None
         try:
-            entry = msgpack.decode(data, type=Entry)
+            entry = msgpack.decode(data, type=ChangeEntry)
             for transaction in entry.transactions:
                 self._learn(transaction.changes.records.get(SHAPE))
             text = ""
@@ -73,7 +73,7 @@ class EntryTexts:
             return None
         return text.removeprefix("; ") or f"revision {entry.head.revision}: no change"
 
-    def _parts(self, entry: Entry) -> Iterator[str]:
+    def _parts(self, entry: ChangeEntry) -> Iterator[str]:
         for transaction in entry.transactions:
             name = transaction.command or "(change of shape)"
             yield f"; revision {transaction.revision} {name}"

@@ -17,11 +17,11 @@ from raftify.objects.state.overlay import Overlay
 from raftify.objects.state.transaction import MAX_TRANSACTION_BYTES, run_command
 from raftify.objects.store.records import (
     MAX_KEY_BYTES,
+    ChangeEntry,
     Changes,
-    Committed,
-    Entry,
     EntryId,
     Head,
+    LoggedTransaction,
     StoreReader,
     read_head,
 )
@@ -76,7 +76,7 @@ class Batch(Struct, array_like=True):
     """The output of a `ExecutorJob`.
 
     Attributes:
-        entry: the encoded `Entry`. It is empty if the quota has refused all requests.
+        entry: the encoded `ChangeEntry`. It is empty if the quota has refused all requests.
         results: of the first requests. Callers get them only when `apply` has accepted the entry.
         enlarges: a transaction enlarges the data, so the entry must not use the reserve.
         warning: about a field that is too large, or why the shape cannot be stored.
@@ -96,7 +96,7 @@ class _Draft:
     view: Overlay
     sessions: Sessions
     batch: Batch
-    transactions: list[Committed]
+    transactions: list[LoggedTransaction]
     revision: int
     time: float
     elapsed: float
@@ -119,7 +119,7 @@ class Executor:
         self._definition = definition
         self._open_reader = open_reader
         self._clock = clock
-        self._pending: list[Entry] = []
+        self._pending: list[ChangeEntry] = []
         #: For the time limit, on another thread: the running request, and its snapshot.
         self.position = IDLE
         self.reader: StoreReader | None = None
@@ -164,7 +164,9 @@ class Executor:
         self._pending = chain
         return head
 
-    def _start(self, job: ExecutorJob, head: Head, view: Overlay, batch: Batch) -> Entry | None:
+    def _start(
+        self, job: ExecutorJob, head: Head, view: Overlay, batch: Batch
+    ) -> ChangeEntry | None:
         is_recovered, transactions = head.cluster_uid not in ("", job.cluster_uid), []
         recoveries = max(head.recoveries + is_recovered, job.recoveries)
         revision = head.revision + (recoveries - head.recoveries) * RECOVERY_STEP
@@ -177,11 +179,13 @@ class Executor:
                 )
                 return None
             revision += 1
-            transactions.append(Committed(revision, "", changes))
+            transactions.append(LoggedTransaction(revision, "", changes))
         new = Head(job.id, revision, head.time, head.elapsed, job.cluster_uid, recoveries)
-        return Entry(head.id, new, transactions, Changes())
+        return ChangeEntry(head.id, new, transactions, Changes())
 
-    def _execute(self, job: ExecutorJob, head: Head, view: Overlay, batch: Batch) -> Entry | None:
+    def _execute(
+        self, job: ExecutorJob, head: Head, view: Overlay, batch: Batch
+    ) -> ChangeEntry | None:
         sessions = Sessions(view, max(head.elapsed, job.requests[0].monotonic + job.elapsed_offset))
         draft = _Draft(job, view, sessions, batch, [], head.revision, head.time, head.elapsed)
         clock, results = self._clock, batch.results
@@ -197,7 +201,7 @@ class Executor:
         new = Head(
             job.id, draft.revision, draft.time, draft.elapsed, job.cluster_uid, head.recoveries
         )
-        return Entry(head.id, new, draft.transactions, sessions.finish())
+        return ChangeEntry(head.id, new, draft.transactions, sessions.finish())
 
     def _answer(self, draft: _Draft, request: Request) -> bytes | Refusal:
         draft.time = max(draft.time, request.time)
@@ -231,7 +235,7 @@ class Executor:
                     return None
                 draft.batch.enlarges = True
             draft.view.update(outcome.changes)
-            draft.transactions.append(Committed(revision, outcome.command, outcome.changes))
+            draft.transactions.append(LoggedTransaction(revision, outcome.command, outcome.changes))
         if outcome.large_field:
             draft.batch.warning = outcome.large_field
         draft.size += outcome.size

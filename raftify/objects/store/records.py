@@ -84,7 +84,7 @@ class Changes(Struct, array_like=True):
     ranges: list[tuple[bytes, bytes]] = []
 
 
-class Committed(Struct, array_like=True):
+class LoggedTransaction(Struct, array_like=True):
     """A transaction that has changed records. `command` is empty for a change of shape."""
 
     revision: int
@@ -92,7 +92,7 @@ class Committed(Struct, array_like=True):
     changes: Changes
 
 
-class Entry(Struct, array_like=True):
+class ChangeEntry(Struct, array_like=True):
     """A batch of transactions. It takes effect only if `base` is the id of the stored `Head`.
 
     The store applies `transactions` in their order, then `sessions`, and then it stores `head`.
@@ -100,7 +100,7 @@ class Entry(Struct, array_like=True):
 
     base: EntryId
     head: Head
-    transactions: list[Committed]
+    transactions: list[LoggedTransaction]
     sessions: Changes
 
 

@@ -15,11 +15,19 @@ from raftify.errors import RejectEntry, StorageCorrupted
 from raftify.objects.store.directory import RecordDirectory
 from raftify.objects.store.lmdb_file import LmdbRecords
 from raftify.objects.store.memory import MemoryRecords
-from raftify.objects.store.records import HEAD, SHAPE, Changes, Entry, Head, StoreReader, read_head
+from raftify.objects.store.records import (
+    HEAD,
+    SHAPE,
+    ChangeEntry,
+    Changes,
+    Head,
+    StoreReader,
+    read_head,
+)
 from raftify.objects.store.snapshot import read_records, write_records
 from raftify.raft.state_machine import BinaryWriter, PersistentStateMachine
 
-_decode_entry: Final = msgpack.Decoder(Entry).decode
+_decode_entry: Final = msgpack.Decoder(ChangeEntry).decode
 
 
 class Replica(PersistentStateMachine):
@@ -40,7 +48,7 @@ class Replica(PersistentStateMachine):
         self.shape: bytes | None = None
         #: Is called on the state machine's thread with the previous head, after each accepted
         #: entry. The entry is None if the records were replaced.
-        self.on_applied: Callable[[Head, Entry | None], None] = lambda _head, _entry: None
+        self.on_applied: Callable[[Head, ChangeEntry | None], None] = lambda _head, _entry: None
         self._problems_lock = Lock()
 
     # -- for the member ---------------------------------------------------------------------

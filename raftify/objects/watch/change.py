@@ -9,7 +9,7 @@ from raftify.errors import ConfigError
 from raftify.objects.state.definition import Definition
 from raftify.objects.state.state import State
 from raftify.objects.state.table import K, Table, V
-from raftify.objects.store.records import FRAMEWORK, Committed, after_prefix
+from raftify.objects.store.records import FRAMEWORK, LoggedTransaction, after_prefix
 from raftify.objects.values.keys import KeyCodec
 from raftify.objects.values.shape import Field
 
@@ -39,7 +39,7 @@ class Change(Generic[S]):
 
     __slots__ = ("_changes", "_definition", "command", "revision")
 
-    def __init__(self, definition: Definition, transaction: Committed, /) -> None:
+    def __init__(self, definition: Definition, transaction: LoggedTransaction, /) -> None:
         self._definition = definition
         self._changes = transaction.changes
         self.revision: int = transaction.revision

@@ -20,7 +20,7 @@ from raftify.errors import (
     Overloaded,
     UnsupportedCommand,
 )
-from raftify.objects.store.records import Changes, Committed, Entry, Head
+from raftify.objects.store.records import ChangeEntry, Changes, Head, LoggedTransaction
 from raftify.objects.store.replica import Replica
 from raftify.raft.api.raft import Raft
 
@@ -38,7 +38,7 @@ _PROGRESS_SECONDS: Final = 0.5
 #: Seconds until a watch asks the leader again.
 _RETRY_INTERVAL: Final = 0.1
 
-_decode_transactions: Final = msgpack.Decoder(list[Committed]).decode
+_decode_transactions: Final = msgpack.Decoder(list[LoggedTransaction]).decode
 
 
 class WatchRequest(Struct, array_like=True, forbid_unknown_fields=True):
@@ -59,7 +59,7 @@ class WatchUpdate(Struct, array_like=True):
 
     revision: int
     cluster_uid: str
-    transactions: list[Committed] = []
+    transactions: list[LoggedTransaction] = []
 
 
 class ChangeHistory:
@@ -86,7 +86,7 @@ class ChangeHistory:
             self._head = self._replica.head
             self._start = self._head.revision
 
-    def _on_applied(self, previous: Head, entry: Entry | None) -> None:
+    def _on_applied(self, previous: Head, entry: ChangeEntry | None) -> None:
         head = self._replica.head
         with self._lock:
             if head.revision <= self._head.revision:
@@ -198,13 +198,13 @@ class ChangeHistory:
             return head, last, [data for _, data in entries[first:end]]
 
 
-def _select(transaction: Committed, request: WatchRequest) -> Committed | None:
+def _select(transaction: LoggedTransaction, request: WatchRequest) -> LoggedTransaction | None:
     low, high, changes = request.low, request.high, transaction.changes
     records = {key: value for key, value in changes.records.items() if low <= key < high}
     ranges = [(start, stop) for start, stop in changes.ranges if start < high and low < stop]
     if not (records or ranges):
         return None
-    return Committed(transaction.revision, transaction.command, Changes(records, ranges))
+    return LoggedTransaction(transaction.revision, transaction.command, Changes(records, ranges))
 
 
 def _lost(revision: int, reason: str) -> ChangesLost:

@@ -19,7 +19,7 @@ from raftify.errors import (
 )
 from raftify.objects.leader import sessions
 from raftify.objects.leader.executor import Executor, ExecutorJob, Request
-from raftify.objects.store.records import Changes, Committed, Entry, StoreReader
+from raftify.objects.store.records import ChangeEntry, Changes, LoggedTransaction, StoreReader
 from raftify.objects.store.replica import Replica
 from raftify.raft.sessions import LEADER_HEADER, OPEN_ENTRY, SESSION_PREFIX, STAMP
 from tests.objects.leader.ledger import (
@@ -45,7 +45,9 @@ def next_entry(replica: Replica, changes: Changes) -> bytes:
     """Return an entry that fits the state of `replica`, and that no executor knows."""
     head = replica.head
     new = structs.replace(head, id=(head.id[0], 10**6), revision=head.revision + 1)
-    return msgpack.encode(Entry(head.id, new, [Committed(new.revision, "", changes)], Changes()))
+    return msgpack.encode(
+        ChangeEntry(head.id, new, [LoggedTransaction(new.revision, "", changes)], Changes())
+    )
 
 
 @replicated(Ledger)
@@ -75,7 +77,7 @@ async def test_schedule_2_an_entry_does_not_fit_the_replacement_of_its_base(
         entry.future.set_exception(Overloaded("refused"))
     assert (await second, await third) == (1, 101)
     # One entry has taken the place of T1.
-    assert leader.machine.head.id[1] == msgpack.decode(t2.data, type=Entry).head.id[1] + 1
+    assert leader.machine.head.id[1] == msgpack.decode(t2.data, type=ChangeEntry).head.id[1] + 1
     with pytest.raises(RejectEntry, match="another state"):
         await t2.append()
     assert await balance(members) == 101

@@ -25,7 +25,7 @@ from raftify.objects.state import context as scopes
 from raftify.objects.state.context import Interrupted, context
 from raftify.objects.state.table import Table
 from raftify.objects.state.transaction import MAX_TRANSACTION_BYTES, run_command
-from raftify.objects.store.records import Committed
+from raftify.objects.store.records import LoggedTransaction
 from tests.objects.state.stores import CONTEXT, Scripted, Store
 
 
@@ -133,7 +133,7 @@ def test_only_changes_are_written_and_their_size_is_known(store: Store) -> None:
     store.execute("s.t[1] = [1]; s.blobs[1] = bytes(70_000); s.count = 5")
     outcome = store.outcome
     assert outcome.changes is not None
-    encoded = msgpack.encode(Committed(1 << 60, outcome.command, outcome.changes))
+    encoded = msgpack.encode(LoggedTransaction(1 << 60, outcome.command, outcome.changes))
     assert 0 <= outcome.size - len(encoded) - len(outcome.result) < 200
     assert outcome.growth > 70_000
     store.execute(

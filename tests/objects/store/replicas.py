@@ -9,14 +9,14 @@ from msgspec import msgpack
 
 from raftify import Raft
 from raftify.objects.store.lmdb_file import LmdbRecords
-from raftify.objects.store.records import Changes, Committed, Entry, Head, StoreReader
+from raftify.objects.store.records import ChangeEntry, Changes, Head, LoggedTransaction, StoreReader
 from raftify.objects.store.replica import Replica
 
 
 def entry_after(head: Head, *changes: Changes, term: int = 1) -> bytes:
     new = Head((term, head.id[1] + 1), head.revision + 1)
-    transactions = [Committed(new.revision, "test", change) for change in changes]
-    return msgpack.encode(Entry(head.id, new, transactions, Changes()))
+    transactions = [LoggedTransaction(new.revision, "test", change) for change in changes]
+    return msgpack.encode(ChangeEntry(head.id, new, transactions, Changes()))
 
 
 def apply(replica: Replica, *changes: Changes) -> None:

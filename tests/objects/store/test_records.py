@@ -19,8 +19,8 @@ from raftify.objects.store.lmdb_file import LmdbRecords
 from raftify.objects.store.records import (
     MAX_KEY_BYTES,
     SHAPE,
+    ChangeEntry,
     Changes,
-    Entry,
     Head,
     StoreReader,
     read_head,
@@ -93,7 +93,7 @@ def test_the_limits_of_keys_and_ranges(replica: Replica) -> None:
 
 
 def test_only_an_entry_of_the_leader_with_the_stored_base_takes_effect(replica: Replica) -> None:
-    calls: list[tuple[Head, Entry | None]] = []
+    calls: list[tuple[Head, ChangeEntry | None]] = []
     replica.on_applied = lambda *arguments: calls.append(arguments)
     data = entry_after(Head(), Changes({b"a": b"1", SHAPE: b"shape"}))
     with pytest.raises(RejectEntry, match="only the leader"):
@@ -102,7 +102,7 @@ def test_only_an_entry_of_the_leader_with_the_stored_base_takes_effect(replica: 
     replica.apply(data)
     with pytest.raises(RejectEntry, match="another state"):
         replica.apply(entry_after(Head(), Changes({b"a": b"2"})))
-    assert calls == [(Head(), msgpack.decode(data, type=Entry))]
+    assert calls == [(Head(), msgpack.decode(data, type=ChangeEntry))]
     reader = replica.reader()
     assert (read_head(reader), replica.shape) == (replica.head, b"shape")
     assert contents(reader) == {b"a": b"1"}
