@@ -42,6 +42,8 @@ class Definition:
         self.shape = Shape.of(self.fields, kind._raftify_version, kind._raftify_removes)
         self.commands: dict[str, Method] = {}
         self.queries: dict[str, Method] = {}
+        #: The methods and the classes of their undeclared exceptions that are in the log.
+        self.logged: set[tuple[str, str]] = set()
         self._methods: dict[object, Method] = {}
         for name in dict.fromkeys(n for base in reversed(kind.__mro__) for n in vars(base)):
             if name not in self.fields and not name.startswith(("__", "_raftify", "_abc_")):

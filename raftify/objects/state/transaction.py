@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 import traceback
 from collections.abc import Callable, Iterator, MappingView
 from typing import Any, Final, TypeVar
@@ -9,6 +10,7 @@ from typing import Any, Final, TypeVar
 from msgspec import Struct
 
 from raftify.errors import ConfigError, RaftifyError, StorageError, UnsupportedCommand
+from raftify.errors.text import line_logger
 from raftify.objects.state.context import (
     CURRENT,
     HOW_TO_SPLIT,
@@ -20,7 +22,7 @@ from raftify.objects.state.context import (
 from raftify.objects.state.definition import Definition, Marker
 from raftify.objects.state.table import Table
 from raftify.objects.store.records import COUNT, Changes, Reader
-from raftify.objects.values.methods import Method, encode_failure, split_call
+from raftify.objects.values.methods import Method, describe_error, encode_failure, split_call
 
 R = TypeVar("R")
 
@@ -31,6 +33,8 @@ LARGE_FIELD_BYTES: Final = 32 << 10
 #: At least the bytes that an entry needs around a key and its value, and around a transaction.
 _RECORD_BYTES: Final = 8
 _TRANSACTION_BYTES: Final = 32
+_LOGGED_FRAMES: Final = 10
+_LOGGER: Final = line_logger(logging.getLogger("raftify"))
 
 
 class CommandOutcome(Struct):
@@ -252,6 +256,8 @@ def _run(transaction: StateTransaction, methods: dict[str, Method], call: bytes)
 
 
 def _encode_exception(transaction: StateTransaction, method: Method, error: BaseException) -> bytes:
+    if not isinstance(error, method.raises):
+        _log_once(transaction.definition, method, error)
     result = method.encode_exception(error)
     if len(result) <= MAX_TRANSACTION_BYTES - _TRANSACTION_BYTES:
         return result
@@ -261,6 +267,19 @@ def _encode_exception(transaction: StateTransaction, method: Method, error: Base
             f"{MAX_TRANSACTION_BYTES >> 20} MiB. Put less data into the exception"
         )
     )
+
+
+def _log_once(definition: Definition, method: Method, error: BaseException) -> None:
+    """The caller gets only the message, so the log has the stack."""
+    key = method.name, type(error).__qualname__
+    if key not in definition.logged:
+        definition.logged.add(key)
+        _LOGGER.warning(
+            "%s raised %s; later ones are not logged", method.label, describe_error(error)
+        )
+        for frame in traceback.extract_tb(error.__traceback__, -_LOGGED_FRAMES):
+            if frame.filename != __file__:
+                _LOGGER.warning("  at %s:%s in %s", frame.filename, frame.lineno, frame.name)
 
 
 def _unknown(transaction: StateTransaction, name: str) -> UnsupportedCommand:

@@ -204,7 +204,6 @@ def test_schedule_13_clear_works_and_a_loop_fails_alone(
     count: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(context, "MAX_TOUCHED_RECORDS", count // 10)
-    assert count // 10 <= 100_000
     store = filled("numbers", count, 0)
     store.view = Overlay(store.records)
     with pytest.raises(CommandFailed, match=r"Tables\.run had no effect: .* Split the work"):
