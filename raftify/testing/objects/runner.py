@@ -204,9 +204,11 @@ class _Search:
         generator = ArgumentGenerator(random, self._examples)
         # With equal weights, a queue would stay short in all seeds.
         weights = [random.choice([1, 2, 5]) for _ in self._methods]
+        # With long pauses in all seeds, each deadline would pass before the next use of its record.
+        pauses = _PAUSES[: random.randint(3, len(_PAUSES))]
         run.check_invariant("in the initial state")
         for number, method in enumerate(random.choices(self._methods, weights, k=_CALLS)):
-            if pause := random.choice(_PAUSES):
+            if pause := random.choice(pauses):
                 run.perform(pause)
             try:
                 call = _Call(f"_r{number}_", method, generator.draw(method, run.results))

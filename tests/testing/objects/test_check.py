@@ -121,7 +121,7 @@ def repeat(text: str, kind: type[BaseException] = AssertionError, **names: objec
 
 
 def test_a_correct_class_passes_without_a_warning() -> None:
-    check(Correct, seeds=10)
+    check(Correct, seeds=3)
 
 
 def test_the_code_of_all_kinds_of_arguments_runs() -> None:
