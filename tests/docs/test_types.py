@@ -49,7 +49,7 @@ def program(page: Path) -> str:
 async def test_programs_and_documented_code_have_correct_types(tmp_path: Path) -> None:
     """One run of mypy checks all files, because most of its time is spent on raftify itself."""
     pages = [TOP / "README.md", *sorted((TOP / "docs").rglob("*.md"))]
-    files = [Path(__file__).with_name("user_program.py")]
+    files = [Path(__file__).with_name(name) for name in ("user_program.py", "user_class.py")]
     for page in pages:
         if snippets(page) and page.name not in NOT_CHECKED:
             stem = page.parent.name + "_" + page.stem.replace("-", "_")

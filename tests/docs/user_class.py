@@ -1,0 +1,79 @@
+"""A user's `State` class for the test of raftify's type annotations; see test_types.py.
+
+Each `type: ignore` marks an error that mypy must report. mypy also reports an unnecessary one.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from datetime import datetime
+from typing import assert_type
+from uuid import UUID, uuid4
+
+from raftify import Client, Node, State, Table, command, context, query
+from raftify.testing import MemoryCluster, check
+
+
+@dataclass
+class Seat:
+    price: int
+
+
+class Hall(State, version=2, removes=("rows",)):
+    sold: int = 0
+    seats: Table[str, Seat]
+    tickets: Table[UUID, str]
+    prices: Table[tuple[str, int], int]
+    visits: Table[tuple[str, datetime, int], bool]
+
+    @command(raises=(KeyError,), time_limit=1)
+    def sell(self, seat: str, discount: int) -> UUID:
+        self.prices[seat, context().revision] = self.seats[seat].price - discount
+        self.tickets[key := uuid4()] = seat
+        return key
+
+    @query
+    def latest(self, seat: str) -> list[int]:
+        for key, _ in self.visits.with_prefix(seat, context().now):
+            assert_type(key, tuple[str, datetime, int])
+        return [price for _, price in self.prices.with_prefix(seat, reverse=True, limit=10)]
+
+    def mistakes(self) -> None:
+        self.seats[1]  # type: ignore[index]
+        self.seats["a1"] = 5  # type: ignore[assignment]
+        self.seats["a1"].prize = 5  # type: ignore[attr-defined]
+        self.seats = {}  # type: ignore[assignment]
+        self.prices.with_prefix(5)  # type: ignore[arg-type]
+        self.seats.with_prefix(b"a")  # type: ignore[arg-type]
+        self.tickets.with_prefix("a")  # type: ignore[arg-type]
+        self.seats.first()[0]  # type: ignore[index]
+
+
+class Other(State):
+    @command
+    def reset(self) -> None:
+        _: Table[float, str]  # type: ignore[type-var]
+
+
+def use_an_instance(cluster: MemoryCluster) -> None:
+    hall = Hall()
+    hall.seats.update(a1=Seat(10))
+    assert_type(hall.sell("a1", 5), UUID)
+    assert hall.seats == {"a1": Seat(10)}
+    Hall(sold=1)  # type: ignore[call-arg]
+    hall.slod = 1  # type: ignore[attr-defined]
+    check(Hall, invariant=lambda state: state.slod >= 0)  # type: ignore[attr-defined]
+    assert_type(cluster.node(Hall), Node[Hall])
+
+
+async def use(node: Node[Hall], client: Client[Hall]) -> None:
+    assert_type(await node.call(Hall.sell, "a1", discount=5), UUID)
+    assert_type(await client.read(Hall.latest, "a1"), list[int])
+    assert_type(await node.read(lambda hall: hall.seats["a1"]), Seat)
+    assert_type(await node.read(lambda hall: dict(hall.seats.with_prefix("a"))), dict[str, Seat])
+    await node.call(Hall.sell, "a1")  # type: ignore[call-arg]
+    await node.call(Hall.sell, "a1", "5")  # type: ignore[arg-type]
+    await node.call(Other.reset)  # type: ignore[arg-type]
+    async for change in await client.watch():
+        for name, seat in change.records(lambda hall: hall.seats):
+            assert_type((name, seat), tuple[str, Seat | None])
