@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import Self
+from typing import Self, cast
 
 from raftify.objects.caller import S, StateCaller
 from raftify.raft.client import RaftServiceClient, create_client
@@ -36,7 +36,7 @@ class Client(StateCaller[S]):
     @property
     def raft(self) -> RaftServiceClient:
         """The framework's client, for metrics and membership changes."""
-        return self._client
+        return cast("RaftServiceClient", self._connected()[0])
 
     async def __aenter__(self) -> Self:
         return self

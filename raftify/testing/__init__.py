@@ -1,6 +1,7 @@
 """Test tools for programs that use raftify.
 
 - `check`, which tests a `State` class with generated calls, and `Clock`, which sets its time
+- `MemoryCluster`, which runs each `Node` and `Client` of a test in memory
 - Conformance suites for state machines and storage backends, as base classes for pytest classes
 - `MemoryNetwork`, a transport for clusters in one process
 - `raftify.testing.simulation`: deterministic simulation of a cluster in virtual time
@@ -19,6 +20,7 @@ from typing import TYPE_CHECKING
 if TYPE_CHECKING:
     from raftify.testing.memory_network import MemoryNetwork, MemoryRemote, MemoryTransport
     from raftify.testing.objects.clock import Clock
+    from raftify.testing.objects.cluster import MemoryCluster
     from raftify.testing.objects.runner import check
     from raftify.testing.suites.state_machine import StateMachineSuite
     from raftify.testing.suites.storage import (
@@ -31,6 +33,7 @@ _MODULES = {
     "Clock": "objects.clock",
     "CrashSafeStorageSuite": "suites.storage",
     "DurableStorageSuite": "suites.storage",
+    "MemoryCluster": "objects.cluster",
     "MemoryNetwork": "memory_network",
     "MemoryRemote": "memory_network",
     "MemoryTransport": "memory_network",
@@ -42,6 +45,7 @@ __all__ = [
     "Clock",
     "CrashSafeStorageSuite",
     "DurableStorageSuite",
+    "MemoryCluster",
     "MemoryNetwork",
     "MemoryRemote",
     "MemoryTransport",

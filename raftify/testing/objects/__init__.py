@@ -1,1 +1,1 @@
-"""The parts of `raftify.testing.check`, which tests a `State` class."""
+"""Test tools for a `State` class: `check`, `Clock` and `MemoryCluster`."""

@@ -1,0 +1,167 @@
+"""`MemoryCluster` runs each node and client in memory, and `Clock` sets the time of commands."""
+
+from __future__ import annotations
+
+import asyncio
+import threading
+from collections.abc import AsyncIterator, Iterator
+from contextlib import asynccontextmanager
+from datetime import UTC, datetime, timedelta
+from pathlib import Path
+
+import pytest
+from fastapi import FastAPI
+
+from raftify import Client, Node, State, Table, blocking, command, context, query
+from raftify.errors import CommandFailed, ConfigError, NodeStopped
+from raftify.testing import Clock, MemoryCluster
+from raftify.testing.plugin import memory_cluster  # noqa: F401 - a fixture
+
+pytestmark = pytest.mark.usefixtures("no_files")
+
+
+class Votes(State):
+    counts: Table[str, int]
+
+    @command(raises=(ValueError,))
+    def vote(self, name: str) -> int:
+        self.counts[name] = self.counts.get(name, 0) + 1
+        if not name:
+            raise ValueError("no name")
+        return self.counts[name] // (name != "zero")
+
+    @command
+    def stamp(self) -> tuple[datetime, float]:
+        return context().now, context().elapsed
+
+    @query
+    def total(self) -> int:
+        return sum(self.counts.values())
+
+    @query
+    def last_time(self) -> datetime:
+        return context().now
+
+
+NODE = Node(Votes, address="10.0.0.1:7171", cluster="10.0.0.1:7171,10.0.0.2:7171", data_dir="data")
+STALE = NODE.with_options(stale=True)
+
+
+@pytest.fixture
+def no_files(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
+    monkeypatch.chdir(tmp_path)
+    yield
+    assert not [*tmp_path.iterdir()]
+
+
+@pytest.fixture
+def cluster(memory_cluster: MemoryCluster) -> MemoryCluster:  # noqa: F811 - the fixture
+    return memory_cluster
+
+
+async def test_all_nodes_and_clients_of_a_class_share_one_member(cluster: MemoryCluster) -> None:
+    node, client = cluster.node(Votes), cluster.client(Votes)
+    watches = [await caller.watch() for caller in (node, client)]
+    assert await asyncio.gather(*(c.call(Votes.vote, "a") for c in (node, client, NODE))) == [
+        1,
+        2,
+        3,
+    ]
+    with pytest.raises(ValueError, match="no name"):
+        await client.call(Votes.vote, "")
+    with pytest.raises(CommandFailed, match="ZeroDivisionError"):
+        await node.call(Votes.vote, "zero")
+    with pytest.raises(ConfigError, match="cannot send a function"):
+        await client.read(lambda votes: votes.counts["a"])
+    assert await STALE.read(lambda votes: dict(votes.counts)) == {"a": 3}
+    async with Client(Votes, cluster="10.0.0.1:7171") as other, NODE:
+        await NODE.ready()
+        assert await other.read(Votes.total) == 3
+        assert NODE.raft.is_leader()
+        assert not NODE.monitor.failure()
+    for watch in watches:
+        assert [*(await anext(watch)).records(lambda votes: votes.counts)] == [("a", 1)]
+        await watch.aclose()
+
+
+async def test_the_test_sets_the_clock(cluster: MemoryCluster) -> None:
+    clock, start = cluster.clock, datetime(2030, 1, 1, tzinfo=UTC)
+    clock.advance(5)
+    assert await NODE.call(Votes.stamp) == (start + timedelta(seconds=5), 5)
+    clock.advance(timedelta(days=400))  # the session expires
+    clock.now = later = datetime(2040, 1, 1, tzinfo=UTC)
+    for _ in range(2):
+        assert await NODE.call(Votes.stamp) == (later, 400 * 86_400 + 5)
+
+
+def test_the_clock_of_an_instance() -> None:
+    votes = Votes()
+    clock = Clock(votes)
+    clock.advance(1.5)
+    stamped = clock.now
+    assert votes.stamp() == (stamped, 1.5)
+    clock.advance(1)
+    assert votes.last_time() == stamped
+    with pytest.raises(ConfigError, match="advance needs"):
+        clock.advance(-1)
+    with pytest.raises(ConfigError, match="with a time zone"):
+        clock.now = stamped.replace(tzinfo=None)
+    with pytest.raises(ConfigError, match="needs an instance"):
+        Clock(Votes)  # type: ignore[arg-type]  # the mistake
+
+
+def test_each_block_begins_without_data_and_leaves_nothing() -> None:
+    threads = {*threading.enumerate()}
+    for _ in range(2):
+        with MemoryCluster():
+            assert (
+                asyncio.run(NODE.call(Votes.vote, "a")) == asyncio.run(NODE.read(Votes.total)) == 1
+            )
+            with pytest.raises(ConfigError, match="running already"):
+                MemoryCluster().__enter__()
+    with pytest.raises(NodeStopped):
+        asyncio.run(NODE.read(Votes.total))
+    for thread in {*threading.enumerate()} - threads:
+        thread.join(10)
+        assert not thread.is_alive(), thread
+
+
+def test_the_blocking_api(cluster: MemoryCluster) -> None:
+    with blocking.Node(Votes, address="a:1", cluster="a:1", data_dir="data") as node:
+        changes = node.watch()
+        assert blocking.Client(Votes, cluster="a:1").call(Votes.vote, "a") == 1
+        assert (node.read(lambda votes: len(votes.counts)), next(changes).command) == (1, "vote")
+
+
+def application(*, has_own_lifespan: bool = False) -> FastAPI:
+    nodes = [NODE]
+
+    @asynccontextmanager
+    async def lifespan(_: FastAPI) -> AsyncIterator[None]:
+        async with Node(Votes, address="a:1", cluster="a:1", data_dir="data") as nodes[0]:
+            yield
+
+    app = FastAPI(lifespan=lifespan if has_own_lifespan else NODE.lifespan)
+
+    @app.post("/{name}")
+    async def vote(name: str) -> int:
+        return await nodes[0].call(Votes.vote, name)
+
+    return app
+
+
+@pytest.mark.parametrize("has_own_lifespan", [False, True])
+def test_the_test_client_of_fastapi(cluster: MemoryCluster, has_own_lifespan: bool) -> None:
+    pytest.importorskip("httpx2")
+    from fastapi.testclient import TestClient  # noqa: PLC0415 - it needs httpx2
+
+    http = TestClient(application(has_own_lifespan=has_own_lifespan))
+    assert [http.post("/a").json() for _ in range(2)] == [1, 2]  # each in a new event loop
+    with http:
+        assert http.post("/a").json() == 3
+
+
+async def test_the_asgi_transport_of_httpx(cluster: MemoryCluster) -> None:
+    httpx = pytest.importorskip("httpx2")
+    async with httpx.AsyncClient(transport=httpx.ASGITransport(application())) as http:
+        assert (await http.post("http://test/a")).json() == 1
