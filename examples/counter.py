@@ -6,14 +6,13 @@ The first argument is the address of this node, and the others are those of all 
 """
 
 import sys
-from dataclasses import field
 
-from raftify import State, blocking, command
+from raftify import State, Table, blocking, command
 
 
 class Counter(State):
     count: int = 0
-    first_seen: dict[str, int] = field(default_factory=dict)
+    first_seen: Table[str, int]
 
     @command
     def add(self, word: str) -> str:

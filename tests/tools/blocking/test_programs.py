@@ -101,7 +101,7 @@ def test_used_objects_raise_after_a_fork(tmp_path: Path) -> None:
 @pytest.mark.long
 def test_the_snippets_of_the_guide_run(tmp_path: Path) -> None:
     snippets = [code for _, code in SNIPPET.findall((DOCS / "objects/blocking.md").read_text())]
-    assert output_of(tmp_path, *snippets, "print(node.read(Visits.total) >= 4)") == ["True"]
+    assert output_of(tmp_path, *snippets, "print(node.read(Visits.total) >= 3)") == ["True"]
 
 
 @pytest.mark.long

@@ -1,0 +1,58 @@
+"""The service of docs/objects/services.md works with the commands of that page."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import re
+from contextlib import AsyncExitStack
+from pathlib import Path
+
+import aiohttp
+import pytest
+
+from tests.support.pages import DOCS, SNIPPET
+from tests.support.ports import free_ports
+from tests.support.programs import program, read_until
+
+
+@pytest.mark.long
+@pytest.mark.real
+async def test_two_workers_book_seats_and_send_events(tmp_path: Path) -> None:
+    page = (DOCS / "objects/services.md").read_text(encoding="utf-8").replace("\\\n", "")
+    *ports, web = free_ports(4)
+    for number, port in enumerate(ports, 1):
+        page = page.replace(f":717{number}", f":{port}")
+    seats, application, _ = (code for _, code in SNIPPET.findall(page))
+    (imports,) = re.findall(r"`(from seats import .*)`", page)
+    (tmp_path / "seats.py").write_text(seats)
+    (tmp_path / "web.py").write_text(f"{imports}\n{application}")
+    serve, uvicorn = re.findall(r"^    (?:raftify-cli|uvicorn) (.*)$", page, re.MULTILINE)
+    async with AsyncExitStack() as stack:
+        members = []
+        for port in map(str, ports):
+            arguments = serve.replace("717$N", port).replace("$N", port).split()
+            member = program("-m", "raftify.cli.main", *arguments, cwd=tmp_path)
+            members.append(await stack.enter_async_context(member))
+        server = await stack.enter_async_context(
+            program("-m", "uvicorn", *uvicorn.split(), f"--port={web}", cwd=tmp_path)
+        )
+        stack.push_async_callback(server.wait)
+        stack.callback(server.terminate)  # a kill would leave its workers
+        for process in members:
+            await read_until(process, " serves ")
+        await read_until(server, "Application startup complete")
+        http = await stack.enter_async_context(aiohttp.ClientSession(f"http://127.0.0.1:{web}"))
+
+        async def book(seat: str, name: str) -> int:
+            async with http.put(f"/seats/{seat}", json={"name": name}) as response:
+                return response.status
+
+        statuses = await asyncio.gather(*(book("A1", name) for name in ("ann", "ann", "")))
+        assert sorted(statuses) == [200, 409, 422]
+        async with http.get("/events", headers={"Last-Event-ID": "0"}) as events:
+            first = (await events.content.readuntil(b"\n\n")).decode()
+            async with http.get("/seats") as response:
+                assert json.loads(re.findall("data: (.*)", first)[0]) == await response.json()
+            assert await book("B2", "bob") == 200
+            assert b'"bob"' in await events.content.readuntil(b"\n\n")
