@@ -70,11 +70,13 @@ SIM_full := tests.robustness.simulation \
   $(if $(SEED),--seed $(SEED) --trace sim-results/$(SEED).txt --drawing sim-results/$(SEED).html,--seeds $(SEEDS))
 SIM_core := tests.robustness.simulation.core_run --seeds $(SEEDS)
 SIM_start := tests.raft.node.start.lifecycle_run --seeds $(SEEDS)
+SIM_objects := tests.robustness.simulation.objects.cluster_run \
+  $(if $(SEED),--seed $(SEED) --trace sim-results/objects-$(SEED).txt,--seeds $(SEEDS))
 SIM_mutants := scripts.mutation.run --markdown docs/internals/evidence/mutation-results.md
 
-sim: $(RUN) ## randomized fault runs in virtual time; KIND=full, core, start or mutants; SEEDS=100 runs many, SEED=7 traces one
+sim: $(RUN) ## randomized fault runs in virtual time; KIND=full, core, start, objects or mutants; SEEDS=100 runs many, SEED=7 traces one
 	@mkdir -p sim-results
-	@$(MODULE) $(SIM_$(call choose,KIND,full,full core start mutants)) $(ARGS)
+	@$(MODULE) $(SIM_$(call choose,KIND,full,full core start objects mutants)) $(ARGS)
 
 soak: $(DEV) $(BENCH) ## all long runs, four hours; KIND=chaos only injects faults into real processes, five minutes with ARGS="--cycles 10"
 ifeq ($(KIND),chaos)
@@ -84,6 +86,7 @@ else
 	@$(MODULE) tests.robustness.simulation --seeds 1000 --first 1000 --quiet
 	@$(MODULE) tests.raft.node.start.lifecycle_run --seeds 1000 --first 1000 --quiet
 	@$(MODULE) tests.robustness.simulation.core_run --seeds 10000 --first 1000 --quiet
+	@$(MODULE) tests.robustness.simulation.objects.cluster_run --seeds 500 --first 1000 --quiet
 	@$(MODULE) benchmarks.simulation
 	@$(MODULE) tests.raft.storage.soak 20
 	@$(MODULE) tests.testing.simulation.crash_sweep --seeds 30

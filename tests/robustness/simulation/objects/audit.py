@@ -1,0 +1,223 @@
+"""Checks a run against its log: the accepted entries define the state and all results.
+
+No second implementation of the commands is needed, so they can use random values. A transaction
+is correct if all that it has read equals the state after the transaction before it.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Callable, Iterator
+from dataclasses import dataclass, field
+from typing import Any, cast
+
+from msgspec import msgpack
+
+from raftify.errors import CommandFailed
+from raftify.objects.leader.executor import Batch, Executor, ExecutorJob, Request
+from raftify.objects.leader.sessions import Refusal
+from raftify.objects.state.context import Context
+from raftify.objects.state.overlay import Overlay
+from raftify.objects.state.transaction import run_function
+from raftify.objects.store.records import HEAD, SESSIONS, Changes, Entry, StoreReader
+from raftify.objects.store.replica import Replica
+from raftify.objects.values.methods import Method, split_call
+from raftify.raft.client.session import Session
+from raftify.testing.fault_injection import SimulationFailed
+from tests.robustness.simulation.objects.depot import DEPOT, Depot, Overdrawn
+from tests.support.states import all_records
+
+#: The exceptions that are the result of a transaction.
+FAILURES = (Overdrawn, CommandFailed)
+
+
+class _Records(dict[bytes, bytes]):
+    """The state after one transaction. It shares no code with the store or the overlay."""
+
+    def scan(
+        self, low: bytes, high: bytes, *, reverse: bool = False
+    ) -> Iterator[tuple[bytes, bytes]]:
+        return iter(sorted((r for r in self.items() if low <= r[0] < high), reverse=reverse))
+
+    def after(self, changes: Changes) -> _Records:
+        kept = {k: v for k, v in self.items() if not any(a <= k < b for a, b in changes.ranges)}
+        return _Records({k: v for k, v in {**kept, **changes.records}.items() if v is not None})
+
+
+@dataclass
+class _RecordingView:
+    """Records what one command reads. A scan that has reached its end has a last item None."""
+
+    view: Overlay
+    gets: list[tuple[bytes, bytes | None]] = field(default_factory=list)
+    scans: list[tuple[bytes, bytes, bool, list[object]]] = field(default_factory=list)
+
+    def get(self, key: bytes) -> bytes | None:
+        self.gets.append((key, value := self.view.get(key)))
+        return value
+
+    def scan(
+        self, low: bytes, high: bytes, *, reverse: bool = False
+    ) -> Iterator[tuple[bytes, bytes]]:
+        seen: list[object] = []
+        self.scans.append((low, high, reverse, seen))
+        for record in self.view.scan(low, high, reverse=reverse):
+            seen.append(record)
+            yield record
+        seen.append(None)
+
+    def update(self, changes: Changes) -> None:
+        self.view.update(changes)
+
+    def matches(self, records: _Records) -> bool:
+        return all(records.get(key) == value for key, value in self.gets) and all(
+            seen == [*records.scan(low, high, reverse=reverse), None][: len(seen)]
+            for low, high, reverse, seen in self.scans
+        )
+
+
+@dataclass
+class _Execution:
+    number: int
+    revision: int
+    reads: _RecordingView
+    #: The decoded result, or the exception.
+    outcome: object
+
+
+def outcome_of(method: Method, result: bytes) -> object:
+    try:
+        return method.decode_result(result)
+    except FAILURES as error:
+        return error
+
+
+class AuditedExecutor(Executor):
+    """Tells `audit` the executions of each entry that it computes."""
+
+    def __init__(
+        self, audit: Audit, open_reader: Callable[[], StoreReader], clock: Callable[[], float]
+    ) -> None:
+        super().__init__(DEPOT, open_reader, clock)
+        self._audit = audit
+        self._executions: list[_Execution] = []
+
+    def run(self, job: ExecutorJob) -> Batch:
+        self._executions = []
+        batch = super().run(job)
+        self._audit.executions[batch.entry] = self._executions
+        self._audit.counts["executions"] += len(self._executions)
+        return batch
+
+    def _answer(self, draft: Any, request: Request) -> bytes | Refusal:
+        revision, reads = draft.revision, _RecordingView(draft.view)
+        draft.view = reads
+        result = super()._answer(draft, request)
+        draft.view = reads.view
+        session, _, _, call = cast("tuple[int, int, int, bytes]", Session.split(request.data))
+        if isinstance(result, Refusal):
+            self._audit.counts[f"refused: {result.name}"] += 1
+        elif draft.revision > revision:
+            name, arguments = split_call(call)
+            method = DEPOT.commands[name]
+            number = cast("int", method.decode_arguments(arguments)[0][0])
+            outcome = outcome_of(method, result)
+            self._executions.append(_Execution(number, draft.revision, reads, outcome))
+            self._audit.counts["time limits"] += bool(request.failure)
+        elif session:
+            self._audit.counts["duplicates"] += 1
+        return result
+
+
+def _check(holds: object, problem: str) -> None:
+    if not holds:
+        raise SimulationFailed(problem)
+
+
+class Audit:
+    """Follows the log and the callers of one run. Its methods raise SimulationFailed.
+
+    Attributes:
+        executions: by the bytes of their entry, also if it was never appended.
+        finished: the highest revision that a call or read has returned.
+    """
+
+    def __init__(self, counts: Counter[str]) -> None:
+        self.counts = counts
+        self.executions: dict[bytes, list[_Execution]] = {}
+        self.finished = 0
+        self._is_accepted: dict[int, bool] = {}
+        #: By revision.
+        self._states = [_Records()]
+        #: By the number of the call: `finished` at its start, and its transaction.
+        self._started: dict[int, int] = {}
+        self._logged: dict[int, _Execution] = {}
+        self._rejected: set[int] = set()
+        self._reads: list[tuple[int, str]] = []
+
+    def on_apply(self, index: int, data: bytes, *, is_accepted: bool) -> None:
+        """A member has applied or rejected the entry at `index`."""
+        if index in self._is_accepted:
+            _check(self._is_accepted[index] == is_accepted, f"members disagree on entry {index}")
+            return
+        self._is_accepted[index] = is_accepted
+        if not is_accepted:
+            self.counts["entries with a wrong base"] += data in self.executions
+            return
+        _check(data in self.executions, f"no executor has computed entry {index}")
+        entry = msgpack.decode(data, type=Entry)
+        changes = {transaction.revision: transaction.changes for transaction in entry.transactions}
+        for execution in self.executions[data]:
+            self._commit(execution, changes.pop(execution.revision, Changes()))
+        if changes:  # the first entry stores the shape
+            self._states += [self._states[-1].after(change) for change in changes.values()]
+        _check(entry.head.revision == len(self._states) - 1, f"entry {index} has a wrong revision")
+
+    def _commit(self, execution: _Execution, changes: Changes) -> None:
+        number, state = execution.number, self._states[-1]
+        _check(execution.reads.matches(state), f"call {number} has read another state")
+        _check(number not in self._logged, f"call {number} has two transactions")
+        _check(number not in self._rejected, f"call {number} was rejected, but has a transaction")
+        _check(execution.revision > self._started[number], f"call {number} precedes an earlier one")
+        is_failure = isinstance(execution.outcome, Exception)
+        _check(changes == Changes() or not is_failure, f"call {number} failed, but has changes")
+        self._logged[number] = execution
+        self._states.append(state.after(changes))
+        self.counts["transactions"] += 1
+
+    def start_call(self) -> int:
+        """Return the number of a new call."""
+        number = len(self._started)
+        self._started[number] = self.finished
+        return number
+
+    def on_result(self, number: int, outcome: object) -> int:
+        """A caller has received a value or one of `FAILURES`. Return the revision of its call."""
+        _check(number in self._logged, f"call {number} has a result, but no transaction")
+        logged = self._logged[number]
+        _check(repr(outcome) == repr(logged.outcome), f"call {number} got a result of no entry")
+        self.finished = max(self.finished, logged.revision)
+        return logged.revision
+
+    def on_rejection(self, number: int) -> None:
+        _check(number not in self._logged, f"call {number} has a transaction, but was rejected")
+        self._rejected.add(number)
+
+    def on_read(self, content: tuple[int, str], at_least: int) -> None:
+        """A read has returned `Depot.content`. `at_least` is `finished` at its start."""
+        _check(content[0] >= at_least, f"a read is stale: revision {content[0]} after {at_least}")
+        self.finished = max(self.finished, content[0])
+        self._reads.append(content)  # the member may report its entry later
+
+    def finish(self, replicas: list[Replica]) -> None:
+        """Check the reads, and the records of members that have applied the whole log."""
+        for content in dict.fromkeys(self._reads):
+            revision = content[0]
+            _check(revision < len(self._states), f"a read saw the uncommitted revision {revision}")
+            state, context = self._states[revision], Context(revision, 0.0, 0.0)
+            expected = run_function(DEPOT, state, Depot.content, context)
+            _check(content == expected, f"a read at revision {revision} saw another state")
+        first, *others = (all_records(replica) for replica in replicas)
+        _check(all(other == first for other in others), "the members have different records")
+        own = {key: value for key, value in first.items() if not key.startswith((HEAD, SESSIONS))}
+        _check(own == self._states[-1], "the records differ from the log")

@@ -1,0 +1,270 @@
+"""The fault run of replicated objects: real members and clients in the simulation.
+
+`make sim KIND=objects` executes it. `Audit` has its checks.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import sys
+from collections.abc import Awaitable, Callable, Sequence
+from contextlib import suppress
+from dataclasses import replace
+from itertools import accumulate
+from random import Random
+from typing import Any
+
+from raftify.core.types import Entry, EntryType
+from raftify.errors import (
+    LocalApplyPending,
+    NodeStopped,
+    OutcomeUnknown,
+    Overloaded,
+    ProposalDropped,
+    QuotaExceeded,
+    RaftifyError,
+    Rejected,
+    TransportError,
+)
+from raftify.objects.caller import StateCaller
+from raftify.objects.leader.executor import Executor
+from raftify.objects.store.replica import Replica
+from raftify.raft.sessions import Rejection, without_header
+from raftify.testing import fault_injection
+from raftify.testing.fault_injection import (
+    Actor,
+    Fault,
+    KeyValueWorkload,
+    RunContext,
+    RunReport,
+    SimulationFailed,
+    sleep_until_end,
+)
+from raftify.testing.fault_injection.actors import Supervisor
+from raftify.testing.fault_injection.context import draw_run_config, error_name
+from raftify.testing.fault_injection.runner import run
+from raftify.testing.simulation import SimulatedNode
+from raftify.testing.simulation.observer import NodeView, Observer
+from raftify.testing.simulation.trace import Trace
+from tests.robustness.simulation import requests
+from tests.robustness.simulation.checkers import RemovalChecker
+from tests.robustness.simulation.membership_changes import Change, MembershipNemesis
+from tests.robustness.simulation.objects.audit import FAILURES, Audit, AuditedExecutor
+from tests.robustness.simulation.objects.depot import DICE, Depot, draw_call
+from tests.support.states import SimulatedClient, SimulatedMember, SimulatedRunner, replica_of
+
+#: The errors that the faults explain.
+_EXPECTED = (ProposalDropped, OutcomeUnknown, NodeStopped, TransportError, TimeoutError)
+#: Seconds for a call after the faults. Delayed packets can still cause an election.
+_FINAL_TIMEOUT = 30.0
+
+
+class _Replicas(KeyValueWorkload):
+    """`concurrent_proposals` proposes the writes of this workload, which must have no effect."""
+
+    def state_machine(self, random: Random) -> Any:
+        return replica_of(Depot)
+
+
+class _Programs(Observer, logging.Handler):
+    """Starts the program of each member, and reports its entries and its unexpected errors."""
+
+    def __init__(self, context: RunContext) -> None:
+        logging.Handler.__init__(self)
+        self.audit = Audit(context.observations)
+        self.members: dict[str, SimulatedMember[Depot]] = {}
+        self._context = context
+        context.cluster.logger.setLevel(logging.ERROR)
+        context.cluster.logger.addHandler(self)
+
+    def on_start(self, node: NodeView) -> None:
+        audit = self.audit
+
+        class Runner(SimulatedRunner):
+            def create_executor(self, clock: Callable[[], float]) -> Executor:
+                return AuditedExecutor(audit, self._replica.reader, clock)
+
+        self.members[node.name] = SimulatedMember(Depot, vars(node)["_node"], Runner)
+
+    def on_apply(self, node: NodeView, entries: Sequence[Entry], results: Sequence[bytes]) -> None:
+        for entry, result in zip(entries, results, strict=True):
+            is_proposal = entry.entry_type is EntryType.NORMAL and not entry.context
+            if is_proposal and (data := without_header(entry.data)):
+                self.audit.on_apply(entry.index, data, is_accepted=type(result) is not Rejection)
+
+    def emit(self, record: logging.LogRecord) -> None:
+        if "callback failed" in record.msg and record.exc_info:
+            self._context.fail("the pipeline has raised an exception", record.exc_info[1])
+
+
+class _Caller(Actor):
+    """Makes groups of overlapping calls and reads, on a member or as a client."""
+
+    def __init__(self, context: RunContext, name: str) -> None:
+        super().__init__(context)
+        self._random = Random(f"{context.config.seed}/{name}")
+        self._programs = context.observer(_Programs)
+        self._audit = self._programs.audit
+        self._abandoned: list[asyncio.Task[object]] = []
+
+    async def run(self) -> None:
+        context, random = self.context, self._random
+        self._client = SimulatedClient(Depot, context.cluster)
+        self._client._connected()[1]._propose = self._unreliable_request
+        while not context.over:
+            node = context.find_node(random) if random.random() < 0.5 else None
+            gaps = [random.choice([0, 0.0005, 0.002]) for _ in range(random.randint(1, 6))]
+            await asyncio.gather(*(self._try(node, delay) for delay in accumulate(gaps)))
+            await sleep_until_end(context, random.expovariate(5))
+        await asyncio.gather(*self._abandoned)
+        await self._client.client.close()
+
+    async def check(self, members: list[SimulatedNode]) -> None:
+        """After the faults, each call and read succeeds."""
+        self._client = SimulatedClient(Depot, self.context.cluster)
+        for node in (None, *members):
+            await self._use(node, self._call, _FINAL_TIMEOUT)
+            await self._use(node, self._read, _FINAL_TIMEOUT)
+        await self._client.client.close()
+
+    async def _unreliable_request(self, data: bytes, *, timeout: float | None) -> bytes:
+        """Lose some connections. The attempt continues, and can arrive after its repetition."""
+        random, request = self._random, self._client.client.request
+        if random.random() > 0.2:
+            return await request(data, timeout=timeout)
+
+        async def send(delay: float) -> None:
+            await asyncio.sleep(delay)
+            with suppress(RaftifyError):
+                await request(data, timeout=timeout)
+
+        self._abandoned.append(asyncio.create_task(send(random.choice([0, 0, 0.009, 0.05, 1]))))
+        raise OutcomeUnknown("the connection broke")
+
+    async def _try(self, node: SimulatedNode | None, delay: float) -> None:
+        await asyncio.sleep(delay)
+        random = self._random
+        operation = self._call if random.random() < 0.75 else self._read
+        try:
+            async with asyncio.timeout(random.uniform(0, 0.01) if random.random() < 0.05 else None):
+                await self._use(node, operation, random.choice([0.3, 2.0, 5.0]))
+        except _EXPECTED as error:
+            self.context.outcomes[error_name(error)] += 1
+        except SimulationFailed as error:
+            self.context.cluster.loop.fail(error)
+        else:
+            self.context.record_success()
+
+    async def _use(
+        self, node: SimulatedNode | None, operation: Callable[..., Awaitable[None]], timeout: float
+    ) -> None:
+        if node is None:
+            await operation(self._client.with_options(timeout=timeout), None)
+        else:
+            member = self._programs.members[node.name].with_options(timeout=timeout)
+            await member.run(lambda _: operation(member, node.machine))
+
+    async def _call(self, caller: StateCaller[Depot], replica: Replica | None) -> None:
+        number, (command, *args) = self._audit.start_call(), draw_call(self._random)
+        try:
+            outcome = await caller.call(command, number, *args)
+        except FAILURES as error:
+            self._audit.on_result(number, error)
+        except LocalApplyPending as error:
+            self._audit.on_result(number, error.result)
+        except Rejected:
+            self._audit.on_rejection(number)
+            raise
+        else:
+            revision = self._audit.on_result(number, outcome)
+            if replica is not None and replica.head.revision < revision:
+                self.context.fail(f"call {number} has returned before its member has applied it")
+
+    async def _read(self, caller: StateCaller[Depot], replica: Replica | None) -> None:
+        finished, chance = self._audit.finished, self._random.random()
+        if chance < 0.2:
+            caller, finished = caller.with_options(stale=True), 0
+        is_local = replica is not None and chance > 0.6
+        self._audit.on_read(await caller.read(_content if is_local else Depot.content), finished)
+
+
+def _content(depot: Depot) -> tuple[int, str]:
+    return depot.content()
+
+
+class _Operator(MembershipNemesis):
+    def _draw_change(self) -> tuple[str, Change]:
+        changes = [("join", self._join), ("add learner", self._add_learner), ("leave", self._leave)]
+        return self.random.choice(changes)
+
+
+class _FinalAudit(Actor):
+    async def check(self, members: list[SimulatedNode[Any]]) -> None:
+        await self.context.cluster.converge()
+        self.context.observer(_Programs).audit.finish([node.machine for node in members])
+
+
+async def slow_threads(context: RunContext, random: Random) -> None:
+    """Slow down the threads of a member that execute commands and reads."""
+    member = context.observer(_Programs).members[context.pick_node(random, leader=0.6).name]
+    member.latency = random.choice([0.003, 0.03, 0.5])
+    await sleep_until_end(context, random.uniform(1, 4))
+    member.latency = 0.0002
+
+
+async def refused_appends(context: RunContext, random: Random) -> None:
+    """Let a node refuse some entries of its program so late that it accepts those behind them."""
+    runtime = context.require_leader().runtime
+    queue = runtime.context.queue
+
+    def put(
+        data: bytes, loop: asyncio.AbstractEventLoop, deadline: float, term: int = 0
+    ) -> asyncio.Future[bytes]:
+        if not term or random.random() > 0.2:
+            return type(queue).put_proposal(queue, data, loop, deadline, term)
+        future, error = loop.create_future(), random.choice([Overloaded, QuotaExceeded])
+        loop.call_later(random.uniform(0, 0.01), future.set_exception, error("injected"))
+        return future
+
+    vars(queue)["put_proposal"] = put
+    vars(runtime.quota)["available_for_entries"] = lambda: random.choice([100, 10**6, 10**6])
+    await sleep_until_end(context, random.uniform(1, 4))
+    vars(queue).pop("put_proposal", None)
+    vars(runtime.quota).pop("available_for_entries", None)
+
+
+LEADER_FAULTS: tuple[Fault, ...] = (slow_threads, refused_appends, refused_appends)
+_REQUESTS = (
+    requests.transfer_leader, requests.transfer_leader, requests.make_snapshot,
+    requests.request_snapshot, requests.campaign, requests.step_down, requests.concurrent_proposals,
+)  # fmt: skip
+ALL_FAULTS = (*fault_injection.ALL_FAULTS, _REQUESTS, LEADER_FAULTS, LEADER_FAULTS)
+
+
+def run_seed(
+    seed: int | str,
+    *,
+    size: int | None = None,
+    seconds: float = 10.0,
+    faults: Sequence[Sequence[Fault]] = ALL_FAULTS,
+    trace: Trace | None = None,
+) -> RunReport:
+    """Execute the run of `seed`; see `raftify.testing.fault_injection.run_seed`."""
+    DICE.seed(f"{seed}/dice")
+    size = size or Random(f"{seed}/size").choice([1, 2, 3, 3, 3, 3, 5])
+    config = draw_run_config(seed, size=size, seconds=seconds)
+    config = replace(config, fault_interval=min(config.fault_interval, 1.0))
+
+    def create_actors(context: RunContext) -> list[Actor]:
+        context.cluster.observers += [_Programs(context), RemovalChecker(context.is_lost)]
+        callers = [_Caller(context, f"caller {i}") for i in range(config.clients)]
+        return [Supervisor(context), _Operator(context), *callers, _FinalAudit(context)]
+
+    return run(
+        config, _Replicas(), faults=faults, requests=_REQUESTS, actors=create_actors, trace=trace
+    )
+
+
+if __name__ == "__main__":
+    sys.exit(fault_injection.main(run=run_seed, program=f"python -m {__spec__.name}"))

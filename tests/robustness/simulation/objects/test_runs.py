@@ -1,0 +1,82 @@
+"""The fault runs of replicated objects pass, and find each wrong design."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Callable
+
+import pytest
+
+from raftify.testing.fault_injection import SimulationFailed
+from raftify.testing.fault_injection.faults import isolation
+from tests.robustness.simulation.objects import variants
+from tests.robustness.simulation.objects.cluster_run import refused_appends, run_seed
+from tests.robustness.simulation.objects.step_run import run_steps
+from tests.robustness.simulation.objects.variants import Variant
+
+pytestmark = pytest.mark.randomized
+
+
+@pytest.mark.parametrize(
+    "seed", [0, 1, *(pytest.param(seed, marks=pytest.mark.long) for seed in range(2, 10))]
+)
+def test_a_cluster_run_passes(seed: int) -> None:
+    assert run_seed(f"short {seed}", seconds=6, size=3).observations["transactions"]
+
+
+def test_a_cluster_run_is_repeatable_and_reaches_the_rare_cases() -> None:
+    first, second = (run_seed(0, seconds=3, size=1, faults=[[refused_appends] * 9]) for _ in "12")
+    assert first.digest == second.digest
+    for case in ("entries with a wrong base", "duplicates", "time limits", "refused: QUOTA"):
+        assert first.observations[case], case
+
+
+@pytest.mark.parametrize("seeds", [range(20), pytest.param(range(20, 300), marks=pytest.mark.long)])
+def test_step_runs_pass(seeds: range) -> None:
+    counts = sum((run_steps(seed) for seed in seeds), Counter[str]())
+    for case in ("entries with a wrong base", "duplicates", "refused: QUOTA"):
+        assert counts[case] > len(seeds), case
+
+
+def run_all(run: Callable[[int], object]) -> None:
+    for seed in range(20):
+        run(seed)
+
+
+@pytest.mark.parametrize(
+    ("variant", "is_orderly"),
+    [
+        (variants.no_check_of_base, False),
+        (variants.no_check_of_base, True),
+        (variants.id_is_position, True),
+        (variants.id_is_term_and_position, True),
+        (variants.failures_are_not_stored, True),
+        (variants.duplicates_are_answered_from_the_overlay, True),
+        (variants.overlay_ignores_deleted_ranges, True),
+    ],
+)
+def test_step_runs_find(
+    monkeypatch: pytest.MonkeyPatch, variant: Variant, is_orderly: bool
+) -> None:
+    variant(monkeypatch)
+    with pytest.raises(SimulationFailed, match=r"^(call|entry) \d+ "):
+        run_all(lambda seed: run_steps(seed, is_orderly=is_orderly))
+
+
+@pytest.mark.parametrize(
+    ("variant", "size", "problem"),
+    [
+        (variants.no_check_of_base, 1, "another state|wrong revision|two transactions"),
+        (variants.failures_are_not_stored, 1, "two transactions"),
+        (variants.duplicates_are_answered_from_the_overlay, 1, "a result, but no transaction"),
+        (variants.reads_do_not_ask_the_leader, 3, "a read is stale"),
+    ],
+)
+def test_cluster_runs_find(
+    monkeypatch: pytest.MonkeyPatch, variant: Variant, size: int, problem: str
+) -> None:
+    """They cannot find a wrong id: `Pipeline` reuses no position while an entry is on its way."""
+    variant(monkeypatch)
+    faults = [[refused_appends] * 9, [isolation]]
+    with pytest.raises(SimulationFailed, match=problem):
+        run_all(lambda seed: run_seed(seed, seconds=3, size=size, faults=faults))
