@@ -8,7 +8,7 @@ from collections.abc import Callable
 import pytest
 
 from raftify.testing.fault_injection import SimulationFailed
-from raftify.testing.fault_injection.faults import isolation
+from raftify.testing.fault_injection.faults import slow_disk
 from tests.robustness.simulation.objects import variants
 from tests.robustness.simulation.objects.cluster_run import refused_appends, run_seed
 from tests.robustness.simulation.objects.step_run import run_steps
@@ -18,7 +18,7 @@ pytestmark = pytest.mark.randomized
 
 
 @pytest.mark.parametrize(
-    "seed", [0, 1, *(pytest.param(seed, marks=pytest.mark.long) for seed in range(2, 10))]
+    "seed", [0, *(pytest.param(seed, marks=pytest.mark.long) for seed in range(1, 10))]
 )
 def test_a_cluster_run_passes(seed: int) -> None:
     assert run_seed(f"short {seed}", seconds=6, size=3).observations["transactions"]
@@ -31,7 +31,7 @@ def test_a_cluster_run_is_repeatable_and_reaches_the_rare_cases() -> None:
         assert first.observations[case], case
 
 
-@pytest.mark.parametrize("seeds", [range(20), pytest.param(range(20, 300), marks=pytest.mark.long)])
+@pytest.mark.parametrize("seeds", [range(15), pytest.param(range(15, 300), marks=pytest.mark.long)])
 def test_step_runs_pass(seeds: range) -> None:
     counts = sum((run_steps(seed) for seed in seeds), Counter[str]())
     for case in ("entries with a wrong base", "duplicates", "refused: QUOTA"):
@@ -77,6 +77,6 @@ def test_cluster_runs_find(
 ) -> None:
     """They cannot find a wrong id: `Pipeline` reuses no position while an entry is on its way."""
     variant(monkeypatch)
-    faults = [[refused_appends] * 9, [isolation]]
+    faults = [[refused_appends] * 9, [slow_disk] * 9]
     with pytest.raises(SimulationFailed, match=problem):
         run_all(lambda seed: run_seed(seed, seconds=3, size=size, faults=faults))
