@@ -19,7 +19,7 @@ from raftify.objects.leader.sessions import Refusal
 from raftify.objects.state.context import Context
 from raftify.objects.state.overlay import Overlay
 from raftify.objects.state.transaction import run_function
-from raftify.objects.store.records import HEAD, SESSIONS, Changes, Entry, StoreReader
+from raftify.objects.store.records import HEAD, SESSIONS, ChangeEntry, Changes, StoreReader
 from raftify.objects.store.replica import Replica
 from raftify.objects.values.methods import Method, split_call
 from raftify.raft.client.session import Session
@@ -165,7 +165,7 @@ class Audit:
             self.counts["entries with a wrong base"] += data in self.executions
             return
         _check(data in self.executions, f"no executor has computed entry {index}")
-        entry = msgpack.decode(data, type=Entry)
+        entry = msgpack.decode(data, type=ChangeEntry)
         changes = {transaction.revision: transaction.changes for transaction in entry.transactions}
         for execution in self.executions[data]:
             self._commit(execution, changes.pop(execution.revision, Changes()))

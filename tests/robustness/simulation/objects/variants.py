@@ -13,7 +13,7 @@ from raftify.objects.leader import executor
 from raftify.objects.leader.executor import Batch, Executor, ExecutorJob
 from raftify.objects.leader.sessions import Sessions
 from raftify.objects.state.overlay import Overlay
-from raftify.objects.store.records import Changes, Entry, Head
+from raftify.objects.store.records import ChangeEntry, Changes, Head
 from raftify.objects.store.replica import Replica
 from raftify.objects.values.methods import is_failure
 from raftify.raft.sessions import OPEN_ENTRY
@@ -27,7 +27,7 @@ _read = StateCaller.read
 def no_check_of_base(patch: pytest.MonkeyPatch) -> None:
     def apply(self: Replica, data: bytes) -> bytes:
         if self.entry_is_from_leader:
-            entry = msgpack.decode(data, type=Entry)
+            entry = msgpack.decode(data, type=ChangeEntry)
             data = msgpack.encode(structs.replace(entry, base=self.head.id))
         return _apply(self, data)
 
@@ -35,7 +35,7 @@ def no_check_of_base(patch: pytest.MonkeyPatch) -> None:
 
 
 def id_is_position(patch: pytest.MonkeyPatch, *, with_term: bool = False) -> None:
-    def execute(self: Executor, job: ExecutorJob, head: Head, *rest: Any) -> Entry | None:
+    def execute(self: Executor, job: ExecutorJob, head: Head, *rest: Any) -> ChangeEntry | None:
         new_id = job.id[0] * with_term, head.id[1] + 1
         return _execute(self, structs.replace(job, id=new_id), head, *rest)
 
@@ -57,7 +57,7 @@ def failures_are_not_stored(patch: pytest.MonkeyPatch) -> None:
 def duplicates_are_answered_from_the_overlay(patch: pytest.MonkeyPatch) -> None:
     def execute(
         self: Executor, job: ExecutorJob, head: Head, view: Overlay, batch: Batch
-    ) -> Entry | None:
+    ) -> ChangeEntry | None:
         entry = _execute(self, job, head, view, batch)
         opens = any(request.data == OPEN_ENTRY for request in job.requests)
         return entry if opens or (entry and entry.head.revision > head.revision) else None
