@@ -17,8 +17,8 @@ from raftify.errors import ConfigError, StorageCorrupted
 from raftify.objects.store.records import MAX_KEY_BYTES, Reader
 
 MAGIC: Final = b"raftify records 1\n"
-#: A block takes about half a millisecond, during which the other threads wait for the GIL.
-_BLOCK_RECORDS: Final = 400
+#: A block takes about a millisecond, during which the other threads wait for the GIL.
+_BLOCK_RECORDS: Final = 1000
 _BLOCK_BYTES: Final = 1 << 18
 _READ_BYTES: Final = 1 << 20
 _END: Final = b"\xff" * (MAX_KEY_BYTES + 1)
