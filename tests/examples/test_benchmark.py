@@ -13,7 +13,7 @@ from pathlib import Path
 
 import pytest
 
-from benchmarks import peers
+from benchmarks import peers, records
 from benchmarks.driver import RATE, Cluster, InvalidRun, Program
 from benchmarks.load import percentile, run_round
 from benchmarks.results import Results, Table
@@ -149,6 +149,24 @@ async def test_a_quick_run_writes_the_results(tmp_path: Path) -> None:
     plot = ["cluster.png"] if has_matplotlib else []
     assert names_in(tmp_path) == ["cluster.json", "cluster.md", *plot]
     assert processes_of(tmp_path) == []
+
+
+@pytest.mark.real
+@pytest.mark.timeout(600)
+@needs_proc
+@pytest.mark.long
+async def test_a_million_records_need_little_memory_and_pause_no_write(tmp_path: Path) -> None:
+    """The limits allow for a loaded machine. With the state in memory, it took 875 MiB and 9 s."""
+    arguments = ("--records", "1000000", "--results", str(tmp_path))
+    async with program("-m", "benchmarks.records", *arguments) as bench:
+        output, _ = await bench.communicate()
+    assert bench.returncode == 0, output.decode()
+    table, _ = json.loads((tmp_path / "records.json").read_text())["tables"].values()
+    rows = table["rows"]
+    assert max(row[records.MEMORY][0] for row in rows.values()) < 300
+    assert rows["clean start"][records.SECONDS] < rows["start after a crash"][records.SECONDS]
+    for step in ("a snapshot on each member", "join with an empty disk"):
+        assert rows[step][records.SLOWEST][0] < 2
 
 
 @pytest.mark.real

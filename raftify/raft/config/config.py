@@ -99,7 +99,8 @@ class Config:
         compacted_log_size_threshold: maximum size of the archive. Above it the oldest files are
             deleted. 0: no limit.
         snapshot_entries: take a snapshot after this number of applied entries. 0 disables this
-            limit.
+            limit. With a `State` class, this limit and `snapshot_bytes` apply only when the log is
+            larger than the records.
         snapshot_interval: take a snapshot after this time, if at least one entry was applied. 0
             disables this limit.
         snapshot_bytes: take a snapshot after applied entries of this total size. 0 disables this
@@ -110,7 +111,7 @@ class Config:
         snapshot_keep_bytes: maximum size of these entries. Older ones are deleted, even if there
             are fewer than `snapshot_keep_entries`.
         state_check_interval: time between two comparisons of the members' states, if the state
-            machine implements `digest`. 0 disables them.
+            machine implements `digest`. 0 disables them. Large records are compared more rarely.
         accept_state_difference_until: the log index that a StateDiverged error names. The node then
             continues although its state differs from one that the members agreed on up to this
             index. Later differences stop it again. An index after the end of the log has no effect.

@@ -5,18 +5,19 @@ from __future__ import annotations
 import asyncio
 import shutil
 from collections.abc import Callable
-from contextlib import suppress
+from contextlib import closing, suppress
 from functools import partial
 from itertools import count
 from pathlib import Path
 from typing import Any, cast
 
 import pytest
+from msgspec import msgpack
 
-from raftify import Raft
+from raftify import LmdbStorage, Raft
 from raftify.errors import QuotaExceeded, StateMachineError, StorageCorrupted, StorageFull
 from raftify.objects.store.lmdb_file import LmdbRecords
-from raftify.objects.store.records import Changes
+from raftify.objects.store.records import HEAD, Changes
 from raftify.objects.store.replica import Replica
 from raftify.testing.simulation import SimulatedCluster, SimulatedNode
 from tests.objects.store.replicas import contents, file_of, flip_bit, write
@@ -216,10 +217,26 @@ async def test_a_bad_head_at_a_clean_start_causes_a_rebuild(
     members = Members(cluster, tmp_path)
     [node] = await members.create(1)
     await members.put(b"a")
-    flip_bit(file_of(node.machine), b"\0h\x95")
+    flip_bit(file_of(node.machine), HEAD + msgpack.encode(node.machine.head))
     await node.stop()
     assert not await members.start(node)
     await members.check()
+
+
+@pytest.mark.real
+async def test_a_recovered_directory_builds_its_records_again(tmp_path: Path) -> None:
+    make: Any = partial(Replica, tmp_path)
+    async with LocalCluster(tmp_path, make) as cluster:
+        node = await cluster.bootstrap()
+        await write(cast("Raft[Replica]", node.raft), Changes({b"a": b"1"}))
+        await cluster.stop(node)
+        old = cast("Replica", node.machine)
+        assert old.read_checkpoint()
+        with closing(LmdbStorage.create(node.log_dir)) as storage:
+            storage.recover()
+        new = cast("Replica", cluster.restart(node).machine)
+        await cluster.wait_until_applied()
+        assert (contents(new.reader()), file_of(old).exists()) == ({b"a": b"1"}, False)
 
 
 # -- damage ---------------------------------------------------------------------------------
