@@ -93,7 +93,8 @@ async def test_a_thread_that_stays_alive_is_reported_and_its_output_ignored(
     assert await node.call(Work.add) == 1
     await node.raft.wait().until(lambda now: "Its thread still runs" in str(now.problems))
     RELEASE.set()
-    await node.raft.wait().until(lambda now: not now.problems)
+    # A busy machine can also report a blocked event loop, for a minute.
+    await node.raft.wait().until(lambda now: "Its thread still runs" not in str(now.problems))
     assert await node.call(Work.add) == 2
 
 
