@@ -28,7 +28,6 @@ from raftify.cli.output import (
 )
 from raftify.errors import ConfChangeRejected, RaftifyError
 from raftify.errors.text import printable
-from raftify.objects.leader.shapes import accept_request
 from raftify.raft.client import RaftServiceClient
 from raftify.raft.peers import ClusterView, InitialRole, Membership, Peer, Peers
 from raftify.raft.wire.report import describe_membership
@@ -416,6 +415,8 @@ def _snapshot(arguments: argparse.Namespace, _decoders: Decoders) -> None:
 
 
 def _accept_shape(arguments: argparse.Namespace, _decoders: Decoders) -> None:
+    from raftify.objects.leader.shapes import accept_request  # noqa: PLC0415 - it delays the start
+
     request = accept_request(arguments.shape, is_confirmed=arguments.yes)
     response = _call(arguments, lambda client: client.request(request))
     losses = [printable(line) for line in response.decode(errors="replace").splitlines()]
