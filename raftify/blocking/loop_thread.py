@@ -18,6 +18,7 @@ from raftify.concurrency.event_loop import new_event_loop
 from raftify.concurrency.threads import MACHINE_THREAD, ThreadWorker
 from raftify.errors import ConfigError, NodeStopped
 from raftify.errors.arguments import check_plain_function
+from raftify.objects.state.context import CURRENT
 from raftify.raft.client import RaftServiceClient
 from raftify.raft.transport.connection.channel import check_process
 
@@ -42,7 +43,8 @@ class _Process:
 
     def loop(self) -> asyncio.AbstractEventLoop:
         """Return the event loop. Raise an error if the calling thread would wait forever for it."""
-        if threading.current_thread().name in (_LOOP_THREAD, MACHINE_THREAD):
+        # A command can also run in a child process, or in the thread of a test.
+        if CURRENT.scope or threading.current_thread().name in (_LOOP_THREAD, MACHINE_THREAD):
             raise ConfigError(
                 "a command, a read, a state machine or a function on raftify's event loop made a "
                 "blocking call, which would wait for itself: make the call outside of it"

@@ -117,7 +117,9 @@ async def test_both_forms_reject_a_wrong_type() -> None:
         blocking.Client(Bank, cluster="a:1").call(Bank.transfer, "a", "b", "5")  # type: ignore[arg-type]
 
 
-async def test_a_node_works_in_a_thread_with_a_running_loop(node: blocking.Node[Bank]) -> None:
+async def test_a_node_works_in_a_thread_with_a_running_loop(
+    node: blocking.Node[Bank], options: Any
+) -> None:
     changes = node.watch()
     assert assert_type(node.call(Bank.transfer, "ann", "bob", amount=4), int) == 6
     assert assert_type(node.with_options(stale=True).read(Bank.balance, "bob"), int) == 4
@@ -127,8 +129,11 @@ async def test_a_node_works_in_a_thread_with_a_running_loop(node: blocking.Node[
         node.call(Bank.transfer, "a", "b", "5")  # type: ignore[arg-type]
     with pytest.raises(NotEnoughMoney):
         node.call(Bank.transfer, "ann", "bob", 7)
-    with pytest.raises(SystemExit):
+    with pytest.raises(raftify.QueryFailed, match="SystemExit"):
         node.read(lambda _: sys.exit())
+    with blocking.Client(Bank, cluster=options["cluster"]) as client:
+        remote = client.watch(lambda bank: bank.accounts, key="bob", after=change.revision - 1)
+        assert dict(next(remote).records(lambda bank: bank.accounts)) == {"bob": 4}
     node.raft.quit()
     assert list(changes) == []
 
@@ -158,7 +163,7 @@ def test_a_freed_client_is_closed(options: Any, monkeypatch: pytest.MonkeyPatch)
     assert not is_closed()
     del view
     assert any(is_closed() for _ in range(100))
-    blocking.create_client(options["cluster"]).propose(b"a")
+    blocking.create_client(options["cluster"]).metrics()
     assert any(is_closed() for _ in range(100))
 
 
@@ -200,6 +205,8 @@ def test_a_failed_node_is_reported(options: Any) -> None:
 
 
 def test_calls_that_would_wait_for_themselves_raise(options: Any) -> None:
+    with pytest.raises(ConfigError, match="wait for itself"):
+        Nested().call_back(options["address"])  # not on a thread of raftify, as in a child process
     with blocking.Node(Nested, **options) as node:
         with pytest.raises(CommandFailed, match="wait for itself"):
             node.call(Nested.call_back, options["address"])
