@@ -93,7 +93,7 @@ class Servers(AsyncExitStack):
 
     async def spawn(self, address: str, *options: str) -> None:
         self.nodes[address] = await self.cli(
-            "serve", "examples.bank.v1:Bank", f"--address={address}", "--log-level=error",
+            "serve", "tests.support.states:Bank", f"--address={address}", "--log-level=error",
             f"--cluster={','.join(self.addresses)}", f"--data-dir={self._directory / address}",
             *options,
         )  # fmt: skip

@@ -12,11 +12,11 @@ import pytest
 from axe_playwright_python.async_playwright import Axe
 from playwright.async_api import Page, expect
 
-from examples.bank.v1 import Bank
 from raftify import Client
 from tests.external.operations.browser import open_page
 from tests.support.cli_process import Servers
 from tests.support.ports import free_address
+from tests.support.states import Bank
 
 pytestmark = pytest.mark.real
 
