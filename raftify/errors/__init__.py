@@ -16,7 +16,7 @@
     |   +-- TransferRejected            the selected node cannot become leader
     |   +-- JoinRejected                the cluster does not accept this node
     |   +-- RejectEntry                 the state machine's `apply` rejected the entry
-    |   +-- UnsupportedCommand          some members have a class without this command
+    |   +-- UnsupportedCommand          the leader's class cannot run this call
     |   +-- QueryFailed                 the state machine could not answer the query
     |   +-- PermissionDenied            the caller's role does not allow this call
     |   +-- VersionConflict             the key of a map does not have the expected version
@@ -27,7 +27,7 @@
     |   +-- LeadershipLost              the leader lost leadership before it applied the entry
     |   +-- DeadlineExceeded            the deadline passed before the request was complete
     |   +-- SessionExpired              the session expired before the request was repeated
-    +-- CommandFailed                   a command raised an exception that is not in its `raises`
+    +-- CommandFailed                   a command raised or exceeded a limit; it had no effect
     +-- ChangesLost                     a watch needs changes that the node no longer has
     +-- LeaseLost                       a lock or a job was lost before the end of its block
     +-- LocalApplyPending               the request took effect, but this node lags; see `result`
@@ -170,14 +170,14 @@ class RejectEntry(Rejected):
 
 
 class UnsupportedCommand(Rejected):
-    """Not all members have this command with these parameters.
+    """The leader's class lacks this command or query, refuses an argument, or has another shape.
 
-    Complete the rolling upgrade, or check that the cluster runs the caller's class.
+    Complete the rolling release, or check that the cluster runs the caller's class.
     """
 
 
 class QueryFailed(Rejected):
-    """The state machine has no `query` method, or the method raised. The state is unchanged."""
+    """A query raised or exceeded a limit, or the state machine has no `query` method."""
 
 
 class PermissionDenied(Rejected):
@@ -223,10 +223,10 @@ class SessionExpired(OutcomeUnknown):
 
 
 class CommandFailed(RaftifyError):
-    """A command raised an exception that is not in its `raises`, or returned an invalid value.
+    """A command had no effect, and the cluster continues.
 
-    The cluster continues. The changes that the command made before remain on all members, unless
-    the message says that it had no effect.
+    It raised an exception that is not in its `raises`, stored or returned an invalid value, or
+    exceeded a limit of size or time.
     """
 
 
