@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import errno
 import os
+import re
 import secrets
 import sys
 from collections.abc import Callable, Iterable, Iterator
@@ -26,6 +27,8 @@ from raftify.objects.store.records import StoreReader
 
 _CURRENT: Final = "CURRENT"
 _CLEAN: Final = "CLEAN"
+#: Only these files are deleted, because the program may have a directory with the same name.
+_OWN_NAME: Final = re.compile(rf"{_CURRENT}(\.new)?|[0-9a-f]{{8}}\.mdb({LOCK_SUFFIX})?")
 _FULL_ERRORS: Final = (errno.ENOSPC, errno.EFBIG, errno.EDQUOT)
 #: A new file is synced each time after this number of bytes. Otherwise the next sync of the log can
 #: wait until the kernel has written the whole file.
@@ -54,7 +57,7 @@ class RecordDirectory:
             return LmdbRecords(_current_file(self.path))
 
     def clear(self) -> None:
-        """Delete all files without opening them."""
+        """Delete the records without opening them."""
         with self._errors():
             self.path.mkdir(0o700, parents=True, exist_ok=True)
             self._remove_checkpoint()
@@ -101,7 +104,8 @@ class RecordDirectory:
 
     def _remove_files(self, except_for: tuple[str, ...]) -> None:
         with self._errors():
-            _remove(*(file for file in self.path.iterdir() if file.name not in except_for))
+            own = [file for file in self.path.iterdir() if _OWN_NAME.fullmatch(file.name)]
+            _remove(*(file for file in own if file.name not in except_for))
 
     @contextmanager
     def _errors(self) -> Iterator[None]:

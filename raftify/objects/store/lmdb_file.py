@@ -91,7 +91,7 @@ class LmdbRecords:
                     for low, high in change.ranges:
                         _update(cursor, merged)
                         merged = {}
-                        _delete_range(cursor, low, high)
+                        _delete_range(self, cursor, low, high)
                     merged |= change.records
                 _update(cursor, merged)
                 size = _size_of(transaction.stat())
@@ -197,11 +197,15 @@ def _update(cursor: lmdb.Cursor[bytes], records: dict[bytes, bytes | None]) -> N
     cursor.putmulti(sealed)
 
 
-def _delete_range(cursor: lmdb.Cursor[bytes], low: bytes, high: bytes) -> None:
+def _delete_range(
+    records: LmdbRecords, cursor: lmdb.Cursor[bytes], low: bytes, high: bytes
+) -> None:
     """LMDB uses an emptied page again at once, so the memory does not grow with the range."""
-    if cursor.set_range(low):
+    if next(_search(records, cursor, low), None):
         while b"" < cursor.key() < high:  # the key is empty after the last record
             cursor.delete()
+        if cursor.key():  # a damaged key can have ended the loop
+            _verify(records, *cursor.item())
 
 
 class _LmdbReader:
@@ -217,13 +221,13 @@ class _LmdbReader:
                 raise StorageError(CLOSED)
             records, transaction = self._open
             try:
-                stored = transaction.get(key)
+                if (stored := transaction.get(key)) is None:
+                    found, stored = next(_search(records, transaction.cursor(), key), (b"", b""))
+                    if found != key:
+                        return None
             except lmdb.Error as error:
                 raise records.translate(error, "read") from error
-        if stored is None:
-            return None
-        if crc32(stored, crc32(key)) != _RESIDUE:
-            raise _bad_record(records, key)
+        _verify(records, key, stored)
         return stored[:-4]
 
     def scan(
@@ -251,7 +255,8 @@ class _LmdbReader:
                 raise StorageError(CLOSED)
             records, transaction = self._open
             try:
-                for key, stored in _iterate(transaction.cursor(), low, high, reverse=reverse):
+                start = high if reverse else low
+                for key, stored in _search(records, transaction.cursor(), start, reverse=reverse):
                     # First the checksum: a damaged key must not end the scan.
                     if crc32(stored, crc32(key)) != _RESIDUE:
                         raise _bad_record(records, key)
@@ -272,14 +277,31 @@ class _LmdbReader:
                 opened[1].abort()
 
 
-def _iterate(
-    cursor: lmdb.Cursor[bytes], low: bytes, high: bytes, *, reverse: bool
+def _search(
+    records: LmdbRecords, cursor: lmdb.Cursor[bytes], key: bytes, *, reverse: bool = False
 ) -> Iterator[tuple[bytes, bytes]]:
-    """Iterate from one end of a range on. An unpositioned cursor would start at the first key."""
-    if not reverse:
-        return cursor.iternext() if cursor.set_range(low) else iter(())
-    is_found = cursor.prev() if cursor.set_range(high) else cursor.last()
-    return cursor.iterprev() if is_found else iter(())
+    """Iterate from `key` on, or with `reverse` over the records before it.
+
+    A damaged key misleads the search, so that an existing record seems to be missing. The search
+    then ends beside the damaged record, or between two records that do not enclose `key`.
+    """
+    following = cursor.item() if cursor.set_range(key) else None
+    previous = cursor.item() if (cursor.prev() if following else cursor.last()) else None
+    for item in filter(None, (previous, following)):
+        _verify(records, *item)
+    if (previous and previous[0] >= key) or (following and following[0] < key):
+        raise records.damaged("its keys are not in order")
+    # An unpositioned cursor would start at one end of the file.
+    if reverse:
+        return cursor.iterprev() if previous else iter(())
+    is_found = following and (cursor.next() if previous else cursor.first())
+    return cursor.iternext() if is_found else iter(())
+
+
+def _verify(records: LmdbRecords, key: bytes, stored: bytes) -> None:
+    """A scan has this check inline, which saves a call for each record."""
+    if crc32(stored, crc32(key)) != _RESIDUE:
+        raise _bad_record(records, key)
 
 
 def _bad_record(records: LmdbRecords, key: bytes) -> StorageCorrupted:

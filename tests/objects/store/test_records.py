@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import re
 import subprocess
 import sys
 import threading
@@ -165,6 +166,49 @@ def test_reads_snapshots_and_digests_verify_the_checksums(on_disk: Replica, dama
     assert not on_disk.is_usable
     with pytest.raises(StorageCorrupted, match="rebuilds its records"):
         on_disk.reader()
+
+
+@pytest.mark.parametrize("damaged", [b"a", b"z"])
+def test_a_damaged_key_hides_no_record(on_disk: Replica, damaged: bytes) -> None:
+    """A command would take a missing record for a default, and write its result to all members."""
+    records: dict[bytes, bytes | None] = {b"t\0key %03d" % n: bytes(400) for n in range(60)}
+    apply(on_disk, Changes(records))
+    keys, intact = [*records], file_of(on_disk).read_bytes()
+    for match in re.finditer(b"key ...", intact):  # also in the pages that refer to other pages
+        with file_of(on_disk).open("r+b") as file:
+            file.write(intact[: match.start()] + damaged + intact[match.start() + 1 :])
+        with closing(on_disk.records.reader()) as reader:
+            for key in keys:
+                with suppress(StorageCorrupted):
+                    assert reader.get(key) == records[key]
+                for reverse in (False, True):
+                    with suppress(StorageCorrupted):
+                        assert [*dict(reader.scan(key, key + b"\0", reverse=reverse))] == [key]
+    assert not on_disk.is_usable
+
+
+@pytest.mark.parametrize(("number", "damaged"), [(2, b"a"), (3, b"z")])
+def test_a_damaged_key_leaves_no_deleted_record(
+    on_disk: Replica, number: int, damaged: bytes
+) -> None:
+    """The first key misleads the search for the start of the range. The second ends the range."""
+    apply(on_disk, numbered(7))
+    with file_of(on_disk).open("r+b") as file:
+        file.seek(file.read().index(b"t\0%07d" % number))
+        file.write(damaged)
+    with pytest.raises(StorageCorrupted):
+        apply(on_disk, Changes({}, [(b"t", b"u")]))
+
+
+def test_other_files_in_the_directory_are_kept(tmp_path: Path) -> None:
+    (own := tmp_path / "records" / "customers.mdb").parent.mkdir()
+    own.touch()
+    replica = Replica(tmp_path)
+    for _ in range(2):
+        replica.reset()
+    replica.close(None)
+    assert own.exists()
+    assert len([*own.parent.iterdir()]) == 4
 
 
 def test_a_bad_record_in_a_replaced_file_is_no_damage(on_disk: Replica) -> None:
