@@ -251,7 +251,7 @@ class RaftNode(Generic[Machine_co]):
             transfer=self._transfer,
             snapshots=self._snapshots,
             turns=self._turns,
-            backups=BackupSource(context, self._snapshots, self.leader),
+            backups=BackupSource(context, self._runner, self._snapshots, self.leader),
             comparison=self._comparison,
             discovery=discovery,
             report=self.report,

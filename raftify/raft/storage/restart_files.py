@@ -57,7 +57,7 @@ class RestartFiles:
         self._directory.sync()
 
     def has_diverged(self) -> bool:
-        """Return True if the node has stopped with StateDiverged, and was not repaired since."""
+        """Return True if the state has differed from the agreed one, and was not repaired since."""
         return _DIVERGED_NAME in self._names()
 
     def set_diverged(self, *, has_diverged: bool) -> None:

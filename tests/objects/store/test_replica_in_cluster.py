@@ -15,7 +15,13 @@ import pytest
 from msgspec import msgpack
 
 from raftify import LmdbStorage, Raft
-from raftify.errors import QuotaExceeded, StateMachineError, StorageCorrupted, StorageFull
+from raftify.errors import (
+    QuotaExceeded,
+    Rejected,
+    StateMachineError,
+    StorageCorrupted,
+    StorageFull,
+)
 from raftify.objects.store.lmdb_file import LmdbRecords
 from raftify.objects.store.records import HEAD, Changes
 from raftify.objects.store.replica import Replica
@@ -324,6 +330,51 @@ async def test_a_member_with_another_digest_installs_a_snapshot_of_the_majority(
     await cluster.until(lambda: node.machine.is_usable)
     assert not node.leads
     await members.check()
+
+
+@pytest.mark.parametrize("crashes", [False, True])
+@simulated(0, state_check_interval=5)
+async def test_a_member_with_another_digest_remembers_it_and_sends_no_backup(
+    cluster: Cluster, tmp_path: Path, crashes: bool
+) -> None:
+    members = Members(cluster, tmp_path)
+    await members.create()
+    await members.put(b"a", b"new")
+    leader, node = await cluster.leader(), await follower(cluster)
+    node.machine.records.write(Changes({b"a": b"old"}))
+    await node.raft.make_snapshot()
+    leader.runtime._runner.snapshot = lambda *_: asyncio.sleep(0)  # type: ignore[method-assign]
+    await cluster.until(lambda: "differs from the majority" in problems(node.raft))
+    with pytest.raises(Rejected, match="differs"):
+        await node.call(lambda _: node.runtime.api.backup("", timeout=5))
+    if crashes:
+        node.crash()
+        node.machine.close(None)
+    else:
+        await node.stop()
+    await members.start(node)
+    await cluster.until(lambda: node.runtime.state.leader_id == leader.id)
+    with pytest.raises(StorageCorrupted, match="differs from the majority"):
+        node.machine.reader()
+    del leader.runtime._runner.snapshot
+    await cluster.until(lambda: node.machine.is_usable)
+    await members.check()
+    await node.stop()
+    assert await members.start(node)
+    assert contents(node.machine.reader()) == members.expected
+
+
+@simulated(3, machine=lambda: Replica(None), state_check_interval=5)
+async def test_a_single_digest_is_no_difference(
+    cluster: Cluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    leader, errors = await cluster.leader(), list[object]()
+    await (await follower(cluster)).stop()
+    monkeypatch.setattr(leader.machine, "start_digest", None)
+    monkeypatch.setattr(leader.runtime.logger, "error", lambda *args: errors.append(args))
+    await asyncio.sleep(30)  # virtual time
+    assert leader.leads
+    assert not errors
 
 
 @simulated(0, state_check_interval=5)

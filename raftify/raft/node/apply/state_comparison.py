@@ -152,7 +152,7 @@ class StateComparison:
             result = f"There is no majority, so the nodes {differing} install the leader's snapshot"
         else:
             result = f"The next comparison decides, because the nodes {missing} did not answer"
-        if differing:
+        if len(counts) > 1:
             self._logger.error(
                 "the state machines differ at index %d: %s. %s. %s",
                 index,
@@ -206,7 +206,7 @@ class StateComparison:
             )
         elif (machine := self._runner.persistent) is not None:
             machine.damage = f"its state at index {command.index} differs from the majority's"
-            await self.replace_state(StateDiverged(machine.damage, index=command.index))
+            await self._replace_state(StateDiverged(machine.damage, index=command.index))
         elif not self._is_accepted(command.index):
             self._runner.is_wrong = True
             self._runner.hold_reads()
@@ -243,20 +243,32 @@ class StateComparison:
     async def check_replay(self) -> None:
         """At the start, apply the log up to the last agreed digest, and compare the state with it.
 
+        A `PersistentStateMachine` is not compared, because its digest reads the whole state.
+
         Raises:
             StateDiverged: the state differs. If the previous process has ended with this error,
                 too, and there are other members, `run_applier` repairs the state instead.
         """
         runner, state = self._runner, self._state
-        if not runner.has_digest or runner.persistent is not None:
+        if not runner.has_digest:
             return
         runner.hold_reads()
         if self._files is not None:
             self._has_diverged = await self._storage_worker.run(self._files.has_diverged)
-        agreed = await self._last_agreed_state()
-        if agreed and await self._differs(agreed) and not self._is_accepted(agreed.index):
+        can_repair = self._has_diverged and {*state.membership.conf_state.voters} - {state.node_id}
+        if (machine := runner.persistent) is not None:
+            if can_repair:  # the state was built from a snapshot that may have the difference
+                runner.is_wrong = True
+                machine.damage = "its state differs from the majority's since before this start"
+                self._unrepaired = StateDiverged(machine.damage, index=state.applied)
+                return
+        elif (
+            (agreed := await self._last_agreed_state())
+            and await self._differs(agreed)
+            and not self._is_accepted(agreed.index)
+        ):
             runner.is_wrong = True
-            if self._has_diverged and {*state.membership.conf_state.voters} - {state.node_id}:
+            if can_repair:
                 self._unrepaired = self._error(agreed.index)
                 return
             await self._set_diverged(has_diverged=True)
@@ -317,11 +329,10 @@ class StateComparison:
     async def run_applier(self) -> None:
         """Run the applier until cancelled. First repair a state that `check_replay` found wrong."""
         if self._unrepaired is not None:
-            await self.replace_state(self._unrepaired)
-            await self._set_diverged(has_diverged=False)
+            await self._replace_state(self._unrepaired)
         await self._applier.run(self.apply)
 
-    async def replace_state(self, error: StateDiverged) -> None:
+    async def _replace_state(self, error: StateDiverged) -> None:
         """Wait in the applier's task for a leader's snapshot, which the applier restores next.
 
         The node votes meanwhile, but answers no query and takes no snapshot. It may win an
@@ -334,6 +345,7 @@ class StateComparison:
         self._runner.is_wrong = True
         self._runner.hold_reads()
         self._logger.error("%s waits for the snapshot of a leader: %s", state.label, error)
+        await self._set_diverged(has_diverged=True)
         deadline, transfers = Deadline(self._config.snapshot_timeout), 0
         while not applier.has_snapshot:
             if not deadline.remaining():
@@ -348,6 +360,7 @@ class StateComparison:
                 await state.wait_until(
                     lambda: applier.has_snapshot, timeout=_REQUEST_INTERVAL, what="the snapshot"
                 )
+        await self._set_diverged(has_diverged=False)
 
     async def _follow_leader(self) -> None:
         """Without a majority: request the leader's snapshot until it has replaced the state."""

@@ -59,7 +59,6 @@ class RequestQueue:
         self._new_reads: list[tuple[asyncio.Future[int], float]] = []
         self.proposals: EntryWaiters[bytes] = EntryWaiters("proposal")
         self.reads = ReadWaiters()
-        #: The leader accepts no further proposals.
 
     def read(self, future: asyncio.Future[int], deadline: float) -> None:
         """Request a read index for `future`. All reads of one iteration share one round.

@@ -25,6 +25,7 @@ from raftify.raft.node.apply.applier import (
     agreed_state,
     state_machine_payload,
 )
+from raftify.raft.node.apply.runner import StateMachineRunner
 from raftify.raft.node.leader.leader_client import LeaderClient
 from raftify.raft.node.shared.context import NodeContext
 from raftify.raft.node.snapshots.manager import SnapshotManager
@@ -70,12 +71,14 @@ class BackupSource:
     def __init__(
         self,
         context: NodeContext,
+        runner: StateMachineRunner,
         snapshots: SnapshotManager,
         leader: LeaderClient,
     ) -> None:
         self._context = context
         self._state = context.state
         self._storage = context.storage
+        self._runner = runner
         self._snapshots = snapshots
         self._leader = leader
         self._transfers: dict[str, _Transfer] = {}
@@ -105,6 +108,11 @@ class BackupSource:
             raise Rejected("this node has no data yet: use a member of the cluster")
         if not stale:
             await self._catch_up(deadline)
+            if self._runner.is_wrong:  # its snapshot may be wrong, too
+                raise Rejected(
+                    f"the state of node {state.node_id} differs from that of the other members. "
+                    "Use another member, or --stale to save the data that it has"
+                )
         if len(self._transfers) >= _MAX_BACKUPS:
             raise Overloaded(f"this node sends {_MAX_BACKUPS} backups already: retry in a minute")
         snapshot = storage.latest_snapshot()

@@ -5,7 +5,7 @@ A log directory contains:
     LOCK            lock file; contains the process id of the node that has the directory open
     log.mdb         the log of LmdbStorage; LMDB adds log.mdb-lock
     log.rocksdb/    the log of RocksDbStorage, instead of log.mdb
-    snapshots/      snapshot files
+    snapshots/      snapshot files, and the files of `restart_files.py`
     ORIGIN          reveals copies of the directory, see `origin.py`
     CONFLICT        written by `raftify-cli serve` after CommittedLogConflict; prevents its start
     old-1/          a log that `set_aside_log` has moved, with its snapshots
