@@ -52,5 +52,6 @@ async def test_no_call_of_the_state_machine_runs_on_the_event_loop(tmp_path: Pat
         async with create_client(node.address) as client:
             await client.inspect()
             await client.read_state()
-    assert threads
-    assert threading.current_thread() not in threads
+        # Before the stop, whose snapshot is a coroutine that calls `encode`.
+        assert threads
+        assert threading.current_thread() not in threads
