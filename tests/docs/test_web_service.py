@@ -30,8 +30,8 @@ async def test_two_workers_book_seats_and_send_events(tmp_path: Path) -> None:
     serve, uvicorn = re.findall(r"^    (?:raftify-cli|uvicorn) (.*)$", page, re.MULTILINE)
     async with AsyncExitStack() as stack:
         members = []
-        for port in map(str, ports):
-            arguments = serve.replace("717$N", port).replace("$N", port).split()
+        for port in ports:
+            arguments = serve.replace("717$N", str(port)).replace("$N", str(port)).split()
             member = program("-m", "raftify.cli.main", *arguments, cwd=tmp_path)
             members.append(await stack.enter_async_context(member))
         server = await stack.enter_async_context(
