@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import linecache
 import logging
 import sys
 import time
@@ -14,6 +15,7 @@ from dataclasses import dataclass
 from functools import partial
 from queue import SimpleQueue
 from threading import Thread
+from types import FrameType
 from typing import Any, Final, ParamSpec, Protocol, Self, TypeAlias, TypeVar
 
 from raftify.errors import NodeStopped
@@ -24,6 +26,12 @@ _Call: TypeAlias = tuple[asyncio.Future[Any], Callable[[], object]]
 MACHINE_THREAD: Final = "raftify-state-machine"
 #: The number of innermost frames that `interrupt` returns.
 _STACK_FRAMES: Final = 12
+#: `interrupt` tries again after these seconds, while the thread takes or releases a lock.
+_INTERRUPT_DELAY: Final = 0.01
+_INTERRUPT_ATTEMPTS: Final = 100
+_LOCK_FUNCTIONS: Final = frozenset(
+    {"acquire", "release", "_acquireLock", "_releaseLock", "__enter__", "__exit__"}
+)
 
 
 class SerialExecutor(Protocol):
@@ -51,7 +59,8 @@ class InterruptibleExecutor(SerialExecutor, Protocol):
     def interrupt(self, error: type[BaseException]) -> list[str]:
         """Stop without waiting, and raise `error` in the running call. Return its stack as lines.
 
-        The exception ends a loop in Python. It does not end a call of a C function.
+        The exception ends a loop in Python. It does not end a call of a C function, or the wait for
+        a lock. Call this method on the event loop.
         """
         ...
 
@@ -99,20 +108,42 @@ class ThreadWorker:
         self._thread.join()
 
     def interrupt(self, error: type[BaseException]) -> list[str]:
+        self._is_closed = True
+        frame = self._frame()
+        # This loads the source files first. The thread continues while a file is read.
+        stack = traceback.extract_stack(frame, _STACK_FRAMES) if frame is not None else []
+        self._raise(error, _INTERRUPT_ATTEMPTS)
+        self._calls.put(None)
+        return [f"{found.filename}, line {found.lineno}, in {found.name}" for found in stack]
+
+    def _frame(self) -> FrameType | None:
+        return sys._current_frames().get(self._thread.ident or 0) if self.is_alive() else None
+
+    def _raise(self, error: type[BaseException], attempts: int) -> None:
         import ctypes  # noqa: PLC0415 - few programs need it
 
-        self._is_closed = True
-        ident = self._thread.ident
-        frame = sys._current_frames().get(ident or 0) if self.is_alive() else None
-        if ident is not None and frame is not None:
-            raise_in_thread = ctypes.pythonapi.PyThreadState_SetAsyncExc
-            raise_in_thread(ctypes.c_ulong(ident), ctypes.py_object(error))
-        self._calls.put(None)
-        stack = traceback.extract_stack(frame, _STACK_FRAMES) if frame is not None else []
-        return [f"{found.filename}, line {found.lineno}, in {found.name}" for found in stack]
+        raise_in_thread = ctypes.pythonapi.PyThreadState_SetAsyncExc
+        if (frame := self._frame()) is None or not attempts:
+            return
+        if _is_at_lock(frame):
+            loop = asyncio.get_running_loop()
+            loop.call_later(_INTERRUPT_DELAY, self._raise, error, attempts - 1)
+        else:
+            raise_in_thread(ctypes.c_ulong(self._thread.ident or 0), ctypes.py_object(error))
 
     def is_alive(self) -> bool:
         return self._thread.is_alive()
+
+
+def _is_at_lock(frame: FrameType) -> bool:
+    """Return True if an exception could arrive between a lock and the block that releases it.
+
+    With the lock of a log handler, the next log line of the event loop would then wait forever.
+    """
+    line = linecache.getline(frame.f_code.co_filename, frame.f_lineno or 0).lstrip()
+    return (
+        frame.f_code.co_name in _LOCK_FUNCTIONS or line.startswith("with ") or ".acquire(" in line
+    )
 
 
 def _run_calls(calls: SimpleQueue[_Call | None]) -> None:
