@@ -5,11 +5,13 @@ from __future__ import annotations
 import asyncio
 import logging
 import signal
+from bisect import bisect
 from contextlib import suppress
 from functools import partial
+from itertools import accumulate
 from typing import Final, NamedTuple
 
-from msgspec import DecodeError, msgpack
+from msgspec import DecodeError, msgpack, structs
 
 from raftify.concurrency.tasks import settle
 from raftify.errors import ConfigError, StorageError
@@ -23,6 +25,9 @@ from raftify.objects.store.replica import Replica
 #: Seconds before the next start, if children end without a command as the cause.
 _MIN_DELAY: Final = 0.05
 _MAX_DELAY: Final = 5.0
+#: A job takes no further request above this size. The child may execute only the first one, and the
+#: others would be copied again for each batch.
+_JOB_BYTES: Final = 256 << 10
 _STACK_LINES: Final = 14
 _WARNING: Final = "child process"
 
@@ -69,6 +74,8 @@ class ChildRunner:
     def run(self, job: ExecutorJob) -> asyncio.Future[Batch]:
         if self._thread is not None:
             return self._thread.run(job)
+        count = bisect([*accumulate(len(request.data) for request in job.requests)], _JOB_BYTES) + 1
+        job = structs.replace(job, requests=job.requests[:count])
         self._job = _Job(job, self._task.get_loop().create_future(), self._replica.records)
         if self._channel is not None:
             self._channel.send(job)

@@ -13,7 +13,7 @@ import pytest
 import pytest_asyncio
 
 from raftify import CommandFailed, Node
-from raftify.objects.leader.template import Template
+from raftify.objects.leader.template import Channel, Template
 from raftify.objects.store.lmdb_file import LmdbRecords
 from tests.objects.leader.hazards import Hazards
 from tests.objects.leader.single import single
@@ -127,6 +127,20 @@ async def test_a_command_can_print_and_pass_large_values(node: Node[Hazards]) ->
     note = os.urandom(900_000)
     await node.call(Hazards.swap, "large", note)
     assert await node.call(Hazards.swap, "large", b"") == note
+
+
+async def test_waiting_arguments_are_not_copied_for_each_batch(
+    node: Node[Hazards], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    sent, send = list[bytes](), Channel.send
+
+    def record(channel: Channel, job: Any) -> None:
+        sent.extend(request.data for request in job.requests if len(request.data) > 1000)
+        send(channel, job)
+
+    monkeypatch.setattr(Channel, "send", record)
+    await asyncio.gather(*(node.call(Hazards.swap, "big", bytes([i]) * 600_000) for i in range(6)))
+    assert len(sent) == 6
 
 
 async def test_a_bad_record_makes_the_member_rebuild_and_the_child_use_the_new_file(
