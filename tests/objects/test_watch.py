@@ -12,7 +12,15 @@ import pytest
 from msgspec import msgpack
 
 from raftify import Change, Client, Config, Node, State, Table, blocking, command, context, query
-from raftify.errors import ChangesLost, ConfigError, RejectEntry, TransportError, UnsupportedCommand
+from raftify.errors import (
+    ChangesLost,
+    ConfigError,
+    MalformedMessage,
+    RejectEntry,
+    TransportError,
+    UnsupportedCommand,
+)
+from raftify.objects.state.definition import definition_of
 from raftify.objects.store.records import ChangeEntry, Changes, Head, LoggedTransaction
 from raftify.objects.watch import history
 from raftify.raft.storage.records.store import RecordStorage
@@ -46,6 +54,10 @@ class Hall(State):
     @command
     def note(self, name: str, text: str = "") -> None:
         self.notes[name] = text
+
+    @command
+    def forget(self, start: str, stop: str) -> None:
+        self.notes.delete_range(start, stop)
 
     @query
     def names(self) -> tuple[int, list[str]]:
@@ -94,6 +106,48 @@ async def test_a_change_has_the_records_with_their_types(members: Members) -> No
         with pytest.raises(ConfigError):
             last.records(mistake)
     await client.client.close()
+
+
+def test_a_field_that_the_members_have_removed_has_no_value() -> None:
+    removal = LoggedTransaction(1, "", Changes(ranges=[(b"visitors\0", b"visitors\1")]))
+    change = Change[Hall](definition_of(Hall), removal)
+    assert change.changed(lambda hall: hall.visitors)
+    with pytest.raises(MalformedMessage, match="has removed `visitors`"):
+        change.value(lambda hall: hall.visitors)
+
+
+@replicated(Hall, 1)
+async def test_a_range_can_have_bounds_that_are_too_long_for_keys(members: Members) -> None:
+    client, bounds = SimulatedClient(Hall, members.cluster), ("a" * 600, "z" * 600)
+    await client.call(Hall.note, "old")
+    watch = await client.watch()
+    await client.call(Hall.forget, *bounds)
+    assert (await anext(watch)).deleted_ranges(lambda hall: hall.notes) == [bounds]
+    await client.client.close()
+
+
+@replicated(Hall, 1)
+async def test_watches_decode_in_turns_and_only_entries_with_their_keys(
+    members: Members, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    (node,) = await members.roles()
+    decode, events = history._decode_transactions, list[str]()
+
+    def record(data: bytes) -> list[LoggedTransaction]:
+        events.append("decode")
+        asyncio.get_running_loop().call_soon(events.append, "other work")
+        return decode(data)
+
+    async def watch(member: Any) -> None:
+        watches = [await member.watch(lambda hall: hall.notes, key=key) for key in "aaabbb"]
+        changes = [asyncio.ensure_future(anext(each)) for each in watches]
+        for key in "ab":
+            await member.call(Hall.note, key)
+        await asyncio.gather(*changes)
+
+    monkeypatch.setattr(history, "_decode_transactions", record)
+    await members.callers[node].run(watch)
+    assert events == ["decode", "other work"] * 6
 
 
 @replicated(Hall, 1)

@@ -245,9 +245,8 @@ class Table(MutableMapping[K, V]):
     def _bounds(self, start: K | None, stop: K | None) -> tuple[bytes, bytes]:
         self._check_open()
         prefix = self._field.prefix
-        # No stored key is longer, so one more byte keeps the order.
-        low = prefix if start is None else self._pack(start)[: MAX_KEY_BYTES + 1]
-        return low, after_prefix(prefix) if stop is None else self._pack(stop)[: MAX_KEY_BYTES + 1]
+        low = prefix if start is None else self._pack(start)
+        return low, after_prefix(prefix) if stop is None else self._pack(stop)
 
     def _read(self, packed: bytes) -> bytes | None:
         """Return the stored bytes of a key that is not in `_values`."""

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, ItemsView, Mapping
 from typing import Any, Final, Generic, TypeVar, cast
 
-from raftify.errors import ConfigError
+from raftify.errors import ConfigError, MalformedMessage
 from raftify.objects.state.definition import Definition
 from raftify.objects.state.state import State
 from raftify.objects.state.table import K, Table, V
@@ -95,6 +95,11 @@ class Change(Generic[S]):
         if found.key is not None:
             raise ConfigError(f"`{found.name}` is a Table: use `records`")
         data = self._changes.records.get(found.prefix)
+        if data is None and self._has(found):
+            raise MalformedMessage(
+                f"the members' release has removed `{found.name}`, or has made it a Table: install "
+                "that release here"
+            )
         if data is None:
             raise KeyError(f"`{found.name}` has not changed in this transaction")
         return cast("V", found.codec.decode(data))

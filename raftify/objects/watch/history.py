@@ -7,8 +7,9 @@ from bisect import bisect_right
 from collections.abc import AsyncGenerator
 from contextlib import suppress
 from operator import itemgetter
+from os.path import commonprefix
 from threading import Lock
-from typing import Final
+from typing import Final, NamedTuple
 
 from msgspec import DecodeError, Struct, msgpack
 
@@ -30,7 +31,7 @@ POSITION_QUERY: Final = b"\xc1position"
 MAX_BYTES = 16 << 20
 #: The memory of an entry in addition to its encoded transactions.
 _ENTRY_BYTES: Final = 128
-#: A watch decodes entries up to this size, or a single larger one. Then other tasks can run.
+#: In its turn, a watch decodes entries up to this size, or a single larger one.
 _STEP_BYTES: Final = 64 << 10
 #: Seconds after which a watch learns its position although no change has matched. Otherwise it
 #: could not continue on another member.
@@ -62,6 +63,17 @@ class WatchUpdate(Struct, array_like=True):
     transactions: list[LoggedTransaction] = []
 
 
+class _Recent(NamedTuple):
+    """The last revision and the encoded transactions of one entry.
+
+    Optimized: bytes need no estimate of their size, and no work of the garbage collector.
+    """
+
+    revision: int
+    data: bytes
+    has_ranges: bool
+
+
 class ChangeHistory:
     """Has all transactions between two revisions. A slow watch never delays `apply`.
 
@@ -73,9 +85,9 @@ class ChangeHistory:
         self._replica = raft.state_machine()
         self._loop = asyncio.get_running_loop()
         self._lock = Lock()
-        #: The last revision and the encoded transactions of each entry. Optimized: bytes need no
-        #: estimate of their size, and no work of the garbage collector.
-        self._entries: list[tuple[int, bytes]] = []
+        #: One watch decodes in each iteration of the event loop. Hundreds would delay heartbeats.
+        self._turn = asyncio.Lock()
+        self._entries: list[_Recent] = []
         self._bytes = 0
         #: Exists while a watch waits, so that `apply` does not wake the event loop otherwise.
         self._changed: asyncio.Event | None = None
@@ -95,19 +107,20 @@ class ChangeHistory:
                 # A snapshot or a recovery has replaced the records.
                 self._entries, self._bytes, self._start = [], 0, head.revision
             elif entry.transactions:
-                self._add(head.revision, msgpack.encode(entry.transactions))
+                has_ranges = any(each.changes.ranges for each in entry.transactions)
+                self._add(_Recent(head.revision, msgpack.encode(entry.transactions), has_ranges))
             self._head = head
             changed, self._changed = self._changed, None
         if changed is not None:
             self._loop.call_soon_threadsafe(changed.set)
 
-    def _add(self, revision: int, data: bytes) -> None:
-        self._entries.append((revision, data))
-        self._bytes += len(data) + _ENTRY_BYTES
+    def _add(self, entry: _Recent) -> None:
+        self._entries.append(entry)
+        self._bytes += len(entry.data) + _ENTRY_BYTES
         if self._bytes > MAX_BYTES:
             count = 0
             while self._bytes > MAX_BYTES * 3 // 4:
-                self._start, dropped = self._entries[count]
+                self._start, dropped, _ = self._entries[count]
                 self._bytes -= len(dropped) + _ENTRY_BYTES
                 count += 1
             del self._entries[:count]
@@ -151,20 +164,24 @@ class ChangeHistory:
         await self._catch_up(request.after)
         # The first update is due at once: it shows that this member has accepted the watch.
         after, reported, due = request.after, -1, self._loop.time()
+        # Optimized: an entry without these bytes has no selected key, so it is not decoded.
+        prefix = commonprefix([request.low, request.high])
         while not self._has_ended:
-            head, last, entries = self._read(after, request.cluster_uid)
-            transactions = [
-                selected
-                for data in entries
-                for transaction in _decode_transactions(data)
-                if transaction.revision > after and (selected := _select(transaction, request))
-            ]
+            async with self._turn:
+                head, last, entries = self._read(after, request.cluster_uid)
+                transactions = [
+                    selected
+                    for entry in entries
+                    if entry.has_ranges or prefix in entry.data
+                    for transaction in _decode_transactions(entry.data)
+                    if transaction.revision > after and (selected := _select(transaction, request))
+                ]
+                await asyncio.sleep(0)
             after = last
             if transactions or (after > reported and self._loop.time() >= due):
                 yield WatchUpdate(after, head.cluster_uid, transactions)
                 reported, due = after, self._loop.time() + _PROGRESS_SECONDS
             if after < head.revision:
-                await asyncio.sleep(0)
                 continue
             with suppress(TimeoutError):
                 async with asyncio.timeout_at(due if after > reported else None):
@@ -181,7 +198,7 @@ class ChangeHistory:
             if self._head.revision < revision:
                 raise _lost(revision, f"the cluster is at {self._head.revision} after a recovery")
 
-    def _read(self, after: int, cluster_uid: str) -> tuple[Head, int, list[bytes]]:
+    def _read(self, after: int, cluster_uid: str) -> tuple[Head, int, list[_Recent]]:
         """Return the last head, and the next entries with the revision at their end."""
         with self._lock:
             head, entries = self._head, self._entries
@@ -192,10 +209,10 @@ class ChangeHistory:
             first = end = bisect_right(entries, after, key=itemgetter(0))
             size = 0
             while end < len(entries) and size < _STEP_BYTES:
-                size += len(entries[end][1])
+                size += len(entries[end].data)
                 end += 1
-            last = head.revision if end == len(entries) else entries[end - 1][0]
-            return head, last, [data for _, data in entries[first:end]]
+            last = head.revision if end == len(entries) else entries[end - 1].revision
+            return head, last, entries[first:end]
 
 
 def _select(transaction: LoggedTransaction, request: WatchRequest) -> LoggedTransaction | None:
