@@ -21,7 +21,10 @@ R = TypeVar("R")
 
 #: Seconds after which another thread takes the reads that wait behind a slow one.
 _SHARE_SECONDS: Final = 0.02
-#: Further reads wait. The threads that do not end after their time limit count, too.
+#: Further reads wait. The event loop shares the GIL with these threads: beside 32, it was late by
+#: 0.6 s, which can cause an election.
+MAX_RUNNING: Final = 8
+#: The same, together with the threads that do not end after their time limit.
 MAX_THREADS: Final = 32
 #: Seconds until a read tries again while the store is rebuilt.
 _RETRY_INTERVAL: Final = 0.05
@@ -47,7 +50,7 @@ class _Group:
 
 
 class Reads:
-    """Usually one thread runs all reads. A slow read keeps its thread, and delays no other one."""
+    """Usually one thread runs all reads. A slow read keeps its thread, and others get a new one."""
 
     def __init__(self, replica: Replica, threads: Threads) -> None:
         self._replica = replica
@@ -98,7 +101,7 @@ class Reads:
         if self._threads.abandoned >= MAX_THREADS:
             problem = f"{MAX_THREADS} reads or commands of this member do not end: restart it"
             _fail(self._queue, Overloaded(problem))
-        elif self._busy + self._threads.abandoned < MAX_THREADS:
+        elif self._busy < min(MAX_RUNNING, MAX_THREADS - self._threads.abandoned):
             self._has_new_group = True
             self._busy += 1
             self._threads.background.add(asyncio.create_task(self._serve()), "run reads")
@@ -145,7 +148,8 @@ class Reads:
             if (read := group.running) is not None:
                 if seconds > read.time_limit:
                     problem = f"{read.label} has exceeded its time limit of {read.time_limit:g} s"
-                    _fail(deque([read]), QueryFailed(f"{problem}: read fewer records in one call"))
+                    advice = "read fewer records in one call, or use @query(time_limit=...)"
+                    _fail(deque([read]), QueryFailed(f"{problem}: {advice}"))
                     self._threads.abandon(thread, problem)
                     return
                 if read.future.done() and group.reader is not None:

@@ -11,7 +11,7 @@ import pytest
 
 from raftify.errors import NodeStopped, Overloaded
 from raftify.objects.leader.threads import Threads
-from raftify.objects.reads import MAX_THREADS, Reads
+from raftify.objects.reads import MAX_RUNNING, MAX_THREADS, Reads
 from raftify.objects.store.records import Changes
 from raftify.objects.store.replica import Replica
 from raftify.testing.simulation import virtual_time
@@ -77,3 +77,19 @@ async def test_a_thread_that_finishes_after_the_stop_ends() -> None:
         await waiting
     await running
     assert [thread.has_ended for thread in store.created] == [True]
+
+
+@virtual_time
+async def test_only_some_slow_reads_run_at_a_time(monkeypatch: pytest.MonkeyPatch) -> None:
+    async def run_slowly(call: Callable[..., None], group: Any) -> None:
+        group.running = group.waiting[0]
+        await asyncio.sleep(0.01)
+        first = group.waiting.popleft()
+        await asyncio.sleep(0.9)
+        group.waiting.append(first)
+        call(group)
+
+    monkeypatch.setattr(Thread, "run", lambda _, *args: asyncio.create_task(run_slowly(*args)))
+    store = Store()
+    await asyncio.gather(*[await store.start_read() for _ in range(3 * MAX_RUNNING)])
+    assert len(store.created) == MAX_RUNNING
