@@ -12,7 +12,7 @@ from typing import Final, cast
 
 from raftify.concurrency.tasks import Deadline
 from raftify.concurrency.threads import MACHINE_THREAD, InterruptibleExecutor, ThreadWorker
-from raftify.errors import ConfigError, DeadlineExceeded
+from raftify.errors import ConfigError, DeadlineExceeded, NodeStopped, StorageError
 from raftify.objects.caller import R, S, StateCaller
 from raftify.objects.leader.executor import MAX_ENTRY_BYTES
 from raftify.objects.leader.pipeline import Pipeline
@@ -30,6 +30,7 @@ from raftify.objects.watch.history import POSITION_QUERY, ChangeHistory, WatchRe
 from raftify.raft.api.raft import Raft
 from raftify.raft.config import Config
 from raftify.raft.service import Caller
+from raftify.raft.wire.report import RunningState
 
 #: Seconds for which the stop waits for the cancelled tasks. They do not wait for their threads.
 _STOP_TIMEOUT: Final = 1.0
@@ -61,6 +62,7 @@ class MemberService:
         logger: logging.Logger,
     ) -> None:
         replica = raft.state_machine()
+        self._raft = raft
         self._definition = definition
         self._config = config
         self._threads = Threads(raft, environment.create_thread, logger)
@@ -85,7 +87,7 @@ class MemberService:
         finally:
             self.history.end()
             self._reads.close()
-            self._shapes.close()
+            self._pipeline.close()
             await self._runner.close()
             await self._threads.background.end(timeout=_STOP_TIMEOUT)
 
@@ -98,7 +100,7 @@ class MemberService:
         if data == POSITION_QUERY:
             return await self.history.position()
         if data.startswith(PAGE_PREFIX):  # this needs no class, so any shape can be read
-            return await self._reads.run(
+            return await self._run_read(
                 lambda reader, _context, _shape: answer_page_query(reader, data),
                 "a page of records",
                 self._config.proposal_timeout,
@@ -122,7 +124,17 @@ class MemberService:
         def checked(reader: Reader, context: Context, shape: bytes | None) -> R:
             return function(self._shapes.view.readable(reader, shape), context)
 
-        return await self._reads.run(checked, label, time_limit)
+        return await self._run_read(checked, label, time_limit)
+
+    async def _run_read(
+        self, function: Callable[[Reader, Context, bytes | None], R], label: str, time_limit: float
+    ) -> R:
+        try:
+            return await self._reads.run(function, label, time_limit)
+        except StorageError:
+            if self._raft.metrics().running_state is RunningState.RUNNING:
+                raise
+            raise NodeStopped(f"the node stopped during {label}") from None
 
 
 class Member(StateCaller[S]):
@@ -175,6 +187,8 @@ class Member(StateCaller[S]):
     def _follow(self, request: WatchRequest) -> AsyncGenerator[WatchUpdate, None]:
         service = self._origin._service
         assert service is not None
+        if self.raft.metrics().has_ended:  # a loop that watches again would never wait
+            raise NodeStopped("the node has stopped")
         return service.history.follow(request)
 
     async def _read_function(self, function: Callable[[S], R], name: str) -> R:

@@ -3,7 +3,10 @@
 from __future__ import annotations
 
 import asyncio
+import gc
+import logging
 import threading
+import time
 from collections.abc import AsyncIterator
 from contextlib import suppress
 from pathlib import Path
@@ -21,6 +24,8 @@ from raftify import (
     command,
     query,
 )
+from raftify.concurrency.threads import ThreadWorker
+from raftify.errors import NodeStopped
 from tests.support.ports import free_address
 
 pytestmark = pytest.mark.real
@@ -47,6 +52,7 @@ class Work(State):
 
     @command(time_limit=0.1)
     def block(self) -> None:
+        STARTED.set()
         RELEASE.wait()
         self.count += 1000
 
@@ -144,3 +150,55 @@ async def test_a_read_cannot_end_the_event_loop(node: Node[Work], error: type[Ex
 
     with pytest.raises(QueryFailed, match=error.__name__):
         await node.read(fail)
+
+
+async def test_an_interrupted_thread_keeps_no_lock_of_the_log() -> None:
+    """The thread waits for the lock while the event loop logs the time limit."""
+
+    class Slow(logging.Handler):
+        def emit(self, record: logging.LogRecord) -> None:
+            time.sleep(0.001)
+
+    def log_forever() -> None:
+        started.set()
+        while True:
+            handler.handle(record)
+
+    handler, record, started = Slow(), logging.makeLogRecord({}), threading.Event()
+    worker, lock = ThreadWorker("test"), handler.lock
+    assert lock is not None
+    with lock:
+        job = worker.run(log_forever)
+        started.wait()
+        worker.interrupt(KeyError)
+    with pytest.raises(KeyError):
+        await asyncio.wait_for(job, 10)
+    is_free = lock.acquire(blocking=False)
+    handler.createLock()  # otherwise the exit of the process could wait for it
+    assert is_free
+
+
+async def test_a_stop_ends_a_command_a_read_and_their_time_limits(
+    node: Node[Work], caplog: pytest.LogCaptureFixture
+) -> None:
+    def read_forever(work: Work) -> None:
+        is_reading.set()
+        while True:
+            work.blobs.first()
+
+    is_reading = threading.Event()
+    await node.call(Work.add)
+    reading = asyncio.create_task(node.read(read_forever))
+    await asyncio.to_thread(is_reading.wait)
+    calling = asyncio.create_task(node.call(Work.block))
+    await asyncio.to_thread(STARTED.wait)
+    await node.raft.quit()
+    caplog.clear()
+    for call in (reading, node.watch(after=0)):
+        with pytest.raises(NodeStopped):
+            await call
+    with pytest.raises(NodeStopped):
+        await calling
+    await asyncio.sleep(0.2)  # above the time limit
+    gc.collect()
+    assert caplog.messages == []

@@ -48,6 +48,8 @@ _CHECK_INTERVAL: Final = 0.05
 _RESET_DELAY: Final = 0.01
 #: Seconds without transactions that enlarge the data, after the quota has refused an entry.
 _QUOTA_SECONDS: Final = 0.5
+#: Seconds after the last use of a large field until its warning ends. It may be small again.
+WARNING_SECONDS: Final = 600.0
 
 _Call = tuple[asyncio.Future[bytes], Request]
 
@@ -102,6 +104,14 @@ class Pipeline:
         self._cluster_uid = ""
         self._elapsed_offset = 0.0
         self._no_space_until = 0.0
+        self._warning_ends: dict[str, asyncio.TimerHandle] = {}
+
+    def close(self) -> None:
+        """End the timers, also the time limit of a running job. The node has stopped."""
+        self.shapes.close()
+        for handle in (self._job, *self._warning_ends.values()):
+            if handle is not None:
+                handle.cancel()
 
     # -- admit ------------------------------------------------------------------------------
 
@@ -243,13 +253,20 @@ class Pipeline:
 
     def _append(self, leadership: Leadership, batch: Batch, calls: list[_Call]) -> None:
         if batch.warning:
-            self._replica.warn(batch.warning.partition(" ")[0], batch.warning)
+            self._warn(batch.warning)
         if not batch.entry:
             _answer(calls, batch)
             return
         future = leadership.append(batch.entry, use_reserve=not batch.enlarges)
         self._appended.append(appended := _Appended(batch, calls))
         future.add_done_callback(partial(self._on_applied, appended))
+
+    def _warn(self, text: str) -> None:
+        field, warn = text.partition(" ")[0], self._replica.warn
+        warn(field, text)
+        if field in self._warning_ends:
+            self._warning_ends[field].cancel()
+        self._warning_ends[field] = self._loop.call_later(WARNING_SECONDS, warn, field, "")
 
     def _on_applied(self, appended: _Appended, future: asyncio.Future[bytes]) -> None:
         error = NodeStopped("the node stopped") if future.cancelled() else future.exception()
@@ -290,7 +307,12 @@ class _TimeLimit:
         self._requests = requests
         self._position, self._seconds = IDLE, 0.0
         self._timer = future.get_loop().call_later(_CHECK_INTERVAL, self._check)
-        future.add_done_callback(lambda _: self._timer.cancel())
+        future.add_done_callback(self._end)
+
+    def _end(self, future: asyncio.Future[Batch]) -> None:
+        self._timer.cancel()
+        if not future.cancelled():
+            future.exception()  # after the end of `lead`, asyncio would log it
 
     def _check(self) -> None:
         if self._future.done():

@@ -9,6 +9,7 @@ from typing import Any
 
 import pytest
 
+from raftify import State, command
 from raftify.core.types import Entry
 from raftify.errors import (
     CommandFailed,
@@ -19,7 +20,7 @@ from raftify.errors import (
     UnsupportedCommand,
 )
 from raftify.objects.leader.executor import RECOVERY_STEP
-from raftify.objects.leader.pipeline import DEFAULT_TIME_LIMIT
+from raftify.objects.leader.pipeline import DEFAULT_TIME_LIMIT, WARNING_SECONDS
 from raftify.raft.node.loop.clock import clock_entry_of
 from raftify.raft.storage.interface import WriteBatch
 from raftify.raft.storage.records.store import RecordStorage
@@ -198,3 +199,20 @@ async def test_a_stop_with_waiting_requests_logs_no_error(
     *_, last = await asyncio.gather(*calls, return_exceptions=True)
     assert isinstance(last, NodeStopped | OutcomeUnknown)
     assert [record for record in caplog.records if record.levelno >= logging.ERROR] == []
+
+
+class Notes(State):
+    text: str = ""
+
+    @command
+    def write(self, size: int) -> None:
+        self.text = "x" * size
+
+
+@replicated(Notes, 1, tick_interval=1.0)
+async def test_the_warning_about_a_large_field_ends(members: Members) -> None:
+    (node,) = await members.roles()
+    for size in (40_000, 40_001, 0):
+        await members.call(node, Notes.write, size)
+        await asyncio.sleep(WARNING_SECONDS * 0.6)
+        assert ("Notes.text" in node.machine.problems) == bool(size)
