@@ -2,8 +2,7 @@
 
 from __future__ import annotations
 
-import asyncio
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Awaitable
 from typing import NamedTuple, Protocol
 
 
@@ -28,8 +27,8 @@ class Service(Protocol):
     exception is logged, and fails only this call.
     """
 
-    def request(self, data: bytes, caller: Caller, deadline: float, /) -> asyncio.Future[bytes]:
-        """Start the work for `Raft.request`; return a new future for its result.
+    def request(self, data: bytes, caller: Caller, deadline: float, /) -> Awaitable[bytes]:
+        """Start the work for `Raft.request`; return a new future, task or coroutine.
 
         It is called only while this node leads, and never for a read-only client. To change the
         state, append an entry with `Raft.leadership`, and set the result when it is applied. The
@@ -37,7 +36,8 @@ class Service(Protocol):
         use such an error only if the request had no effect.
 
         Check `done()` before you set the result: the node fails the future at `deadline` and when
-        it stops, and a caller in this process can cancel it.
+        it stops, and a caller in this process can cancel it. A task or a coroutine is cancelled
+        then. A plain future costs the least.
 
         Args:
             deadline: a time of the event loop.

@@ -376,7 +376,8 @@ class PeerService(Protocol):
         """
         ...
 
-    def report_unreachable(self, node_id: int) -> None: ...
+    def report_unreachable(self, node_id: int, *, is_connected: bool = False) -> None:
+        """Messages to a peer were lost. With `is_connected`, they did not fit into its queue."""
 
     def report_rejected(self, node_id: int, error: RaftifyError) -> None:
         """A peer rejected this node's handshake with `error`, a PeerRejected."""

@@ -7,7 +7,7 @@ from typing import Any, cast
 
 import pytest
 
-from raftify import Caller, Raft
+from raftify import Caller, Metrics, Raft
 from raftify.concurrency.tasks import settle
 from raftify.errors import (
     ConfigError,
@@ -123,6 +123,29 @@ async def test_pending_requests_have_limits_and_an_end(cluster: SimulatedCluster
         await stopped
 
 
+@pytest.mark.parametrize("start", [asyncio.create_task, lambda work: work])
+@simulated(1, machine=Journal)
+async def test_a_request_can_be_a_task_or_a_coroutine(
+    cluster: SimulatedCluster, start: Any
+) -> None:
+    (service,), raft = serve_all(cluster).values(), (await cluster.leader()).raft
+    ended = []
+
+    async def answer(data: bytes) -> bytes:
+        try:
+            return await asyncio.sleep(int(data), data)
+        finally:
+            ended.append(data)
+
+    vars(service)["request"] = lambda data, *_: start(answer(data))
+    with pytest.raises(DeadlineExceeded):
+        await raft.request(b"60", timeout=1)
+    with pytest.raises(OutcomeUnknown, match="`request` of the service failed"):
+        await raft.request(b"x")
+    assert await raft.request(b"1") == b"1"
+    assert ended == [b"60", b"x", b"1"]
+
+
 @simulated(1, machine=Journal)
 async def test_invalid_arguments(cluster: SimulatedCluster) -> None:
     leadership, text = (await cluster.leader()).raft.leadership(1), cast("Any", "text")
@@ -178,6 +201,27 @@ async def test_the_leader_knows_the_versions_and_prefers_its_own(
     assert leadership.versions() == old | {upgraded.raft.get_id(): b"new"}
     await leader.stop()
     assert await cluster.leader() is same
+
+
+@simulated(0, machine=Journal)
+async def test_a_new_leader_forgets_the_versions_from_its_earlier_term(
+    cluster: SimulatedCluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(Journal, "program_version", b"old")
+    await cluster.start(3)
+    first = await cluster.leader()
+    second, upgraded = (node for node in cluster.running() if node is not first)
+    await first.raft.transfer_leader(second.id)
+    await upgraded.stop()
+    seen: list[bytes | None] = []
+
+    def look(metrics: Metrics) -> bool:
+        if metrics.is_leader:
+            seen.append(first.raft.leadership(metrics.term).versions().get(upgraded.id))
+        return metrics.is_leader
+
+    await asyncio.gather(first.raft.wait().until(look), second.raft.transfer_leader(first.id))
+    assert seen[0] != b"old"
 
 
 @pytest.mark.parametrize("fault", ["crash", "stop", "cut off"])

@@ -124,6 +124,7 @@ class FakeNode:
         self.received: list[Message] = []
         self.batches = 0
         self.unreachable: list[int] = []
+        self.disconnected: list[int] = []
         self.rejections: list[tuple[int, RaftifyError]] = []
         self.snapshots: list[tuple[int, bool]] = []
         self.damaged: list[tuple[Snapshot, Exception]] = []
@@ -209,8 +210,10 @@ class FakeNode:
         self.batches += 1
         self._notify()
 
-    def report_unreachable(self, node_id: int) -> None:
+    def report_unreachable(self, node_id: int, *, is_connected: bool = False) -> None:
         self.unreachable.append(node_id)
+        if not is_connected:
+            self.disconnected.append(node_id)
         self._notify()
 
     def report_rejected(self, node_id: int, error: RaftifyError) -> None:

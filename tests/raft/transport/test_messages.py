@@ -125,6 +125,7 @@ async def test_a_slow_peer_fills_the_send_queue(machines: Machines) -> None:
         m.entries = [Entry(term=1, index=index + 1, data=bytes(100_000))]
         one.transport.send([m])
     await one.node.until(lambda: one.node.unreachable)
+    assert not one.node.disconnected  # its version still counts for `Leadership.versions`
     two.node.may_receive.set()
     await two.node.until(lambda: two.node.received)
     indexes = [m.index for m in two.node.received]

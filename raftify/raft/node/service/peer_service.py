@@ -146,8 +146,8 @@ class PeerServiceImpl:
     async def receive(self, messages: Sequence[Message]) -> None:
         await self._queue.put_messages(messages)
 
-    def report_unreachable(self, node_id: int) -> None:
-        if self.is_member(node_id):
+    def report_unreachable(self, node_id: int, *, is_connected: bool = False) -> None:
+        if self.is_member(node_id) and not is_connected:
             self._context.activity.program_versions[node_id] = None
         self._call_if_running(lambda: self._context.raw.report_unreachable(node_id))
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import secrets
 from collections import deque
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Awaitable
 from contextlib import suppress
 from dataclasses import dataclass
 from typing import Final
@@ -123,12 +123,34 @@ class ServiceHost:
         deadline = loop.time() + timeout
         try:
             future = self._admit(len(data)).request(data, caller or self._own_program, deadline)
+            if not isinstance(future, asyncio.Future) or isinstance(future, asyncio.Task):
+                future = self._future_of(future)
         except Exception as error:  # noqa: BLE001 - passed to the caller
             future = loop.create_future()
             future.set_exception(self._failure("request", OutcomeUnknown, error))
         else:
             self._requests.append((future, deadline, len(data)))
             self._request_bytes += len(data)
+        return future
+
+    def _future_of(self, work: Awaitable[bytes]) -> asyncio.Future[bytes]:
+        """Return a future that can be failed, unlike a task. Its end cancels `work`."""
+        task = asyncio.ensure_future(work)
+        future: asyncio.Future[bytes] = task.get_loop().create_future()
+
+        def pass_on(_task: object) -> None:
+            if future.done():
+                return
+            try:
+                future.set_result(task.result())
+            except asyncio.CancelledError:
+                future.set_exception(OutcomeUnknown("the leader's service cancelled the request"))
+            except Exception as error:  # noqa: BLE001 - passed to the caller
+                future.set_exception(self._failure("request", OutcomeUnknown, error))
+
+        self._context.background.add(task)
+        task.add_done_callback(pass_on)
+        future.add_done_callback(lambda _: task.cancel())
         return future
 
     def _admit(self, size: int) -> Service:

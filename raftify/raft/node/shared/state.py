@@ -327,8 +327,8 @@ class PeerActivity:
     def on_become_leader(self, now: float) -> None:
         """Record that this node became leader. Earlier messages do not support its leadership."""
         self.leader_since = now
-        # Followers do not notice that another follower has returned.
-        self.program_versions = {i: v for i, v in self.program_versions.items() if v is not None}
+        # Followers do not notice that another follower has returned, maybe with another release.
+        self.program_versions = {}
 
     def last_contact_seconds(self, node_id: int, now: float) -> float | None:
         """Return the seconds since the last message from `node_id`, or None if there was none."""

@@ -177,9 +177,9 @@ class PeerStream:
         size = message_size(message)
         if size > max_reassembled_bytes(self._config):
             self._on_too_large(message, size)
-            self._report_unreachable()
+            self._report_unreachable(is_connected=self._lost_since is None)
         elif self._closing or not self._queue.put(message, size):
-            self._report_unreachable()
+            self._report_unreachable(is_connected=self._lost_since is None)
         elif self._latencies.is_on and self._timed is None:
             self._timed = (message, self._loop.time())
 
@@ -399,11 +399,11 @@ class PeerStream:
             self._service.report_rejected(self._peer_id, error)
         self._report_unreachable()
 
-    def _report_unreachable(self) -> None:
+    def _report_unreachable(self, *, is_connected: bool = False) -> None:
         now = self._loop.time()
         if now - self._reported_at >= _REPORT_INTERVAL:
             self._reported_at = now
-            self._service.report_unreachable(self._peer_id)
+            self._service.report_unreachable(self._peer_id, is_connected=is_connected)
 
 
 def _is_due(text: str, last: tuple[str, float] | None, now: float) -> bool:

@@ -291,7 +291,7 @@ class RetryingNode(FakeNode):
 
     again: Callable[[], None] = staticmethod(lambda: None)
 
-    def report_unreachable(self, node_id: int) -> None:
+    def report_unreachable(self, node_id: int, *, is_connected: bool = False) -> None:
         super().report_unreachable(node_id)
         # The transport clears the send queue before or after this call.
         asyncio.get_running_loop().call_soon(self.again)
