@@ -6,8 +6,8 @@ import asyncio
 from bisect import bisect_right
 from collections.abc import AsyncGenerator
 from contextlib import suppress
+from itertools import takewhile
 from operator import itemgetter
-from os.path import commonprefix
 from threading import Lock
 from typing import Final, NamedTuple
 
@@ -21,7 +21,13 @@ from raftify.errors import (
     Overloaded,
     UnsupportedCommand,
 )
-from raftify.objects.store.records import ChangeEntry, Changes, Head, LoggedTransaction
+from raftify.objects.store.records import (
+    MAX_KEY_BYTES,
+    ChangeEntry,
+    Changes,
+    Head,
+    LoggedTransaction,
+)
 from raftify.objects.store.replica import Replica
 from raftify.raft.api.raft import Raft
 
@@ -165,7 +171,7 @@ class ChangeHistory:
         # The first update is due at once: it shows that this member has accepted the watch.
         after, reported, due = request.after, -1, self._loop.time()
         # Optimized: an entry without these bytes has no selected key, so it is not decoded.
-        prefix = commonprefix([request.low, request.high])
+        prefix = _common_prefix(request.low[:MAX_KEY_BYTES], request.high)
         while not self._has_ended:
             async with self._turn:
                 head, last, entries = self._read(after, request.cluster_uid)
@@ -213,6 +219,11 @@ class ChangeHistory:
                 end += 1
             last = head.revision if end == len(entries) else entries[end - 1].revision
             return head, last, entries[first:end]
+
+
+def _common_prefix(low: bytes, high: bytes) -> bytes:
+    pairs = takewhile(lambda pair: pair[0] == pair[1], zip(low, high, strict=False))
+    return bytes(byte for byte, _ in pairs)
 
 
 def _select(transaction: LoggedTransaction, request: WatchRequest) -> LoggedTransaction | None:

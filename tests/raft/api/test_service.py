@@ -133,7 +133,7 @@ async def test_a_request_can_be_a_task_or_a_coroutine(
 
     async def answer(data: bytes) -> bytes:
         try:
-            return await asyncio.sleep(int(data), data)
+            return await asyncio.sleep(int(data), data if data != b"0" else cast("Any", None))
         finally:
             ended.append(data)
 
@@ -142,8 +142,10 @@ async def test_a_request_can_be_a_task_or_a_coroutine(
         await raft.request(b"60", timeout=1)
     with pytest.raises(OutcomeUnknown, match="`request` of the service failed"):
         await raft.request(b"x")
+    with pytest.raises(OutcomeUnknown, match="`request` of the service failed"):
+        await raft.request(b"0")
     assert await raft.request(b"1") == b"1"
-    assert ended == [b"60", b"x", b"1"]
+    assert ended == [b"60", b"x", b"0", b"1"]
 
 
 @simulated(1, machine=Journal)

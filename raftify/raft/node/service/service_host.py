@@ -142,7 +142,7 @@ class ServiceHost:
             if future.done():
                 return
             try:
-                future.set_result(task.result())
+                future.set_result(bytes(memoryview(task.result())))  # TypeError unless it is bytes
             except asyncio.CancelledError:
                 future.set_exception(OutcomeUnknown("the leader's service cancelled the request"))
             except Exception as error:  # noqa: BLE001 - passed to the caller
