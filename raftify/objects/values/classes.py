@@ -7,6 +7,7 @@ because `__post_init__` and validators have run when it was created, and can cha
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable
+from contextlib import suppress
 from copy import deepcopy
 from dataclasses import dataclass, fields
 from enum import Enum
@@ -167,7 +168,10 @@ class FieldsForm(Form):
             try:
                 self.validate(values if self._has_immutable_fields else deepcopy(values), plain)
             except Exception as error:  # noqa: BLE001 - a validator can raise any
-                raise Mismatch(f"{self.label} does not accept its fields: {error}") from None
+                raise Mismatch(
+                    f"{self.label} does not accept its fields: {error}. The member runs the "
+                    "validators again, so they must accept their own result"
+                ) from None
         return self.build(values, plain)
 
     def _read_missing(self, name: str, values: dict[str, Any]) -> None:
@@ -184,12 +188,14 @@ class FieldsForm(Form):
         if unknown or not is_complete:
             self.has_read_other_fields = True
         if unknown and self.purpose is Purpose.ARGUMENT:
-            unknown -= {*_listed(plain, _IGNORABLE), *_listed(plain, UNSET)}
+            unknown -= {*_listed(plain, _IGNORABLE)}
             if unknown:
                 name = f".{min(map(str, unknown)):.60}"
                 raise Mismatch("this release does not have it").inside(name)
 
-    def fits(self, plain: dict[Any, Any]) -> bool:
+    def fits(self, plain: Any) -> bool:
+        if type(plain) is not dict:
+            return False
         required = {a.stored_name for a in self.attributes if not a.factory and not a.is_optional}
         return required <= plain.keys() and plain.keys() - _listed(plain, _IGNORABLE) <= self._keys
 
@@ -293,6 +299,11 @@ class ModelForm(FieldsForm):
         unset = [a.stored_name for a in self._sorted if a.name not in given and a.name != EXTRA]
         if unset:
             plain[UNSET] = unset
+            if self.purpose is Purpose.ARGUMENT:
+                # An unset list can have new items, so a constant default is compared instead.
+                generated = [a.stored_name for a in self._sorted if a.default is MISSING]
+                if ignorable := [name for name in unset if name in generated]:
+                    plain[_IGNORABLE] = [*plain.get(_IGNORABLE, ()), *ignorable]
         return plain
 
     def _given(self, plain: dict[Any, Any]) -> set[str]:
@@ -304,26 +315,41 @@ class ModelForm(FieldsForm):
     def build(self, values: dict[str, Any], plain: dict[Any, Any]) -> Any:
         instance = object.__new__(self.owner)
         extra = values.pop(EXTRA, None)
+        given = self._given(plain).union(extra or ())
+        if extra:
+            self._adopt(extra, values, plain)
         _set(instance, "__dict__", values)
-        _set(instance, "__pydantic_fields_set__", self._given(plain).union(extra or ()))
+        _set(instance, "__pydantic_fields_set__", given)
         if not self.owner.__pydantic_root_model__:
             _set(instance, EXTRA, extra)
             _set(instance, "__pydantic_private__", self._private() if self._private else None)
         return instance
 
+    def _adopt(self, extra: dict[str, Any], values: dict[str, Any], plain: dict[Any, Any]) -> None:
+        """Move the extra values for which a later release has added a field with their type."""
+        for attribute in self.attributes:
+            if attribute.stored_name in extra and attribute.stored_name not in plain:
+                with suppress(Mismatch):
+                    attribute.form.write(extra[attribute.stored_name], 0)
+                    values[attribute.name] = extra.pop(attribute.stored_name)
+
     def validate(self, values: dict[str, Any], plain: dict[Any, Any]) -> None:
-        given = {name: values[name] for name in self._given(plain)} | values.get(EXTRA, {})
+        # A field can differ from its default although it is not in `model_fields_set`.
+        given = {a.name: values[a.name] for a in self.attributes if not _has_default(a, plain)}
+        given |= {name: values[name] for name in self._given(plain)} | given.pop(EXTRA, {})
         _run_pydantic(self.owner, values["root"] if self.owner.__pydantic_root_model__ else given)
 
 
 def _run_pydantic(owner: Any, values: object) -> None:
     try:
-        owner.__pydantic_validator__.validate_python(values, by_alias=False, by_name=True)
+        owner.__pydantic_validator__.validate_python(
+            values, strict=False, by_alias=False, by_name=True
+        )
     except ValueError as error:
         found: Any = error
         # The text of the error has the input, which can be a secret.
         problems = [
-            f"{'.'.join(map(str, problem['loc']))}: {problem['msg']}"
+            f"{'.'.join(map(str, problem['loc']))}: {problem['msg']}".removeprefix(": ")
             for problem in found.errors()
             if not problem["type"].startswith(("json_", "base64_"))  # it is decoded already
         ]

@@ -88,8 +88,8 @@ class Form:
     def layout(self, position: Callable[[Form], int]) -> TypeLayout:
         return TypeLayout(self.kind)
 
-    def fits(self, plain: dict[Any, Any]) -> bool:
-        """Return True if this is the form of a class, and `plain` has its fields."""
+    def fits(self, plain: Any) -> bool:
+        """Return True if `plain` has the fields of this class, or is a member of this enum."""
         return False
 
     def unwrap(self) -> Form:
@@ -250,7 +250,7 @@ class EnumForm(Form):
     def __init__(self, enum: type[Enum], members: Mapping[str, Enum], tag: str) -> None:
         self.label, self.types, self.tag = enum.__name__, (enum,), tag
         self._enum = enum
-        self._members = {name.encode(): members[name] for name in sorted(members)}
+        self._members = {n.encode(): members[n] for n in sorted(members.keys() - _sums(members))}
         self._plain = {m.name: Ext(Extension.MEMBER.value, n) for n, m in self._members.items()}
 
     def write(self, value: Any, depth: int) -> Any:
@@ -266,10 +266,15 @@ class EnumForm(Form):
         raise Mismatch(f"{value!r:.60} is not one of the members that the hint allows")
 
     def read(self, plain: Any, depth: int) -> Any:
+        if type(plain) is not Ext and wire_of(plain) == self.tag.encode():
+            plain = plain[1]  # in another release, the hint is a union
         if type(plain) is not Ext or plain.code != Extension.MEMBER:
             raise self.unreadable(plain)
         member = self._members.get(name := bytes(plain.data))
         return self._combine(name) if member is None else member
+
+    def fits(self, plain: Any) -> bool:
+        return wire_of(plain) == Extension.MEMBER and bytes(plain.data) in self._members
 
     def _combine(self, joined: bytes) -> Any:
         names = {*joined.split(b"|")} - {b""}
@@ -280,6 +285,13 @@ class EnumForm(Form):
     def layout(self, position: Callable[[Form], int]) -> TypeLayout:
         kind = "flag" if issubclass(self._enum, Flag) else "enum"
         return TypeLayout(kind, names=[name.decode() for name in self._members])
+
+
+def _sums(members: Mapping[str, Enum]) -> set[str]:
+    """Return the flags that consist of others, such as ALL. A later release can extend them."""
+    flags = {name: member.value for name, member in members.items() if isinstance(member, Flag)}
+    bits = sum(value for value in flags.values() if value.bit_count() == 1)
+    return {name for name, value in flags.items() if value.bit_count() > 1 and not value & ~bits}
 
 
 def _each(convert: Callable[[Any, int], Any], items: Iterable[Any], depth: int) -> list[Any]:
@@ -453,10 +465,15 @@ class UnionForm(Form):
         form = self._readers.get(wire)
         if form is not None:
             return form.read(plain[1] if type(wire) is bytes else plain, depth)
-        if self._guesses and type(plain) is dict:
+        if self._guesses:
             fitting = [form for form in self._members.values() if form.fits(plain)]
             if len(fitting) == 1:
                 return fitting[0].read(plain, depth)
+            if fitting:
+                raise Mismatch(
+                    f"the value fits several of {self.label}: mark the class that the hint had "
+                    'before it became a union with StoredAs("")'
+                )
         raise self.unreadable(plain)
 
     def layout(self, position: Callable[[Form], int]) -> TypeLayout:

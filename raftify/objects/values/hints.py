@@ -160,7 +160,12 @@ class FormBuilder:
         form: FieldsForm
         if hasattr(kind, "__pydantic_root_model__"):
             form = classes.ModelForm(kind, self.purpose, partial(_private_defaults, kind))
-        elif dataclasses.is_dataclass(kind) and not issubclass(kind, BaseException):  # type: ignore[arg-type] # it is a class
+        elif dataclasses.is_dataclass(kind):
+            if base := next((b for b in kind.__mro__[:-1] if _is_from(b, "builtins")), None):  # type: ignore[union-attr] # it is a class
+                raise ConfigError(
+                    f"{place} has a dataclass with the base {base.__name__}, whose content would "
+                    "be lost: put the content into a field"
+                )
             form = classes.DataclassForm(kind, self.purpose)
         elif issubclass(kind, tuple) and hasattr(kind, "_fields"):
             form = classes.NamedTupleForm(kind, self.purpose)

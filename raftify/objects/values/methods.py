@@ -80,7 +80,7 @@ class Method:
     """A command or a query of a `State` class.
 
     Args:
-        label: names the method in errors, such as "Bank.transfer".
+        label: the names of the class and of the attribute, such as "Bank.transfer".
         raises: the exceptions that reach the caller as themselves, with their subclasses.
         time_limit: in seconds.
 
@@ -98,7 +98,7 @@ class Method:
     ) -> None:
         self.function, self.kind, self.label = function, kind, label
         self.raises, self.time_limit = raises, time_limit
-        self.name = function.__name__
+        self.name = label.rpartition(".")[2]
         _, *parameters = inspect.signature(function).parameters.values()
         self._signature = inspect.Signature(parameters)
         self._positional = [p.name for p in parameters if p.kind is not p.KEYWORD_ONLY]
@@ -129,7 +129,6 @@ class Method:
             attribute.is_optional = attribute.factory is not None and attribute.default is MISSING
             if attribute.factory and not attribute.is_optional:
                 self._defaults[attribute.name] = attribute.factory()
-        self._validates = any(form.validates for form in builder.classes)
         self._result = Codec(self.returns, f"the result of {label}", Purpose.RESULT)
         self._header = b"\x92" + pack(self.name)
 
@@ -141,12 +140,9 @@ class Method:
         else:
             values = self._defaults | self._bind(args, kwargs)
         try:
-            data = write_bytes(self._arguments, values)
-            if self._validates:
-                self._arguments.read(unpack(data), 0)
+            return self._header + write_bytes(self._arguments, values)
         except Mismatch as error:
             raise ConfigError(self._invalid(error)) from None
-        return self._header + data
 
     def _bind(self, args: Sequence[object], kwargs: Mapping[str, object]) -> dict[str, Any]:
         try:
@@ -246,10 +242,10 @@ def _take_apart(error: BaseException) -> tuple[list[tuple[bool, Any]], dict[str,
     """Return the plain `args` and attributes. Text replaces a value that is not data."""
 
     def plain_of(form: Form, value: object) -> Any:
-        try:
-            return form.write(value, 0)
-        except Mismatch:
-            return short_line(repr(value))
+        for candidate in (form, ANY):  # an attribute need not match the hint of its parameter
+            with suppress(Mismatch):
+                return candidate.write(value, 0)
+        return short_line(repr(value))
 
     kind: Any = type(error)
     known = _attribute_forms(kind)
@@ -266,9 +262,11 @@ def _rebuild(kind: Any, failure: _Failure) -> BaseException:
     """Return the exception without its constructor, which often takes other values than `args`."""
     known, values = _attribute_forms(kind), {}
     for name, plain in failure.attributes.items():
-        with suppress(Mismatch):
-            if not name.startswith("__") and not callable(getattr(kind, name, None)):
-                values[name] = (ANY if type(plain) is str else known.get(name, ANY)).read(plain, 0)
+        if not name.startswith("__") and not callable(getattr(kind, name, None)):
+            for form in (known.get(name, ANY), ANY):
+                with suppress(Mismatch):
+                    values[name] = form.read(plain, 0)
+                    break
     args = [values.get(plain) if is_name else ANY.read(plain, 0) for is_name, plain in failure.args]
     if failure.text is not None and kind.__name__ != failure.classes[0]:
         args = [failure.text]

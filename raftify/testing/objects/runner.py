@@ -8,7 +8,7 @@ from collections.abc import Callable, Iterable, Mapping
 from random import Random
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
-from raftify.errors import CommandFailed, ConfigError, QueryFailed
+from raftify.errors import CommandFailed, ConfigError, QueryFailed, UnsupportedCommand
 from raftify.objects.state.definition import Definition, definition_of
 from raftify.objects.state.state import S
 from raftify.objects.state.transaction import run_function
@@ -91,7 +91,7 @@ class _Run:
         self.lines.append(f"{step.variable} = {code}")
         try:
             self.results[step.variable] = getattr(self.state, method.name)(*args, **kwargs)
-        except (CommandFailed, QueryFailed, ConfigError) as error:
+        except (CommandFailed, QueryFailed, ConfigError, UnsupportedCommand) as error:
             raise _Finding(f"{method.name} failed", str(error), self) from error
         except (Exception, SystemExit) as error:
             name = type(error).__name__

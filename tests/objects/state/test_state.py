@@ -13,6 +13,8 @@ from raftify.objects.state.context import context
 from raftify.objects.state.definition import definition_of
 from raftify.objects.state.state import State, command, query
 from raftify.objects.state.table import Table
+from raftify.objects.state.transaction import run_command
+from tests.objects.state.stores import CONTEXT, Records
 
 
 class Counting:
@@ -174,3 +176,20 @@ def test_a_loop_of_a_test_can_call_commands() -> None:
     for name in bank.accounts:
         bank.open(name + "x", Account(0))
     assert [*bank.accounts] == ["a", "ax", "b", "bx"]
+
+
+def test_a_call_has_the_name_of_the_attribute() -> None:
+    def adding(amount: int) -> Any:
+        def add(self: Any) -> int:
+            return amount
+
+        return command(add)
+
+    class Counter(State):
+        add = adding(1)
+        add_two = adding(2)
+
+    definition = definition_of(Counter)
+    method = definition.commands["add_two"]
+    outcome = run_command(definition, Records(), method.encode_call((), {}), CONTEXT)
+    assert method.decode_result(outcome.result) == Counter().add_two() == 2

@@ -7,7 +7,7 @@ import math
 import sys
 from collections import Counter, OrderedDict, defaultdict, deque
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, make_dataclass
 from datetime import UTC, date, datetime, time, timedelta, timezone, tzinfo
 from decimal import Decimal
 from functools import cached_property
@@ -290,6 +290,7 @@ def test_another_value_fails_and_names_its_field(hint: Any, value: Any, message:
         (defaultdict[str, int], "use a dict with `setdefault`"),
         (list[int] | list[str], "have the same stored name"),
         (Annotated[int, StoredAs("old")] | None, "put the whole hint into Annotated"),
+        (make_dataclass("Row", [], bases=(list,)), "with the base list"),
         (Account | Any, "a union with Any"),
     ],
 )

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import enum
 from collections.abc import Callable
 from dataclasses import dataclass, field
 from typing import Annotated, Any
@@ -85,7 +86,8 @@ def test_validators_do_not_change_an_argument_again() -> None:
     ("hint", "plain", "message"),
     [
         (Price, {"cents": 13}, "not this one"),
-        (Items, {"names": []}, "no names"),
+        (Price, {"cents": 13, 0: ["cents"]}, "not this one"),  # it claims to be unset
+        (Items, {"names": []}, "no names. .* must accept their own result"),
         (pydantic.PositiveInt, 0, "violates gt=0"),
         (Annotated[str, pydantic.Field(max_length=1)], "ab", "violates max_length=1"),
         (int, "1", "expected int, not str"),
@@ -97,10 +99,6 @@ def test_the_leader_validates_arguments(hint: Any, plain: object, message: str) 
 
 
 def test_the_caller_checks_arguments() -> None:
-    items = Items(["tea"])
-    items.names.clear()
-    with pytest.raises(ConfigError, match="no names"):
-        taking(Items).encode_call([items], {})
     with pytest.raises(ConfigError, match=r"`value\[0\]` of Bank.pay: expected int, not str"):
         taking(list[int]).encode_call([["1"]], {})
     with pytest.raises(ConfigError, match=r"with_options\(timeout"):
@@ -174,6 +172,52 @@ def test_a_parameter_becomes_a_union() -> None:
         call(new, old, Cash(1))
 
 
+class Plan(enum.Enum):
+    FREE = 1
+
+
+class Trial(enum.Enum):
+    WEEK = 1
+
+
+def test_an_enum_parameter_becomes_a_union() -> None:
+    old, new = taking(Plan), taking(Plan | Trial)
+    assert call(old, new, Plan.FREE) is call(new, old, Plan.FREE) is Plan.FREE
+    with pytest.raises(UnsupportedCommand, match="expected Plan, not Trial"):
+        call(new, old, Trial.WEEK)
+
+
+def test_an_ambiguous_value_of_an_older_caller_says_what_to_do() -> None:
+    with pytest.raises(UnsupportedCommand, match="fits several of Card or NewCard: mark"):
+        call(taking(Card), taking(Card | NewCard), Card("1"))
+    marked = taking(Annotated[Card, StoredAs("")] | NewCard)
+    assert call(taking(Card), marked, Card("1")) == call(marked, taking(Card), Card("1"))
+
+
+def test_an_old_leader_does_not_drop_a_default_that_was_changed_in_place() -> None:
+    class Tagged(CardModel):
+        tags: list[str] = []
+
+    card = Tagged(number="1")
+    assert call(taking(Tagged), taking(Card), card).number == "1"
+    card.tags.append("gold")
+    with pytest.raises(UnsupportedCommand, match=r"`value\.tags`"):
+        call(taking(Tagged), taking(Card), card)
+
+
+def test_only_the_leader_validates_again_and_it_accepts_strict_models() -> None:
+    runs = []
+
+    class Order(pydantic.BaseModel, strict=True, use_enum_values=True):
+        plan: Plan
+
+        def model_post_init(self, _context: object, /) -> None:
+            runs.append(self.plan)
+
+    call(taking(Order), taking(Order), Order(plan=Plan.FREE))
+    assert len(runs) == 2
+
+
 def test_a_result_that_cannot_be_decoded_does_not_invite_a_repetition() -> None:
     for data in (msgpack.encode("a"), b"\xc1\x01", b"\xc1" + b"\x91" * 100_000):
         with pytest.raises(OutcomeUnknown, match=r"Bank\.pay has run"):
@@ -214,6 +258,14 @@ def test_a_declared_exception_arrives_as_itself() -> None:
         pay.decode_result(response)
     assert type(caught.value) is Declined
     assert raised(FileNotFoundError(2, "gone", "a.txt"), pay).filename == "a.txt"
+
+
+def test_an_attribute_keeps_its_type_if_its_parameter_has_another_hint() -> None:
+    class Late(Exception):
+        def __init__(self, hours: int) -> None:
+            self.hours = hours / 2
+
+    assert raised(Late(3), method(old_pay, Late)).hours == 1.5
 
 
 def test_a_validation_error_keeps_its_text() -> None:
