@@ -118,7 +118,7 @@ def _first_request(field: FieldLayout, arguments: argparse.Namespace) -> PageReq
     if field.key is None:
         if arguments.first or arguments.last:
             raise ConfigError(f"{arguments.table} is not a table, so it has no keys")
-        return PageRequest(arguments.table)
+        return PageRequest(arguments.table, high=b"\0")  # without those of an unfinished Table
     low, last = (parse_key(field.key, texts or []) for texts in (arguments.first, arguments.last))
     high = after_prefix(last) if last.strip(b"\xff") else None
     return PageRequest(arguments.table, low, high, arguments.reverse)

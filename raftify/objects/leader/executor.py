@@ -8,7 +8,7 @@ from typing import Final
 
 from msgspec import Struct, msgpack
 
-from raftify.errors import CommandFailed
+from raftify.errors import CommandFailed, MalformedMessage
 from raftify.objects.leader.sessions import MAX_NUMBER, Refusal, Sessions
 from raftify.objects.leader.shapes import shape_changes
 from raftify.objects.state.context import Context
@@ -16,7 +16,6 @@ from raftify.objects.state.definition import Definition
 from raftify.objects.state.overlay import Overlay
 from raftify.objects.state.transaction import MAX_TRANSACTION_BYTES, run_command
 from raftify.objects.store.records import (
-    MAX_KEY_BYTES,
     ChangeEntry,
     Changes,
     EntryId,
@@ -170,14 +169,12 @@ class Executor:
         is_recovered, transactions = head.cluster_uid not in ("", job.cluster_uid), []
         recoveries = max(head.recoveries + is_recovered, job.recoveries)
         revision = head.revision + (recoveries - head.recoveries) * RECOVERY_STEP
-        if (changes := shape_changes(self._definition, view)) is not None:
-            is_too_large = len(msgpack.encode(changes)) > MAX_ENTRY_BYTES - 1024
-            if is_too_large or max(map(len, changes.records)) > MAX_KEY_BYTES:
-                batch.warning = (
-                    "a dict is too large to become a Table in one entry, or has too long a key: "
-                    "add a Table with another name, and fill it with a command"
-                )
-                return None
+        try:
+            changes = shape_changes(self._definition, view)
+        except MalformedMessage as error:
+            batch.warning = str(error)
+            return None
+        if changes is not None:
             revision += 1
             transactions.append(LoggedTransaction(revision, "", changes))
         new = Head(job.id, revision, head.time, head.elapsed, job.cluster_uid, recoveries)

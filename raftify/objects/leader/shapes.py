@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import asyncio
 import itertools
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from contextlib import suppress
 from functools import lru_cache
 from typing import Final, NamedTuple
@@ -45,6 +45,10 @@ ACCEPT_PREFIX: Final = b"accept-shape "
 _CHECK_INTERVAL: Final = 0.02
 #: Seconds between two checks whether this member's class conflicts with the stored shape.
 _WARNING_INTERVAL: Final = 1.0
+#: Seconds between two handovers to a member that may be unable to execute, too.
+_TRIAL_INTERVAL: Final = 2.0
+#: The records of a former dict that one entry stores. The last one can exceed it.
+_STEP_BYTES: Final = 1 << 20
 #: An error has at most 1000 bytes, and must have room for the advice.
 _MAX_LIST_BYTES: Final = 500
 
@@ -58,12 +62,33 @@ def accept_request(name: str, *, is_confirmed: bool) -> bytes:
 
 
 def shape_changes(definition: Definition, view: Reader) -> Changes | None:
-    """Return the transaction that stores the shape of `definition`, or None if it is stored."""
+    """Return the next transaction towards the shape of `definition`, or None if it is stored.
+
+    A large dict needs several. The old release ignores their records, and only the last one stores
+    the shape.
+
+    Raises:
+        MalformedMessage: a dict has a key that its table does not accept.
+    """
     shape, data = definition.shape, view.get(SHAPE)
     stored = Shape(0, {}, b"") if data is None else Shape.decode(data)
     if stored.name == shape.name:
         return None
-    changes = Changes({SHAPE: shape.after(stored).encode()})
+    changes, size = Changes({SHAPE: shape.after(stored).encode()}), 0
+    step: dict[bytes, bytes | None] = {}
+    for field in _former_dicts(definition, stored):
+        records = _table_records(field, view)
+        changes.records |= {key: records.pop(key) for key in (field.prefix, COUNT + field.prefix)}
+        # An earlier step has stored these. The old release may have changed the dict since.
+        for key, value in view.scan(field.prefix + b"\0", after_prefix(field.prefix)):
+            if records.setdefault(key, None) == value:
+                del records[key]
+        for key, record in records.items():
+            step[key] = record
+            size += len(key) + len(record or b"") + 8
+            if size > _STEP_BYTES:
+                return Changes(step)
+    changes.records |= step
     for name in sorted(stored.fields.keys() - shape.fields.keys()):
         prefix = field_prefix(name)
         changes.ranges.append((prefix, after_prefix(prefix)))
@@ -71,8 +96,6 @@ def shape_changes(definition: Definition, view: Reader) -> Changes | None:
     for field in definition.fields.values():
         if field.stored_name not in stored.fields and field.default is not None:
             changes.records[field.prefix] = field.default
-    for field in _former_dicts(definition, stored):
-        changes.records.update(_table_records(field, view.get(field.prefix)))
     return changes
 
 
@@ -85,9 +108,35 @@ def _former_dicts(definition: Definition, stored: Shape) -> list[Field]:
     ]
 
 
-def _table_records(field: Field, data: bytes | None) -> dict[bytes, bytes | None]:
+def _table_records(field: Field, view: Reader) -> dict[bytes, bytes | None]:
+    data = view.get(field.prefix)
     records: dict[bytes, bytes | None] = dict(field.records_of_dict(data) if data else ())
     return records | {field.prefix: None, COUNT + field.prefix: b"%d" % len(records)}
+
+
+class _WithTables(Reader):
+    """Shows each former dict as its table. A read pays only for those that it uses."""
+
+    def __init__(self, below: Reader, former_dicts: list[Field]) -> None:
+        self._below = below
+        self._fields = {field.prefix: field for field in former_dicts}
+        self._tables: dict[bytes, Overlay] = {}
+
+    def get(self, key: bytes, /) -> bytes | None:
+        return self._view_of(key.removeprefix(COUNT)).get(key)
+
+    def scan(
+        self, low: bytes, high: bytes, /, *, reverse: bool = False
+    ) -> Iterator[tuple[bytes, bytes]]:
+        return self._view_of(low).scan(low, high, reverse=reverse)
+
+    def _view_of(self, key: bytes) -> Reader:
+        prefix = key[: key.find(b"\0") + 1]
+        if prefix in self._fields and prefix not in self._tables:
+            records = _table_records(self._fields[prefix], self._below)
+            self._tables[prefix] = Overlay(self._below)
+            self._tables[prefix].update(Changes(records, [(prefix, after_prefix(prefix))]))
+        return self._tables.get(prefix, self._below)
 
 
 class _Stored(NamedTuple):
@@ -106,7 +155,10 @@ class ShapeView:
         self.compare = lru_cache(maxsize=2)(self._compare)
 
     def _compare(self, data: bytes) -> _Stored:
-        shape, definition = Shape.decode(data), self._definition
+        try:
+            shape, definition = Shape.decode(data), self._definition
+        except MalformedMessage as error:
+            return _Stored(Shape(0, {}, b""), Obstacles([str(error)]), [])
         return _Stored(shape, definition.shape.obstacles(shape), _former_dicts(definition, shape))
 
     def readable(self, reader: Reader, shape: bytes | None) -> Reader:
@@ -118,17 +170,13 @@ class ShapeView:
         if shape is None:
             return reader
         _, obstacles, former_dicts = self.compare(shape)
-        if obstacles.forbidden:
+        # After a rename without StoredAs, the new field would show its default.
+        if problems := obstacles.forbidden or (obstacles.has_new_fields and obstacles.losses):
             raise QueryFailed(
                 f"this member's {self._definition.name} cannot read the cluster's data: "
-                f"{_joined(obstacles.forbidden)}. Install the cluster's release"
+                f"{_joined(problems)}. Install the cluster's release, or correct this one"
             )
-        if not former_dicts:
-            return reader
-        overlay = Overlay(reader)
-        for field in former_dicts:
-            overlay.update(Changes(_table_records(field, reader.get(field.prefix))))
-        return overlay
+        return _WithTables(reader, former_dicts) if former_dicts else reader
 
 
 class ShapeSwitch:
@@ -149,6 +197,7 @@ class ShapeSwitch:
         self._refusal = ""
         #: The state on which the transaction of the switch has failed, and the reason.
         self._failure: tuple[EntryId, str] | None = None
+        self._next_trial = 0.0
         self._timer = asyncio.get_running_loop().call_later(_WARNING_INTERVAL, self._warn)
 
     def _stored(self) -> _Stored | None:
@@ -167,10 +216,7 @@ class ShapeSwitch:
     def _warn(self) -> None:
         """Report a conflict early, while members of the old release still lead."""
         self._timer = asyncio.get_running_loop().call_later(_WARNING_INTERVAL, self._warn)
-        try:
-            conflict = self._conflict(stored.obstacles) if (stored := self._stored()) else ""
-        except MalformedMessage as error:
-            conflict = str(error)
+        conflict = self._conflict(stored.obstacles) if (stored := self._stored()) else ""
         self._replica.warn("shape", self._refusal or conflict)
 
     def close(self) -> None:
@@ -201,6 +247,8 @@ class ShapeSwitch:
                     self._refusal = self._reason(stored.obstacles, groups, same)
                     if not self._refusal:
                         return
+                    if await self._try_another_member(stored.shape, groups, versions, attempt):
+                        continue
                     self._replica.warn("shape", self._refusal)
                     refuse(error := UnsupportedCommand(self._refusal))
                     self._end_approvals(error)
@@ -209,11 +257,37 @@ class ShapeSwitch:
             self._refusal = ""
 
     def _able_members(self, stored: Shape, versions: dict[int, bytes]) -> list[int]:
-        """Return the voters that can execute. Other defaults can prevent it, but rarely do."""
+        """Return the voters that have reported the stored shape."""
         exact = [i for i, version in versions.items() if version == stored.fingerprint]
         if exact or stored.name == self._shape.name:  # else two such members would take turns
             return exact
         return [i for i, version in versions.items() if name_of(version) == stored.name]
+
+    async def _try_another_member(
+        self, stored: Shape, groups: list[tuple[int, ...]], versions: dict[int, bytes], attempt: int
+    ) -> bool:
+        """Hand leadership to a voter that may be able to execute or to switch. Return True if so.
+
+        Only that voter can compare its class with the stored shape. The interval lets callers get
+        the refusal if no voter is able.
+        """
+        names = {i: name_of(version) for i, version in versions.items()}
+        others = [
+            i
+            for i, name in names.items()
+            if versions[i] != self._shape.fingerprint
+            and (
+                stored.name in (name, "")
+                or _is_quorum(groups, [j for j in names if names[j] == name])
+            )
+        ]
+        now = asyncio.get_running_loop().time()
+        if not others or now < self._next_trial:
+            return False
+        self._next_trial = now + _TRIAL_INTERVAL
+        with suppress(RaftifyError):
+            await self._raft.transfer_leader(others[attempt % len(others)])
+        return True
 
     def _reason(self, obstacles: Obstacles, groups: list[tuple[int, ...]], same: list[int]) -> str:
         """Return why the switch is refused, or ""."""

@@ -26,10 +26,12 @@ class Obstacles:
     Attributes:
         forbidden: changes after which a record would be unreadable, or change its meaning.
         losses: changes that need `removes` or an operator.
+        has_new_fields: with a loss, a new field can be the lost one under another name.
     """
 
     forbidden: list[str] = field(default_factory=list)
     losses: list[str] = field(default_factory=list)
+    has_new_fields: bool = False
 
     def __bool__(self) -> bool:
         return bool(self.forbidden or self.losses)
@@ -98,6 +100,7 @@ class LayoutComparison:
             if name in old.removed:
                 self._obstacles.reuse(inner)
             elif name not in old.parts:
+                self._obstacles.has_new_fields = True
                 if name not in new.defaults:
                     self._forbid(inner, "is new, so it needs a constant default, such as None")
             else:
@@ -179,7 +182,10 @@ def accepts_keys(new: KeyLayout, layouts: list[TypeLayout], position: int) -> bo
     """Return True if each key of a stored dict is a key of a table."""
     old = layouts[position]
     if new.kind == "tuple":
-        return old.kind == f"tuple of {len(new.parts)}" and all(
-            accepts_keys(part, layouts, old.parts[str(n)]) for n, part in enumerate(new.parts)
+        names = [*new.members] or [*map(str, range(len(new.parts)))]
+        return (
+            old.kind == ("class" if new.members else f"tuple of {len(names)}")
+            and old.parts.keys() == {*names}
+            and all(accepts_keys(p, layouts, old.parts[names[n]]) for n, p in enumerate(new.parts))
         )
     return new.kind == old.kind and (new.kind != "enum" or {*old.names} <= new.members.keys())

@@ -67,7 +67,7 @@ def _flat(layout: KeyLayout) -> list[KeyLayout]:
 
 
 def _key_hint(layout: KeyLayout) -> str:
-    inner = ", ".join([*map(_key_hint, layout.parts), *layout.members])
+    inner = ", ".join([*map(_key_hint, layout.parts)] or layout.members)
     return f"{layout.kind}[{inner}]" if inner else layout.kind
 
 

@@ -5,7 +5,7 @@ No encoded part is a prefix of another one, so the parts of a tuple are simply j
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from datetime import UTC, date, datetime, timedelta
 from enum import Enum, Flag
 from typing import Any, Final, Literal, NamedTuple, get_args, get_origin
@@ -15,7 +15,7 @@ from msgspec import Struct
 
 from raftify.errors import ConfigError, MalformedMessage
 from raftify.errors.arguments import short_repr
-from raftify.objects.values.aliases import member_names
+from raftify.objects.values.aliases import member_names, split_alias
 from raftify.objects.values.forms import TypeLayout
 from raftify.objects.values.hints import hints_of, plain_hint
 
@@ -25,7 +25,11 @@ _NAIVE_EPOCH: Final = _EPOCH.replace(tzinfo=None)
 
 
 class KeyLayout(Struct, omit_defaults=True):
-    """Describes a key in a stored shape. `members` has the values of an enum by stored name."""
+    """Describes a key in a stored shape.
+
+    Attributes:
+        members: the values of an enum, or the positions in a named tuple, by stored name.
+    """
 
     kind: str
     parts: list[KeyLayout] = []
@@ -119,7 +123,7 @@ def _pack(part: _Part, key: object) -> bytes:
     return part.pack(key)
 
 
-def _tuple_part(kind: type, parts: list[_Part]) -> _Part:
+def _tuple_part(kind: type, parts: list[_Part], names: Sequence[str] = ()) -> _Part:
     def pack(key: tuple[Any, ...]) -> bytes:
         if len(key) != len(parts):
             raise ValueError(f"expected {len(parts)} items, not {len(key)}")
@@ -132,7 +136,9 @@ def _tuple_part(kind: type, parts: list[_Part]) -> _Part:
             items.append(item)
         return tuple.__new__(kind, items), offset
 
-    return _Part(kind, KeyLayout("tuple", [part.layout for part in parts]), pack, unpack, (*parts,))
+    positions: dict[str, int | str] = {name: position for position, name in enumerate(names)}
+    layout = KeyLayout("tuple", [part.layout for part in parts], positions)
+    return _Part(kind, layout, pack, unpack, (*parts,))
 
 
 def _enum_part(kind: type, values: dict[str, int | str], members: dict[str, Any]) -> _Part:
@@ -159,7 +165,8 @@ def _part_of(declared: Any, place: str) -> _Part:
         if (part := _SIMPLE.get(hint.__name__)) and part.kind is hint:
             return part
         if issubclass(hint, tuple) and (hints := hints_of(hint, place)):
-            return _tuple_part(hint, [_part_of(field, place) for field in hints.values()])
+            names = [split_alias(field, name, place)[1] for name, field in hints.items()]
+            return _tuple_part(hint, [_part_of(field, place) for field in hints.values()], names)
         if issubclass(hint, Enum) and not issubclass(hint, Flag):
             members = member_names(hint)
             has_order = {type(member.value) for member in members.values()} in ({int}, {str})

@@ -10,7 +10,7 @@ from typing import ClassVar, Final, get_args, get_origin
 from msgspec import MsgspecError, Struct, convert, structs
 
 from raftify.errors import ConfigError, MalformedMessage
-from raftify.objects.store.records import field_prefix
+from raftify.objects.store.records import MAX_KEY_BYTES, field_prefix
 from raftify.objects.values.aliases import check_unique, split_alias
 from raftify.objects.values.classes import MISSING, Purpose
 from raftify.objects.values.codec import Codec, unpack
@@ -33,11 +33,24 @@ class Field(Struct, frozen=True):
     default: bytes | None
 
     def records_of_dict(self, data: bytes) -> Iterator[tuple[bytes, bytes]]:
-        """Yield the records of this table for the record of a dict that it replaces."""
+        """Yield the records of this table for the record of a dict that it replaces.
+
+        Raises:
+            MalformedMessage: the table does not accept a key.
+        """
         assert self.key is not None
         read_key = Codec(self.key.hint, self.key.place, Purpose.RESULT).form.read
-        for key, value in zip(*split_pairs(unpack(data)), strict=True):
-            yield self.prefix + self.key.pack(read_key(key, 0)), pack(value)
+        try:
+            for plain, value in zip(*split_pairs(unpack(data)), strict=True):
+                key = self.prefix + self.key.pack(read_key(plain, 0))
+                if len(key) > MAX_KEY_BYTES:
+                    raise Mismatch("it has too long a key")  # noqa: TRY301 - one message
+                yield key, pack(value)
+        except (Mismatch, TypeError) as error:
+            raise MalformedMessage(
+                f"the dict `{self.stored_name}` cannot become a Table ({error}): add a "
+                "Table with another name, and fill it with a command"
+            ) from None
 
 
 def fields_of(kind: type, table_type: type) -> dict[str, Field]:
@@ -158,6 +171,8 @@ class Shape(Struct):
                 if position is not None:
                     comparison = LayoutComparison(old.value, new.value, self.removes, obstacles)
                     comparison.compare(position, 0, name)
+            else:
+                obstacles.has_new_fields = True
         gone = [name for name in stored.fields if name not in self.fields]
         for name in gone:
             obstacles.lose(name, self.removes)

@@ -4,15 +4,21 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from dataclasses import dataclass
+from dataclasses import dataclass, make_dataclass
 from typing import Annotated, Any
 
 import pytest
 
 from raftify import State, StoredAs, Table, command, query
 from raftify.errors import PermissionDenied, QueryFailed, UnsupportedCommand
-from raftify.objects.leader.shapes import accept_request
+from raftify.objects.leader.shapes import ShapeView, accept_request, shape_changes
+from raftify.objects.state.context import Context
 from raftify.objects.state.definition import definition_of
+from raftify.objects.state.overlay import Overlay
+from raftify.objects.state.transaction import run_function
+from raftify.objects.store.memory import MemoryRecords
+from raftify.objects.store.records import SHAPE, Changes
+from raftify.objects.values.shape import Field, Shape
 from raftify.raft.service import Caller
 from raftify.testing.simulation import SimulatedNode
 from tests.support.states import Members, SimulatedClient, all_records, replicated
@@ -304,3 +310,123 @@ async def test_a_dict_that_cannot_become_a_table_stays(members: Members) -> None
         await deposit(members, node)
     await install(members, WithTexts, node)
     assert await deposit(members, node) == 2
+
+
+def with_fields(**hints: Any) -> Any:
+    """Return a subclass of `Plain`. A pair is a hint and its default."""
+    defaults = {name: hint[1] for name, hint in hints.items() if isinstance(hint, tuple)}
+    hints = {name: hint[0] if name in defaults else hint for name, hint in hints.items()}
+    return type("Release", (Plain,), {"__annotations__": hints, **defaults})
+
+
+#: Each record of its table repeats the name, so they need more than one entry.
+LONG_NAME = "n" * 450
+CONTEXT = Context(0, 0.0, 0.0)
+
+
+@replicated(with_fields(**{LONG_NAME: (dict[int, int], dict.fromkeys(range(10_000), 7))}), size=1)
+async def test_a_large_dict_becomes_a_table_in_several_entries(members: Members) -> None:
+    (node,) = await members.roles()
+    await deposit(members, node)
+    await install(members, with_fields(**{LONG_NAME: Table[int, int]}), node)
+    assert await deposit(members, node) == 2
+    table = await members.read(node, lambda s: (len(t := getattr(s, LONG_NAME)), sum(t.values())))
+    assert table == (10_000, 70_000)
+
+
+def test_the_old_release_can_change_a_dict_after_the_first_step() -> None:
+    old = definition_of(with_fields(**{LONG_NAME: (dict[int, int], dict.fromkeys(range(3000), 7))}))
+    new, records = (
+        definition_of(with_fields(**{LONG_NAME: Table[int, int]})),
+        Overlay(MemoryRecords().reader()),
+    )
+
+    def step(definition: Any) -> None:
+        changes = shape_changes(definition, records)
+        assert changes is not None
+        records.update(changes)
+
+    def table() -> object:
+        view = ShapeView(new).readable(records, records.get(SHAPE))
+        return run_function(new, view, lambda s: dict(getattr(s, LONG_NAME)), CONTEXT)
+
+    step(old)
+    step(new)
+    assert shape_changes(old, records) is None
+    field = old.fields[LONG_NAME]
+    records.update(Changes({field.prefix: field.codec.encode({1: 7, 2: 8})}))
+    assert table() == {1: 7, 2: 8}
+    step(new)
+    assert shape_changes(new, records) is None
+    assert table() == {1: 7, 2: 8}
+
+
+def test_a_read_of_another_field_does_not_convert_a_dict(monkeypatch: pytest.MonkeyPatch) -> None:
+    old: Any = V1()
+    old.deposit("ann")
+    monkeypatch.delattr(Field, "records_of_dict")
+    new, records = definition_of(V2), old._raftify_transaction.records
+    view = ShapeView(new).readable(records, definition_of(V1).shape.encode())
+    assert run_function(new, view, lambda s: dict(s.customers), CONTEXT) == {"ann": NewAccount(1)}
+
+
+@replicated(Larger, size=1)
+async def test_a_field_that_is_renamed_without_an_alias_does_not_show_its_default(
+    members: Members,
+) -> None:
+    (node,) = await members.roles()
+    await deposit(members, node)
+    await install(members, with_fields(extra=(int, 0)), node)
+    with pytest.raises(QueryFailed, match="the data of `more` would be lost"):
+        await members.read(node, lambda s: s.extra)
+
+
+def with_defaults(**defaults: int) -> Any:
+    card: Any = make_dataclass("Card", [(name, int, value) for name, value in defaults.items()])
+    return with_fields(cards=Table[str, card])
+
+
+@replicated(with_defaults(fee=1))
+async def test_a_leader_with_a_forbidden_default_hands_over(members: Members) -> None:
+    nodes = await members.roles()
+    await deposit(members, nodes[0])
+    await install(members, with_defaults(fee=1, limit=1), *nodes)
+    await deposit(members, nodes[0])
+    await install(members, with_defaults(fee=2, limit=1), *nodes)  # no record lacks `fee`
+    await install(members, with_defaults(fee=2, limit=2), nodes[0])
+    await elect(members, nodes[0])
+    assert await deposit(members, nodes[0]) == 3
+    for limit, node in enumerate(nodes[1:], 3):
+        await install(members, with_defaults(fee=2, limit=limit), node)
+    with pytest.raises(UnsupportedCommand, match="must keep its default 1"):
+        await deposit(members, nodes[0])
+
+
+@replicated(Plain)
+async def test_a_leader_hands_over_to_a_majority_with_another_new_shape(members: Members) -> None:
+    a, b, c = await members.roles()
+    await deposit(members, a)
+    await install(members, Largest, b)
+    await install(members, Larger, c)
+    await elect(members, b)
+    await a.stop()
+    await elect(members, b)
+    await install(members, Larger, a)
+    await asyncio.sleep(3)
+    assert await deposit(members, b) == 2
+
+
+@replicated(Larger)
+async def test_a_leader_that_cannot_decode_the_shape_hands_over(
+    members: Members, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    _, _, c = await members.roles()
+    await deposit(members, c)
+    decode = Shape.decode
+    with monkeypatch.context() as older:
+        older.setattr(Shape, "decode", lambda _: decode(b"\x80"))
+        await install(members, Plain, c)
+        with pytest.raises(QueryFailed, match="cannot decode the stored shape"):
+            await members.read(c, lambda s: len(s.accounts))
+    await elect(members, c)
+    assert await deposit(members, c) == 2

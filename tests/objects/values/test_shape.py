@@ -8,7 +8,7 @@ from dataclasses import dataclass, field, make_dataclass
 from datetime import UTC, date, datetime
 from decimal import Decimal
 from types import GenericAlias
-from typing import Annotated, Any, Generic, Literal, NotRequired, TypedDict, TypeVar
+from typing import Annotated, Any, Generic, Literal, NamedTuple, NotRequired, TypedDict, TypeVar
 from uuid import UUID, uuid4
 
 import pydantic
@@ -30,6 +30,7 @@ class _Table(Generic[K, V]):
 
 Table: Any = _Table
 List: Any = list
+Flag: Any = enum.Flag
 
 
 def fields(**hints: Any) -> dict[str, Field]:
@@ -265,3 +266,48 @@ def test_a_stored_shape_is_shown_without_its_class() -> None:
     )
     with pytest.raises(MalformedMessage):
         Shape.decode(b"\x80")
+
+
+def test_a_stored_flag_does_not_gain_the_later_parts_of_a_combination() -> None:
+    old = Flag("Right", {"READ": 1, "WRITE": 2, "ALL": 3})
+    new = Flag("Right", {"READ": 1, "WRITE": 2, "DELETE": 4, "ALL": 7})
+    assert not table(new).obstacles(table(old))
+    data = Codec(old, "").encode(old.READ | old.WRITE)
+    assert Codec(new, "").decode(data) == new.READ | new.WRITE
+    assert Codec(new, "").decode(Codec(new, "").encode(new.ALL)) is new.ALL
+
+
+class Route(NamedTuple):
+    source: str
+    target: str
+
+
+class Reordered(NamedTuple):
+    target: str
+    source: str
+
+
+class Renamed(NamedTuple):
+    start: Annotated[str, StoredAs("source")]
+    target: str
+
+
+def test_the_fields_of_a_key_keep_their_positions() -> None:
+    old = shape(t=Table[Route, int])
+    assert "has other keys" in shape(t=Table[Reordered, int]).obstacles(old).forbidden[0]
+    assert shape(t=Table[Renamed, int]).name == old.name
+    assert not old.obstacles(shape(t=Table[tuple[str, str], int]))
+    assert not shape(t=Table[Reordered, int]).obstacles(shape(t=(dict[Route, int], {})))
+
+
+def test_an_extra_value_moves_into_the_field_that_is_added_for_it() -> None:
+    class Old(pydantic.BaseModel, extra="allow"):
+        pass
+
+    class New(Old):
+        size: int = 0
+        count: int = 0
+
+    data = Codec(Old, "").encode(Old.model_validate({"size": 5, "count": "many"}))
+    new = Codec(New, "").decode(data)
+    assert (new.size, new.count, new.model_extra) == (5, 0, {"count": "many"})
