@@ -18,7 +18,16 @@ from typing import Any, Final
 from msgspec.msgpack import Ext
 
 from raftify.objects.values.aliases import class_name
-from raftify.objects.values.forms import Form, Mismatch, TypeLayout, deeper, pack, wire_of
+from raftify.objects.values.forms import (
+    MAX_INT,
+    MIN_INT,
+    Form,
+    Mismatch,
+    TypeLayout,
+    deeper,
+    pack,
+    wire_of,
+)
 from raftify.objects.values.scalars import Extension
 
 MISSING: Final[Any] = object()
@@ -87,7 +96,7 @@ class FieldsForm(Form):
         self._readers = [(a.name, a.stored_name, a.form.native, a.form) for a in attributes]
         # The order of the fields in the class has no effect on the bytes.
         self._sorted = sorted(attributes, key=lambda a: a.stored_name)
-        self._writers = [(a.name, a.stored_name, a.form.write) for a in self._sorted]
+        self._writers = [(a.name, a.stored_name, a.form.native, a.form) for a in self._sorted]
         self._with_default: list[Attribute] = []
         self._has_immutable_fields = all(a.form.is_immutable for a in attributes)
 
@@ -119,9 +128,13 @@ class FieldsForm(Form):
             raise self.wrong(value)
         values, depth = self.take_apart(value), deeper(depth)
         plain: dict[Any, Any] = {}
-        for name, stored_name, write in self._writers:
+        for name, stored_name, native, form in self._writers:
             try:
-                plain[stored_name] = write(values[name], depth)
+                item = values[name]
+                if type(item) is native and (native is not int or MIN_INT <= item <= MAX_INT):
+                    plain[stored_name] = item
+                else:
+                    plain[stored_name] = form.write(item, depth)
             except KeyError:
                 if not self._by_name[name].is_optional:
                     raise Mismatch("the field has no value").inside(f".{name}") from None
@@ -234,6 +247,8 @@ class DataclassForm(FieldsForm):
         self._has_slots = any(vars(base).get("__slots__") for base in owner.__mro__)
         # A field with `init=False` can have its default only in the class.
         self._reads_attributes = self._has_slots or not all(field.init for field in fields(owner))
+        # Optimized: `setattr` is faster, but would run a `__setattr__` of the class.
+        self._set: Callable[..., None] = setattr if owner.__setattr__ is _set else _set
         self._is_pydantic = hasattr(owner, "__pydantic_validator__")
 
     def define(self, attributes: list[Attribute]) -> None:
@@ -249,15 +264,18 @@ class DataclassForm(FieldsForm):
     def take_apart(self, value: Any) -> dict[str, Any]:
         values: dict[str, Any] = getattr(value, "__dict__", {})
         if self._reads_attributes:
-            found = {n: v for n in self._names if (v := getattr(value, n, MISSING)) is not MISSING}
-            return values | found if values else found
+            values = values.copy()
+            for name in self._by_name:
+                if (item := getattr(value, name, MISSING)) is not MISSING:
+                    values[name] = item
         return values
 
     def build(self, values: dict[str, Any], plain: dict[Any, Any]) -> Any:
         instance = object.__new__(self.owner)
         if self._has_slots:
+            assign = self._set
             for name, value in values.items():
-                _set(instance, name, value)
+                assign(instance, name, value)
         else:
             _set(instance, "__dict__", values)
         return instance

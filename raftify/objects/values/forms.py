@@ -23,8 +23,8 @@ from raftify.objects.values.scalars import CONVERSIONS, Conversion, Extension, p
 
 #: A fixed limit, so that each process can decode what another one has encoded.
 MAX_DEPTH: Final = 100
-_MIN_INT: Final = -(1 << 63)
-_MAX_INT: Final = (1 << 64) - 1
+MIN_INT: Final = -(1 << 63)
+MAX_INT: Final = (1 << 64) - 1
 _PAIRS: Final = Ext(Extension.PAIRS.value, b"")
 
 pack: Final = msgpack.Encoder().encode
@@ -168,7 +168,7 @@ class _Number(Form):
 
     def write(self, value: Any, depth: int) -> Any:
         if type(value) is int:
-            if _MIN_INT <= value <= _MAX_INT:
+            if MIN_INT <= value <= MAX_INT:
                 return value
             return Ext(Extension.LARGE_INT.value, pack_large_int(value))
         if type(value) is not self.native:
@@ -307,14 +307,18 @@ def _each(convert: Callable[[Any, int], Any], items: Iterable[Any], depth: int) 
 
 def _write_all(form: Form, values: Iterable[Any], depth: int) -> list[Any]:
     items = list(values)
+    if not items and deeper(depth):
+        return items
     if form.native and {*map(type, items)} == {form.native}:
-        is_small = form.native is not int or _MIN_INT <= min(items) <= max(items) <= _MAX_INT
+        is_small = form.native is not int or MIN_INT <= min(items) <= max(items) <= MAX_INT
         if is_small and deeper(depth):
             return items
     return _each(form.write, items, depth)
 
 
 def _read_all(form: Form, items: list[Any], depth: int) -> list[Any]:
+    if not items and deeper(depth):
+        return []
     if form.native and {*map(type, items)} == {form.native}:
         return items.copy()  # a default is read many times
     return _each(form.read, items, depth)
@@ -356,7 +360,8 @@ class ItemsForm(_Container):
             if self._container is deque and plain and wire_of(plain[0]) == Extension.MAXLEN:
                 maxlen = int.from_bytes(plain[0].data)
                 return deque(_read_all(self._parts[0], plain[1:], depth), maxlen)
-            return self._container(_read_all(self._parts[0], plain, depth))
+            items = _read_all(self._parts[0], plain, depth)
+            return items if self._container is list else self._container(items)
         except (TypeError, ValueError, OverflowError) as error:
             raise Mismatch(f"invalid {self.label}: {error}") from None
 

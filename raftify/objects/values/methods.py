@@ -24,6 +24,7 @@ from raftify.objects.values.hints import Declaration, FormBuilder, hints_of
 
 #: No MessagePack value begins with this byte.
 _FAILURE: Final = b"\xc1"
+_NO_ARGUMENTS: Final = pack({})
 _MAX_MESSAGE_BYTES: Final = 4000
 _ERRORS: Final[dict[str, type[RaftifyError]]] = {
     name: kind
@@ -134,9 +135,12 @@ class Method:
 
     def encode_call(self, args: Sequence[object], kwargs: Mapping[str, object]) -> bytes:
         """Return the name and the arguments. Raise ConfigError if an argument is invalid."""
+        if not (self.parameters or args or kwargs):
+            return self._header + _NO_ARGUMENTS
         if not kwargs and self._required <= len(args) <= self._count:
             values = self._defaults.copy()
-            values.update(zip(self._positional, args, strict=False))
+            for position, value in enumerate(args):
+                values[self._positional[position]] = value
         else:
             values = self._defaults | self._bind(args, kwargs)
         try:
@@ -158,6 +162,8 @@ class Method:
 
     def decode_arguments(self, raw: bytes | Raw) -> tuple[Sequence[Any], dict[str, Any]]:
         """Return `args` and `kwargs`. Raise UnsupportedCommand for an unknown or invalid one."""
+        if not self.parameters and bytes(raw) == _NO_ARGUMENTS:
+            return (), {}
         try:
             values = self._arguments.read(unpack(raw), 0)
         except Mismatch as error:
