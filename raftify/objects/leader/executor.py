@@ -29,7 +29,9 @@ from raftify.raft.client.session import Session
 
 #: A batch takes no further request above this size or duration, so that its callers do not wait.
 _BATCH_BYTES: Final = 1 << 20
-_BATCH_SECONDS: Final = 0.02
+#: Each entry costs the members milliseconds. With short batches, a busy leader would create more
+#: entries, and get busier still.
+_BATCH_SECONDS: Final = 0.05
 #: The last transaction of a batch can have the full size, and the sessions need some space.
 MAX_ENTRY_BYTES: Final = 2 * _BATCH_BYTES + MAX_TRANSACTION_BYTES
 #: A recovery can lose transactions. Their revisions, which are fencing tokens, are not used again.

@@ -39,7 +39,7 @@ from raftify.raft.client.session import Session
 #: Seconds for a command without a `time_limit`. It is shorter than the default timeout of a call,
 #: so that the caller learns the cause, and the commands behind it still succeed.
 DEFAULT_TIME_LIMIT: Final = 5.0
-_MAX_REQUESTS: Final = 256
+_MAX_REQUESTS: Final = 512
 #: The number of entries that are not applied yet. It limits the bytes of the overlay, too.
 _MAX_ENTRIES: Final = 4
 #: Seconds between two checks of a condition without an event: a time limit, the role, the store.
