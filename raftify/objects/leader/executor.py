@@ -203,8 +203,11 @@ class Executor:
         return ChangeEntry(head.id, new, draft.transactions, sessions.finish())
 
     def _answer(self, draft: _Draft, request: Request) -> bytes | Refusal:
-        draft.time = max(draft.time, request.time)
-        draft.elapsed = max(draft.elapsed, request.monotonic + draft.job.elapsed_offset)
+        # Optimized: each call of `max` would cost a simple command 1 to 2 percent of its time.
+        if request.time > draft.time:  # noqa: PLR1730
+            draft.time = request.time
+        if (elapsed := request.monotonic + draft.job.elapsed_offset) > draft.elapsed:
+            draft.elapsed = elapsed
         parts = Session.split(request.data)
         if parts is None or parts[1] > MAX_NUMBER:
             return Refusal.INVALID

@@ -24,7 +24,8 @@ class Overlay(Reader):
         self._hidden: list[bytes] = []
         #: The keys of `_records` that have a value, in order. Only scans and ranges need them.
         self._keys: list[bytes] = []
-        self._unsorted: set[bytes] = set()
+        #: The keys that have changed since `_keys` was sorted. None until it is needed.
+        self._unsorted: set[bytes] | None = None
 
     def update(self, changes: Changes) -> None:
         """Add changes. A scan that has started before cannot be continued."""
@@ -36,7 +37,8 @@ class Overlay(Reader):
             del keys[deleted]
             self._hide(low, high)
         self._records.update(changes.records)
-        self._unsorted.update(changes.records)
+        if self._unsorted is not None:
+            self._unsorted.update(changes.records)
 
     def get(self, key: bytes, /) -> bytes | None:
         if key in self._records:
@@ -59,14 +61,14 @@ class Overlay(Reader):
 
     def _sorted_keys(self) -> list[bytes]:
         keys, records = self._keys, self._records
-        if len(self._unsorted) * 8 > len(records):
+        if self._unsorted is None or len(self._unsorted) * 8 > len(records):
             keys[:] = sorted([key for key, value in records.items() if value is not None])
         else:
             for key in self._unsorted:
                 place = bisect_left(keys, key)
                 end = place + (place < len(keys) and keys[place] == key)
                 keys[place:end] = () if records[key] is None else (key,)
-        self._unsorted.clear()
+        self._unsorted = set()
         return keys
 
     def _hide(self, low: bytes, high: bytes) -> None:
