@@ -204,7 +204,7 @@ class Executor:
 
     def _answer(self, draft: _Draft, request: Request) -> bytes | Refusal:
         # Optimized: each call of `max` would cost a simple command 1 to 2 percent of its time.
-        if request.time > draft.time:  # noqa: PLR1730
+        if request.time > draft.time:
             draft.time = request.time
         if (elapsed := request.monotonic + draft.job.elapsed_offset) > draft.elapsed:
             draft.elapsed = elapsed

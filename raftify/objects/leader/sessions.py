@@ -155,7 +155,8 @@ class Sessions:
         if use is None:
             return Refusal.EXPIRED
         session = use.session
-        session.lowest_pending = max(session.lowest_pending, lowest_pending)
+        if lowest_pending > session.lowest_pending:  # faster than `max`
+            session.lowest_pending = lowest_pending
         if number < session.lowest_pending:
             return Refusal.NO_RESULT
         if number < session.unused:
@@ -173,7 +174,8 @@ class Sessions:
         use, size = self._used[session_id], len(result)
         assert use is not None
         session = use.session
-        session.unused = max(session.unused, number + 1)
+        if number >= session.unused:
+            session.unused = number + 1
         if size > _SMALL_RESULT_BYTES and (
             session.result_bytes + use.new_bytes + size > MAX_SESSION_BYTES
             or self._totals.result_bytes + self._new_bytes + size > MAX_TOTAL_BYTES

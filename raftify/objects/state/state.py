@@ -101,7 +101,9 @@ class State:
             field = transaction.definition.fields.get(name)
             if field is None or field.key is not None or transaction.has_ended:
                 _check_assignment(self, name)
-            object.__setattr__(self, name, value)
+                object.__setattr__(self, name, value)
+            else:
+                self.__dict__[name] = value
 
         def __delattr__(self, name):
             raise ConfigError(f"{type(self).__name__}.{name} cannot be deleted: assign a value")

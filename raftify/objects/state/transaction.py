@@ -179,11 +179,13 @@ class StateTransaction(Scope):
 
     def _add(self, key: bytes, data: bytes | None, old: bytes | None) -> None:
         self._records[key] = data
-        if data is not None:
-            self._growth += len(key) + len(data)
+        size = len(key)
         if old is not None:
-            self._growth -= len(key) + len(old)
-        self._count(len(key) + len(data or b""))
+            self._growth -= size + len(old)
+        if data is not None:
+            size += len(data)
+            self._growth += size
+        self._count(size)
 
     def _count(self, size: int) -> None:
         self._size += size + _RECORD_BYTES
