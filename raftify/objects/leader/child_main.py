@@ -34,6 +34,7 @@ from typing import Final, NoReturn
 
 from msgspec import Struct, msgpack
 
+from raftify.concurrency.event_loop import tune_interpreter
 from raftify.concurrency.subprocesses import ClassReference, load_class
 from raftify.errors import ConfigError, StorageCorrupted, StorageError
 from raftify.objects.leader.executor import Batch, Executor, ExecutorJob
@@ -148,6 +149,7 @@ def _prepare_forks() -> None:
     signal.pthread_sigmask(signal.SIG_SETMASK, ())
     if isinstance(sys.stdout, io.TextIOWrapper):
         sys.stdout.reconfigure(line_buffering=True)  # a killed child cannot flush
+    tune_interpreter()
     gc.freeze()  # a collection in a child would copy the shared pages
 
 
