@@ -96,7 +96,9 @@ class FieldsForm(Form):
         self._readers = [(a.name, a.stored_name, a.form.native, a.form) for a in attributes]
         # The order of the fields in the class has no effect on the bytes.
         self._sorted = sorted(attributes, key=lambda a: a.stored_name)
-        self._writers = [(a.name, a.stored_name, a.form.native, a.form) for a in self._sorted]
+        self._writers: list[tuple[str, str, Any, Form]] = [
+            (a.name, a.stored_name, a.form.native, a.form) for a in self._sorted
+        ]
         self._with_default: list[Attribute] = []
         self._has_immutable_fields = all(a.form.is_immutable for a in attributes)
 
