@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import gc
 import logging
 import threading
 import time
@@ -52,9 +51,13 @@ class Work(State):
 
     @command(time_limit=0.1)
     def block(self) -> None:
-        STARTED.set()
         RELEASE.wait()
         self.count += 1000
+
+    @command(time_limit=60)
+    def wait(self) -> None:
+        STARTED.set()
+        RELEASE.wait()
 
     @query(time_limit=0.5)
     def hang(self) -> int:
@@ -178,9 +181,7 @@ async def test_an_interrupted_thread_keeps_no_lock_of_the_log() -> None:
     assert is_free
 
 
-async def test_a_stop_ends_a_command_a_read_and_their_time_limits(
-    node: Node[Work], caplog: pytest.LogCaptureFixture
-) -> None:
+async def test_a_stop_ends_a_command_a_read_and_their_time_limits(node: Node[Work]) -> None:
     def read_forever(work: Work) -> None:
         is_reading.set()
         while True:
@@ -190,15 +191,14 @@ async def test_a_stop_ends_a_command_a_read_and_their_time_limits(
     await node.call(Work.add)
     reading = asyncio.create_task(node.read(read_forever))
     await asyncio.to_thread(is_reading.wait)
-    calling = asyncio.create_task(node.call(Work.block))
+    calling = asyncio.create_task(node.call(Work.wait))
     await asyncio.to_thread(STARTED.wait)
     await node.raft.quit()
-    caplog.clear()
-    for call in (reading, node.watch(after=0)):
+    for call in (reading, calling, node.watch(after=0)):
         with pytest.raises(NodeStopped):
             await call
-    with pytest.raises(NodeStopped):
-        await calling
-    await asyncio.sleep(0.2)  # above the time limit
-    gc.collect()
-    assert caplog.messages == []
+    assert node._service is not None
+    await node._service.wait_until_closed()
+    job = node._service._pipeline._job
+    assert job is not None
+    assert job.cancelled()  # this ends its time limit

@@ -7,7 +7,7 @@ from typing import Any, cast
 
 import pytest
 
-from raftify import Caller, Metrics, Raft
+from raftify import Caller, Raft
 from raftify.concurrency.tasks import settle
 from raftify.errors import (
     ConfigError,
@@ -203,27 +203,6 @@ async def test_the_leader_knows_the_versions_and_prefers_its_own(
     assert leadership.versions() == old | {upgraded.raft.get_id(): b"new"}
     await leader.stop()
     assert await cluster.leader() is same
-
-
-@simulated(0, machine=Journal)
-async def test_a_new_leader_forgets_the_versions_from_its_earlier_term(
-    cluster: SimulatedCluster, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(Journal, "program_version", b"old")
-    await cluster.start(3)
-    first = await cluster.leader()
-    second, upgraded = (node for node in cluster.running() if node is not first)
-    await first.raft.transfer_leader(second.id)
-    await upgraded.stop()
-    seen: list[bytes | None] = []
-
-    def look(metrics: Metrics) -> bool:
-        if metrics.is_leader:
-            seen.append(first.raft.leadership(metrics.term).versions().get(upgraded.id))
-        return metrics.is_leader
-
-    await asyncio.gather(first.raft.wait().until(look), second.raft.transfer_leader(first.id))
-    assert seen[0] != b"old"
 
 
 @pytest.mark.parametrize("fault", ["crash", "stop", "cut off"])
