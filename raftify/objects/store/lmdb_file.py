@@ -15,7 +15,7 @@ from zlib import crc32
 import lmdb
 
 from raftify.errors import StorageCorrupted, StorageError, StorageFull
-from raftify.objects.store.records import CLOSED, Changes, StoreReader
+from raftify.objects.store.records import CLOSED, END, Changes, StoreReader
 
 if TYPE_CHECKING:
     from lmdb import _StatDict
@@ -29,6 +29,7 @@ _MIN_MAP_BYTES: Final = 64 << 20
 _MAX_MAP_BYTES: Final = min(8 << 40, sys.maxsize // 2)
 #: A stored value ends with the CRC-32 of its key and itself. The CRC-32 of all three is this.
 _RESIDUE: Final = 0x2144DF1C
+_OUT_OF_ORDER: Final = "its keys are not in order"
 #: A scan reads few records at first, because many callers need only one. Then it reads more.
 _FIRST_BATCH: Final = 2
 _MAX_BATCH: Final = 256
@@ -234,6 +235,7 @@ class _LmdbReader:
         self, low: bytes, high: bytes, /, *, reverse: bool = False
     ) -> Iterator[tuple[bytes, bytes]]:
         count, is_complete = _FIRST_BATCH, False
+        is_whole_file, total = (low, high) == (b"", END), 0
         while not is_complete:
             items, is_complete = self._read(low, high, count, reverse=reverse)
             for item in items:
@@ -242,7 +244,18 @@ class _LmdbReader:
                 yield item
             if items:
                 low, high = (low, items[-1][0]) if reverse else (items[-1][0] + b"\0", high)
-            count = min(4 * count, _MAX_BATCH)
+            count, total = min(4 * count, _MAX_BATCH), total + len(items)
+        if is_whole_file:
+            self._check_count(total)
+
+    def _check_count(self, found: int) -> None:
+        """A damaged page can hide records, and a snapshot without them would replace the log."""
+        with self._lock:
+            if self._open is None:
+                raise StorageError(CLOSED)
+            records, transaction = self._open
+            if found != (stored := transaction.stat()["entries"]):
+                raise records.damaged(f"it has {found} records instead of {stored}")
 
     def _read(
         self, low: bytes, high: bytes, count: int, *, reverse: bool
@@ -260,6 +273,8 @@ class _LmdbReader:
                     # First the checksum: a damaged key must not end the scan.
                     if crc32(stored, crc32(key)) != _RESIDUE:
                         raise _bad_record(records, key)
+                    if items and (key >= items[-1][0] if reverse else key <= items[-1][0]):
+                        raise records.damaged(_OUT_OF_ORDER)
                     if not low <= key < high:
                         break
                     items.append((key, stored[:-4]))
@@ -290,7 +305,7 @@ def _search(
     for item in filter(None, (previous, following)):
         _verify(records, *item)
     if (previous and previous[0] >= key) or (following and following[0] < key):
-        raise records.damaged("its keys are not in order")
+        raise records.damaged(_OUT_OF_ORDER)
     # An unpositioned cursor would start at one end of the file.
     if reverse:
         return cursor.iterprev() if previous else iter(())

@@ -9,6 +9,8 @@ from msgspec import Struct, msgpack
 
 #: LMDB's limit. A command checks it, because `apply` cannot refuse a record.
 MAX_KEY_BYTES: Final = 511
+#: Above all keys.
+END: Final = b"\xff" * (MAX_KEY_BYTES + 1)
 
 #: The keys of the framework begin with this byte. No name of a field does.
 FRAMEWORK: Final = b"\0"

@@ -14,14 +14,13 @@ from typing import Annotated, BinaryIO, Final
 from msgspec import DecodeError, Meta, msgpack
 
 from raftify.errors import ConfigError, StorageCorrupted
-from raftify.objects.store.records import MAX_KEY_BYTES, Reader
+from raftify.objects.store.records import END, MAX_KEY_BYTES, Reader
 
 MAGIC: Final = b"raftify records 1\n"
 #: A block takes about a millisecond, during which the other threads wait for the GIL.
 _BLOCK_RECORDS: Final = 1000
 _BLOCK_BYTES: Final = 1 << 18
 _READ_BYTES: Final = 1 << 20
-_END: Final = b"\xff" * (MAX_KEY_BYTES + 1)
 _decode_block: Final = msgpack.Decoder(
     list[tuple[Annotated[bytes, Meta(min_length=1, max_length=MAX_KEY_BYTES)], bytes]]
 ).decode
@@ -38,7 +37,7 @@ def write_records(reader: Reader, write: Callable[[bytes], object]) -> None:
     write(MAGIC)
     block: list[tuple[bytes, bytes]] = []
     size = 0
-    for item in reader.scan(b"", _END):
+    for item in reader.scan(b"", END):
         if size > _BLOCK_BYTES or len(block) == _BLOCK_RECORDS:
             write_block()
             block, size = [], 0

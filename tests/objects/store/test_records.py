@@ -4,11 +4,13 @@ from __future__ import annotations
 
 import os
 import re
+import struct
 import subprocess
 import sys
 import threading
 from collections.abc import Iterator
 from contextlib import closing, suppress
+from mmap import PAGESIZE
 from pathlib import Path
 from random import Random
 
@@ -198,6 +200,22 @@ def test_a_damaged_key_leaves_no_deleted_record(
         file.write(damaged)
     with pytest.raises(StorageCorrupted):
         apply(on_disk, Changes({}, [(b"t", b"u")]))
+
+
+@pytest.mark.parametrize("hides", [True, False])
+def test_no_snapshot_has_a_damaged_page_with_valid_records(on_disk: Replica, hides: bool) -> None:
+    apply(on_disk, numbered(9))
+    with file_of(on_disk).open("r+b") as file:
+        # The header of a page ends with the size of its list of offsets, which follows it.
+        start = file.read().index(b"t\x000000003") // PAGESIZE * PAGESIZE
+        file.seek(start + 12)
+        size, free, *offsets = struct.unpack("12H", file.read(24))
+        if not hides:
+            offsets[5] = offsets[4]
+        file.seek(start + 12)
+        file.write(struct.pack("12H", size - 2 * hides, free, *offsets))
+    with pytest.raises(StorageCorrupted, match="9 records instead of 10" if hides else "order"):
+        on_disk.snapshot()
 
 
 def test_other_files_in_the_directory_are_kept(tmp_path: Path) -> None:
