@@ -166,7 +166,9 @@ class Members:
 
     def __init__(self, cluster: SimulatedCluster[Replica], kind: type[State]) -> None:
         self.cluster = cluster
-        self.callers = {node: SimulatedMember(kind, node) for node in cluster.running()}
+        self.callers: dict[SimulatedNode[Replica], SimulatedMember[Any]] = {
+            node: SimulatedMember(kind, node) for node in cluster.running()
+        }
 
     async def roles(self) -> list[SimulatedNode[Replica]]:
         """Return the running nodes. The leader is the first."""

@@ -361,7 +361,7 @@ def test_the_deepest_value_can_be_decoded() -> None:
         b"\xdf\xff\xff\xff\xff",
         b"\x81\x80\x01",
         b"\xa1\xff",
-        msgpack.encode(datetime.now(UTC)),
+        msgpack.encode(datetime(2026, 1, 1, tzinfo=UTC)),
         msgpack.encode(Ext(Extension.DATETIME.value, b"\7\0\1\1" + bytes(8) + b"z../../passwd")),
         msgpack.encode(Ext(Extension.DATETIME.value, b"\7\0\1\1" + bytes(8) + b"zEurope")),
         msgpack.encode([Ext(Extension.TAG.value, b"set"), [[1]]]),
