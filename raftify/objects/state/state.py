@@ -5,6 +5,7 @@ from __future__ import annotations
 import difflib
 import functools
 import inspect
+from abc import ABCMeta
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Any, ClassVar, Literal, NoReturn, TypeVar, overload
 
@@ -19,7 +20,20 @@ F = TypeVar("F", bound=Callable[..., Any])
 S = TypeVar("S", bound="State")
 
 
-class State:
+class _StateType(ABCMeta):
+    """Protects the descriptors of the fields. With its base, a State class can be an ABC."""
+
+    def __setattr__(cls, name: str, value: object) -> None:
+        definition = vars(cls).get("_raftify_definition")
+        if definition is not None and name in definition.fields:
+            raise ConfigError(
+                f"{cls.__name__}.{name} is a field, and a value in the class would hide the stored "
+                f"one: assign `self.{name}`, or give it another default in a subclass"
+            )
+        super().__setattr__(name, value)
+
+
+class State(metaclass=_StateType):
     """Base class of a replicated object. Each attribute with a type hint is a field.
 
         class Bank(State):

@@ -193,3 +193,19 @@ def test_a_call_has_the_name_of_the_attribute() -> None:
     method = definition.commands["add_two"]
     outcome = run_command(definition, Records(), method.encode_call((), {}), CONTEXT)
     assert method.decode_result(outcome.result) == Counter().add_two() == 2
+
+
+def test_an_assignment_to_the_class_cannot_hide_a_field() -> None:
+    class Counter(State):
+        count: int = 0
+
+        @command
+        def add(self) -> int:
+            self.count += 1
+            return self.count
+
+    counter = Counter()
+    counter.add()
+    with pytest.raises(ConfigError, match=r"assign `self\.count`"):
+        Counter.count += 5
+    assert counter.add() == 2
