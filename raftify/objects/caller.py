@@ -194,7 +194,8 @@ class StateCaller(Generic[S]):
             NodeStopped: the node is not running.
             ChangesLost: during the iteration. The next change is too old, or is from before a
                 restart of the members or a recovery. Read the data again.
-            Overloaded: during the iteration. All members have too many watches of clients.
+            Overloaded: during the iteration. Each member has 200 watches of this client, or too
+                many of all clients.
         """
         low, high = watched_keys(
             self._definition, table, key=key, prefix=prefix, start=start, stop=stop

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import random
+from collections import Counter
 from collections.abc import (
     AsyncGenerator,
     Awaitable,
@@ -13,7 +14,7 @@ from collections.abc import (
     Mapping,
     Sequence,
 )
-from typing import Self, TypeVar, cast
+from typing import Final, Self, TypeVar, cast
 
 from raftify.concurrency.backoff import Backoff
 from raftify.concurrency.tasks import Deadline
@@ -21,6 +22,7 @@ from raftify.core.types import INVALID_ID, Message
 from raftify.errors import (
     ConfigError,
     DeadlineExceeded,
+    Overloaded,
     PeerRejected,
     PeerUnreachable,
     RaftifyError,
@@ -52,6 +54,10 @@ from raftify.raft.transport.protocol.handshake import sender_proof
 from raftify.raft.wire.report import Metrics, NodeReport, metrics_fields
 
 T = TypeVar("T")
+
+#: A connection carries 256 calls at a time, and each stream keeps one waiting. Other calls
+#: need the rest.
+MAX_STREAMS_PER_MEMBER: Final = 200
 
 
 def create_client(
@@ -141,6 +147,7 @@ class RaftServiceClient(MembershipChanges):
         self._random = source
         #: The addresses that the next stream avoids.
         self._failed_streams: set[str] = set()
+        self._open_streams: Counter[str] = Counter()
 
     def __await__(self) -> Generator[object, None, Self]:
         return self.__aenter__().__await__()
@@ -228,7 +235,8 @@ class RaftServiceClient(MembershipChanges):
 
         The member sends a message only when the iteration asks for it. It closes the stream after
         30 s without such a step. Nothing is repeated: after an error, open a new stream with
-        `data` that says where to continue. That stream uses another member.
+        `data` that says where to continue. That stream uses another member. A client has at most
+        200 streams on each member, so that its other calls do not wait for them.
 
         Raises:
             ConfigError: `data` is not bytes. It can have up to 250 KiB.
@@ -245,11 +253,18 @@ class RaftServiceClient(MembershipChanges):
         if endpoints.leader is None:
             # The search finds the client's cluster and its members.
             await endpoints.find_leader(PROBE_TIMEOUT)
-        addresses = endpoints.addresses()
+        counts = self._open_streams
+        addresses = [a for a in endpoints.addresses() if counts[a] < MAX_STREAMS_PER_MEMBER]
+        if not addresses:
+            raise Overloaded(
+                f"this client has {MAX_STREAMS_PER_MEMBER} streams or watches on each member: "
+                "share one between several readers, or use another client"
+            )
         self._failed_streams.intersection_update(addresses)
         if len(self._failed_streams) == len(addresses):
             self._failed_streams.clear()
         address = next(a for a in addresses if a not in self._failed_streams)
+        counts[address] += 1
         try:
             part = await endpoints.node(address).read_stream("", data, timeout=timeout)
             while part.stream_id:
@@ -261,6 +276,8 @@ class RaftServiceClient(MembershipChanges):
             self._failed_streams.add(address)
             endpoints.forget_leader(address)
             raise
+        finally:
+            counts[address] -= 1
 
     async def query(
         self, data: bytes, *, stale: bool = False, timeout: float | None = None

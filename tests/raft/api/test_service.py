@@ -263,3 +263,23 @@ async def test_streams_have_limits(cluster: SimulatedCluster) -> None:
         assert await asyncio.gather(*reading) == [b"B", b"B"]
         await asyncio.sleep(31)
         assert service.open_streams == 0
+
+
+@simulated(machine=Journal)
+async def test_a_client_spreads_its_streams_and_keeps_capacity_for_calls(
+    cluster: SimulatedCluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("raftify.raft.client.client.MAX_STREAMS_PER_MEMBER", 1)
+    services = serve_all(cluster)
+    async with cluster.client() as client:
+        await client.request(b"a")
+        streams = [client.stream(b"0") for _ in services]
+        assert [await anext(stream) for stream in streams] == [b"A"] * 3
+        assert [service.open_streams for service in services.values()] == [1] * 3
+        with pytest.raises(Overloaded, match="1 streams or watches on each member"):
+            await anext(client.stream(b"0"))
+        await streams[0].aclose()
+        streams[0] = client.stream(b"0")
+        assert await anext(streams[0]) == b"A"
+        for stream in streams:
+            await stream.aclose()
