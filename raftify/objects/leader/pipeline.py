@@ -200,6 +200,11 @@ class Pipeline:
                     return
                 count, is_reset = len(batch.results), False
                 self._append(leadership, batch, calls[:count])
+            except Exception:
+                # The callers would repeat these requests, and stop all others each time.
+                self._logger.exception("failed to execute %d requests", len(calls))
+                _fail(calls, Rejected("the leader failed to execute the request: see its log"))
+                return
             finally:
                 queue.extendleft(reversed(calls[count:]))
 

@@ -17,10 +17,12 @@ from raftify.errors import (
     OutcomeUnknown,
     QuotaExceeded,
     RaftifyError,
+    Rejected,
     UnsupportedCommand,
 )
 from raftify.objects.leader.executor import RECOVERY_STEP
 from raftify.objects.leader.pipeline import DEFAULT_TIME_LIMIT, WARNING_SECONDS
+from raftify.objects.leader.sessions import Sessions
 from raftify.raft.node.loop.clock import clock_entry_of
 from raftify.raft.storage.interface import WriteBatch
 from raftify.raft.storage.records.store import RecordStorage
@@ -38,7 +40,7 @@ from tests.objects.leader.ledger import (
     resize_disks,
     roles_with_sessions,
 )
-from tests.support.states import Members, SimulatedClient, replicated
+from tests.support.states import Bank, Members, SimulatedClient, replicated
 
 
 @pytest.mark.parametrize("earlier_restores", [0, 2])
@@ -216,3 +218,17 @@ async def test_the_warning_about_a_large_field_ends(members: Members) -> None:
         await members.call(node, Notes.write, size)
         await asyncio.sleep(WARNING_SECONDS * 0.6)
         assert ("Notes.text" in node.machine.problems) == bool(size)
+
+
+@replicated(Bank, 1)
+async def test_an_error_of_the_executor_fails_only_its_batch(
+    members: Members, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    (node,) = await members.roles()
+    await members.call(node, Bank.deposit, "ann")
+    with monkeypatch.context() as patch:
+        patch.setattr(Sessions, "record", lambda *_: 1 / 0)
+        with pytest.raises(Rejected, match="the leader failed to execute the request"):
+            await members.call(node, Bank.deposit, "ann")
+    assert caplog.text.count("ZeroDivisionError") == 1
+    assert await members.call(node, Bank.deposit, "ann") == 2
