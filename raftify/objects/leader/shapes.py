@@ -170,8 +170,8 @@ class ShapeView:
         if shape is None:
             return reader
         _, obstacles, former_dicts = self.compare(shape)
-        # After a rename without StoredAs, the new field would show its default.
-        if problems := obstacles.forbidden or (obstacles.has_new_fields and obstacles.losses):
+        # A caller that has a lost field would get its default instead of the stored value.
+        if problems := obstacles.forbidden or obstacles.losses:
             raise QueryFailed(
                 f"this member's {self._definition.name} cannot read the cluster's data: "
                 f"{_joined(problems)}. Install the cluster's release, or correct this one"

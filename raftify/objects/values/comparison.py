@@ -26,12 +26,10 @@ class Obstacles:
     Attributes:
         forbidden: changes after which a record would be unreadable, or change its meaning.
         losses: changes that need `removes` or an operator.
-        has_new_fields: with a loss, a new field can be the lost one under another name.
     """
 
     forbidden: list[str] = field(default_factory=list)
     losses: list[str] = field(default_factory=list)
-    has_new_fields: bool = False
 
     def __bool__(self) -> bool:
         return bool(self.forbidden or self.losses)
@@ -100,7 +98,6 @@ class LayoutComparison:
             if name in old.removed:
                 self._obstacles.reuse(inner)
             elif name not in old.parts:
-                self._obstacles.has_new_fields = True
                 if name not in new.defaults:
                     self._forbid(inner, "is new, so it needs a constant default, such as None")
             else:

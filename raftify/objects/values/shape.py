@@ -171,8 +171,6 @@ class Shape(Struct):
                 if position is not None:
                     comparison = LayoutComparison(old.value, new.value, self.removes, obstacles)
                     comparison.compare(position, 0, name)
-            else:
-                obstacles.has_new_fields = True
         gone = [name for name in stored.fields if name not in self.fields]
         for name in gone:
             obstacles.lose(name, self.removes)

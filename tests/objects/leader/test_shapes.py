@@ -129,7 +129,8 @@ async def test_schedule_15_an_old_leader_executes_nothing(members: Members) -> N
     assert await deposit(members, c) == 2
     assert await members.cluster.leader() is not c
     assert await members.agreed(lambda s: (s.accounts["ann"], s.frozen)) == (NewAccount(2, True), 2)
-    assert await members.read(c, lambda s: s.accounts["ann"]) == Account(2)
+    with pytest.raises(QueryFailed, match=r"the data of `accounts\.frozen` would be lost"):
+        await members.read(c, lambda s: s.accounts["ann"])
 
 
 @replicated(Plain)
@@ -259,6 +260,16 @@ class Larger(Plain):
 
 class Largest(Larger):
     most: int = 0
+
+
+@replicated(Plain)
+async def test_each_member_reads_during_a_release_that_adds_a_field(members: Members) -> None:
+    nodes = await members.roles()
+    for count, restarted in enumerate(nodes, 1):
+        await install(members, Larger, restarted)
+        await deposit(members, restarted)
+        for node in nodes:
+            assert await members.read(node, lambda s: s.accounts["ann"]) == Account(count)
 
 
 @replicated(Plain)
