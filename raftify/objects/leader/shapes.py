@@ -308,8 +308,8 @@ class ShapeSwitch:
         start = f"{self._name} of node {self._raft.get_id()} cannot run commands on the stored data"
         if obstacles.forbidden:
             return (
-                f"{start}: {_joined(obstacles.forbidden)}. Install the release that ran last, or "
-                "correct this one"
+                f"{start}: {_joined(obstacles.forbidden + obstacles.losses)}. Install the release "
+                "that ran last, or correct this one"
             )
         return (
             f"{start}: {_joined(obstacles.losses)}. Install the release that ran last, or add "

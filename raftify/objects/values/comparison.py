@@ -93,13 +93,17 @@ class LayoutComparison:
                 self.compare(position, new.parts[name], path)
 
     def _compare_fields(self, old: TypeLayout, new: TypeLayout, path: str) -> None:
+        gone = [name for name in old.parts if name not in new.parts]
+        lost = [name for name in gone if f"{path}.{name}" not in self._removes]
         for name, position in new.parts.items():
             inner = f"{path}.{name}"
             if name in old.removed:
                 self._obstacles.reuse(inner)
             elif name not in old.parts:
                 if name not in new.defaults:
-                    self._forbid(inner, "is new, so it needs a constant default, such as None")
+                    renames = " or ".join(f'StoredAs("{other}")' for other in lost)
+                    advice = f", or {renames} if it is a renamed field" if lost else ""
+                    self._forbid(inner, f"is new, so it needs a constant default{advice}")
             else:
                 self.compare(old.parts[name], position, inner)
                 is_in_all_records = name not in old.added and old.defaults.get(name) != b""
@@ -111,7 +115,6 @@ class LayoutComparison:
                         else "be optional"
                     )
                     self._forbid(inner, f"must {kept}, because old records lack the field")
-        gone = [name for name in old.parts if name not in new.parts]
         for name in gone:
             self._obstacles.lose(f"{path}.{name}", self._removes)
         added = [name for name in new.parts if name not in old.parts or name in old.added]

@@ -178,6 +178,13 @@ def test_a_new_field_needs_a_constant_default(default: Any) -> None:
     assert "`t.x` is new, so it needs a constant default" in found
 
 
+def test_a_rename_without_an_alias_names_the_lost_field() -> None:
+    old, new = (table(make_dataclass("Row", [(name, str)])) for name in ("title", "subject"))
+    (found,) = new.obstacles(old).forbidden
+    assert found.startswith("`t.subject` is new")
+    assert 'StoredAs("title") if it is a renamed field' in found
+
+
 def test_an_old_record_gets_a_copy_of_the_default() -> None:
     inner = make_dataclass("Inner", [("tags", list[str], field(default_factory=lambda: ["a"]))])
     new = account(("inner", inner, field(default_factory=inner)))
