@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from functools import cached_property
 from typing import Any, Final
 
 from msgspec import MsgspecError, Raw, msgpack
@@ -45,7 +44,7 @@ class Codec:
     """
 
     def __init__(self, hint: Any, place: str, purpose: Purpose = Purpose.RECORD) -> None:
-        builder = FormBuilder(purpose, checks_limits=purpose is Purpose.RECORD)
+        builder = FormBuilder(purpose)
         self.hint, self.place = hint, place
         self.form = builder.form(hint, place)
         builder.finish()
@@ -72,29 +71,19 @@ class Codec:
         try:
             data = write_bytes(self.form, value)
         except Mismatch as error:
-            if self._equals(value, old):  # the record is older than a limit in the hint
-                return None
             raise TypeError(error.at(self.place)) from None
         if data == old:
             return None
         # Equal values have equal bytes, unless the class had other fields when it was stored.
         for form in self._classes:
             if form.has_read_other_fields:
-                return None if self._equals(value, old) else data
+                return None if self._equals(data, old) else data
         return data
 
-    def _equals(self, value: object, old: bytes | None) -> bool:
-        form = self._form_without_limits
+    def _equals(self, data: bytes, old: bytes | None) -> bool:
         try:
-            return old is not None and write_bytes(form, value) == write_bytes(
-                form, form.read(unpack(old), 0)
+            return old is not None and data == write_bytes(
+                self.form, self.form.read(unpack(old), 0)
             )
         except Mismatch:
             return False
-
-    @cached_property
-    def _form_without_limits(self) -> Form:
-        builder = FormBuilder(Purpose.RECORD, checks_limits=False)
-        form = builder.form(self.hint, self.place)
-        builder.finish()
-        return form

@@ -29,14 +29,10 @@ def limits_in(notes: Iterable[Any]) -> Iterator[tuple[str, Any]]:
 
 
 class LimitedForm(Form):
-    """Checks limits when a value is written. pydantic does not check an assignment by default.
+    """Checks the limits of an argument. A record has none, so an edit locks no old record."""
 
-    Args:
-        checks_reads: True for arguments. A stored record stays readable after a limit has changed.
-    """
-
-    def __init__(self, inner: Form, limits: list[tuple[str, Any]], *, checks_reads: bool) -> None:
-        self._inner, self._limits, self._checks_reads = inner, limits, checks_reads
+    def __init__(self, inner: Form, limits: list[tuple[str, Any]]) -> None:
+        self._inner, self._limits = inner, limits
         #: pydantic accepts a default that violates the limits of its field.
         self.exempt: list[object] = []
         self.kind, self.label, self.tag = inner.kind, inner.label, inner.tag
@@ -49,8 +45,7 @@ class LimitedForm(Form):
 
     def read(self, plain: Any, depth: int) -> Any:
         value = self._inner.read(plain, depth)
-        if self._checks_reads:
-            self._check(value)
+        self._check(value)
         return value
 
     def _check(self, value: object) -> None:

@@ -78,10 +78,9 @@ def hints_of(owner: Any, place: str) -> dict[str, Any]:
 class FormBuilder:
     """Builds forms for one purpose. Call `finish` before they are used."""
 
-    def __init__(self, purpose: Purpose, *, checks_limits: bool = True) -> None:
+    def __init__(self, purpose: Purpose) -> None:
         self.purpose = purpose
         self.classes: list[FieldsForm] = []
-        self._checks_limits = checks_limits
         self._known: list[tuple[object, FieldsForm]] = []
         self._open: list[tuple[object, forms.LaterForm]] = []
         self._allows_enum_values = False
@@ -115,8 +114,8 @@ class FormBuilder:
             if self._allows_enum_values and isinstance(form, forms.EnumForm):
                 for member in option:
                     literals.setdefault(type(member.value), []).append(member.value)
-            if self._checks_limits and (limits := [*limits_in(notes)]):
-                form = LimitedForm(form, limits, checks_reads=self.purpose is Purpose.ARGUMENT)
+            if self.purpose is Purpose.ARGUMENT and (limits := [*limits_in(notes)]):
+                form = LimitedForm(form, limits)
             aliases = [note.name for note in notes if isinstance(note, StoredAs)]
             members.append((aliases[0] if aliases else None, form))
         members += [(None, _literal(kind, values, place)) for kind, values in literals.items()]

@@ -268,7 +268,6 @@ REFUSED: list[tuple[Any, Any, str]] = [
     (Options, {}, "S.t.size: the field has no value"),
     (Page[int], Page(["a"]), "S.t.items[0]: expected int"),
     (Order, changed(Order(), _cache=1), "S.t._cache: a private attribute is not stored"),
-    (Order, changed(Order(), cents=-1), "S.t.cents: the value violates ge=0"),
 ]
 
 
@@ -315,9 +314,13 @@ def test_a_record_of_an_older_class_is_written_only_after_a_change() -> None:
     codec, old = Codec(Vip, "S.t"), Codec(Account, "S.t").encode(Account(1))
     assert codec.changed(codec.decode(old), old) is None
     assert codec.changed(Vip(1, 2), old) == codec.encode(Vip(1, 2))
+
+
+def test_a_tighter_limit_does_not_lock_an_old_record() -> None:
     limited = Codec(list[pydantic.PositiveInt], "S.t")
     old = Codec(list[int], "S.t").encode([0])
     assert limited.changed(limited.decode(old), old) is None
+    assert limited.decode(limited.changed([*limited.decode(old), 1], old) or b"") == [0, 1]
 
 
 @pytest.mark.skipif(sys.version_info < (3, 12), reason="needs the `type` statement")
