@@ -10,7 +10,7 @@ from typing import Any, Final, NoReturn, TypeAlias, TypeVar, overload
 from uuid import UUID
 
 from raftify.errors import ConfigError, StorageError
-from raftify.errors.arguments import check_int
+from raftify.errors.arguments import check_int, short_repr
 from raftify.objects.state.context import Scope, used_after_end
 from raftify.objects.state.overlay import Overlay
 from raftify.objects.store.records import COUNT, MAX_KEY_BYTES, Changes, after_prefix
@@ -337,13 +337,18 @@ class Table(MutableMapping[K, V]):
         codec = self._field.codec
         for packed, value in self._values.items():
             old = self._old[packed]
-            if value is _DELETED:
-                if old is not None:
-                    add(packed, None, old)
-            elif old is None or packed in self._created:  # a range may have deleted `old`
-                add(packed, codec.encode(value), old)
-            elif (data := codec.changed(value, old)) is not None:
-                add(packed, data, old)
+            try:
+                if value is _DELETED:
+                    if old is not None:
+                        add(packed, None, old)
+                elif old is None or packed in self._created:  # a range may have deleted `old`
+                    add(packed, codec.encode(value), old)
+                elif (data := codec.changed(value, old)) is not None:
+                    add(packed, data, old)
+            except TypeError as error:
+                key = short_repr(self._keys.unpack(packed, len(self._field.prefix)))
+                rest = str(error).removeprefix(codec.place)
+                raise TypeError(f"{codec.place}[{key}]{rest}") from None
 
 
 class _Items(ItemsView[K, V]):
