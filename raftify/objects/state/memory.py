@@ -52,7 +52,7 @@ class DirectAccess(StateTransaction):
         pass
 
     def call(self, marker: Marker, args: tuple[object, ...], kwargs: dict[str, object]) -> object:
-        """Run a method like a cluster, but let its exceptions pass."""
+        """Run a method like a cluster, but let its undeclared exceptions pass."""
         definition, is_command = self.definition, marker.kind == "command"
         method = definition.method_of(marker.wrapper)
         if method is None:
@@ -67,7 +67,13 @@ class DirectAccess(StateTransaction):
         transaction = StateTransaction(
             definition, self.records, self.context, is_read=not is_command
         )
-        outcome = transaction.run(transaction.execute, method, arguments)
+        try:
+            outcome = transaction.run(transaction.execute, method, arguments)
+        except method.raises as error:
+            if error is transaction.failure:
+                raise
+            # This raises the copy that a caller gets. Its context has the stack.
+            return method.decode_result(method.encode_exception(error))
         self.warning = outcome.large_field or self.warning
         if outcome.changes is not None:
             self._note_insertions(outcome.changes)

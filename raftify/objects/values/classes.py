@@ -24,6 +24,7 @@ from raftify.objects.values.forms import (
     Form,
     Mismatch,
     TypeLayout,
+    Violation,
     deeper,
     pack,
     wire_of,
@@ -183,7 +184,7 @@ class FieldsForm(Form):
             try:
                 self.validate(values if self._has_immutable_fields else deepcopy(values), plain)
             except Exception as error:  # noqa: BLE001 - a validator can raise any
-                raise Mismatch(
+                raise Violation(
                     f"{self.label} does not accept its fields: {error}. The member runs the "
                     "validators again, so they must accept their own result"
                 ) from None

@@ -6,7 +6,7 @@ import operator
 from collections.abc import Callable, Iterable, Iterator
 from typing import Any, Final
 
-from raftify.objects.values.forms import Form, Mismatch
+from raftify.objects.values.forms import Form, Violation
 
 _CHECKS: Final[dict[str, Callable[[Any, Any], bool]]] = {
     "gt": operator.gt,
@@ -57,7 +57,7 @@ class LimitedForm(Form):
             except ArithmeticError:  # Decimal("NaN")
                 is_valid = False
             if not is_valid and value not in self.exempt:
-                raise Mismatch(f"the value violates {name}={limit!r}")
+                raise Violation(f"the value violates {name}={limit!r}")
 
     def unwrap(self) -> Form:
         return self._inner.unwrap()

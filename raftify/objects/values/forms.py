@@ -44,6 +44,10 @@ class Mismatch(Exception):
         return f"{place}{path}: {self}"
 
 
+class Violation(Mismatch):
+    """An argument has its type, but a limit or a validator refuses it."""
+
+
 class TypeLayout(Struct, omit_defaults=True):
     """Describes a form in a stored shape. The layouts of a field refer to each other by position.
 

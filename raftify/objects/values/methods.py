@@ -19,7 +19,7 @@ from raftify.errors import ConfigError, RaftifyError, UnsupportedCommand
 from raftify.errors.text import short_line
 from raftify.objects.values.classes import MISSING, FieldsForm, Purpose
 from raftify.objects.values.codec import Codec, unpack, write_bytes
-from raftify.objects.values.forms import ANY, Form, Mismatch, pack
+from raftify.objects.values.forms import ANY, Form, Mismatch, Violation, pack
 from raftify.objects.values.hints import Declaration, FormBuilder, hints_of
 
 #: No MessagePack value begins with this byte.
@@ -33,6 +33,9 @@ _ERRORS: Final[dict[str, type[RaftifyError]]] = {
 }
 _split: Final = msgpack.Decoder(tuple[str, Raw]).decode
 
+#: A value in an exception: the name of the hint that has encoded it ("" for `Any`), and its bytes.
+_Value = tuple[str, bytes]
+
 
 class _Failure(Struct, array_like=True):
     """An exception. It is an `error` of raftify unless the caller expects one of `classes`.
@@ -40,14 +43,13 @@ class _Failure(Struct, array_like=True):
     Attributes:
         classes: the names of the class of the exception and of its bases.
         text: replaces `args` if the caller has only a base class, which would show them otherwise.
-        args: each is False and plain data, or True and the name of an attribute.
     """
 
     error: str
     message: str
     classes: list[str] = []
-    args: list[tuple[bool, Any]] = []
-    attributes: dict[str, Any] = {}
+    args: list[_Value] = []
+    attributes: dict[str, _Value] = {}
     text: str | None = None
 
 
@@ -167,9 +169,14 @@ class Method:
         try:
             values = self._arguments.read(unpack(raw), 0)
         except Mismatch as error:
+            advice = (
+                "The release of this member refuses this value, so do not repeat the call with it"
+                if isinstance(error, Violation)
+                else "The caller has another release: deploy the members before their callers, "
+                "and give each new parameter a default"
+            )
             raise UnsupportedCommand(
-                f"{self._invalid(error)}. The call had no effect. Deploy a new release to the "
-                "members before its callers use what it adds"
+                f"{self._invalid(error)}. The call had no effect. {advice}"
             ) from None
         if self._count >= 0:
             return tuple(values.values()), {}
@@ -183,17 +190,23 @@ class Method:
         """Return a result for which `decode_result` raises `error`, if `raises` declares it."""
         failed = "CommandFailed" if self.kind == "command" else "QueryFailed"
         effect = "; nothing has changed" if self.kind == "command" else ""
-        failure = _Failure(
-            failed, f"{self.label} raised {describe_error(error)} (not in its `raises`{effect})"
-        )
-        if declared := [kind for kind in self.raises if isinstance(error, kind)]:
-            with suppress(Exception):  # the class of the exception can run any code
-                names = [kind.__name__ for kind in type(error).__mro__]
-                has_text = any(type(error).__str__ is not kind.__str__ for kind in declared)
-                text = short_line(str(error), _MAX_MESSAGE_BYTES) if has_text else None
-                parts = _take_apart(error)
-                return _FAILURE + pack(_Failure(failed, failure.message, names, *parts, text))
-        return _FAILURE + pack(failure)
+        raised = f"{self.label} raised {describe_error(error)}"
+        declared = [kind for kind in self.raises if isinstance(error, kind)]
+        if not declared:
+            return _FAILURE + pack(_Failure(failed, f"{raised} (not in its `raises`{effect})"))
+        try:
+            args, attributes = _take_apart(error)
+            has_text = any(type(error).__str__ is not kind.__str__ for kind in declared)
+            needs_text = has_text or any(hint for hint, _ in args)
+            text = short_line(str(error), _MAX_MESSAGE_BYTES) if needs_text else None
+            names = [kind.__name__ for kind in type(error).__mro__]
+            return _FAILURE + pack(_Failure(failed, raised + effect, names, args, attributes, text))
+        except Mismatch as mismatch:
+            problem = mismatch.at(type(error).__name__)
+        except Exception as other:  # noqa: BLE001 - the class of the exception can run any code
+            problem = describe_error(other)
+        message = f"{raised}{effect}. The exception cannot reach the caller: {problem}"
+        return _FAILURE + pack(_Failure(failed, short_line(message, _MAX_MESSAGE_BYTES)))
 
     def decode_result(self, data: bytes) -> Any:
         """Return the value that the method has returned, or raise its exception."""
@@ -219,7 +232,12 @@ class Method:
             if len(found) == 1:
                 with suppress(Exception):  # such as a class of a C extension: try its base
                     return _rebuild(found[0], failure)
-        return _ERRORS.get(failure.error, RaftifyError)(failure.message)
+        advice = (
+            ". The member declares this exception, but this program cannot create it: check that "
+            "both have the same class in `raises`"
+        )
+        message = failure.message + (advice if failure.classes else "")
+        return _ERRORS.get(failure.error, RaftifyError)(message)
 
 
 def _subclasses(kinds: Iterable[type[Exception]]) -> Iterator[type[Exception]]:
@@ -244,38 +262,42 @@ def _builtin_base(kind: type[BaseException]) -> Any:
     return next(base for base in kind.__mro__ if base.__module__ == "builtins")
 
 
-def _take_apart(error: BaseException) -> tuple[list[tuple[bool, Any]], dict[str, Any]]:
-    """Return the plain `args` and attributes. Text replaces a value that is not data."""
-
-    def plain_of(form: Form, value: object) -> Any:
-        for candidate in (form, ANY):  # an attribute need not match the hint of its parameter
-            with suppress(Mismatch):
-                return candidate.write(value, 0)
-        return short_line(repr(value))
-
+def _take_apart(error: BaseException) -> tuple[list[_Value], dict[str, _Value]]:
+    """Return `args` and the attributes. Raise Mismatch for one that would not return exactly."""
     kind: Any = type(error)
     known = _attribute_forms(kind)
+
+    def encode(name: str, value: object) -> _Value:
+        # An attribute can have another name than its parameter, or another type.
+        for hint in (*known.keys() & {name}, "", *known):
+            with suppress(Mismatch):
+                return hint, write_bytes(known.get(hint, ANY), value)
+        if kind is KeyError:  # tables and dicts raise it, so the program cannot give it a hint
+            return "", pack(short_line(repr(value)))
+        raise Mismatch(
+            f"this {type(value).__name__} is not plain data, and matches no hint. Give its type "
+            "as a hint in the class of the exception, or in its `__init__`"
+        ).inside(f".{name}")
+
     values = {name: getattr(error, name) for name in known if hasattr(error, name)} | vars(error)
-    values = {name: value for name, value in values.items() if not name.startswith("__")}
-    attributes = {name: plain_of(known.get(name, ANY), value) for name, value in values.items()}
+    attributes = {n: encode(n, value) for n, value in values.items() if not n.startswith("__")}
     # Unlike `args`, this includes the file name of an OSError.
     args = _builtin_base(kind).__reduce__(error)[1]
-    names = {id(value): name for name, value in values.items()}
-    return [(id(a) in names, names.get(id(a)) or plain_of(ANY, a)) for a in args], attributes
+    return [encode(f"args[{n}]", value) for n, value in enumerate(args)], attributes
 
 
 def _rebuild(kind: Any, failure: _Failure) -> BaseException:
     """Return the exception without its constructor, which often takes other values than `args`."""
-    known, values = _attribute_forms(kind), {}
-    for name, plain in failure.attributes.items():
-        if not name.startswith("__") and not callable(getattr(kind, name, None)):
-            for form in (known.get(name, ANY), ANY):
-                with suppress(Mismatch):
-                    values[name] = form.read(plain, 0)
-                    break
-    args = [values.get(plain) if is_name else ANY.read(plain, 0) for is_name, plain in failure.args]
-    if failure.text is not None and kind.__name__ != failure.classes[0]:
+    forms, values = {"": ANY, **_attribute_forms(kind)}, {}
+    is_base = kind.__name__ != failure.classes[0]
+    for name, (hint, data) in failure.attributes.items():
+        # An unknown hint belongs to an attribute that only a subclass or another release has.
+        if hint in forms and not name.startswith("__") and not callable(getattr(kind, name, None)):
+            values[name] = forms[hint].read(unpack(data), 0)
+    if failure.text is not None and is_base:
         args = [failure.text]
+    else:
+        args = [forms[hint].read(unpack(data), 0) for hint, data in failure.args]
     base = _builtin_base(kind)
     error: BaseException = base.__new__(kind, *args)
     base.__init__(error, *args)

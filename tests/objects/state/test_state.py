@@ -209,3 +209,13 @@ def test_an_assignment_to_the_class_cannot_hide_a_field() -> None:
     with pytest.raises(ConfigError, match=r"assign `self\.count`"):
         Counter.count += 5
     assert counter.add() == 2
+
+
+def test_an_instance_refuses_the_same_exceptions_as_a_cluster() -> None:
+    class Strict(State):
+        @command(raises=(ValueError,))
+        def fail(self) -> None:
+            raise ValueError(object())
+
+    with pytest.raises(CommandFailed, match=r"ValueError\.args\[0\]"):
+        Strict().fail()

@@ -98,6 +98,16 @@ def test_the_leader_validates_arguments(hint: Any, plain: object, message: str) 
         taking(hint).decode_arguments(msgpack.encode({"value": plain}))
 
 
+def test_a_refused_value_gets_no_advice_to_deploy() -> None:
+    items = Items(["tea"])
+    items.names.clear()
+    for old, new, value in [(list[int], list[pydantic.PositiveInt], [0]), (Items, Items, items)]:
+        with pytest.raises(UnsupportedCommand, match=r"do not repeat the call with it$"):
+            call(taking(old), taking(new), value)
+    with pytest.raises(UnsupportedCommand, match="deploy the members before their callers"):
+        call(taking(str), taking(int), "1")
+
+
 def test_the_caller_checks_arguments() -> None:
     with pytest.raises(ConfigError, match=r"`value\[0\]` of Bank.pay: expected int, not str"):
         taking(list[int]).encode_call([["1"]], {})
@@ -227,7 +237,7 @@ def test_a_result_that_cannot_be_decoded_does_not_invite_a_repetition() -> None:
 class Declined(Exception):
     def __init__(self, card: Card, missing: int) -> None:
         super().__init__(f"{missing} are missing", card)
-        self.card, self.missing, self.other = card, missing, object
+        self.card, self.missing = card, missing
 
 
 class Expired(Declined):
@@ -252,7 +262,7 @@ def test_a_declared_exception_arrives_as_itself() -> None:
         assert repr(raised(error, pay)) == repr(error)
     declined = raised(Expired(Card("1"), 5), pay)
     assert type(declined) is Expired
-    assert vars(declined) == {"card": Card("1"), "missing": 5, "other": "<class 'object'>"}
+    assert vars(declined) == {"card": Card("1"), "missing": 5}
     response = pay.encode_exception(Expired(Card("1"), 5)).replace(b"Expired", b"Unknown")
     with pytest.raises(Declined, match="5 are missing") as caught:
         pay.decode_result(response)
@@ -268,6 +278,21 @@ def test_an_attribute_keeps_its_type_if_its_parameter_has_another_hint() -> None
     assert raised(Late(3), method(old_pay, Late)).hours == 1.5
 
 
+def test_a_value_in_an_exception_is_exact_or_an_error() -> None:
+    class Taken(Exception):
+        def __init__(self, card: Card) -> None:
+            super().__init__(card)
+            self.existing: object = card
+
+    pay, taken = method(old_pay, Taken, ValueError, KeyError), Taken(Card("1"))
+    assert (raised(taken, pay).existing, *raised(taken, pay).args) == (Card("1"), Card("1"))
+    taken.existing = Cash(1)
+    for error, place in [(taken, "Taken.existing"), (ValueError(Cash(1)), "ValueError.args[0]")]:
+        assert type(failure := raised(error, pay)) is CommandFailed
+        assert f"{place}: this Cash is not plain data" in str(failure)
+    assert raised(KeyError(Plan.FREE), pay).args == ("<Plan.FREE: 1>",)
+
+
 def test_a_validation_error_keeps_its_text() -> None:
     with pytest.raises(pydantic.ValidationError) as error:
         Price(euros=13)
@@ -277,11 +302,12 @@ def test_a_validation_error_keeps_its_text() -> None:
 def test_a_response_selects_only_declared_classes() -> None:
     error = raised(KeyError("a"), method(old_pay, KeyError), method(old_pay, ValueError))
     assert type(error) is CommandFailed
-    assert "Bank.pay raised KeyError: 'a'" in str(error)
+    assert "Bank.pay raised KeyError: 'a'; nothing has changed. The member declares" in str(error)
     forged = b"\xc1" + msgpack.encode(["SystemExit", "a", ["SystemExit"], [], {}])
     with pytest.raises(RaftifyError):
         method(old_pay, Exception).decode_result(forged)
-    forged = b"\xc1" + msgpack.encode(["", "", ["KeyError"], [], {"__class__": 1, "add_note": 1}])
+    attributes = dict.fromkeys(["__class__", "add_note"], ("", b"\1"))
+    forged = b"\xc1" + msgpack.encode(["", "", ["KeyError"], [], attributes])
     with pytest.raises(KeyError) as caught:
         method(old_pay, KeyError).decode_result(forged)
     assert vars(caught.value) == {}
