@@ -5,6 +5,7 @@ from __future__ import annotations
 import dataclasses
 import inspect
 import math
+import re
 from collections import abc
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import suppress
@@ -12,6 +13,7 @@ from datetime import UTC, date, datetime, time, timedelta
 from decimal import Decimal
 from enum import Enum
 from functools import cache
+from ipaddress import ip_address
 from itertools import islice
 from random import Random
 from types import NoneType, UnionType
@@ -59,6 +61,30 @@ _VALUES: Final[dict[object, Sequence[Any]]] = {
     timedelta: [timedelta(seconds=seconds) for seconds in (0, 0.5, 3, 86_400, -1)],
     UUID: [UUID(int=number, version=4) for number in range(4)],
     Decimal: [*map(Decimal, ("0", "0.01", "1", "2.50", "100", "-1"))],
+}
+_PAST: Final = [datetime(year, 1, 1, tzinfo=UTC) for year in (1971, 2000, 2020)]
+_FUTURE: Final = [datetime(year, 1, 1, tzinfo=UTC) for year in (2200, 2201, 2300)]
+#: Hints of pydantic whose values have another class. pydantic compares with the real clock.
+_PYDANTIC_VALUES: Final[dict[str, Sequence[Any]]] = {
+    "AwareDatetime": _VALUES[datetime],
+    "NaiveDatetime": [value.replace(tzinfo=None) for value in _VALUES[datetime]],
+    "PastDatetime": _PAST,
+    "FutureDatetime": _FUTURE,
+    "PastDate": [value.date() for value in _PAST],
+    "FutureDate": [value.date() for value in _FUTURE],
+    "EmailStr": ("a@example.org", "b@example.org"),
+    "IPvAnyAddress": (ip_address("10.0.0.1"), ip_address("::1")),
+    "JsonValue": _VALUES[Any],
+}
+#: The arguments for a class of pydantic or of the standard library, by a pattern of its name.
+_TEXTS: Final[dict[str, Sequence[str | bytes]]] = {
+    "SecretBytes": _VALUES[bytes],
+    "(Any|AnyHttp|Http)?Url": ("https://example.org/", "http://example.org/a?b=c"),
+    "(Any)?WebsocketUrl": ("wss://example.org/",),
+    "FileUrl": ("file:///a",),
+    r"\w*Path": ("a", "a/b", "/a", ".."),
+    "IPv4(Address|Interface|Network)": ("10.0.0.1", "127.0.0.1"),
+    "IPv6(Address|Interface|Network)": ("::1", "2001:db8::1"),
 }
 _BOUNDS: Final = {
     "gt": lambda value, bound: value > bound,
@@ -195,8 +221,18 @@ class ArgumentGenerator:
             return _create(kind, Arguments([], named))
         if isinstance(kind, type) and issubclass(kind, abc.Iterable):
             return self._collection(kind, parts, limits, depth + 1)
-        # pydantic creates many types from a string, for example EmailStr and SecretStr.
-        return self._of(str, limits, depth)
+        return self._library_value(kind, limits, depth)
+
+    def _library_value(self, kind: Any, limits: dict[str, Any], depth: int) -> Expression:
+        name = getattr(kind, "__name__", "")
+        if name in _PYDANTIC_VALUES:
+            return self._choose(kind, _PYDANTIC_VALUES[name])
+        if name == "SecretStr":
+            return _create(kind, Arguments([self._of(str, limits, depth)], {}))
+        for pattern, texts in _TEXTS.items():
+            if re.fullmatch(pattern, name):
+                return _create(kind, Arguments([self._choose(kind, texts)], {}))
+        return self._of(str, limits, depth)  # a validator may accept a string
 
     def _collection(
         self, kind: Any, hints: tuple[Any, ...], limits: dict[str, Any], depth: int
@@ -276,7 +312,7 @@ def _limits(annotations: Sequence[object]) -> dict[str, Any]:
     found = {}
     for annotation in annotations:
         found.update(_limits(getattr(annotation, "metadata", ())))
-        for name in (*_BOUNDS, "min_length", "max_length", "pattern"):
+        for name in (*_BOUNDS, "min_length", "max_length", "pattern", "multiple_of"):
             if (value := getattr(annotation, name, None)) is not None:
                 found[name] = value
     return found
@@ -290,11 +326,23 @@ def _scalars(kind: Any, *constraints: tuple[str, Any]) -> Sequence[Any]:
     if kind in (str, bytes):
         low, high = limits.get("min_length", 0), limits.get("max_length")
         return [value.ljust(low, values[0])[:high] for value in values]
+    bounds = {name: limits[name] for name in _BOUNDS if name in limits}
     if kind in (int, float, Decimal):
-        bounds = {name: limits[name] for name in _BOUNDS if name in limits}
-        near = [kind(bound) + step for bound in bounds.values() for step in (-1, 0, 1)]
-        return [v for v in (*values, *near) if all(_BOUNDS[n](v, b) for n, b in bounds.items())]
-    return values
+        unit = kind(str(limits.get("multiple_of", 1)))
+        edges = [kind(str(bound) if kind is Decimal else bound) for bound in bounds.values()]
+        if "multiple_of" in limits:
+            values = [unit * number for number in _VALUES[int]]
+            edges = [edge // unit * unit for edge in edges]
+        elif kind is not int and len(edges) == 2:
+            values = [*values, sum(edges) / 2]
+    elif kind in (datetime, date, timedelta):
+        unit, edges = timedelta(days=1), [*bounds.values()]
+        if any(getattr(edge, "tzinfo", UTC) is None for edge in edges):
+            values = _PYDANTIC_VALUES["NaiveDatetime"]
+    else:
+        return values
+    near = [edge + step * unit for edge in edges for step in (-1, 0, 1)]
+    return [v for v in (*values, *near) if all(_BOUNDS[n](v, b) for n, b in bounds.items())]
 
 
 def _parts(whole: Expression, value: Any, depth: int) -> Iterator[tuple[Expression, type]]:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import re
 import warnings
+from collections import Counter
 from collections.abc import Callable, Iterable, Mapping
 from random import Random
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
@@ -30,6 +31,8 @@ _CALLS: Final = 60
 _PAUSES: Final = (0, 0, 0, 0.001, 0.5, 1, 5, 60, 3600, 86_400)
 #: Maximum number of runs in the search for a shorter sequence.
 _ATTEMPTS: Final = 2000
+#: `check` ends if it has found no arguments for this many calls of a method, and none before.
+_MAX_FAILED_DRAWS: Final = 20
 #: The imports that the code of a failure needs, by a pattern of their use.
 _IMPORTS: Final = {
     r"\bdatetime\.": "import datetime",
@@ -37,6 +40,7 @@ _IMPORTS: Final = {
     r"\bDecimal\(": "from decimal import Decimal",
     r"\b(inf|nan)\b": "from math import inf, nan",
     r"\bUUID\(": "from uuid import UUID",
+    r"\bIPv[46]Address\(": "from ipaddress import IPv4Address, IPv6Address",
     r"pytest\.raises": "import pytest",
     r"\bClock\(": "from raftify.testing import Clock",
 }
@@ -195,6 +199,7 @@ class _Search:
         self._methods = [*definition.commands.values(), *definition.queries.values()]
         self._examples = examples_by_name(self._methods, strategies)
         self._without_arguments: dict[str, ConfigError] = {}
+        self._failed_draws: Counter[str] = Counter()
         self._called: set[str] = set()
         self._untested = {method.label for method in definition.commands.values()}
         self._large_field = ""
@@ -214,6 +219,9 @@ class _Search:
                 call = _Call(f"_r{number}_", method, generator.draw(method, run.results))
             except ConfigError as error:
                 self._without_arguments[method.label] = error
+                self._failed_draws[method.label] += method.label not in self._called
+                if self._failed_draws[method.label] >= _MAX_FAILED_DRAWS:
+                    raise
                 continue
             self._called.add(method.label)
             run.perform(call)

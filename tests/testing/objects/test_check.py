@@ -6,13 +6,15 @@ import math
 import re
 from collections import Counter, deque
 from dataclasses import dataclass
-from datetime import datetime, timedelta
+from datetime import date, datetime, timedelta
 from decimal import Decimal
 from enum import Enum
+from pathlib import Path
 from textwrap import dedent
 from typing import Annotated, Any, Literal, NamedTuple, NewType, TypedDict
 from uuid import UUID, uuid4
 
+import pydantic
 import pytest
 from hypothesis import strategies as st
 from msgspec import Meta
@@ -301,3 +303,54 @@ def test_warnings() -> None:
 def test_invalid_arguments(arguments: dict[str, Any], message: str) -> None:
     with pytest.raises(ConfigError, match=message):
         check(Total, **{"seeds": 1, **arguments})
+
+
+def taking(hint: Any) -> type[State]:
+    def put(self: State, value: Any) -> None:
+        pass
+
+    put.__annotations__["value"] = hint
+    return type("Taking", (State,), {"put": command(put)})
+
+
+@pytest.mark.parametrize(
+    "hint",
+    [
+        pydantic.AwareDatetime,
+        pydantic.NaiveDatetime,
+        pydantic.PastDatetime,
+        pydantic.FutureDatetime,
+        pydantic.PastDate,
+        pydantic.FutureDate,
+        pydantic.NegativeFloat,
+        pydantic.conint(gt=1000, multiple_of=7),
+        pydantic.confloat(gt=0.6, lt=0.7),
+        pydantic.condecimal(gt=0, max_digits=4, decimal_places=2),
+        pydantic.condate(gt=date(2040, 1, 1)),
+        pydantic.constr(min_length=5, max_length=6),
+        Annotated[SecretStr, Field(min_length=12)],
+        pydantic.SecretBytes,
+        pydantic.HttpUrl,
+        pydantic.AnyUrl,
+        pydantic.IPvAnyAddress,
+        pydantic.UUID4,
+        Path,
+    ],
+)
+def test_common_types_of_pydantic_are_generated(hint: Any) -> None:
+    check(taking(hint), seeds=1)
+    check(taking(pydantic.create_model("Model", value=(hint, ...))), seeds=1)
+
+
+def test_a_type_without_valid_values_ends_the_first_seed() -> None:
+    attempts = []
+
+    @dataclass
+    class Refused:
+        def __post_init__(self) -> None:
+            attempts.append(self)
+            raise ValueError("never")
+
+    with pytest.raises(ConfigError, match=r"cannot generate .*never.*`strategies`"):
+        check(taking(Refused))
+    assert len(attempts) <= 2000
