@@ -72,8 +72,10 @@ class DirectAccess(StateTransaction):
         except method.raises as error:
             if error is transaction.failure:
                 raise
-            # This raises the copy that a caller gets. Its context has the stack.
-            return method.decode_result(method.encode_exception(error))
+            try:
+                return method.decode_result(method.encode_exception(error))
+            except Exception as received:  # noqa: BLE001 - the copy that a caller gets
+                raise received.with_traceback(error.__traceback__) from error.__cause__
         self.warning = outcome.large_field or self.warning
         if outcome.changes is not None:
             self._note_insertions(outcome.changes)
