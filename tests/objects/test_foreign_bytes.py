@@ -135,7 +135,9 @@ async def test_the_responses_to_a_client_are_data(
     caller = SimulatedClient(Bank, cluster)
 
     def failure(name: str, argument: str, attributes: dict[str, Any]) -> bytes:
-        return b"\xc1" + msgpack.encode([name, argument, [name], [[False, argument]], attributes])
+        values = {key: ("", msgpack.encode(value)) for key, value in attributes.items()}
+        args = [("", msgpack.encode(argument))]
+        return b"\xc1" + msgpack.encode([name, argument, [name], args, values])
 
     forged = [prefix + value for prefix in (b"", b"\xc1") for value in attack.values]
     forged += [failure(name, str(attack.marker), {}) for name in ("os.mkdir", "mkdir")]
