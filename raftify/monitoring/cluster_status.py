@@ -378,7 +378,8 @@ def _own_problems(
     for own in report.problems:
         if own.kind not in repeated:
             has_ended = own.kind == "event loop"  # otherwise the node would not answer
-            yield ClusterProblem(own.kind, i, f"{node}: {own.text}", own.seconds, has_ended)
+            is_warning = has_ended or own.is_warning
+            yield ClusterProblem(own.kind, i, f"{node}: {own.text}", own.seconds, is_warning)
     if report.has_last_snapshot_failed:
         text = f"the last snapshot of {node} failed, so its log grows: see its log messages"
         yield ClusterProblem("snapshot", i, text, is_warning=True)

@@ -93,6 +93,7 @@ class AbstractStateMachine(ABC):
     name_in_errors: str = ""
     #: Problems for `raftify-cli status` and the log, by a short name such as "cache". To change
     #: them, assign another mapping, because the node reads it on another thread.
+    #: With a name that begins with "warning: ", the cluster stays healthy.
     problems: Mapping[str, str] = MappingProxyType({})
 
     @abstractmethod

@@ -221,7 +221,8 @@ def _list(arguments: argparse.Namespace, _decoders: Decoders) -> None:
                 await poller.status()
         # Unlike `status`, this command ignores members that only this machine cannot reach.
         reports = sorted(poller.observations.reports().items())
-        return view, [f"node {i}: {own.text}" for i, report in reports for own in report.problems]
+        found = [(i, own) for i, report in reports for own in report.problems]
+        return view, [f"node {i}: {own.text}" for i, own in found if not own.is_warning]
 
     view, problems = asyncio.run(ask())
     _print_membership(view.membership, raw=arguments.raw, leader_id=view.leader_id)

@@ -267,7 +267,7 @@ class Pipeline:
         future.add_done_callback(partial(self._on_applied, appended))
 
     def _warn(self, text: str) -> None:
-        field, warn = text.partition(" ")[0], self._replica.warn
+        field, warn = f"warning: {text.partition(' ')[0]}", self._replica.warn
         warn(field, text)
         if field in self._warning_ends:
             self._warning_ends[field].cancel()

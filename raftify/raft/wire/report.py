@@ -75,6 +75,11 @@ class ReportedEvent:
     seconds: _Seconds
     number: int = 0
 
+    @property
+    def is_warning(self) -> bool:
+        """True if the state machine has marked this problem as a warning."""
+        return self.kind.startswith("warning: ")
+
 
 @dataclass(frozen=True, slots=True)
 class Metrics:

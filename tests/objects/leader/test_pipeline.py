@@ -217,7 +217,8 @@ async def test_the_warning_about_a_large_field_ends(members: Members) -> None:
     for size in (40_000, 40_001, 0):
         await members.call(node, Notes.write, size)
         await asyncio.sleep(WARNING_SECONDS * 0.6)
-        assert ("Notes.text" in node.machine.problems) == bool(size)
+        found = [(problem.kind, problem.is_warning) for problem in node.raft.metrics().problems]
+        assert found == [("warning: Notes.text", True)] * bool(size)
 
 
 @replicated(Bank, 1)

@@ -62,9 +62,9 @@ def test_a_silent_leader_is_one_problem() -> None:
 
 
 def test_warnings_are_healthy() -> None:
-    changed = report(2, problems=[event("event loop", 3)], certificate_days_left=3)
-    status = observe(changed).status(0)
-    assert (status.healthy, len(status.problems)) == (True, 2)
+    problems = [event("event loop", 3), event("warning: Bank.notes", 3)]
+    status = observe(report(2, problems=problems, certificate_days_left=3)).status(0)
+    assert (status.healthy, len(status.problems)) == (True, 3)
     assert all("node 2 at n:2" in problem.text for problem in status.problems)
 
 
