@@ -30,7 +30,14 @@ def lose_disk(seed: int, *, without_store_ids: int = 0) -> RunContext:
         context = context_of(cluster, seed)
         contexts.append(context)
         if without_store_ids:
-            await cluster.initialize(3, learners=1)
+            # The leader adds the store ids at its first tick, so no connection may be retried.
+            peers = cluster.add_machines(3, learners=1)
+            for node_id in peers:
+                cluster.nodes[node_id].start(node_id)
+            await cluster.until(
+                lambda: all(cluster.network.port(p.address) for p in peers.values())
+            )
+            await cluster.nodes[1].raft.initialize(peers)
         else:
             await cluster.start(3, learners=1, first_leader=1)
         await cluster.converge()

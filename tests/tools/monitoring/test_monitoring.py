@@ -76,6 +76,8 @@ async def test_the_checks_follow_a_node_through_restore_replay_and_stop(tmp_path
         await old.propose(b"x")
         await old.make_snapshot()
         await old.propose(b"x")
+    (stop_snapshot,) = (tmp_path / "snapshots").glob("*.stop")
+    stop_snapshot.unlink()  # like a crash, so that the node replays an entry
     raft = Raft.bootstrap(1, address, LmdbStorage.create(tmp_path, Config()), Slow())
     async with serve_http(raft, http):
         running = asyncio.create_task(raft.run())
