@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import json
-import shutil
 import sys
 import tempfile
 from collections.abc import AsyncIterator, Callable, Mapping, Sequence
@@ -97,8 +96,8 @@ class Cluster:
         await self.nodes.pop(index).kill()
 
     def wipe(self, index: int) -> None:
-        """Delete the data of a node that does not run."""
-        shutil.rmtree(self._directory / f"node-{index + 1}")
+        """Take the data from a node that does not run. A deletion would stall the shared disk."""
+        (self._directory / f"node-{index + 1}").rename(self._directory / f"lost-{index + 1}")
 
     async def spawn(self, name: str, index: int, directory: str, *command: str) -> Child:
         """Start a process with a `Setup`. The default command is that of the system."""

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import os
 import re
 import sys
 from collections.abc import Awaitable, Callable
@@ -42,6 +43,7 @@ class Steps:
         self, name: str, step: Callable[[], Awaitable[object]], *, writes: bool = True
     ) -> None:
         cluster, client = self.cluster, self.client
+        await asyncio.to_thread(os.sync)  # the files of the previous step would delay this one
         if writes:
             writing = asyncio.create_task(
                 client.call("write_until_end", self.records, timeout=_TIMEOUT)
@@ -87,7 +89,7 @@ class Steps:
         await cluster.kill(index)
         await measure("start after a crash", start)
         await cluster.kill(index)
-        await asyncio.to_thread(cluster.wipe, index)
+        cluster.wipe(index)
         await measure("join with an empty disk", start)
         await measure("clear", lambda: self.change(0, "clear"), writes=False)
 
