@@ -7,6 +7,7 @@ all commands of a test, because each start takes a second.
 from __future__ import annotations
 
 import asyncio
+import atexit
 import contextlib
 import io
 import json
@@ -58,8 +59,20 @@ class CliProcess:
         return err.removeprefix("raftify-cli: error: ")
 
 
+class _LastingLoop(asyncio.SelectorEventLoop):
+    """Stays open until the process ends, because a real command has no next event loop either.
+
+    gRPC can report the end of a cancelled call late. For a closed loop, it then logs an exception
+    on the loop of the next command.
+    """
+
+    def close(self) -> None:
+        atexit.register(super().close)
+
+
 def serve() -> None:
     """Run the commands from standard input, one JSON list per line. Prints one line for each."""
+    vars(asyncio.events)["new_event_loop"] = _LastingLoop
     for line in sys.stdin:
         out, err = (io.TextIOWrapper(io.BytesIO(), encoding="utf-8") for _ in range(2))
         with contextlib.redirect_stdout(out), contextlib.redirect_stderr(err):
