@@ -89,7 +89,7 @@ class FieldsForm(Form):
         self.validates = False
 
     def define(self, attributes: list[Attribute]) -> None:
-        """Set the fields. This is a step of its own, because a class can contain itself."""
+        """Set the fields. `__init__` cannot do this, because a field can have the same class."""
         self.attributes = attributes
         self._by_name = {a.name: a for a in attributes}
         self._names = {*self._by_name}

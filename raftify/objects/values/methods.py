@@ -211,7 +211,7 @@ class Method:
     def decode_result(self, data: bytes) -> Any:
         """Return the value that the method has returned, or raise its exception."""
         try:
-            if data[:1] != _FAILURE:
+            if not is_failure(data):
                 return self._result.form.read(unpack(data), 0)
             failure = convert(unpack(data[1:]), _Failure)
         except (Mismatch, MsgspecError) as error:

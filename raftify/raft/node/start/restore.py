@@ -90,7 +90,7 @@ def _record_lost_clusters(storage: RecordStorage, header: BackupHeader, count: i
     """Append one clock entry for the backup's cluster, and one for each of `count` restores.
 
     `entry_recoveries` grows when the cluster UID in a clock entry changes. The backup may contain
-    no clock entry of its own cluster, so this function adds one.
+    no clock entry with the UID of the backed-up cluster, so this function adds one.
     """
     old = header.snapshot.membership
     uids, term = [old.cluster_uid, *map(str, range(count))], storage.term(header.last_index)
