@@ -58,8 +58,10 @@ class JobOrigin(NamedTuple):
 
     def new_job(self, number: int, time: float | None) -> JobRecord:
         """Return a job without a call. Without a `time`, no wrong clock can delay it."""
-        digest = blake2b(f"{self.cluster_uid} {self.revision} {number}".encode(), digest_size=16)
-        key, order = str(UUID(bytes=digest.digest(), version=4)), (self.revision, number)
+        digest = blake2b(f"{self.cluster_uid} {self.revision} {number}".encode(), digest_size=10)
+        # Consecutive jobs share pages of the store. With random keys, each job would change a page.
+        position = (self.revision % 2**32).to_bytes(4) + (number % 2**16).to_bytes(2)
+        key, order = str(UUID(bytes=position + digest.digest(), version=4)), (self.revision, number)
         if time is None:
             return JobRecord(key, key, order, 0.0, state=JobState.DELAYED, retry_at=self.elapsed)
         return JobRecord(key, key, order, max(0.0, round(time, 6)))

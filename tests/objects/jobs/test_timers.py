@@ -81,6 +81,14 @@ def test_a_timer_runs_once_and_not_early_and_leaves_no_record() -> None:
     assert (leader.notes, leader.stored(b"\0")) == (["x"], {})
 
 
+def test_a_backlog_runs_in_the_order_of_its_records_so_that_it_changes_few_pages() -> None:
+    leader = Stepper(Timers)
+    for _ in range(3):
+        leader.run(lambda: [later(0, Timers.note, "x") for _ in range(20)])
+    claimed = [RECORDS + job.name.encode() for job in leader.claim().jobs]
+    assert claimed == list(leader.stored(RECORDS))
+
+
 def test_a_failed_command_neither_schedules_nor_cancels() -> None:
     leader = with_timer(10, Timers.note, "x")
     before = leader.stored(b"")
