@@ -6,12 +6,12 @@ it was stored. The plain data of a hint stays valid when the hint is widened.
 
 from __future__ import annotations
 
+import operator
 import struct
 from collections import deque
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from enum import Enum, Flag
 from functools import reduce
-from operator import or_
 from types import NoneType
 from typing import Any, Final
 
@@ -26,6 +26,14 @@ MAX_DEPTH: Final = 100
 MIN_INT: Final = -(1 << 63)
 MAX_INT: Final = (1 << 64) - 1
 _PAIRS: Final = Ext(Extension.PAIRS.value, b"")
+_CHECKS: Final[dict[str, Callable[[Any, Any], bool]]] = {
+    "gt": operator.gt,
+    "ge": operator.ge,
+    "lt": operator.lt,
+    "le": operator.le,
+    "min_length": lambda value, limit: len(value) >= limit,
+    "max_length": lambda value, limit: len(value) <= limit,
+}
 
 pack: Final = msgpack.Encoder().encode
 
@@ -284,7 +292,7 @@ class EnumForm(Form):
         names = {*joined.split(b"|")} - {b""}
         if not issubclass(self._enum, Flag) or not names <= self._members.keys():
             raise Mismatch(f"{self.label} has no member {joined.decode(errors='replace'):.60}")
-        return reduce(or_, [self._members[name] for name in names], self._enum(0))
+        return reduce(operator.or_, [self._members[name] for name in names], self._enum(0))
 
     def layout(self, position: Callable[[Form], int]) -> TypeLayout:
         kind = "flag" if issubclass(self._enum, Flag) else "enum"
@@ -522,3 +530,48 @@ class LaterForm(Form):
 
     def unwrap(self) -> Form:
         return self.target.unwrap()
+
+
+def limits_in(notes: Iterable[Any]) -> Iterator[tuple[str, Any]]:
+    """Yield the limits in the metadata of `Annotated`, such as `Field(ge=0)` or `Meta(ge=0)`."""
+    for note in notes:
+        if type(note).__module__.partition(".")[0] in ("annotated_types", "pydantic", "msgspec"):
+            yield from limits_in(getattr(note, "metadata", ()))
+            for name in _CHECKS:
+                if (limit := getattr(note, name, None)) is not None:
+                    yield name, limit
+
+
+class LimitedForm(Form):
+    """Checks the limits of an argument. A record has none, so an edit locks no old record."""
+
+    def __init__(self, inner: Form, limits: list[tuple[str, Any]]) -> None:
+        self._inner, self._limits = inner, limits
+        #: pydantic accepts a default that violates the limits of its field.
+        self.exempt: list[object] = []
+        self.kind, self.label, self.tag = inner.kind, inner.label, inner.tag
+        self.types, self.wires, self.is_immutable = inner.types, inner.wires, inner.is_immutable
+
+    def write(self, value: Any, depth: int) -> Any:
+        plain = self._inner.write(value, depth)
+        self._check(value)
+        return plain
+
+    def read(self, plain: Any, depth: int) -> Any:
+        value = self._inner.read(plain, depth)
+        self._check(value)
+        return value
+
+    def _check(self, value: object) -> None:
+        for name, limit in self._limits:
+            try:
+                is_valid = _CHECKS[name](value, limit)
+            except TypeError:  # such as None in an optional field
+                continue
+            except ArithmeticError:  # Decimal("NaN")
+                is_valid = False
+            if not is_valid and value not in self.exempt:
+                raise Violation(f"the value violates {name}={limit!r}")
+
+    def unwrap(self) -> Form:
+        return self._inner.unwrap()

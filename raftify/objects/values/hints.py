@@ -29,8 +29,7 @@ from raftify.objects.values.aliases import (
     split_alias,
 )
 from raftify.objects.values.classes import EXTRA, MISSING, Attribute, FieldsForm, Purpose
-from raftify.objects.values.constraints import LimitedForm, limits_in
-from raftify.objects.values.forms import ANY, SCALARS, Form
+from raftify.objects.values.forms import ANY, SCALARS, Form, LimitedForm, limits_in
 from raftify.objects.values.scalars import Conversion, Extension, text_conversion
 
 #: Hints of pydantic whose values have another class.
