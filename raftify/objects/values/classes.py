@@ -18,6 +18,7 @@ from typing import Any, Final
 from msgspec.msgpack import Ext
 
 from raftify.objects.values.aliases import class_name
+from raftify.objects.values.budget import BUDGET
 from raftify.objects.values.forms import (
     MAX_INT,
     MIN_INT,
@@ -192,6 +193,8 @@ class FieldsForm(Form):
 
     def _read_missing(self, name: str, values: dict[str, Any]) -> None:
         attribute = self._by_name[name]
+        if budget := BUDGET.get():
+            budget.spend_values(1)
         if attribute.default is not MISSING:
             values[name] = attribute.form.read(attribute.default, 0)
         elif attribute.factory and self.purpose is not Purpose.RECORD:

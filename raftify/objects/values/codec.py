@@ -7,6 +7,7 @@ from typing import Any, Final
 from msgspec import MsgspecError, Raw, msgpack
 
 from raftify.errors import MalformedMessage
+from raftify.objects.values.budget import FREE_BYTES, ArgumentBudget
 from raftify.objects.values.classes import Purpose
 from raftify.objects.values.forms import Form, Mismatch, pack
 from raftify.objects.values.hints import FormBuilder
@@ -15,11 +16,13 @@ _unpack: Final = msgpack.Decoder().decode
 _skip: Final = msgpack.Decoder(Raw).decode
 
 
-def unpack(data: bytes | Raw) -> Any:
-    """Return the plain data of any bytes, or raise Mismatch."""
+def unpack(data: bytes | Raw, budget: ArgumentBudget | None = None) -> Any:
+    """Return the plain data of any bytes, or raise Mismatch or OverBudget."""
     try:
         # This pass allocates nothing. The decoder would allocate each size that the bytes claim.
         _skip(data)
+        if budget is not None and len(data) > FREE_BYTES:
+            budget.check_bytes(bytes(data))
         return _unpack(data)
     except (MsgspecError, ValueError, TypeError, OverflowError, RecursionError) as error:
         raise Mismatch(f"the bytes are not valid: {error}") from None

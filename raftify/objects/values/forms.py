@@ -10,6 +10,7 @@ import operator
 import struct
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from decimal import Decimal
 from enum import Enum, Flag
 from functools import reduce
 from types import NoneType
@@ -19,6 +20,7 @@ from msgspec import Struct, msgpack
 from msgspec.msgpack import Ext
 
 from raftify.errors.arguments import short_repr
+from raftify.objects.values.budget import BUDGET
 from raftify.objects.values.scalars import CONVERSIONS, Conversion, Extension, pack_large_int
 
 #: A fixed limit, so that each process can decode what another one has encoded.
@@ -214,9 +216,12 @@ class ExtensionForm(Form):
         if type(plain) is not Ext or plain.code != self._code:
             raise self.unreadable(plain)
         try:
-            return self._unpack(bytes(plain.data))
+            value = self._unpack(bytes(plain.data))
         except (ValueError, ArithmeticError, LookupError, OSError, struct.error) as error:
             raise Mismatch(f"invalid {self.label}: {error!s:.200}") from None
+        if type(value) is Decimal and (budget := BUDGET.get()):
+            budget.check_decimal(value)
+        return value
 
 
 SCALARS: Final[dict[type, Form]] = {
@@ -373,7 +378,11 @@ class ItemsForm(_Container):
                 maxlen = int.from_bytes(plain[0].data)
                 return deque(_read_all(self._parts[0], plain[1:], depth), maxlen)
             items = _read_all(self._parts[0], plain, depth)
-            return items if self._container is list else self._container(items)
+            if self._container is list:
+                return items
+            if self._container in (set, frozenset) and (budget := BUDGET.get()):
+                budget.spend_keys(items, plain)
+            return self._container(items)
         except (TypeError, ValueError, OverflowError) as error:
             raise Mismatch(f"invalid {self.label}: {error}") from None
 
@@ -423,10 +432,12 @@ class DictForm(_Container):
     def read(self, plain: Any, depth: int) -> Any:
         if wire_of(plain) is not dict:
             raise self.unreadable(plain)
-        keys, values = split_pairs(plain)
-        keys = _read_all(self._parts[0], keys, depth)
+        plain_keys, values = split_pairs(plain)
+        keys = _read_all(self._parts[0], plain_keys, depth)
         values = _read_all(self._parts[1], values, depth)
         try:
+            if budget := BUDGET.get():
+                budget.spend_keys(keys, plain_keys)
             items = dict(zip(keys, values, strict=True))
         except (TypeError, ValueError) as error:
             raise Mismatch(f"invalid {self.label}: {error}") from None

@@ -18,9 +18,10 @@ from msgspec import MsgspecError, Raw, Struct, convert, msgpack
 from raftify import errors
 from raftify.errors import ConfigError, RaftifyError, UnsupportedCommand
 from raftify.errors.text import short_line
+from raftify.objects.values.budget import BUDGET, FREE_BYTES, ArgumentBudget, OverBudget
 from raftify.objects.values.classes import MISSING, FieldsForm, Purpose, without_defaults
 from raftify.objects.values.codec import Codec, unpack, write_bytes
-from raftify.objects.values.forms import ANY, Form, Mismatch, Violation, pack
+from raftify.objects.values.forms import ANY, Form, Mismatch, Violation, layouts_of, pack
 from raftify.objects.values.hints import Declaration, FormBuilder, hints_of
 
 #: No MessagePack value begins with this byte.
@@ -77,8 +78,8 @@ def essential_call(call: bytes) -> bytes:
     """
     name, arguments = split_call(call)
     try:
-        return pack([name, without_defaults(unpack(arguments))])
-    except (Mismatch, RecursionError) as error:
+        return pack([name, without_defaults(unpack(arguments, ArgumentBudget()))])
+    except (Mismatch, OverBudget, RecursionError) as error:
         raise UnsupportedCommand(f"the arguments of the call are not valid: {error}") from None
 
 
@@ -151,6 +152,9 @@ class Method:
             attribute.is_optional = attribute.factory is not None and attribute.default is MISSING
             if attribute.factory and not attribute.is_optional:
                 self._defaults[attribute.name] = attribute.factory()
+        # A few bytes can be a Decimal with a huge exponent, so each call then needs a budget.
+        has_decimals = any(each.kind in ("Any", "Decimal") for each in layouts_of(self._arguments))
+        self._free_bytes = 0 if has_decimals else FREE_BYTES
         self._result = Codec(self.returns, f"the result of {label}", Purpose.RESULT)
         self._header = b"\x92" + pack(self.name)
 
@@ -205,7 +209,10 @@ class Method:
         if not self.parameters and bytes(raw) == _NO_ARGUMENTS:
             return (), {}
         try:
-            values = self._arguments.read(unpack(raw), 0)
+            if len(raw) <= self._free_bytes or is_job:
+                values = self._arguments.read(unpack(raw), 0)
+            else:
+                values = self._read_within_budget(raw)
         except Mismatch as error:
             if is_job:
                 advice = (
@@ -228,6 +235,15 @@ class Method:
         if self._count >= 0:
             return tuple(values.values()), {}
         return tuple(values.pop(name) for name in self._positional), values
+
+    def _read_within_budget(self, raw: bytes | Raw) -> Any:
+        token = BUDGET.set(budget := ArgumentBudget())
+        try:
+            return self._arguments.read(unpack(raw, budget), 0)
+        except OverBudget as error:
+            raise Violation(str(error)) from None
+        finally:
+            BUDGET.reset(token)
 
     def encode_result(self, value: object) -> bytes:
         """Return the bytes of a result. Raise TypeError if it would not return exactly."""

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import enum
-from collections.abc import Callable
 from dataclasses import dataclass, field
 from datetime import UTC, datetime, timedelta
 from decimal import Decimal
@@ -24,25 +23,7 @@ from raftify.errors import (
 )
 from raftify.objects.values.aliases import StoredAs
 from raftify.objects.values.methods import Method, encode_failure, split_call
-
-
-def method(function: Callable[..., Any], *raises: type[Exception]) -> Method:
-    return Method(function, "command", "Bank.pay", raises, None)
-
-
-def taking(hint: Any) -> Method:
-    def pay(self: object, value: Any) -> Any:
-        return value
-
-    pay.__annotations__ = {"value": hint, "return": hint}
-    return method(pay)
-
-
-def call(caller: Method, leader: Method, *args: object, **kwargs: object) -> Any:
-    name, raw = split_call(caller.encode_call(args, kwargs))
-    assert name == caller.name
-    received, keywords = leader.decode_arguments(raw)
-    return caller.decode_result(leader.encode_result(leader.function(None, *received, **keywords)))
+from tests.objects.values.calls import call, method, taking
 
 
 class Price(pydantic.BaseModel):
