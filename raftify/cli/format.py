@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 import codecs
 import importlib
+import importlib.util
 import inspect
 import sys
 from collections.abc import Callable
@@ -103,7 +104,8 @@ class Decoders:
 def import_callable(name: str) -> Callable[[bytes], object]:
     """Import the class or function `name`, in the form `package.module:Name`.
 
-    The current directory is also searched for modules.
+    The current directory is searched last, and only if the module is not installed. Otherwise any
+    file there could replace a library.
 
     Raises:
         ConfigError: the module cannot be imported, or `name` does not exist or cannot be called.
@@ -111,18 +113,18 @@ def import_callable(name: str) -> Callable[[bytes], object]:
     module_name, _, attribute = name.partition(":")
     if not module_name or not attribute:
         raise ConfigError(f"invalid name {name!r}: write package.module:Name")
-    current_directory = str(Path.cwd())
-    if current_directory not in sys.path and "" not in sys.path:
-        sys.path.insert(0, current_directory)
     try:
+        if importlib.util.find_spec(module_name.partition(".")[0]) is None:
+            sys.path.append(str(Path.cwd()))
         found: object = importlib.import_module(module_name)
     except Exception as error:
         raise ConfigError(f"cannot import {module_name}: {reason_of(error)}") from error
+    file = getattr(found, "__file__", None) or "no file"
     for part in attribute.split("."):
         try:
             found = getattr(found, part)
         except AttributeError:
-            raise ConfigError(f"module {module_name} has no {attribute}") from None
+            raise ConfigError(f"module {module_name} has no {attribute} ({file})") from None
     if not callable(found):
         raise ConfigError(f"{name} must be a class or a function, not {type(found).__name__}")
     return cast("Callable[[bytes], object]", found)

@@ -129,4 +129,6 @@ def _fail(prog: str, error: Exception, code: int, hint: str = "") -> int:
 
 
 if __name__ == "__main__":
+    if not sys.flags.safe_path:
+        del sys.path[0]  # `python -m` has added the current directory
     sys.exit(main())

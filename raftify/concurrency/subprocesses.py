@@ -60,7 +60,8 @@ def load_class(reference: ClassReference) -> type[Any]:
 
 def subprocess_environment(**variables: str) -> dict[str, str]:
     """Return environment variables for a subprocess that imports from the current `sys.path`."""
-    return {**os.environ, "PYTHONPATH": os.pathsep.join(filter(None, sys.path)), **variables}
+    path = os.pathsep.join(entry or os.curdir for entry in sys.path)
+    return {**os.environ, "PYTHONPATH": path, **variables}
 
 
 def _import(name: str, file: str) -> ModuleType:

@@ -42,7 +42,7 @@ def killed_writers(
     """
     arguments = json.dumps([class_reference(suite), str(directory), pause])
     with subprocess.Popen(  # noqa: S603 - our own module
-        [sys.executable, "-m", __name__, arguments],
+        [sys.executable, "-Pm", __name__, arguments],
         stdin=subprocess.PIPE,
         stdout=subprocess.PIPE,
         bufsize=0,

@@ -214,8 +214,9 @@ class StateMachineSuite:
             "suite": class_reference(type(self)),
             "entries": [b64encode(entry).decode() for entry in self.entries()],
         }
+        module = "raftify.testing.suites.state_machine_replay"
         done = subprocess.run(  # noqa: S603 - runs this package
-            [sys.executable, "-m", "raftify.testing.suites.state_machine_replay", json.dumps(task)],
+            [sys.executable, "-Pm", module, json.dumps(task)],
             env=subprocess_environment(PYTHONHASHSEED=hash_seed),
             capture_output=True,
             text=True,

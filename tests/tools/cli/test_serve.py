@@ -79,3 +79,23 @@ def test_a_log_conflict_prevents_restarts(
 def test_other_commands_do_not_import_the_programming_model() -> None:
     check = "import sys, raftify.cli.main as m; m.make_parser(); print('msgspec' in sys.modules)"
     assert subprocess.check_output([sys.executable, "-c", check]) == b"False\n"
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("state", [[], [BANK], ["own:Own"]])
+async def test_files_in_the_current_directory_replace_no_library(
+    tmp_path: Path, state: list[str]
+) -> None:
+    """An installed class must not add the directory at all: libraries try optional imports."""
+    for name in ("msgspec", *([] if "own:Own" in state else ["brotli"])):
+        (tmp_path / f"{name}.py").write_text(f"raise SystemExit('imported {name}')")
+    (tmp_path / "own.py").write_text("import raftify\nclass Own(raftify.State): count: int = 0")
+    script = Path(sys.executable).with_name("raftify-cli")
+    address = free_address()
+    async with program(
+        *([str(script)] if state else ["-m", "raftify.cli.main"]), "serve", *state,
+        f"--address={address}", f"--cluster={address}", "--data-dir=data",
+        f"--http={free_address()}",
+        cwd=tmp_path, PYTHONDONTWRITEBYTECODE="yes",  # a fork would have the libraries already
+    ) as server:  # fmt: skip
+        await read_until(server, "node 1 serves")
