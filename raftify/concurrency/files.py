@@ -1,8 +1,9 @@
-"""Deletes a large file without a pause for the other users of its disk."""
+"""Opens the files of a data directory without following links, and deletes large ones."""
 
 from __future__ import annotations
 
 import os
+import re
 import signal
 import sys
 import time
@@ -11,9 +12,37 @@ from pathlib import Path
 from threading import Thread
 from typing import Final
 
+from raftify.errors import StorageError
+
+FILE_MODE: Final = 0o600
+_NO_FOLLOW: Final[int] = getattr(os, "O_NOFOLLOW", 0)  # Windows does not have it
 _STEP_BYTES: Final = 16 << 20
 #: The pause after a step, relative to its duration.
 _PAUSE_FACTOR: Final = 3
+
+
+def private_opener(path: str | Path, flags: int) -> int:
+    """Open a file unless it is a symbolic link, or create it with FILE_MODE. `open` can use it."""
+    return os.open(path, flags | _NO_FOLLOW, FILE_MODE)
+
+
+def reject_links(directory: Path, names: re.Pattern[str]) -> None:
+    """Raise StorageError if one of the `names` in `directory` is or contains a symbolic link.
+
+    A link would let the owner of the directory choose the files that another user overwrites.
+    `private_opener` is not sufficient: it follows links to directories, and LMDB and RocksDB open
+    their files themselves. Other names are ignored, because the directory can have other purposes.
+    """
+    for parent, folders, files in os.walk(directory):
+        if parent == str(directory):
+            folders[:], files[:] = filter(names.fullmatch, folders), filter(names.fullmatch, files)
+        for path in (Path(parent, name) for name in (*folders, *files)):
+            if os.path.islink(path):  # noqa: PTH114 - pathlib raises without permission
+                raise StorageError(
+                    f"{path} is a symbolic link, which could lead to any file: replace it by the "
+                    "file or directory itself. To use another disk, mount it, or make the whole "
+                    "data directory a link"
+                )
 
 
 def remove_file(path: Path) -> None:
@@ -27,7 +56,7 @@ def remove_file(path: Path) -> None:
     descriptor = None
     with suppress(OSError):
         if os.name == "posix" and path.stat().st_size > _STEP_BYTES:
-            descriptor = os.open(path, os.O_RDWR | os.O_NOFOLLOW)
+            descriptor = private_opener(path, os.O_RDWR)
     try:
         path.unlink(missing_ok=True)
     finally:

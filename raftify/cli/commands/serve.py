@@ -17,6 +17,7 @@ from raftify.cli.format import Decoders, import_callable
 from raftify.cli.options import Commands, add_command
 from raftify.cli.output import print_result
 from raftify.concurrency.event_loop import new_event_loop
+from raftify.concurrency.files import private_opener, reject_links
 from raftify.errors import (
     CertificateRejected,
     CommittedLogConflict,
@@ -26,7 +27,7 @@ from raftify.errors import (
     StorageError,
 )
 from raftify.raft.config import Config
-from raftify.raft.storage.backend import sync_directory
+from raftify.raft.storage.backend import LOG_NAMES, sync_directory
 from raftify.raft.storage.records.directory import CONFLICT_FILE
 
 _EPILOG = """\
@@ -83,6 +84,7 @@ def _serve(arguments: argparse.Namespace, _decoders: Decoders) -> None:
     if arguments.console and arguments.http is None:
         raise ConfigError("--console needs a port: add --http HOST:PORT")
     conflict = Path(arguments.data_dir, CONFLICT_FILE).absolute()
+    reject_links(conflict.parent, LOG_NAMES)
     if conflict.exists():
         raise StorageError(
             f"the node does not start while {conflict} exists. Copy the directory, because it can "
@@ -100,7 +102,8 @@ def _serve(arguments: argparse.Namespace, _decoders: Decoders) -> None:
         except CommittedLogConflict as error:
             # After a restart, a snapshot could replace this data. Kubernetes ignores the exit code.
             with suppress(OSError, StorageError):
-                conflict.write_text(str(error), "utf-8")
+                with open(conflict, "w", encoding="utf-8", opener=private_opener) as file:
+                    file.write(str(error))
                 sync_directory(conflict.parent)
             raise StorageError(str(error)) from error
         except CertificateRejected:

@@ -21,9 +21,9 @@ from threading import Lock
 from typing import Final
 from zlib import crc32
 
-from raftify.concurrency.files import remove_file
+from raftify.concurrency.files import private_opener, reject_links, remove_file
 from raftify.errors import StorageError, StorageFull
-from raftify.objects.store.lmdb_file import FILE_MODE, LOCK_SUFFIX, LmdbRecords
+from raftify.objects.store.lmdb_file import LOCK_SUFFIX, LmdbRecords
 from raftify.objects.store.records import StoreReader
 
 _CURRENT: Final = "CURRENT"
@@ -44,8 +44,9 @@ class RecordDirectory:
 
     def read_checkpoint(self) -> bytes | None:
         """Return the argument of the last `close`, unless the file has changed since."""
+        self._reject_links()
         try:
-            data = (self.path / _CLEAN).read_bytes()
+            data = _read(self.path / _CLEAN)
             is_valid = data[:4] == _checksum(_current_file(self.path), data[4:])
         except (OSError, ValueError):
             return None
@@ -59,6 +60,7 @@ class RecordDirectory:
 
     def clear(self) -> None:
         """Delete the records without opening them."""
+        self._reject_links()
         with self._errors():
             self.path.mkdir(0o700, parents=True, exist_ok=True)
             self._remove_checkpoint()
@@ -77,8 +79,7 @@ class RecordDirectory:
                     records.sync()
                     synced = records.size_bytes
             with self._errors():
-                temporary.touch(FILE_MODE)
-                temporary.write_text(path.name)
+                _write(temporary, path.name.encode())
                 temporary.replace(self.path / _CURRENT)
         except BaseException:
             if records is not None:
@@ -94,10 +95,12 @@ class RecordDirectory:
         with self._errors():
             _sync(file)
             _sync(self.path / _CURRENT)
-            marker.touch(FILE_MODE)
-            marker.write_bytes(_checksum(file, checkpoint) + checkpoint)
+            _write(marker, _checksum(file, checkpoint) + checkpoint)
             _sync(marker)
             _sync(self.path)
+
+    def _reject_links(self) -> None:
+        reject_links(self.path.parent, re.compile(re.escape(self.path.name)))
 
     def _remove_checkpoint(self) -> None:
         (self.path / _CLEAN).unlink(missing_ok=True)
@@ -148,7 +151,17 @@ def open_readers(path: Path) -> Callable[[], StoreReader]:
 
 
 def _current_file(directory: Path) -> Path:
-    return directory / Path((directory / _CURRENT).read_text()).name
+    return directory / Path(_read(directory / _CURRENT).decode()).name
+
+
+def _read(path: Path) -> bytes:
+    with open(path, "rb", opener=private_opener) as file:
+        return file.read()
+
+
+def _write(path: Path, data: bytes) -> None:
+    with open(path, "wb", opener=private_opener) as file:
+        file.write(data)
 
 
 def _checksum(file: Path, checkpoint: bytes) -> bytes:
@@ -167,7 +180,7 @@ def _sync(path: Path) -> None:
     is_directory = path.is_dir()
     if is_directory and sys.platform == "win32":
         return
-    descriptor = os.open(path, os.O_RDONLY if is_directory else os.O_RDWR)
+    descriptor = private_opener(path, os.O_RDONLY if is_directory else os.O_RDWR)
     try:
         os.fsync(descriptor)
     finally:

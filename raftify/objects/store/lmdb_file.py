@@ -14,13 +14,13 @@ from zlib import crc32
 
 import lmdb
 
+from raftify.concurrency.files import FILE_MODE, private_opener
 from raftify.errors import StorageCorrupted, StorageError, StorageFull
 from raftify.objects.store.records import CLOSED, END, Changes, StoreReader
 
 if TYPE_CHECKING:
     from lmdb import _StatDict
 
-FILE_MODE: Final = 0o600
 LOCK_SUFFIX: Final = "-lock"
 #: The number of open readers in all processes, and an upper limit for the size of their table.
 _MAX_READERS: Final = 4096
@@ -184,8 +184,7 @@ class LmdbRecords:
 
 def _allocate_lock_file(path: Path) -> None:
     """LMDB writes to it through a memory map. On a full disk, that would end with SIGBUS."""
-    path.touch(FILE_MODE)
-    with path.open("ab") as file:
+    with open(path, "ab", opener=private_opener) as file:
         file.write(bytes(max(_LOCK_FILE_BYTES - file.tell(), 0)))
 
 

@@ -21,7 +21,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final, Protocol, Self, TypeAlias, runtime_checkable
 
-from raftify.concurrency.files import remove_file
+from raftify.concurrency.files import private_opener, remove_file
 from raftify.errors import StorageError, StorageFull
 
 if TYPE_CHECKING:
@@ -46,12 +46,11 @@ _WRITE_BUFFER_BYTES: Final = 1 << 20
 
 #: A number of bytes that is never reached.
 UNLIMITED: Final = 1 << 62
-FILE_MODE: Final = 0o600
 DIRECTORY_MODE: Final = 0o700
 _GROUP_AND_OTHERS: Final = 0o077
 #: The names that raftify creates in a log directory, and in an archive (with store ids).
 LOG_NAMES: Final = re.compile(
-    r"(LOCK|ORIGIN|log\.mdb|log\.rocksdb)(\.new)?(-lock)?|snapshots|old-\d+"
+    r"(LOCK|ORIGIN|log\.mdb|log\.rocksdb)(\.new)?(-lock)?|snapshots|old-\d+|CONFLICT|restore\.new"
 )
 ARCHIVE_NAMES: Final = re.compile(r"\d{20}-\d{20}\.entries(\.tmp)?|[0-9a-f]{32}")
 
@@ -253,7 +252,7 @@ class LocalDirectory:
         return DiskFile(self.path / name)
 
     def open(self, name: str) -> OpenFile:
-        return (self.path / name).open("rb", buffering=0)
+        return open(self.path / name, "rb", buffering=0, opener=private_opener)
 
     def rename(self, name: str, new_name: str) -> None:
         (self.path / name).replace(self.path / new_name)
@@ -333,11 +332,6 @@ def os_errors(path: Path, action: str) -> Iterator[None]:
         yield
     except OSError as error:
         raise from_os_error(error, path, action) from error
-
-
-def private_opener(path: str, flags: int) -> int:
-    """Create a file with FILE_MODE. This is an `opener` for `open`."""
-    return os.open(path, flags, FILE_MODE)
 
 
 def restrict(directory: Path, names: re.Pattern[str], logger: logging.Logger) -> None:

@@ -58,10 +58,10 @@ def test_other_files_and_their_directory_keep_their_modes(tmp_path: Path) -> Non
     path = tmp_path / "home"
     LmdbStorage.create(path).close()
     (path / "old-photos").mkdir()
-    (path / "old-1").symlink_to(path / "old-photos")
+    (path / "photos").symlink_to(path / "old-photos")
     expose(tmp_path)
     LmdbStorage.create(path).close()
-    assert exposed(tmp_path) == ["home", "old-1", "old-photos"]
+    assert exposed(tmp_path) == ["home", "old-photos", "photos"]
 
 
 def test_the_current_directory_keeps_its_mode(

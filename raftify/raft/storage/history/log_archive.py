@@ -22,6 +22,8 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import BinaryIO, Final
 
+from raftify.concurrency.files import reject_links
+from raftify.raft.storage.backend import ARCHIVE_NAMES
 from raftify.core.types import Entry
 from raftify.errors import (
     ConfigError,
@@ -180,6 +182,7 @@ class ArchiveReader:
             if not isinstance(directory, str | os.PathLike) or "\x00" in str(directory):
                 raise ConfigError(f"the path of an archive is required, not {directory!r:.60}")
             directory = LocalDirectory(absolute_path(directory))
+            reject_links(directory.path, ARCHIVE_NAMES)
         with os_errors(directory.path, "open the archive in"):
             self.segments: Sequence[Segment] = find_segments(directory)
         if not self.segments:

@@ -7,6 +7,7 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import BinaryIO, Self
 
+from raftify.concurrency.files import reject_links
 from raftify.core.types import Entry, HardState, Snapshot
 from raftify.errors import (
     Compacted,
@@ -18,7 +19,7 @@ from raftify.errors import (
 )
 from raftify.raft.config.load import absolute_path
 from raftify.raft.peers import Membership
-from raftify.raft.storage.backend import Environment, LocalDirectory, Transaction
+from raftify.raft.storage.backend import LOG_NAMES, Environment, LocalDirectory, Transaction
 from raftify.raft.storage.interface import StoreIdentity
 from raftify.raft.storage.lmdb.storage import LmdbView
 from raftify.raft.storage.log_state import LogState, decode_descriptor
@@ -302,6 +303,7 @@ class _EntriesReplaced(Exception):
 
 
 def _open_view(path: Path) -> LogView:
+    reject_links(path, LOG_NAMES)
     if (path / DATA_FILE).is_file():
         return LmdbView(path / DATA_FILE)
     if not (path / ROCKSDB_NAME).is_dir():

@@ -12,6 +12,7 @@ from typing import Final
 
 import lmdb
 
+from raftify.concurrency.files import FILE_MODE, private_opener
 from raftify.errors import (
     NotALogDirectory,
     StorageCorrupted,
@@ -20,7 +21,6 @@ from raftify.errors import (
     StorageLocked,
 )
 from raftify.raft.storage.backend import (
-    FILE_MODE,
     FULL_ERRORS,
     RECOVERY_HINT,
     StorageSpace,
@@ -62,8 +62,8 @@ def _allocate_lock_file(path: Path) -> None:
     if path.exists():
         return
     try:
-        path.touch(FILE_MODE)
-        path.write_bytes(bytes(_LOCK_FILE_BYTES))
+        with open(path, "wb", opener=private_opener) as file:
+            file.write(bytes(_LOCK_FILE_BYTES))
     except OSError as error:
         with contextlib.suppress(OSError):
             path.unlink(missing_ok=True)

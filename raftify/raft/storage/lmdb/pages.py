@@ -16,6 +16,7 @@ from typing import BinaryIO, Final
 
 from lmdb.verify import VerifyError, verify
 
+from raftify.concurrency.files import private_opener
 from raftify.errors import StorageCorrupted
 from raftify.raft.storage.backend import RECOVERY_HINT, from_os_error, os_errors
 
@@ -78,7 +79,7 @@ def check_file_ends(path: Path) -> None:
     """Find the damage in the first and last pages that `lmdb.verify` accepts; see `check_pages`."""
     if not _IS_SUPPORTED:
         return
-    with os_errors(path, "read"), path.open("rb", buffering=0) as file:
+    with os_errors(path, "read"), open(path, "rb", 0, opener=private_opener) as file:
         _check_last_record(path, file, *_read_meta_pages(path, file))
 
 

@@ -7,6 +7,7 @@ import os
 from pathlib import Path
 from typing import Self
 
+from raftify.concurrency.files import private_opener
 from raftify.errors import StorageError
 from raftify.raft.config import Config
 from raftify.raft.storage.backend import sync_directory
@@ -136,7 +137,7 @@ def _can_register_reader(data_file: Path) -> bool:
     """
     table = _reader_table(data_file)
     try:
-        os.close(os.open(table, os.O_RDWR))
+        os.close(private_opener(table, os.O_RDWR))
     except FileNotFoundError:
         return False  # no node has the log open, and a reader does not create the table
     except OSError as error:

@@ -24,6 +24,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Final, Self
 
+from raftify.concurrency.files import private_opener, reject_links
 from raftify.errors import (
     ConfigError,
     NotALogDirectory,
@@ -33,7 +34,7 @@ from raftify.errors import (
 )
 from raftify.raft.storage.backend import (
     DIRECTORY_MODE,
-    FILE_MODE,
+    LOG_NAMES,
     RECOVERY_HINT,
     Environment,
     LocalDirectory,
@@ -320,10 +321,12 @@ class DirectoryLock:
 
         Raises:
             StorageLocked: this process or another one has locked it.
-            StorageError: the file cannot be opened, or the file system does not support locks.
+            StorageError: the file cannot be opened, the file system does not support locks, or
+                the log directory has a symbolic link. Each change of a directory begins here.
         """
+        reject_links(path.parent, LOG_NAMES)
         try:
-            self._descriptor = os.open(path, os.O_RDWR | os.O_CREAT, FILE_MODE)
+            self._descriptor = private_opener(path, os.O_RDWR | os.O_CREAT)
         except OSError as error:
             raise StorageError(f"cannot open the lock file {path}: {error.strerror}") from error
         self._held = True
@@ -385,7 +388,7 @@ def is_possibly_locked(path: Path) -> bool:
     Needs only read permission.
     """
     try:
-        descriptor = os.open(path, os.O_RDONLY)
+        descriptor = private_opener(path, os.O_RDONLY)
     except FileNotFoundError:
         return False
     except OSError:

@@ -22,8 +22,9 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Final, Protocol
 
+from raftify.concurrency.files import private_opener
 from raftify.errors import StorageFull
-from raftify.raft.storage.backend import Environment, os_errors, private_opener, sync_directory
+from raftify.raft.storage.backend import Environment, os_errors, sync_directory
 from raftify.raft.storage.records import format as schema
 from raftify.raft.storage.records import metadata as records
 from raftify.raft.storage.records.format import Origins
@@ -75,7 +76,8 @@ class OriginFile:
 
     def read(self) -> Origins:
         try:
-            token = self._path.read_text("ascii", "replace").partition("\n")[0]
+            with open(self._path, "rb", opener=private_opener) as file:
+                token = file.read().decode("ascii", "replace").partition("\n")[0].rstrip("\r")
         except FileNotFoundError:
             return {}
         return _origin_of(self._path, token)

@@ -17,6 +17,7 @@ from pathlib import Path
 from typing import BinaryIO, Final, Self, TypeVar
 from uuid import uuid4
 
+from raftify.concurrency.files import reject_links
 from raftify.concurrency.fork import FORK_HINT, forbid_after_fork
 from raftify.core.types import INVALID_ID, NO_LIMIT, Entry, EntryType, RaftState, Snapshot
 from raftify.errors import ConfigError, StorageError, StorageFull
@@ -138,6 +139,8 @@ class RecordStorage(StableStorage):
             raise ConfigError(f"logger must be a logging.Logger, not {type(logger).__name__}")
         logger = line_logger(logger or logging.getLogger("raftify.storage"))
         path = absolute_path(config.log_dir if log_dir is None else log_dir)
+        if config.archive_compacted_logs:
+            reject_links(Path(config.compacted_log_dir), ARCHIVE_NAMES)
         directory = LogDirectory.open(path / name, lambda: open_environment(path / name, config))
         storage = cls(directory, config, logger)
         restrict(path, LOG_NAMES, logger)
