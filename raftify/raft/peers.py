@@ -8,12 +8,13 @@ every snapshot. All classes here are immutable.
 from __future__ import annotations
 
 import re
+import socket
 from collections.abc import Iterable, Iterator, Mapping
 from collections.abc import Set as AbstractSet
 from dataclasses import dataclass, field, replace
 from enum import StrEnum
 from hashlib import sha256
-from ipaddress import IPv6Address
+from ipaddress import IPv4Address, IPv6Address
 from typing import Final
 
 from raftify.core.types import ConfState
@@ -430,6 +431,17 @@ class Address(str):
         """The port, from 1 to 65535."""
         return int(self.rpartition(":")[2])
 
+    @property
+    def ip(self) -> IPv4Address | IPv6Address | None:
+        """The host as an IP address, in any spelling that a resolver accepts; None for a name."""
+        if self.startswith("["):
+            ip = IPv6Address(self.host[1:-1])
+            return ip.ipv4_mapped or ip
+        try:
+            return IPv4Address(socket.inet_aton(self.host.rstrip(".")))
+        except OSError:
+            return None
+
     @classmethod
     def parse(cls, text: str) -> Address:
         """Return `text` as an address.
@@ -458,6 +470,24 @@ class Address(str):
         if not (port.isascii() and port.isdigit() and 1 <= int(port) <= 65535):
             raise ConfigError(f"invalid address {text!r}: the port must be from 1 to 65535")
         return cls(text)
+
+
+def reachable_address(argument: str, text: str) -> Address:
+    """Parse the address of a member. Raises ConfigError if other machines cannot connect to it."""
+    address = Address.parse(text)
+    ip = address.ip
+    # A link-local IPv6 address needs the name of an interface, which differs between machines.
+    if ip is not None and (
+        ip.is_unspecified
+        or ip.is_multicast
+        or ip == IPv4Address("255.255.255.255")
+        or (isinstance(ip, IPv6Address) and ip.is_link_local)
+    ):
+        raise ConfigError(
+            f"{argument} {address} does not identify a machine: use the address or host name under "
+            "which the other nodes can reach it. Only the listen address can be 0.0.0.0 or [::]"
+        )
+    return address
 
 
 def _is_host(host: str) -> bool:
@@ -492,9 +522,9 @@ def check_peer(peer: object) -> None:
     if not isinstance(peer, Peer):
         raise ConfigError(f"a peer must be a Peer, not {type(peer).__name__}")
     check_node_id(peer.node_id)
-    Address.parse(peer.address)
+    reachable_address("the address", peer.address)
     if peer.peer_address != "":
-        Address.parse(peer.peer_address)
+        reachable_address("peer_address", peer.peer_address)
     name = f"of node {peer.node_id}"
     role: object = peer.initial_role
     if not isinstance(role, InitialRole):

@@ -41,10 +41,9 @@ from raftify.errors import (
     StorageCorrupted,
     Unavailable,
 )
-from raftify.raft.api.arguments import reachable_address
 from raftify.raft.node.start.open_store import open_backend
 from raftify.raft.node.start.restore import restore_backup
-from raftify.raft.peers import Address
+from raftify.raft.peers import Address, reachable_address
 from raftify.raft.storage.backend import make_directories, os_errors, sync_directory
 from raftify.raft.storage.history.backup_file import (
     BackupHeader,

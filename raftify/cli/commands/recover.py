@@ -11,8 +11,8 @@ from raftify.cli.format import Decoders
 from raftify.cli.options import Commands, add_command
 from raftify.cli.output import key_value_table, make_console, print_json, print_result
 from raftify.errors import NotALogDirectory, Rejected
-from raftify.raft.api.arguments import reachable_address
 from raftify.raft.node.start.open_store import open_backend
+from raftify.raft.peers import reachable_address
 from raftify.raft.storage import LogReader
 from raftify.raft.storage.records.directory import (
     CONFLICT_FILE,

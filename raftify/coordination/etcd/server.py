@@ -76,7 +76,7 @@ async def _publish(node: MemberCaller, gateway: Address | None) -> None:
         with suppress(RaftifyError):
             await node.raft.ready()
             node_id, address = node.raft.get_id(), str(gateway or "")
-            if gateway and gateway.host in ("0.0.0.0", "[::]"):  # noqa: S104
+            if gateway and gateway.ip and gateway.ip.is_unspecified:
                 address = f"{Address(node.raft.get_peers()[node_id].address).host}:{gateway.port}"
             if await node.read(lambda store, i: store.gateways.get(i, ""), node_id) != address:
                 await node.call(KeyValueStore.set_gateway, node_id, address)

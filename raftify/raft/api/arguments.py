@@ -10,7 +10,7 @@ from raftify.errors import ConfigError
 from raftify.errors.arguments import check_bool, check_int, short_repr
 from raftify.raft.config import Config
 from raftify.raft.node.start.discovery import ClusterSettings
-from raftify.raft.peers import Address, check_machine_name
+from raftify.raft.peers import Address, check_machine_name, reachable_address
 from raftify.raft.state_machine import AbstractStateMachine
 from raftify.raft.storage.interface import StableStorage
 from raftify.raft.transport.grpc_transport import GrpcTransport
@@ -62,17 +62,6 @@ def check_machine(
     return parsed
 
 
-def reachable_address(argument: str, address: str) -> Address:
-    """Parse an address to which other nodes connect."""
-    parsed = Address.parse(address)
-    if parsed.host in ("0.0.0.0", "[::]"):  # noqa: S104 - rejected, not bound
-        raise ConfigError(
-            f"{argument} {parsed} does not identify a machine: the other nodes connect to it, "
-            "so use the address or host name under which they can reach this machine"
-        )
-    return parsed
-
-
 def create_transport(
     address: Address,
     listen_address: str | None,
@@ -115,7 +104,7 @@ def cluster_settings(
         raise ConfigError(f"cluster must be a list of 'host:port', not {cluster!r:.60}") from None
     if not wanted:
         raise ConfigError("cluster is empty: list the addresses of the nodes, also of this one")
-    addresses = tuple(dict.fromkeys(map(Address.parse, wanted)))
+    addresses = tuple(dict.fromkeys(reachable_address("cluster", each) for each in wanted))
     is_dns_name = isinstance(cluster, str) and cluster != address
     return ClusterSettings(
         addresses=addresses,

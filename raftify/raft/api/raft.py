@@ -65,7 +65,14 @@ from raftify.raft.node.start.open_store import (
     was_member,
 )
 from raftify.raft.node.status.report import EntryDecoder, with_decoded
-from raftify.raft.peers import Address, ClusterJoinTicket, Membership, Peers, check_node_id
+from raftify.raft.peers import (
+    Address,
+    ClusterJoinTicket,
+    Membership,
+    Peers,
+    check_node_id,
+    reachable_address,
+)
 from raftify.raft.state_machine import AbstractLogEntry, Machine, Machine_co
 from raftify.raft.storage.interface import StableStorage
 from raftify.raft.storage.records.directory import set_aside_log
@@ -438,7 +445,7 @@ class Raft(MembershipChanges, ServiceCalls, Generic[Machine_co]):
             JoinRejected: a member already has this address.
         """
         config = Config() if config is None else config
-        Address.parse(raft_addr)
+        reachable_address("raft_addr", raft_addr)
         if not isinstance(config, Config):
             raise ConfigError(f"config must be a Config, not {type(config).__name__}")
         timeout = seconds(timeout, config.conf_change_request_timeout)

@@ -46,6 +46,7 @@ from raftify.raft.peers import (
     check_name,
     check_node_id,
     check_peer,
+    reachable_address,
 )
 from raftify.raft.state_machine import AbstractLogEntry
 from raftify.raft.transport import connect as connect_over_grpc
@@ -393,7 +394,7 @@ class RaftServiceClient(MembershipChanges):
         Raises:
             JoinRejected: a member already has this address.
         """
-        address = Address.parse(raft_addr)
+        address = reachable_address("raft_addr", raft_addr)
         text("identity", identity)
         seconds = checked_seconds(timeout, self._timeout)
         return await self._call(self._endpoints.enter(), seconds, repeatable=True).run(

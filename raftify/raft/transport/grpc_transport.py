@@ -20,7 +20,7 @@ from raftify.core.types import INVALID_ID, Message, MessageType
 from raftify.errors import AddressInUse, ConfigError, NodeStopped, PeerUnreachable
 from raftify.errors.text import line_logger
 from raftify.raft.config import Config
-from raftify.raft.peers import Peer
+from raftify.raft.peers import Address, Peer
 from raftify.raft.transport.connection.channel import PEER_PORT_CONNECTIONS, create_server, register
 from raftify.raft.transport.connection.tls import CertificateExpiryMonitor, server_credentials
 from raftify.raft.transport.connection.trust import revocations_of
@@ -334,6 +334,10 @@ async def resolve_own_address(address: str) -> list[str]:
         if isinstance(error, socket.gaierror) and _HOST_NAME.fullmatch(host):
             raise
         raise ConfigError(f"cannot listen on {address}: {error}") from error
+    # A name server that blocks a name answers with 0.0.0.0. The node would listen on all addresses.
+    is_name = _HOST_NAME.fullmatch(host) and Address(address).ip is None
+    if is_name and any(where[0] in ("0.0.0.0", "::") for *_, where in found):  # noqa: S104
+        raise ConfigError(f"{address} does not identify a machine: it resolves to 0.0.0.0 or ::")
     refused: OSError | None = None
     usable = []
     for family, kind, protocol, _, where in found:

@@ -31,13 +31,13 @@ from raftify.raft.node.membership.removal import VoterRemoval
 from raftify.raft.node.shared.context import NodeContext
 from raftify.raft.peers import (
     MAX_BLOCKED_NAMES,
-    Address,
     ClusterJoinTicket,
     Membership,
     Peer,
     ReservedId,
     check_machine_name,
     check_peer,
+    reachable_address,
 )
 from raftify.raft.wire.records import (
     BlockMachines,
@@ -292,7 +292,7 @@ class MembershipService:
     async def request_id(
         self, raft_addr: str, identity: str, *, timeout: float
     ) -> ClusterJoinTicket:
-        address = Address.parse(raft_addr)
+        address = reachable_address("raft_addr", raft_addr)
         identity = identity or address
         if len(identity) > _MAX_IDENTITY_LENGTH:
             raise JoinRejected(

@@ -16,7 +16,7 @@ from raftify.core.types import INVALID_ID, INVALID_INDEX, HardState
 from raftify.errors import ConfigError, PeerRejected, PermissionDenied, RaftifyError
 from raftify.raft.config.tls import MACHINE_NAME
 from raftify.raft.node.shared.context import NodeContext
-from raftify.raft.peers import Address, DiscoveryAnswer, Peer, Peers, fingerprint
+from raftify.raft.peers import DiscoveryAnswer, Peer, Peers, fingerprint, reachable_address
 from raftify.raft.storage.log_state import BOOTSTRAP_INDEX
 from raftify.raft.transport.protocol.handshake import is_same_secret
 
@@ -173,7 +173,7 @@ class Discovery:
         if not cluster_uid or (cluster_uid == self._state.cluster_uid and not self.is_new()):
             return
         try:
-            address = Address.parse(address)
+            address = reachable_address("address", address)
         except ConfigError:
             return
         if address not in self._callers:

@@ -23,7 +23,6 @@ from pathlib import Path
 from typing import BinaryIO, Final
 
 from raftify.concurrency.files import reject_links
-from raftify.raft.storage.backend import ARCHIVE_NAMES
 from raftify.core.types import Entry
 from raftify.errors import (
     ConfigError,
@@ -34,7 +33,7 @@ from raftify.errors import (
 )
 from raftify.errors.arguments import check_int
 from raftify.raft.config.load import absolute_path
-from raftify.raft.storage.backend import Directory, LocalDirectory, os_errors
+from raftify.raft.storage.backend import ARCHIVE_NAMES, Directory, LocalDirectory, os_errors
 from raftify.raft.storage.interface import StoreIdentity
 from raftify.raft.wire.codec import decode_entry, encode_entry
 

@@ -19,7 +19,12 @@ from raftify.errors import (
     PeerRejected,
     StepLocalMessage,
 )
-from raftify.raft.peers import FEATURE_LEVEL_RELEASES, MAX_FEATURE_LEVEL, MIN_FEATURE_LEVEL, Address
+from raftify.raft.peers import (
+    FEATURE_LEVEL_RELEASES,
+    MAX_FEATURE_LEVEL,
+    MIN_FEATURE_LEVEL,
+    reachable_address,
+)
 from raftify.raft.transport.interface import Handshake, check_cluster_uid
 
 Metadata = tuple[tuple[str, str | bytes], ...]
@@ -158,7 +163,8 @@ def read_handshake(metadata: ReceivedMetadata) -> Handshake:
     if from_id == INVALID_ID:
         raise PeerRejected("the caller's node id is 0, which is not a valid id")
     try:
-        address = Address.parse(unquote(fields[ADDRESS_KEY])) if fields.get(ADDRESS_KEY) else ""
+        address = unquote(fields.get(ADDRESS_KEY, ""))
+        address = address and reachable_address("the address", address)
     except ConfigError as error:
         raise PeerRejected(f"the address of the caller is invalid: {error}") from error
     return Handshake(

@@ -6,23 +6,29 @@ import asyncio
 import json
 import logging
 import socket
+from collections.abc import Callable
+from itertools import product
 from pathlib import Path
+from typing import Any
+from unittest.mock import AsyncMock
 
 import pytest
 
-from raftify import Address, Config, Peer
+from raftify import Address, Config, MemStorage, Peer, Peers, Raft, create_client
 from raftify.cli.commands.describe import show_metrics, show_node
 from raftify.cli.commands.describe_directory import _print_table
 from raftify.cli.format import Decoders
 from raftify.cli.output import make_console, print_json, print_warning
-from raftify.core.types import Entry
+from raftify.core.types import ConfChangeSingle, ConfChangeType, ConfChangeV2, Entry
 from raftify.errors import ConfigError, JoinRejected, MalformedMessage, NotLeader, PeerUnreachable
 from raftify.raft.transport.connection.channel import Dialer
 from raftify.raft.transport.connection.rpc_errors import classify_connection_error
+from raftify.raft.transport.grpc_transport import resolve_own_address
 from raftify.raft.wire import raft_service_pb2 as pb
 from raftify.raft.wire.codec import error_from_wire
-from raftify.raft.wire.records import SetAddresses, SnapshotDescriptor, encode_command
+from raftify.raft.wire.records import SetAddresses, SnapshotDescriptor, encode_command, encode_peers
 from raftify.testing.simulation import SimulatedCluster
+from tests.support.machines import Tally
 from tests.support.reports import report
 from tests.support.simulation import simulated
 
@@ -86,6 +92,49 @@ def test_an_address_has_only_a_host_and_a_port(host: str) -> None:
 @pytest.mark.parametrize("host", ["a_b-1.example.", "dns.example", "[::ffff:10.0.0.1]", "[::]"])
 def test_usual_hosts_are_valid(host: str) -> None:
     assert Address.parse(f"{host}:7171").host == host
+
+
+@simulated(1)
+async def test_a_member_cannot_have_an_address_that_is_no_machine(
+    cluster: SimulatedCluster,
+) -> None:
+    leader, client = (await cluster.leader()).runtime.api, create_client("a:1")
+    add = (ConfChangeSingle(ConfChangeType.ADD_LEARNER_NODE, 2),)
+
+    def add_learner(peer: Peer) -> Any:
+        return leader.change_config(
+            ConfChangeV2(changes=add, context=encode_peers([peer])), timeout=1
+        )
+
+    calls: list[Callable[[str], Any]] = [
+        lambda address: Peers({1: address}),
+        lambda address: Raft.bootstrap(1, address, MemStorage(), Tally()),
+        lambda address: Raft.request_id(address, "a:1"),
+        client.request_id,
+        lambda address: client.set_peers({1: address}),
+        lambda address: client.add_learner(2, address),
+        lambda address: leader.request_id(address, "", timeout=1),
+        lambda address: leader.set_peers([Peer(1, address)], timeout=1),
+        lambda address: add_learner(Peer(2, address)),
+        lambda address: add_learner(Peer(2, "b:1", peer_address=address)),
+    ]
+    hosts = (
+        "0.0.0.0 0 0x0 0.0 000.0.0.0 0.0.0.0. [::] [0::0] [::ffff:0.0.0.0] [::ffff:0:0] 224.0.0.1 "
+        "[ff02::1] 255.255.255.255 4294967295 [fe80::1]"
+    )
+    for call, host in product(calls, hosts.split()):
+        with pytest.raises(ConfigError, match="does not identify a machine"):
+            await call(f"{host}:7171")
+    Peers({1: "0.example:1", 2: "10.0.0.255:1", 3: "[::ffff:10.0.0.1]:1", 4: "169.254.0.1:1"})
+
+
+@pytest.mark.real
+async def test_a_name_must_not_resolve_to_all_addresses(monkeypatch: pytest.MonkeyPatch) -> None:
+    found = socket.getaddrinfo("0.0.0.0", 0, type=socket.SOCK_STREAM)
+    monkeypatch.setattr(asyncio.get_running_loop(), "getaddrinfo", AsyncMock(return_value=found))
+    assert await resolve_own_address("0:0") == ["0.0.0.0:0"]
+    with pytest.raises(ConfigError, match="does not identify a machine"):
+        await resolve_own_address("blocked.example:0")
 
 
 @pytest.mark.real

@@ -29,6 +29,8 @@ VALID: dict[str, Any] = {"address": "127.0.0.1:7171", "cluster": ["127.0.0.1:717
     [
         ({"address": "nowhere"}, "nowhere"),
         ({"address": "0.0.0.0:7171"}, "does not identify a machine"),
+        ({"cluster": ["127.0.0.1:7171", "0:7171"]}, "cluster 0:7171 does not identify"),
+        ({"peer_address": "[::0]:7172"}, "does not identify a machine"),
         ({"cluster": []}, "cluster is empty"),
         ({"cluster": 5}, "cluster must be a list"),
         ({"cluster": ["a b"]}, "a b"),
