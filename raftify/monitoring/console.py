@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import ipaddress
-from collections.abc import AsyncIterator, Collection, Sequence
+from collections.abc import AsyncIterator, Callable, Collection, Sequence
 from contextlib import asynccontextmanager, suppress
 from importlib.resources import files
 from typing import Any, Final
@@ -65,7 +65,7 @@ def add_console(
         ConfigError: an address is invalid.
     """
     poller = ClusterPoller(addresses, config, timeout=timeout, cluster_id=cluster_id)
-    console = _Console(poller, ["localhost", *allowed_hosts, *map(_host_of, addresses)])
+    console = _Console(poller, caller_check([*allowed_hosts, *map(_host_of, addresses)]))
     app.add_routes([web.get(path, console.file) for path in _FILES])
     app.add_routes([web.get("/live", console.live)])
     app.on_startup.append(console.start)
@@ -83,12 +83,34 @@ async def serve_console(
         yield
 
 
+def caller_check(allowed_hosts: Collection[str]) -> Callable[[web.Request], None]:
+    """Return a function that rejects the requests of other web sites in an operator's browser."""
+    hosts = {host.lower().rstrip(".") for host in ("localhost", *allowed_hosts)}
+
+    def check(request: web.Request) -> None:
+        # Browsers always send the header. The health checks of some load balancers do not.
+        authority = request.headers.get("Host", "localhost").lower()
+        try:
+            if (host := _host_of(authority)).rstrip(".") not in hosts:  # DNS rebinding needs a name
+                ipaddress.ip_address(host)
+        except ValueError:
+            raise web.HTTPForbidden(
+                text="unknown host name: use the IP address, or allow the name with --allow-host "
+                "or `allowed_hosts`"
+            ) from None
+        origin = request.headers.get("Origin")
+        if origin is not None and origin.partition("://")[2].lower() != authority:
+            raise web.HTTPForbidden(text="Origin differs from Host: a proxy must pass both")
+
+    return check
+
+
 class _Console:
     """Shares one poller and one encoded message among all pages."""
 
-    def __init__(self, poller: ClusterPoller, hosts: Collection[str]) -> None:
+    def __init__(self, poller: ClusterPoller, check: Callable[[web.Request], None]) -> None:
         self._poller = poller
-        self._hosts = {host.lower() for host in hosts}
+        self._check = check
         static = files(__package__) / "static"
         self._files = {p: ((static / n).read_bytes(), kind) for p, (n, kind) in _FILES.items()}
         #: The event is set when there is a new message. A slow page skips messages.
@@ -96,20 +118,6 @@ class _Console:
         self._message = ""
         self._page_opened = asyncio.Event()
         self._task: asyncio.Task[None] | None = None
-
-    def _check(self, request: web.Request) -> None:
-        """Reject requests that another web site makes through the operator's browser."""
-        host = _host_of(request.host.lower())
-        try:
-            if host not in self._hosts:  # DNS rebinding needs a name
-                ipaddress.ip_address(host)
-        except ValueError:
-            raise web.HTTPForbidden(
-                text="unknown host name: use the IP address, or `raftify-cli console --allow-host`"
-            ) from None
-        origin = request.headers.get("Origin")
-        if origin is not None and origin.partition("://")[2].lower() != request.host.lower():
-            raise web.HTTPForbidden(text="Origin differs from Host: a proxy must pass both")
 
     async def file(self, request: web.Request) -> web.Response:
         self._check(request)

@@ -3,18 +3,18 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Iterable
 from contextlib import asynccontextmanager, suppress
 from importlib import import_module
 
-from raftify.errors.arguments import check_bool, require_extra
+from raftify.errors.arguments import as_list, check_bool, require_extra, text
 from raftify.monitoring.source import monitor_of
 from raftify.raft.peers import Address
 
 
 @asynccontextmanager
 async def serve_http(
-    node: object, address: str, /, *, console: bool = False
+    node: object, address: str, /, *, console: bool = False, allowed_hosts: Iterable[str] = ()
 ) -> AsyncIterator[None]:
     """Serve /healthz, /readyz and, with the extra `prometheus`, /metrics inside the block.
 
@@ -25,6 +25,8 @@ async def serve_http(
         node: a `Raft`, a `Node` or the result of `serve`.
         address: `host:port` to listen on.
         console: also serve the web console at `/`. It shows the state of all members.
+        allowed_hosts: names that the header `Host` may have, in addition to IP addresses,
+            `localhost`, and the hosts of the node and of `address`. This prevents DNS rebinding.
 
     Raises:
         ConfigError: an argument is invalid, or the extra `http` is not installed.
@@ -32,11 +34,12 @@ async def serve_http(
     """
     source, own = monitor_of(node), Address.parse(address)
     check_bool("console", console)
+    hosts = [text("allowed_hosts", host) for host in as_list("allowed_hosts", allowed_hosts)]
     require_extra("http", "aiohttp", "the HTTP port")
     for module in ("aiohttp.web", "prometheus_client"):
         with suppress(ModuleNotFoundError):
             await asyncio.to_thread(import_module, module)  # it would delay heartbeats
     from raftify.monitoring.routes import serve_port  # noqa: PLC0415 - optional
 
-    async with serve_port(source, own, console=console):
+    async with serve_port(source, own, hosts, console=console):
         yield

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Collection
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import AsyncExitStack, asynccontextmanager
 from functools import partial
@@ -13,7 +13,7 @@ from aiohttp.typedefs import Handler
 
 from raftify.errors import ConfigError
 from raftify.errors.arguments import require_extra
-from raftify.monitoring.console import add_console
+from raftify.monitoring.console import add_console, caller_check
 from raftify.raft.api.monitor import NodeMonitor
 from raftify.raft.peers import Address
 from raftify.raft.transport.http_listener import serve_app
@@ -21,14 +21,24 @@ from raftify.raft.transport.interface import Health
 
 
 @asynccontextmanager
-async def serve_port(node: NodeMonitor, address: Address, *, console: bool) -> AsyncIterator[None]:
+async def serve_port(
+    node: NodeMonitor, address: Address, allowed_hosts: Collection[str], *, console: bool
+) -> AsyncIterator[None]:
+    hosts = [address.host, Address(node.address).host, *allowed_hosts]
+    check = caller_check(hosts)
+
+    @web.middleware
+    async def check_caller(request: web.Request, handler: Handler) -> web.StreamResponse:
+        check(request)
+        return await handler(request)
+
     async with AsyncExitStack() as stack:
-        app = web.Application()
+        app = web.Application(middlewares=[check_caller])
         app.router.add_get("/healthz", partial(_healthz, node))
         app.router.add_get("/readyz", partial(_readyz, node))
         app.router.add_get("/metrics", _metrics_handler(node, stack))
         if console:
-            add_console(app, [node.address], node.config, allowed_hosts=[address.host])
+            add_console(app, [node.address], node.config, allowed_hosts=hosts)
         async with serve_app(app, address):
             yield
 

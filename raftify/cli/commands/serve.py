@@ -70,6 +70,7 @@ def add_serve(commands: Commands) -> None:
     add("--gateway", metavar="HOST:PORT", help="a port for the JSON form of the etcd API")
     add("--http", metavar="HOST:PORT", help="a port for /healthz, /readyz and /metrics")
     add("--console", action="store_true", help="serve the web console on the port of --http")
+    add("--allow-host", action="append", default=[], metavar="NAME", help="another name for --http")
     levels = ("debug", "info", "warning", "error")
     add("--log-level", choices=levels, default="info", help="default: info")
 
@@ -143,7 +144,9 @@ async def _run_node(state: Any, config: Config, arguments: argparse.Namespace) -
     http = (
         nullcontext()
         if arguments.http is None
-        else serve_http(node, arguments.http, console=arguments.console)
+        else serve_http(
+            node, arguments.http, console=arguments.console, allowed_hosts=arguments.allow_host
+        )
     )
     async with http, node:
         while True:

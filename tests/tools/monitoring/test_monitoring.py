@@ -9,6 +9,7 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import AsyncExitStack, suppress
 from pathlib import Path
 from typing import Any
+from unittest.mock import Mock
 
 import aiohttp
 import grpc
@@ -41,6 +42,7 @@ from raftify.errors import (
 )
 from raftify.monitoring.poller import ClusterPoller
 from raftify.monitoring.prometheus import METRICS
+from raftify.raft.api.monitor import NodeMonitor
 from raftify.raft.transport.connection.authority import Authority
 from raftify.raft.transport.connection.tls import channel_credentials
 from tests.support import certificates
@@ -176,6 +178,23 @@ async def test_the_console_uses_the_certificate_of_its_node(tmp_path: Path) -> N
             assert "raftify_certificate_remaining_seconds{" in (await get(http, "/metrics"))[1]
         async for _ in page:  # the end of the block closes open pages
             pass
+
+
+async def test_other_web_sites_cannot_read_the_http_port() -> None:
+    http, monitor = free_address(), NodeMonitor("node1:7171", Config())
+    async with serve_http(Mock(monitor=monitor), http, allowed_hosts=["Ops.example"]):
+        for path in ("/healthz", "/readyz", "/metrics"):
+            for header, is_allowed in {
+                "Host: evil.example:7180": False,
+                "Host: localhost\r\nOrigin: http://evil.example": False,
+                "Host: ops.example.": True,
+                "Host: node1:7180": True,
+                "Host: 10.0.0.1:7180": True,
+                "Accept: */*": True,
+            }.items():
+                request = f"GET {path} HTTP/1.0\r\n{header}\r\n\r\n".encode()
+                status = (await read_until_closed(http, request)).split()[1]
+                assert status in ((b"200", b"503") if is_allowed else (b"403",)), (path, header)
 
 
 def test_the_guide_has_all_metrics_and_alerts() -> None:
