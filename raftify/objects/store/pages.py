@@ -50,7 +50,7 @@ class RecordPage(Struct):
         """Return the page in a response, or raise QueryFailed."""
         try:
             return msgpack.decode(data.removeprefix(PAGE_PREFIX), type=cls)
-        except (MsgspecError, RecursionError):
+        except (MsgspecError, ValueError, RecursionError):
             raise QueryFailed("the response is not a page of records") from None
 
 

@@ -95,8 +95,11 @@ def is_failure(result: bytes) -> bool:
 
 
 def failure_message(result: bytes) -> str:
-    """Return the text of a result for which `is_failure` is True."""
-    return msgpack.decode(result[1:], type=_Failure).message
+    """Return the text of a result for which `is_failure` is True, or raise MalformedMessage."""
+    try:
+        return convert(unpack(result[1:]), _Failure).message
+    except (Mismatch, MsgspecError) as error:
+        raise errors.MalformedMessage(f"cannot decode the error in a response: {error}") from None
 
 
 class Method:

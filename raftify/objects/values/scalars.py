@@ -51,8 +51,8 @@ _CLOCK: Final = Struct(">BBBIB")
 _DURATION: Final = Struct(">iII")
 _OFFSET: Final = Struct(">q")
 _MICROSECOND: Final = timedelta(microseconds=1)
-#: `ZoneInfo` turns a key into a path.
-_ZONE_KEY: Final = re.compile(r"[\w+-]{1,40}(/[\w+-]{1,40}){0,3}", re.ASCII)
+#: `ZoneInfo` turns a key into a path, and into the name of a module of `tzdata`, such as __init__.
+_ZONE_KEY: Final = re.compile(r"(?!.*__)[\w+-]{1,40}(/[\w+-]{1,40}){0,3}", re.ASCII)
 
 
 def _pydantic_zone() -> Any:
