@@ -16,6 +16,7 @@ from pathlib import Path
 from typing import Any, Final, NamedTuple
 
 from cryptography import x509
+from cryptography.exceptions import UnsupportedAlgorithm
 from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
@@ -43,6 +44,17 @@ class CertificateId(NamedTuple):
     serial: int
 
 
+#: The exceptions of cryptography for a certificate or a list that it cannot read.
+UNREADABLE: Final = (
+    ValueError,
+    TypeError,
+    UnsupportedAlgorithm,
+    x509.DuplicateExtension,
+    x509.InvalidVersion,
+    x509.UnsupportedGeneralNameType,
+)
+
+
 def first_expiry(ca_pem: bytes, cert_pem: bytes) -> float | None:
     """Return the earliest expiry of the certificates that a node depends on.
 
@@ -56,14 +68,14 @@ def first_expiry(ca_pem: bytes, cert_pem: bytes) -> float | None:
         chain, roots = map(x509.load_pem_x509_certificates, (cert_pem, ca_pem))
         ends = [certificate.not_valid_after_utc for certificate in chain]
         root_ends = [root.not_valid_after_utc for root in roots if root.subject == chain[-1].issuer]
-    except (ValueError, TypeError, x509.InvalidVersion):
+    except UNREADABLE:
         return None
     return min(*ends, max(root_ends or ends)).timestamp()
 
 
 @lru_cache(maxsize=1024)
 def read_certificate(pem: bytes) -> tuple[CertificateId, str]:
-    """Return the id of a certificate, and its unique DNS name if it has one."""
+    """Return the id of a certificate, and its unique DNS name or "". Raises `UNREADABLE`."""
     certificate = x509.load_pem_x509_certificate(pem)
     unique = f"{certificate.serial_number:x}{_SERIAL_DOMAIN}"
     identity = CertificateId(certificate.issuer.public_bytes(), certificate.serial_number)
@@ -74,7 +86,7 @@ def read_revocations(crl_pem: bytes, issuers_pem: bytes) -> frozenset[Certificat
     """Return the revoked certificates of all lists in `crl_pem`.
 
     Raises:
-        ValueError: there is no list, one is damaged, or none of `issuers_pem` has signed it.
+        UNREADABLE: there is no list, one is damaged, or none of `issuers_pem` has signed it.
     """
     issuers: list[Any] = x509.load_pem_x509_certificates(issuers_pem)
     lists = [x509.load_pem_x509_crl(pem) for pem in _CRL.findall(crl_pem)]

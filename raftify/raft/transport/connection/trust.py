@@ -87,13 +87,18 @@ class Revocations:
             raise ConfigError(f"tls: {problem}")
 
     def contains(self, certificate_pem: bytes) -> bool:
-        """Return True if the certificate is revoked."""
+        """Return True for a revoked certificate. An unreadable one raises CertificateRejected."""
         if (now := time.monotonic()) - self._read_at >= _RELOAD_INTERVAL:
             self._read_at, problem = now, self._read()
             if problem not in ("", self._problem):
                 _LOGGER.warning("%s; keeping the previous revocation list", problem)
             self._problem = problem
-        return self._parser.read_certificate(certificate_pem)[0] in self._revoked
+        try:
+            return self._parser.read_certificate(certificate_pem)[0] in self._revoked
+        except self._parser.UNREADABLE as error:  # TLS is less strict than cryptography
+            raise CertificateRejected(
+                f"cannot check whether the certificate is revoked ({error}): issue a new one"
+            ) from None
 
     def unique_name(self, certificate_pem: bytes) -> str:
         """Return a DNS name that only this certificate has; empty if there is none."""
@@ -111,7 +116,7 @@ class Revocations:
                 if self._content is not None:
                     _LOGGER.info("reloaded %s: %d revoked certificates", path, len(self._revoked))
                 self._content = content
-        except (OSError, ValueError) as error:
+        except (OSError, *self._parser.UNREADABLE) as error:
             return f"cannot use crl {path}: {error}"
         return ""
 
