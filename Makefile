@@ -78,11 +78,11 @@ sim: $(RUN) ## randomized fault runs in virtual time; KIND=full, core, start, ob
 	@mkdir -p sim-results
 	@$(MODULE) $(SIM_$(call choose,KIND,full,full core start objects mutants)) $(ARGS)
 
-soak: $(DEV) $(BENCH) ## all long runs, four hours; KIND=chaos only injects faults into real processes, five minutes with ARGS="--cycles 10"
-ifeq ($(KIND),chaos)
-	@$(MODULE) tests.robustness.chaos $(ARGS)
+soak: $(DEV) $(if $(filter fuzz,$(KIND)),$(VENV)/.installed-fuzz,$(BENCH)) ## all long runs, four hours; KIND=chaos only injects faults into real processes, five minutes with ARGS="--cycles 10"; KIND=fuzz fuzzes the decoders
+ifneq ($(filter chaos fuzz,$(KIND)),)
+	@$(MODULE) tests.robustness.$(KIND) $(ARGS)
 else
-	@: $(call choose,KIND,all,all chaos)
+	@: $(call choose,KIND,all,all chaos fuzz)
 	@$(MODULE) tests.robustness.simulation --seeds 1000 --first 1000 --quiet
 	@$(MODULE) tests.raft.node.start.lifecycle_run --seeds 1000 --first 1000 --quiet
 	@$(MODULE) tests.robustness.simulation.core_run --seeds 10000 --first 1000 --quiet
@@ -123,7 +123,7 @@ clean: ## remove all generated files, including .venv
 	rm -rf $(VENV) .venv-protos build dist bench-results sim-results .mypy_cache .pytest_cache .ruff_cache .hypothesis
 	find . -name __pycache__ -type d -prune -exec rm -rf {} +
 
-$(addprefix $(VENV)/.installed-,run dev bench docs): $(VENV)/.installed-%: pyproject.toml scripts/setup.sh
+$(addprefix $(VENV)/.installed-,run dev bench docs fuzz): $(VENV)/.installed-%: pyproject.toml scripts/setup.sh
 	@PYTHON="$(PYTHON)" scripts/setup.sh $(VENV) $*
 
 build/patroni/bin/patroni:

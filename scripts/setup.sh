@@ -1,6 +1,6 @@
 #!/bin/sh
 # scripts/setup.sh VENV SET: create VENV if it does not exist. Install this project and the dependencies
-# of SET (run, bench, dev or docs). Only wheels are installed, so the result does not depend on a compiler.
+# of SET (run, bench, dev, docs or fuzz). Only wheels are installed, so the result does not depend on a compiler.
 set -eu
 cd "$(dirname "$0")/.."
 venv=$1
@@ -12,6 +12,7 @@ case $set in
   bench) what='.[bench,fast]' covers='run bench' ;;
   dev) what='.[dev]' covers='run dev' ;;
   docs) what='.[docs]' covers=docs ;;
+  fuzz) what='.[fuzz]' covers=fuzz ;;
   *) echo "setup: unknown set $set" >&2; exit 2 ;;
 esac
 

@@ -2,15 +2,12 @@
 
 from __future__ import annotations
 
-import ssl
 from datetime import UTC, datetime, timedelta
 
 import pytest
 from cryptography import x509
 from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import ec
-from hypothesis import given
-from hypothesis import strategies as st
 
 from raftify.raft.transport.connection.authority import first_expiry
 
@@ -70,21 +67,3 @@ def test_unreadable_certificates_return_none() -> None:
     assert first_expiry(node, b"no certificate") is None
     assert first_expiry(node, node[: len(node) // 2]) is None
     assert first_expiry(node[: len(node) // 2], node) is None
-
-
-DER = x509.load_pem_x509_certificate(certificate("node", "root", NOW)).public_bytes(
-    serialization.Encoding.DER
-)
-
-
-def as_pem(der: bytes) -> bytes:
-    return ssl.DER_cert_to_PEM_cert(der).encode()
-
-
-@pytest.mark.filterwarnings("ignore::UserWarning")  # of cryptography, for unusual values
-@given(st.integers(0, len(DER) - 1), st.integers(0, 255))
-def test_corrupted_certificates_raise_nothing(place: int, byte: int) -> None:
-    data = bytearray(DER)
-    data[place] = byte
-    answer = first_expiry(as_pem(bytes(data)), as_pem(bytes(data)))
-    assert answer is None or isinstance(answer, float)

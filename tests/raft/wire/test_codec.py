@@ -28,6 +28,7 @@ from raftify.errors import MalformedMessage, NotLeader, ProposalDropped, Raftify
 from raftify.raft.wire import codec, framing
 from raftify.raft.wire import eraftpb_pb2 as epb
 from raftify.raft.wire import raft_service_pb2 as pb
+from raftify.raft.wire.records import membership_from_wire
 
 u64 = st.integers(0, 2**64 - 1)
 ids = st.lists(u64, max_size=4).map(tuple)
@@ -341,3 +342,9 @@ def test_a_damaged_consecutive_entry_is_decoded_as_by_protobuf(size: int) -> Non
                 codec.decode_entries([*before, item])
         else:
             assert codec.decode_entries([*before, item])[-1] == wanted
+
+
+def test_membership_decoder_accepts_any_ids() -> None:
+    """The core validates the ids (see `docs/internals/evidence/invalid-input.md`)."""
+    wire = pb.Membership(max_id=2**64 - 1, peers=[pb.Peer(node_id=2**64 - 1, address="nowhere")])
+    assert membership_from_wire(wire).max_id == 2**64 - 1

@@ -3,18 +3,14 @@
 from __future__ import annotations
 
 import time
-from random import Random
 
 import pytest
-from hypothesis import given
-from hypothesis import strategies as st
 
 from raftify.core.types import Entry, Message, MessageType
 from raftify.errors import MalformedMessage
-from raftify.raft.wire import raft_service_pb2 as pb
-from raftify.raft.wire.framing import check_fields, check_nested_sizes, pack_batch, unpack_batch
+from raftify.raft.wire.framing import check_fields, pack_batch, unpack_batch
 from tests.support.attacks.checksum import with_checksum
-from tests.support.attacks.fuzz_data import field, fuzzed_message
+from tests.support.attacks.fuzz_data import field
 
 EMPTY = b"\x0a\x00"
 
@@ -43,15 +39,6 @@ def test_nested_fields_are_counted_if_requested() -> None:
     check_fields(data, 52, "a test", within=1)
     with pytest.raises(MalformedMessage):
         check_fields(data, 51, "a test", within=1)
-
-
-@given(st.randoms(use_true_random=False))
-def test_check_fields_accepts_any_bytes(random: Random) -> None:
-    data = fuzzed_message(random, pb.MessageBatch)
-    try:
-        check_fields(data, 3, "a test", within=1)
-    except MalformedMessage:
-        return
 
 
 def test_many_empty_messages_are_rejected() -> None:
@@ -103,20 +90,3 @@ def test_a_large_batch_of_small_entries_is_accepted_up_to_the_limit(
     assert len(unpack_batch(packed, max_entries=4000)[0].entries) == 4000
     with pytest.raises(MalformedMessage, match="too many fields"):
         unpack_batch(packed, max_entries=3999)
-
-
-@given(st.randoms(use_true_random=False))
-def test_check_nested_sizes_accepts_any_bytes(random: Random) -> None:
-    data = fuzzed_message(random, pb.MessageBatch)
-    try:
-        check_nested_sizes(
-            data,
-            "a test",
-            outer_field=1,
-            inner_field=7,
-            min_bytes=4,
-            max_count=3,
-            max_other_fields=5,
-        )
-    except MalformedMessage:
-        return

@@ -1,0 +1,216 @@
+"""Targets that send requests to simulated nodes: RPCs, a `Service`, and etcd's API."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Awaitable, Callable
+from contextlib import aclosing, nullcontext, suppress
+from random import Random
+from typing import Any
+from unittest.mock import Mock
+
+from google.protobuf.json_format import MessageToDict
+from msgspec import msgpack
+
+from raftify import errors
+from raftify.coordination.etcd.call import MAX_FIELDS
+from raftify.coordination.etcd.json_mapping import from_json, to_json
+from raftify.coordination.etcd.methods import METHODS, EtcdMethod
+from raftify.coordination.etcd.server import serve_etcd
+from raftify.coordination.member import run_member
+from raftify.coordination.store.callers import MemberCaller
+from raftify.coordination.store.machine import CoordinationMachine
+from raftify.coordination.store.state import Coordination
+from raftify.objects.jobs.operation import OPERATE_PREFIX
+from raftify.objects.leader.shapes import accept_request
+from raftify.objects.store.pages import PAGE_PREFIX, PageRequest
+from raftify.objects.watch.history import POSITION_QUERY, WatchRequest
+from raftify.raft.peers import Peer
+from raftify.raft.transport.protocol import rpcs
+from raftify.raft.transport.services import ServiceRouter, StatusError
+from raftify.raft.wire import raft_service_pb2 as pb
+from raftify.raft.wire.records import encode_peers
+from raftify.testing.simulation import SimulatedCluster, simulate
+from tests.robustness.fuzz import coordination, objects
+from tests.robustness.fuzz.inputs import (
+    chance,
+    changed_json,
+    changed_msgpack,
+    damaged,
+    key,
+    message,
+    number,
+    steps,
+    text,
+    value,
+)
+from tests.support.simulation import stop_all
+from tests.support.states import SimulatedMember, replica_of
+
+
+class _Tracebacks(logging.Handler):
+    """Collects the exceptions that a node has caught as its own defects."""
+
+    def __init__(self) -> None:
+        super().__init__(logging.WARNING)
+        self.found: list[BaseException] = []
+
+    def emit(self, record: logging.LogRecord) -> None:
+        error = record.exc_info and record.exc_info[1]
+        if error and not isinstance(error, errors.RaftifyError):
+            self.found.append(error)
+
+
+def _simulate(
+    machine: Callable[[], Any], size: int, scenario: Callable[[Any], Awaitable[None]]
+) -> None:
+    async def run(cluster: SimulatedCluster[Any]) -> None:
+        await cluster.start(size, first_leader=1)
+        await scenario(cluster)
+        await stop_all(cluster)
+        for node in cluster.nodes.values():
+            if node.failure and not isinstance(node.failure, errors.NodeRemoved):
+                raise node.failure
+
+    logger = logging.Logger("fuzz", logging.WARNING)  # noqa: LOG001 - it must not be kept
+    logger.addHandler(tracebacks := _Tracebacks())
+    simulate(run, machine=machine, logger=logger)
+    if tracebacks.found:
+        raise tracebacks.found[0]
+
+
+#: The core's target covers the messages of members, which can stop a node.
+_RPCS = [rpc for rpc in rpcs.RPCS.values() if rpc is not rpcs.SEND_MESSAGE]
+
+
+def administration(random: Random) -> None:
+    """Each RPC returns or raises a typed error. No node fails, also when it applies the change."""
+
+    async def scenario(cluster: SimulatedCluster[CoordinationMachine]) -> None:
+        for _ in steps(random, 12):
+            if not (running := cluster.running()):
+                return
+            node, rpc = random.choice(running), random.choice([*_RPCS, *[rpcs.CHANGE_CONFIG] * 5])
+            request, runtime = _rpc_request(random, rpc), node.runtime
+            serving = lambda _: rpc.serve(runtime.api, request, cluster.config, 0.2)  # noqa: B023, E731
+            with suppress(errors.RaftifyError):
+                await node.call(serving)
+
+    _simulate(CoordinationMachine, random.choice((1, 2)), scenario)
+
+
+def _rpc_request(random: Random, rpc: rpcs.Rpc[Any, Any]) -> Any:
+    request = message(random, rpc.request)
+    if rpc is rpcs.CHANGE_CONFIG and chance(random, 0.8):
+        peers = [
+            Peer(each.node_id, f"new-{each.node_id}:1", f"store{each.node_id}")
+            for each in request.change.changes
+        ]
+        wire = pb.PeerList.FromString(encode_peers(peers))
+        for peer in wire.peers if chance(random, 0.5) else ():
+            setattr(
+                peer, random.choice(("address", "store_id", "name", "peer_address")), text(random)
+            )
+            peer.is_joining = chance(random, 0.5)
+        request.change.context = damaged(random, wire.SerializeToString(), 0.1)
+    elif rpc in (rpcs.PROPOSE, rpcs.QUERY):
+        request.data = coordination.any_entry(random)
+    return request
+
+
+def service(random: Random) -> None:
+    """The requests, queries and streams of a `State` class raise only typed errors."""
+
+    async def scenario(cluster: SimulatedCluster[Any]) -> None:
+        SimulatedMember(objects.Shop, await cluster.leader())
+        async with cluster.client(timeout=0.5) as client:
+            session_id = int.from_bytes(await client.request(objects.OPENING))
+            for position in steps(random, 16):
+                with suppress(errors.RaftifyError, TimeoutError):
+                    async with asyncio.timeout(1):
+                        await _service_call(random, client, session_id, position)
+            await client.request(objects.OPENING)
+
+    _simulate(lambda: replica_of(objects.Shop), 1, scenario)
+
+
+async def _service_call(random: Random, client: Any, session_id: int, position: int) -> None:
+    call = objects.call(random)[1]
+    match random.randrange(7):
+        case 0 | 1:
+            await client.request(objects.in_session(random, session_id, position, call))
+        case 2:
+            await client.query(random.choice((call, POSITION_QUERY)))
+        case 3:
+            field, high = random.choice(("", "items", "é" * 400)), value(random, None | bytes)
+            page = PageRequest(
+                field, key(random), high, chance(random, 0.5), 1, chance(random, 0.3)
+            )
+            await client.query(PAGE_PREFIX + changed_msgpack(random, msgpack.encode(page), 0.4))
+        case 4:
+            step = msgpack.encode(("Operate", random.choice(("retry", "drop", "resume")), "a"))
+            await client.request(OPERATE_PREFIX + changed_msgpack(random, step))
+        case 5:
+            request = accept_request(objects.SHOP.shape.name, is_confirmed=chance(random, 0.5))
+            await client.request(damaged(random, request, 0.5))
+        case _:
+            watch = msgpack.encode(WatchRequest(key(random), key(random), number(random)))
+            async with aclosing(client.stream(changed_msgpack(random, watch, 0.4))) as updates:
+                await anext(updates)
+
+
+class _EtcdCall:
+    """Implements `CallContext`, with gRPC's encoding or that of the gateway."""
+
+    def __init__(self, random: Random, method: EtcdMethod, state: Coordination) -> None:
+        self._random, self._method, self._state = random, method, state
+        self._steps = steps(random, 6)
+
+    def auth_context(self) -> dict[str, list[bytes]]:
+        return {}
+
+    def invocation_metadata(self) -> tuple[tuple[str, str], ...]:
+        return (("hasleader", "true"),)
+
+    async def read(self) -> bytes | None:
+        random, kind = self._random, self._method.request
+        if next(self._steps, None) is None:
+            return None
+        request = message(random, kind, self._state.sorted_keys[-8:])
+        if chance(random, 0.3):
+            return from_json(kind, changed_json(random, MessageToDict(request)), MAX_FIELDS)
+        return damaged(random, request.SerializeToString(), 0.1)
+
+    async def write(self, response: bytes) -> None:
+        to_json(self._method.response, response)
+
+
+def etcd(random: Random) -> None:
+    """A call of etcd's API returns, or ends with a status other than "internal error"."""
+
+    async def call(router: ServiceRouter, method: EtcdMethod, context: _EtcdCall) -> None:
+        with suppress(errors.Rejected, errors.MalformedMessage, StatusError), router.admit(context):
+            if response := await router.call(method.path, context):
+                await context.write(response)
+
+    async def serve(raft: Any, cluster: SimulatedCluster[Any]) -> None:
+        router = ServiceRouter(Mock(), lambda _: nullcontext(), cluster.config, cluster.logger)
+        raft.services, node = lambda: router, MemberCaller(raft)
+        async with run_member(node) as hub, serve_etcd(node, hub), asyncio.TaskGroup() as tasks:
+            await node.call(Coordination.grant, 2.0, 1)
+            calls = []
+            for _ in steps(random, 20):
+                method = random.choice([*METHODS, *METHODS[:6], *METHODS[:6]])
+                context = _EtcdCall(random, method, raft.state_machine().state)
+                calls.append(tasks.create_task(call(router, method, context)))
+                await asyncio.wait(calls[-1:], timeout=0.05)
+            await asyncio.wait(calls, timeout=random.choice((0.1, 0.1, 0.1, 6)))
+            for task in calls:
+                task.cancel()
+
+    async def scenario(cluster: SimulatedCluster[Any]) -> None:
+        node = await cluster.leader()
+        await node.call(lambda _: serve(node.facade, cluster))
+
+    _simulate(CoordinationMachine, 1, scenario)

@@ -1,0 +1,216 @@
+"""Generates structured inputs from a `Random`.
+
+protobuf and msgspec parse in C, where the fuzzer sees no branches. So the fuzzer's bytes are the
+decisions of these generators, and most inputs pass the parsers and reach the code behind them.
+"""
+
+from __future__ import annotations
+
+import json
+import math
+from collections.abc import Iterator, Sequence
+from contextlib import suppress
+from functools import cache
+from io import BytesIO
+from random import Random
+from types import NoneType, UnionType
+from typing import Any, Literal, Union, get_args, get_origin, get_type_hints
+
+from google.protobuf.descriptor import FieldDescriptor
+from msgspec import Raw, msgpack
+
+from tests.support.attacks.fuzz_data import corrupted, some_bytes, some_number
+
+_FLOATS = (1.0, 0.0, 0.5, 3.0, 700.0, -1.0, 1e-9, 9e9, 1e300, math.nan, math.inf, -math.inf)
+_TEXTS = (
+    *("a", "", "b", "a/b", "a:1", "[::1]:1", "node-1:7171", "0.0.0.0:1", "[", "../x", "%s{0}"),
+    *("__init__/a", "0", "-1", "1e999", "9" * 5000, "\0", "\n\x1b[2J", "[/x]", "é\u0661\u00b2"),
+)
+_KEYS = (b"a", b"b", b"", b"\0", b"a/", b"a0", b"a/1", b"a/2", b"\xff", b"x" * 600)
+#: Huge announced sizes, deep nesting, invalid UTF-8, an invalid time, and an array as a key.
+_MSGPACK = (
+    *(b"\xdd\xff\xff\xff\xff", b"\xdf\xff\xff\xff\xff", b"\xdb\xff\xff\xff\xff", b"\xa1\xff"),
+    *(b"\x91" * 150 + b"\x01", b"\x91" * 20_000 + b"\x01", b"\x81\xa1a" * 400 + b"\x01"),
+    *(b"\xc7\x0c\xff" + b"\x7f" * 12, b"\xd6\xff\0\0\0\1", b"\x81\x90\x01", b"\x81\x80\x01"),
+)
+
+
+class Decisions(Random):
+    """Takes its numbers from `data`. After its end they are 0, which selects simple values."""
+
+    def __init__(self, data: bytes) -> None:
+        super().__init__(0)
+        self._read = BytesIO(data).read
+
+    def getrandbits(self, k: int, /) -> int:
+        return int.from_bytes(self._read((k + 7) // 8), "little") & ((1 << k) - 1)
+
+    def random(self) -> float:
+        return self.getrandbits(8) / 256
+
+
+def chance(random: Random, probability: float) -> bool:
+    return random.random() > 1 - probability
+
+
+def steps(random: Random, limit: int = 40) -> Iterator[int]:
+    """Count the steps of a sequence. The fuzzer can insert and remove steps, as it has no count."""
+    for number in range(limit):
+        yield number
+        if not chance(random, 1 - 1 / limit):
+            return
+
+
+def number(random: Random) -> int:
+    """Return 64 bits without a sign. Most are small, so they match ids, terms and revisions."""
+    return some_number(random) if chance(random, 0.1) else random.randrange(7)
+
+
+def text(random: Random) -> str:
+    if chance(random, 0.1):
+        return some_bytes(random, 31).decode(errors="ignore")
+    return random.choice(_TEXTS if chance(random, 0.4) else _TEXTS[:2])
+
+
+def key(random: Random, known: Sequence[bytes] = ()) -> bytes:
+    if chance(random, 0.05):
+        return some_bytes(random, 31)
+    return random.choice(known if known and chance(random, 0.4) else _KEYS)
+
+
+_hints = cache(get_type_hints)
+
+
+def value(random: Random, hint: Any, known: Sequence[bytes] = (), depth: int = 0) -> Any:
+    """Return a value of the type `hint`. Its bytes are often among the `known` ones."""
+    kind, parts = get_origin(hint) or hint, get_args(hint)
+    if kind is Literal:
+        return random.choice(parts)
+    if kind in (Union, UnionType):
+        return value(random, parts[-1] if depth > 8 else random.choice(parts), known, depth + 1)
+    if kind in (list, tuple):
+        count = random.randrange(1 if depth > 6 else 4)
+        return kind(value(random, parts[0], known, depth + 1) for _ in range(count))
+    if hasattr(kind, "_fields"):
+        hints, defaults = _hints(kind), kind._field_defaults
+        names = [n for n in hints if n not in defaults or chance(random, min(1.5 / len(hints), 1))]
+        if {*defaults.values()} == {None}:  # exactly one field is valid
+            names = [random.choice([*hints])]
+            hints = {name: get_args(hints[name])[0] for name in names}
+        return kind(**{name: value(random, hints[name], known, depth + 1) for name in names})
+    return {
+        NoneType: lambda: None,
+        bool: lambda: chance(random, 0.5),
+        int: lambda: -(number(random) >> 1) if chance(random, 0.05) else number(random),
+        float: lambda: random.choice(_FLOATS if chance(random, 0.3) else _FLOATS[:4]),
+        str: lambda: text(random),
+        bytes: lambda: key(random, known),
+    }[kind]()
+
+
+def message(random: Random, kind: Any, known: Sequence[bytes] = ()) -> Any:
+    """Return a protobuf message of the class `kind`."""
+    result = kind()
+    _fill(random, result, known, 0)
+    return result
+
+
+def _fill(random: Random, wire: Any, known: Sequence[bytes], depth: int) -> None:
+    fields = wire.DESCRIPTOR.fields
+    for position, field in enumerate(fields):
+        if not chance(random, 0.8 if position == 0 else min(2 / len(fields) + 0.1, 0.8)):
+            continue
+        place = getattr(wire, field.name)
+        for _ in range(random.randint(1, 3) if field.is_repeated else 1):
+            if field.message_type and depth < 6:
+                _fill(random, place.add() if field.is_repeated else place, known, depth + 1)
+            elif field.is_repeated and not field.message_type:
+                place.append(_scalar(random, field, known))
+            elif not field.message_type:
+                setattr(wire, field.name, _scalar(random, field, known))
+
+
+def _scalar(random: Random, field: Any, known: Sequence[bytes]) -> object:
+    match field.cpp_type:
+        case FieldDescriptor.CPPTYPE_STRING:
+            return key(random, known) if field.type == field.TYPE_BYTES else text(random)
+        case FieldDescriptor.CPPTYPE_BOOL:
+            return True
+        case FieldDescriptor.CPPTYPE_ENUM:
+            valid = random.randrange(len(field.enum_type.values))
+            return random.choice((-1, 99)) if chance(random, 0.05) else valid
+        case FieldDescriptor.CPPTYPE_UINT64:
+            return number(random)
+        case FieldDescriptor.CPPTYPE_INT64:
+            return int.from_bytes(number(random).to_bytes(8), signed=True)
+    return number(random) % 2**31
+
+
+def damaged(random: Random, data: bytes, probability: float = 0.2) -> bytes:
+    return corrupted(random, data) if chance(random, probability) else data
+
+
+def changed_msgpack(random: Random, data: bytes, probability: float = 0.8) -> bytes:
+    """Return valid MessagePack `data`, often with other values in some places."""
+    if not chance(random, probability):
+        return data
+    plain = msgpack.decode(data)
+    for _ in steps(random, 3):
+        plain = _changed(random, plain, is_json=False)
+    return damaged(random, msgpack.encode(plain), 0.1)
+
+
+def changed_json(random: Random, plain: Any, probability: float = 0.8) -> bytes:
+    """Return `plain` as JSON, often with other values in some places."""
+    if not chance(random, probability):
+        return json.dumps(plain).encode()
+    for _ in steps(random, 3):
+        plain = _changed(random, plain, is_json=True)
+    data = json.dumps(plain).replace('"DEEP"', "[" * 5000 + "]" * 5000)
+    return damaged(random, data.replace('"HUGE"', "9" * 5000).encode(), 0.1)
+
+
+def _changed(random: Random, plain: Any, *, is_json: bool) -> Any:
+    """Return a copy in which one part is replaced, removed or repeated."""
+    if isinstance(plain, list | dict) and plain and chance(random, 0.9):
+        items = [*plain.items()] if isinstance(plain, dict) else [*enumerate(plain)]
+        name, item = items[position := random.randrange(len(items))]
+        if chance(random, 0.8):
+            items[position] = name, _changed(random, item, is_json=is_json)
+        elif chance(random, 0.5):
+            del items[position]
+        else:
+            items.insert(position, (value(random, str if is_json else str | int), item))
+        return dict(items) if isinstance(plain, dict) else [item for _, item in items]
+    if isinstance(plain, msgpack.Ext) and chance(random, 0.8):
+        data = bytes(plain.data)
+        data = data[: random.randrange(len(data) + 1)] + text(random).encode()
+        return msgpack.Ext(plain.code, data if chance(random, 0.3) else _like(random, plain.data))
+    if isinstance(plain, bytes) and chance(random, 0.8):
+        with suppress(ValueError, TypeError, RecursionError):  # it can contain MessagePack, too
+            msgpack.decode(plain, type=Raw)
+            return msgpack.encode(_changed(random, msgpack.decode(plain), is_json=False))
+    if type(plain) in (int, float, str, bytes) and chance(random, 0.5):
+        return value(random, type(plain))
+    return _any_plain(random, plain, is_json=is_json)
+
+
+def _like(random: Random, data: Any) -> bytes:
+    """Return `data` with a few other bytes."""
+    position, other = random.randrange(len(data) + 1), some_bytes(random, 3)
+    return bytes(data[:position]) + other + bytes(data[position + len(other) :])
+
+
+def _any_plain(random: Random, old: Any, *, is_json: bool) -> Any:
+    match random.randrange(6):
+        case 0:
+            return random.choice(([], {}, [old], {"a": old}, [old, old], [[]], [None]))
+        case 1 if is_json:
+            return random.choice(("DEEP", "HUGE", "\ud800", 10**400))
+        case 1:
+            return Raw(random.choice(_MSGPACK))
+        case 2 | 3 if not is_json:
+            data = random.choice((b"", b"tuple", b"set", b"frozenset", b"sNaN", b"\x7f" * 2000))
+            extension = msgpack.Ext(random.randrange(16), key(random, [data]))
+            return [extension, old] if chance(random, 0.5) else extension
+    return value(random, None | bool | int | float | str)

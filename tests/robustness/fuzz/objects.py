@@ -1,0 +1,256 @@
+"""Targets for `State` classes: values, and the way from a request to the records of a member."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Iterator
+from contextlib import closing, contextmanager, suppress
+from datetime import UTC, date, datetime, timedelta
+from functools import cache
+from pathlib import Path
+from random import Random
+from tempfile import TemporaryDirectory
+from typing import Annotated, Any
+from uuid import UUID
+
+from msgspec import Meta, msgpack
+
+from raftify import EffectFailure, State, Table, command, context, effect, errors, query
+from raftify.cli.objects.entries import EntryTexts
+from raftify.objects.jobs.idempotency import KEY_PREFIX
+from raftify.objects.jobs.steps import Claim, EndEffect, Operate, RunTimer
+from raftify.objects.leader.executor import Executor, ExecutorJob, Request
+from raftify.objects.state.definition import definition_of
+from raftify.objects.store.jobs import Jobs, decode_job
+from raftify.objects.store.replica import Replica
+from raftify.objects.values.codec import Codec
+from raftify.objects.values.display import show_key, show_value
+from raftify.objects.values.keys import KeyCodec
+from raftify.objects.values.methods import Method
+from raftify.raft.sessions import REQUEST, SESSION_PREFIX
+from tests.robustness.fuzz.inputs import chance, changed_msgpack, damaged, key, number, steps, text
+from tests.robustness.fuzz.inputs import value as some
+from tests.support.states import NotEnoughMoney
+from tests.support.values.samples import EXACT, Color, Pair
+
+_SAMPLES = [*EXACT, (list[Annotated[Any, Meta(ge=0), Meta(max_length=3)]], [1, "a"])]
+_KEY = ("a", b"", -1, UUID(int=1), date.max, datetime(2030, 1, 1, tzinfo=UTC), Color.RED, Pair("a"))
+_KEYS = KeyCodec(tuple[*map(type, _KEY)], "Shop.table")  # type: ignore[misc]
+
+
+@cache
+def _coders(position: int) -> tuple[Codec, Method]:
+    def echo(_self: object, value: object) -> None: ...
+
+    hint = _SAMPLES[position][0]
+    echo.__annotations__ = {"value": hint, "return": hint}
+    return Codec(hint, "Shop.field"), Method(
+        echo, "command", "Shop.echo", (NotEnoughMoney, OSError)
+    )
+
+
+def values(random: Random) -> None:
+    """A record, an argument, a result or a key is decoded or rejected with a typed error."""
+    position = random.randrange(len(_SAMPLES))
+    codec, method = _coders(position)
+    check_value(position, changed_msgpack(random, codec.encode(_SAMPLES[position][1]), 0.95))
+    error = random.choice((NotEnoughMoney("a", missing=1), OSError(2, "a", "b"), KeyError(1)))
+    failure = method.encode_exception(error)
+    with suppress(errors.RaftifyError, *method.raises):
+        method.decode_result(failure[:1] + changed_msgpack(random, failure[1:]))
+    with suppress(errors.MalformedMessage):
+        json.dumps(show_key(_KEYS.layout, packed := damaged(random, _KEYS.pack(_KEY), 1)))
+        _KEYS.unpack(packed)
+
+
+def check_value(position: int, data: bytes) -> None:
+    codec, method = _coders(position)
+    with suppress(errors.MalformedMessage):
+        json.dumps(show_value(data))
+    with suppress(errors.UnsupportedCommand):
+        method.decode_arguments(b"\x81\xa5value" + data)
+    with suppress(errors.OutcomeUnknown):
+        method.decode_result(data.removeprefix(b"\xc1"))
+    with suppress(errors.MalformedMessage):
+        codec.encode(codec.decode(data))
+
+
+@effect(attempts=2)
+def deliver_parcel(weight: float) -> float:
+    return weight
+
+
+class Shop(State):
+    """Its commands pass their arguments to the framework, and check nothing."""
+
+    items: Table[str, Any]
+    days: Table[tuple[datetime, int], bytes]
+    note: Any = None
+
+    @command
+    def put(self, name: str, item: Any) -> Any:
+        self.items[name] = self.note = item
+        return item
+
+    @command(raises=(KeyError,))
+    def take(self, name: str) -> Any:
+        return self.items.pop(name)
+
+    @command
+    def book(self, day: datetime, seat: int, data: bytes) -> None:
+        self.days[day, seat] = data
+
+    @command
+    def drop(self, start: str | None, stop: str | None) -> None:
+        self.items.delete_range(start, stop)
+
+    @command
+    def later(self, when: datetime | timedelta | None, name: str) -> None:
+        context().schedule(when, Shop.take, name).named(name)
+
+    @command
+    def send(self, weight: float) -> None:
+        context().schedule(None, deliver_parcel, weight).then(Shop.sent)
+
+    @command
+    def sent(self, outcome: float | EffectFailure) -> None:
+        self.note = repr(outcome)
+
+    @command
+    def cancel(self, name: str) -> bool:
+        return context().cancel(name)
+
+    @query(raises=(KeyError,))
+    def get(self, name: str) -> Any:
+        return self.items[name]
+
+
+SHOP = definition_of(Shop)
+OPENING = REQUEST.pack(SESSION_PREFIX, 0, 0, 0)
+_NOW = datetime(2030, 1, 1, tzinfo=UTC)
+_TIMES = (
+    None,
+    timedelta(1),
+    timedelta.min,
+    timedelta.max,
+    _NOW,
+    _NOW.replace(1),
+    _NOW.replace(9999),
+)
+
+
+def call(random: Random) -> tuple[Method, bytes]:
+    """Return a method of `Shop` and a call, which can be invalid."""
+    name = random.choice(("a", "b", "x" * 199, "\0" * 250, "x" * 505, text(random)))
+    method_name, *args = random.choice(
+        [
+            ("put", name, {"a": [1, (2.0, {b""})], 1: _NOW}),
+            ("take", name),
+            ("book", _NOW, 1 << random.choice((0, 70, 1100)), b""),
+            ("drop", name, random.choice((None, "b", "y" * 600))),
+            ("later", random.choice(_TIMES), name),
+            ("send", 1.0),
+            ("cancel", name),
+            ("get", name),
+        ]
+    )
+    method = (SHOP.commands | SHOP.queries)[method_name]
+    data = changed_msgpack(random, method.encode_call(args, {}), 0.3)
+    if chance(random, 0.3):
+        idempotency_key = key(random)[:255]
+        data = KEY_PREFIX + bytes([len(idempotency_key)]) + idempotency_key + data
+    return method, data
+
+
+def in_session(random: Random, session_id: int, position: int, data: bytes) -> bytes:
+    numbers = (number(random), number(random)) if chance(random, 0.3) else (position, 0)
+    return damaged(random, REQUEST.pack(SESSION_PREFIX, session_id, *numbers), 0.05) + data
+
+
+def _step(random: Random, replica: Replica) -> bytes:
+    """Return a step of the leader or of an operator."""
+    with closing(replica.reader()) as reader:
+        jobs = [decode_job(data) for _, data in Jobs(reader).listed(b"")]
+    if not jobs or chance(random, 0.4):
+        return msgpack.encode(Claim())
+    job = random.choice(jobs)
+    if chance(random, 0.3):
+        name = job.name if chance(random, 0.7) else text(random)[:60]
+        return msgpack.encode(Operate(random.choice(("retry", "drop", "resume")), name))
+    if not job.effect:
+        return msgpack.encode(RunTimer(job.name, job.key, job.attempts, job.command))
+    ending = job.call, random.choice(("", "error")), some(random, bool)
+    return msgpack.encode(EndEffect(job.name, job.key, job.attempts, *ending))
+
+
+@contextmanager
+def _replica(*, on_disk: bool) -> Iterator[Replica]:
+    with TemporaryDirectory() as directory:
+        replica = Replica(Path(directory) if on_disk else None)
+        replica.reset()
+        replica.entry_is_from_leader = True
+        try:
+            yield replica
+        finally:
+            replica.close(None)
+
+
+def executor(random: Random) -> None:
+    """No request makes the executor or `apply` raise, and all members get the same records."""
+    with _replica(on_disk=chance(random, 0.3)) as leader, _replica(on_disk=False) as follower:
+        runner, now = Executor(SHOP, leader.reader, lambda: 0), 0.0
+
+        def run(count: int, requests: list[Request]) -> list[Any]:
+            space = 0 if chance(random, 0.1) else 1 << 30
+            batch = runner.run(ExecutorJob((1, count), "uid", 0, False, space, requests))
+            if batch.entry:
+                leader.apply(batch.entry)
+                follower.apply(batch.entry)
+                assert EntryTexts(None).describe(batch.entry, None)
+            return batch.results
+
+        run(1, [])
+        opening = Request(OPENING, _NOW.timestamp(), 0)
+        session_id = int.from_bytes(run(2, [opening])[0])
+        for count in steps(random, 12):
+            now += random.choice((0, 1, 2, 100, 86_500)) if chance(random, 0.5) else 0
+            requests = []
+            for position in steps(random, 3):
+                if is_step := chance(random, 0.4):
+                    data = _step(random, leader)
+                else:
+                    data = in_session(random, session_id, 3 * count + position, call(random)[1])
+                requests.append(Request(data, _NOW.timestamp() + now, now, is_step=is_step))
+            run(count + 3, requests)
+        assert Replica.decode(leader.snapshot()).snapshot() == follower.snapshot()
+
+
+@cache
+def filled_shop() -> tuple[Replica, list[bytes]]:
+    """Return a member with records and jobs, and its entries."""
+    replica, entries = Replica(None), list[bytes]()
+    replica.entry_is_from_leader = True
+    runner = Executor(SHOP, replica.reader, lambda: 0)
+
+    def run(*requests: bytes) -> Any:
+        timed = [Request(data, _NOW.timestamp(), 0) for data in requests]
+        batch = runner.run(ExecutorJob((1, len(entries)), "uid", 0, False, 1 << 30, timed))
+        entries.append(batch.entry)
+        replica.apply(batch.entry)
+        return batch.results
+
+    run()
+    session_id = int.from_bytes(run(OPENING)[0])
+    calls = [
+        *(("put", name, [1, _NOW]) for name in "abc"),
+        *(("drop", "b", "c"), ("take", "c"), ("book", _NOW, 1, b""), ("send", 1.0)),
+        ("later", _NOW, "a"),
+    ]
+    run(
+        *(
+            REQUEST.pack(SESSION_PREFIX, session_id, n, 0)
+            + SHOP.commands[name].encode_call(args, {})
+            for n, (name, *args) in enumerate(calls)
+        )
+    )
+    return replica, entries

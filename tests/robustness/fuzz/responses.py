@@ -1,0 +1,154 @@
+"""Targets for the responses that clients and the command line decode and show."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+from argparse import Namespace
+from contextlib import closing, nullcontext, redirect_stderr, redirect_stdout, suppress
+from functools import cache
+from io import BytesIO, TextIOWrapper
+from random import Random
+from typing import Any, get_type_hints
+from unittest.mock import patch
+
+from msgspec import msgpack
+from rich.console import Console
+
+from raftify import errors
+from raftify.cli.commands.describe import show_metrics, show_node
+from raftify.cli.commands.status import show_status
+from raftify.cli.objects import jobs, tables
+from raftify.cli.objects.entries import EntryTexts
+from raftify.coordination.primitives.maps import JsonCodec
+from raftify.coordination.store import protocol
+from raftify.coordination.store.state import Coordination
+from raftify.monitoring.cluster_status import Observations
+from raftify.objects.store.pages import PAGE_PREFIX, answer_page_query
+from raftify.objects.store.records import ChangeEntry
+from raftify.objects.values.methods import encode_failure
+from raftify.objects.watch.change import Change
+from raftify.objects.watch.history import WatchUpdate
+from raftify.objects.watch.remote import decode_update
+from raftify.raft.wire.report import decode_report
+from tests.robustness.fuzz.inputs import chance, changed_json, changed_msgpack, value
+from tests.robustness.fuzz.objects import SHOP, filled_shop
+from tests.support.reports import event, progress, report
+from tests.support.values.samples import Tree
+
+
+def results(random: Random) -> None:
+    """A client returns a result or a change, or raises a typed error."""
+    with suppress(errors.RaftifyError):
+        random.choice((_store_result, _map_value, _update, _entry))(random)
+
+
+def _store_result(random: Random) -> None:
+    method = random.choice([*protocol.COMMANDS.values(), *protocol.QUERIES.values()])
+    if chance(random, 0.3):
+        data = protocol.encode_error(errors.ConfigError("a"))
+        data = data[:1] + changed_msgpack(random, data[1:])
+    else:
+        hint = get_type_hints(getattr(Coordination, method.name))["return"]
+        data = changed_msgpack(random, protocol.encode(value(random, hint)))
+    method.decode_result(data, errors.CommandFailed)
+
+
+def _map_value(random: Random) -> None:
+    JsonCodec(Tree).decode(changed_json(random, {"children": [{}], "next": {}}), b"key")
+
+
+def _update(random: Random) -> None:
+    transactions = msgpack.decode(filled_shop()[1][-1], type=ChangeEntry).transactions
+    data = msgpack.encode(WatchUpdate(1, "uid", transactions))
+    for transaction in decode_update(changed_msgpack(random, data)).transactions:
+        change = Change[Any](SHOP, transaction)
+        repr(change)
+        for table in (lambda shop: shop.items, lambda shop: shop.days):
+            change.records(table)
+            change.deleted_keys(table)
+            change.deleted_ranges(table)
+        if change.changed(lambda shop: shop.note):
+            change.value(lambda shop: shop.note)
+
+
+def _entry(random: Random) -> None:
+    texts = EntryTexts(None)
+    for entry in filled_shop()[1]:
+        texts.describe(changed_msgpack(random, entry, 0.5), None)
+
+
+class _Member:
+    """Answers the first requests of the command line for the records of `filled_shop`."""
+
+    def __init__(self, random: Random) -> None:
+        self._random, self._count = random, 0
+
+    async def query(self, data: bytes, *, stale: bool) -> bytes:
+        self._count += 1
+        if self._count > 3:
+            raise errors.NodeStopped("the node has stopped")
+        with closing(filled_shop()[0].reader()) as reader:
+            page = answer_page_query(reader, data).removeprefix(PAGE_PREFIX)
+        return PAGE_PREFIX + changed_msgpack(self._random, page, 0.6)
+
+    async def request(self, data: bytes) -> bytes:
+        failure = encode_failure(errors.Rejected("a"))
+        return failure[:1] + changed_msgpack(self._random, failure[1:])
+
+
+def command_line(random: Random) -> None:
+    """The commands print any report or page of records, or raise a typed error."""
+    out = TextIOWrapper(BytesIO(), "utf-8")
+    with redirect_stdout(out), redirect_stderr(out), suppress(errors.RaftifyError):
+        if chance(random, 0.3):
+            _show_report(random, Console(file=out, markup=False))
+        else:
+            _show_records(random)
+
+
+def _show_records(random: Random) -> None:
+    arguments = Namespace(
+        addresses=["node:1"], until=None, stale=False, raw=chance(random, 0.5), limit=0,
+        table=random.choice([*SHOP.fields]), first=random.choice((None, ["a"])), last=None,
+        reverse=False, action="retry", names=["a"], all=False,
+    )  # fmt: skip
+    show = random.choice(
+        (tables._describe_tables, tables._describe_records, jobs.list_jobs, jobs.operate)
+    )
+    client = nullcontext(_Member(random))
+    with (
+        patch.object(tables, "open_client", lambda _: client),
+        patch.object(jobs, "open_client", lambda _: client),
+    ):
+        asyncio.run(show(arguments))
+
+
+@cache
+def _report() -> Any:
+    return report(
+        1,
+        membership={"voters": [1, 2], "learners": [3], "peers": {1: {"address": "n:1"}}},
+        peers=progress(2, last_contact_seconds=1.5),
+        problems=[event("disk", 1.5)],
+        events=[event("election", 2)],
+        last_contact_seconds={2: 1},
+        latency={"commit": {"counts": [1], "sum": 0.5}},
+        counts={"jobs_dead": 1},
+    ).as_dict()
+
+
+def _show_report(random: Random, console: Console) -> None:
+    decoded = decode_report(changed_json(random, _report()).decode(errors="replace"))
+    observed = Observations(["n:1", "n:2"])
+    observed.record("n:1", decoded, 0)
+    observed.record("n:2", report(2), 0)
+    json.dumps(decoded.as_dict())
+    status = observed.status(0)
+    match random.randrange(8):  # printing takes long
+        case 1:
+            show_status(console, status)
+        case 2:
+            show_node(console, decoded)
+        case 3:
+            show_metrics(console, decoded)

@@ -1,0 +1,34 @@
+"""The fuzz targets. A target takes its input from a `Random`, and raises if it finds a fault."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from importlib import import_module
+from random import Random
+
+#: By the name of its function: the module of a target, and a pattern for the modules whose
+#: branches guide the fuzzer. Instrumented code is slow, and others would hide the progress.
+TARGETS = {
+    "commands": ("coordination", r"coordination\.store|raft\.sessions"),
+    "executor": ("objects", r"objects\.(leader\.(executor|sessions)|jobs|state|store|values)"),
+    "machines": ("examples", r"^examples\.(?!support)"),
+    "values": ("objects", r"objects\.values"),
+    "service": ("cluster", r"objects\.(member|jobs|store|watch|leader\.(pipeline|shapes))"),
+    "etcd": ("cluster", r"coordination\.(etcd|store)"),
+    "administration": ("cluster", r"\.membership\.|raft\.peers|node\.service|loop\.(conf|prop)"),
+    "protobuf": ("wire", r"raft\.wire|confchange_codec|raft\.peers"),
+    "metadata": ("wire", r"protocol\.handshake|raft\.peers"),
+    "core": ("wire", r"raftify\.core"),
+    "results": ("responses", r"objects\.(watch|values\.(keys|display))|\.protocol|\.entries"),
+    "command_line": ("responses", r"cli\.|wire\.report|cluster_status|values\.(keys|display)"),
+    "snapshots": ("files", r"store\.(snapshot|replica)|raft\.sessions|backup_file|_receiver"),
+    "certificates": ("files", r"connection\.(authority|secret)"),
+}
+
+
+def load(name: str) -> Callable[[Random], None]:
+    """Import a target. The fuzzer can instrument only modules that are not imported yet."""
+    target: Callable[[Random], None] = getattr(
+        import_module(f"{__package__}.{TARGETS[name][0]}"), name
+    )
+    return target

@@ -1,0 +1,74 @@
+"""Runs each fuzz target on a few inputs, and repeats the faults that were found."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from random import Random
+from typing import Any
+
+import pytest
+from msgspec import msgpack
+
+from raftify import TlsConfig, errors
+from raftify.objects.store.pages import RecordPage
+from raftify.objects.values.codec import Codec
+from raftify.objects.values.methods import failure_message
+from raftify.objects.values.scalars import Extension
+from raftify.raft.transport.connection.trust import Revocations
+from tests.robustness.fuzz.files import certificate_files, with_der
+from tests.robustness.fuzz.inputs import Decisions
+from tests.robustness.fuzz.targets import TARGETS, load
+
+#: The number of inputs for the targets that are slow.
+_COUNTS = {"service": 3, "etcd": 4, "administration": 4, "executor": 10, "machines": 12}
+_COUNTS |= {"commands": 30, "core": 30, "command_line": 30}
+
+
+@pytest.mark.parametrize("name", TARGETS)
+def test_a_target_finds_no_fault_in_its_first_inputs(name: str) -> None:
+    target = load(name)
+    for seed in range(_COUNTS.get(name, 150)):
+        target(Decisions(Random(seed).randbytes(4096)))
+
+
+@pytest.mark.parametrize("zone", [b"__init__/a", b"Europe/__init__/a"])
+def test_a_time_zone_selects_no_module(zone: bytes) -> None:
+    """With the package `tzdata`, `ZoneInfo` raises TypeError for these keys."""
+    data = msgpack.encode(msgpack.Ext(Extension.TIME.value, bytes(8) + b"z" + zone))
+    with pytest.raises(errors.MalformedMessage, match="the time zone is invalid"):
+        Codec(Any, "Shop.note").decode(data)
+
+
+@pytest.mark.parametrize("data", [b"\xc1", b"\xc1\x91\x90", b"\xc1\x92\xa1\xff\xa0"])
+def test_the_failure_in_a_response_can_be_invalid(data: bytes) -> None:
+    with pytest.raises(errors.MalformedMessage):
+        failure_message(data)
+
+
+def test_a_page_can_have_invalid_unicode() -> None:
+    with pytest.raises(errors.QueryFailed):
+        RecordPage.decode(b"\x82\xa5shape\xc0\xa7periods\x81\xa1a\x94\x00\x00\xa1\xff\x00")
+
+
+def revocations(directory: Path, **changed: bytes) -> Revocations:
+    for name, pem in (certificate_files() | changed).items():
+        (directory / f"{name}.pem").write_bytes(pem)
+    files = {name: directory / f"{name}.pem" for name in ("cert", "key", "crl")}
+    return Revocations(TlsConfig(ca_cert=directory / "ca.pem", **files))  # type: ignore[arg-type]
+
+
+def replaced(name: str, old: bytes, new: bytes) -> bytes:
+    return with_der(certificate_files()[name], lambda der: der.replace(old, new, 1))
+
+
+def test_a_revocation_list_can_have_an_unknown_version(tmp_path: Path) -> None:
+    with pytest.raises(errors.ConfigError, match="not a valid CRL version"):
+        revocations(tmp_path, crl=replaced("crl", b"\2\1\1", b"\2\1\7"))
+
+
+@pytest.mark.parametrize(
+    ("old", "new"), [(b"\2\1\2", b"\2\1\7"), (b"a.member", b"\xff.member")], ids=["version", "name"]
+)
+def test_an_unreadable_certificate_is_rejected(tmp_path: Path, old: bytes, new: bytes) -> None:
+    with pytest.raises(errors.CertificateRejected, match="cannot check"):
+        revocations(tmp_path).contains(replaced("cert", old, new))
