@@ -69,7 +69,8 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
 @pytest.fixture(autouse=True, scope="session")
 def _no_profile() -> None:
     """A command without an address must not reach the developer's own cluster."""
-    os.environ.pop("RAFTIFY_ADDRESS", None)
+    for name in ("ADDRESS", "SECRET", "SECRET_FILE", "INSECURE"):
+        os.environ.pop(f"RAFTIFY_{name}", None)
     os.environ["RAFTIFY_PROFILE"] = os.devnull
 
 

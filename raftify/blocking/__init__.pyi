@@ -27,6 +27,7 @@ from raftify.raft.api.service_calls import Leadership
 from raftify.raft.client.endpoints import Connect, EndpointTracker
 from raftify.raft.client.membership import Members
 from raftify.raft.config import Config
+from raftify.raft.config.protection import Secrets
 from raftify.raft.node.node import RaftNode
 from raftify.raft.node.shared.state import RuntimeConfig
 from raftify.raft.node.status.report import EntryDecoder
@@ -63,7 +64,14 @@ __all__ = [
 
 class Client(Generic[S]):
     def __init__(
-        self, state: type[S], /, *, cluster: str | Sequence[str], config: Config | None = None
+        self,
+        state: type[S],
+        /,
+        *,
+        cluster: str | Sequence[str],
+        secret: Secrets | None = None,
+        insecure: bool = False,
+        config: Config | None = None,
     ) -> None: ...
     def call(
         self, command: Callable[Concatenate[S, P], R], /, *args: P.args, **kwargs: P.kwargs
@@ -113,6 +121,8 @@ class Node(Generic[S]):
         rejoin: bool = False,
         listen_address: str | None = None,
         peer_address: str | None = None,
+        secret: Secrets | None = None,
+        insecure: bool = False,
         config: Config | None = None,
         subprocess: bool = False,
         exit_on_failure: bool = True,
@@ -177,6 +187,8 @@ class Raft(Generic[Machine_co]):
         *,
         listen_address: str | None = None,
         peer_address: str | None = None,
+        secret: Secrets | None = None,
+        insecure: bool = False,
         transport: Transport | None = None,
         random: Random | None = None,
     ) -> Raft[Machine]: ...
@@ -238,6 +250,8 @@ class Raft(Generic[Machine_co]):
         rejoin: bool = False,
         listen_address: str | None = None,
         peer_address: str | None = None,
+        secret: Secrets | None = None,
+        insecure: bool = False,
         config: Config | None = None,
     ) -> AbstractContextManager[Raft[Machine]]: ...
     def ping(self, *, timeout: float | None = None) -> None: ...
@@ -269,6 +283,8 @@ class Raft(Generic[Machine_co]):
         *,
         identity: str = "",
         timeout: float | None = None,
+        secret: Secrets | None = None,
+        insecure: bool = False,
         config: Config | None = None,
     ) -> ClusterJoinTicket: ...
     def run(self) -> None: ...
@@ -473,13 +489,21 @@ class Queue(Generic[V]):
     ) -> AbstractContextManager[Job[V]]: ...
 
 def connect(
-    cluster: str | Iterable[str], /, *, timeout: float = 10.0, config: Config | None = None
+    cluster: str | Iterable[str],
+    /,
+    *,
+    timeout: float = 10.0,
+    secret: Secrets | None = None,
+    insecure: bool = False,
+    config: Config | None = None,
 ) -> Cluster: ...
 def create_client(
     addr: str | Sequence[str],
     *,
     timeout: float = 10.0,
     cluster_id: str = "",
+    secret: Secrets | None = None,
+    insecure: bool = False,
     config: Config | None = None,
     connect: Connect = ...,
     source: random.Random | None = None,
@@ -490,6 +514,9 @@ def serve(
     cluster: str | Iterable[str],
     data_dir: str | os.PathLike[str],
     gateway: str | None = None,
+    secret: Secrets | None = None,
+    insecure: bool = False,
+    config: Config | None = None,
     **options: Any,
 ) -> Cluster: ...
 def serve_http(

@@ -10,7 +10,7 @@ from contextlib import suppress
 from functools import cache
 
 from raftify.cli.commands.backup import add_backup
-from raftify.cli.commands.certs import add_certs
+from raftify.cli.commands.certs import add_certs, add_secret
 from raftify.cli.commands.cluster import add_cluster, add_member
 from raftify.cli.commands.completion import add_completion
 from raftify.cli.commands.describe import add_describe
@@ -113,6 +113,7 @@ def make_parser(prog: str = PROGRAM) -> argparse.ArgumentParser:
     add_jobs(commands)
     add_recover(commands)
     add_backup(commands)
+    add_secret(commands)
     add_certs(commands)
     add_serve(commands)
     add_replay(commands)

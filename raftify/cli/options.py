@@ -11,6 +11,8 @@ from typing import TYPE_CHECKING, Final, TypeAlias
 from raftify.cli.format import Decoders
 from raftify.raft.client import RaftServiceClient, create_client
 from raftify.raft.config import Config, TlsConfig
+from raftify.raft.config.protection import with_environment
+from raftify.raft.config.secret import Secret, read_secret_file
 
 if TYPE_CHECKING:
     from raftify.monitoring.poller import ClusterPoller
@@ -102,7 +104,13 @@ def add_address(parser: argparse.ArgumentParser, *, timeout: float, single: bool
         "--cluster-id", default="", metavar="ID", help="reject nodes of any other cluster"
     )
     tls = parser.add_argument_group(
-        "TLS", "for clusters that use it; docs/operations/security.md describes the certificates"
+        "secret or certificates", "for clusters that use them; see docs/operations/security.md"
+    )
+    add_secret_file(tls)
+    tls.add_argument(
+        "--insecure",
+        action="store_true",
+        help="ignore the secret and the certificates of the environment and the profile",
     )
     tls.add_argument(
         "--certs",
@@ -123,6 +131,22 @@ def add_address(parser: argparse.ArgumentParser, *, timeout: float, single: bool
         metavar="NAME",
         help="DNS name in the node's certificate, if it does not contain the host in ADDR",
     )
+
+
+def add_secret_file(parser: argparse._ActionsContainer) -> None:
+    """Add `--secret-file`. No option takes the secret itself, because `ps` would show it."""
+    parser.add_argument(
+        "--secret-file",
+        metavar="FILE",
+        help="file with the secret of the cluster (default: $RAFTIFY_SECRET, or the file "
+        "$RAFTIFY_SECRET_FILE)",
+    )
+
+
+def secret_option(arguments: argparse.Namespace) -> tuple[Secret, ...] | None:
+    """Return the secrets in the file of `--secret-file`; None without the option."""
+    file = arguments.secret_file
+    return None if file is None else read_secret_file(file, "--secret-file")
 
 
 def _as_list(address: str) -> list[str]:
@@ -158,8 +182,9 @@ def open_poller(
 
 
 def client_config(arguments: argparse.Namespace) -> Config:
-    """Return the TLS settings in the arguments of `add_address`."""
-    return Config(tls=_tls_config(arguments))
+    """Return the secret or the TLS settings for the arguments of `add_address`."""
+    secret, tls = secret_option(arguments), _tls_config(arguments)
+    return with_environment(Config(secret=secret, tls=tls, insecure=arguments.insecure))
 
 
 def _tls_config(arguments: argparse.Namespace) -> TlsConfig | None:

@@ -11,9 +11,11 @@ from typing import Any, Final
 from raftify.errors import ConfigError
 from raftify.errors.text import printable
 from raftify.raft.config.load import ADDRESS_VARIABLE, PROFILE_VARIABLE, read_toml
+from raftify.raft.config.protection import SECRET_VARIABLES
 
-_PATHS: Final = ("certs", "ca_cert", "cert", "key")
+_PATHS: Final = ("secret_file", "certs", "ca_cert", "cert", "key")
 _KEYS: Final = ("address", "cluster_id", "server_name", *_PATHS)
+_CERTS_VARIABLE: Final = "RAFTIFY_TLS__DIRECTORY"
 _DEFAULT_PROFILE: Final = "raftify/profile.toml"
 _ADDRESSES: Final = re.compile(r"[^=/]*:\d+(,.*)?")
 
@@ -58,10 +60,18 @@ class ProfileParser(argparse.ArgumentParser):
             default = self._default_address(profile, args[at:])
             args = [*args[:at], default.split(",")[0] if single else default, *args[at:]]
         parsed, rest = super().parse_known_args(args, namespace)
-        if parsed.certs is None and (directory := os.environ.get("RAFTIFY_TLS__DIRECTORY")):
+        # The options win over the variables, and these over the profile.
+        has_secret = any(map(os.environ.get, SECRET_VARIABLES))
+        is_chosen = parsed.insecure or parsed.secret_file is not None or parsed.certs is not None
+        if not is_chosen and (directory := os.environ.get(_CERTS_VARIABLE)):
+            if has_secret:
+                self.error(f"the environment has a secret and {_CERTS_VARIABLE}: unset one of them")
             parsed.certs = Path(directory)
-        has_certificates = any(getattr(parsed, key) for key in _PATHS)
-        for key in profile.keys() - {"address", *(_PATHS if has_certificates else ())}:
+        has_files = any(getattr(parsed, key) for key in _PATHS)
+        ignored = {"address", *(_PATHS if is_chosen or has_secret or has_files else ())}
+        if parsed.insecure or parsed.secret_file or (has_secret and not has_files):
+            ignored.add("server_name")
+        for key in profile.keys() - ignored:
             setattr(parsed, key, getattr(parsed, key) or profile[key])
         return parsed, rest
 

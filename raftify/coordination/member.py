@@ -13,10 +13,11 @@ from raftify.coordination.store.callers import MemberCaller
 from raftify.coordination.store.key_values import KeyValueStore
 from raftify.coordination.store.machine import CoordinationMachine
 from raftify.coordination.store.watches import WatchHub
-from raftify.errors import ConfigError, LocalApplyPending, NodeStopped, OutcomeUnknown, Rejected
+from raftify.errors import LocalApplyPending, NodeStopped, OutcomeUnknown, Rejected
 from raftify.raft.api.monitor import NodeMonitor
 from raftify.raft.api.raft import Raft
 from raftify.raft.config import Config
+from raftify.raft.config.protection import with_arguments
 
 #: Seconds between two calls of `expire`. The time since the last one is lost with the leader.
 _MAX_INTERVAL: Final = 0.5
@@ -27,9 +28,7 @@ class EmbeddedMember:
     """The node of `serve`. `options` are the arguments of `Raft.open`."""
 
     def __init__(self, *, address: str, config: Config | None = None, **options: Any) -> None:
-        config = Config() if config is None else config
-        if not isinstance(config, Config):
-            raise ConfigError(f"config must be a Config, not {type(config).__name__}")
+        config = with_arguments(config)
         self._options = {"address": address, "config": config, **options}
         inspect.signature(Raft.open).bind(None, **self._options)  # reports a wrong name now
         self._raft: Raft[CoordinationMachine] | None = None

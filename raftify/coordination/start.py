@@ -17,11 +17,23 @@ from raftify.coordination.store.watches import WatchHub
 from raftify.errors.arguments import seconds
 from raftify.raft.client import create_client
 from raftify.raft.config import Config
+from raftify.raft.config.protection import (
+    Secrets,
+    check_protected,
+    with_arguments,
+    with_environment,
+)
 from raftify.raft.peers import Address
 
 
 def connect(
-    cluster: str | Iterable[str], /, *, timeout: float = 10.0, config: Config | None = None
+    cluster: str | Iterable[str],
+    /,
+    *,
+    timeout: float = 10.0,
+    secret: Secrets | None = None,
+    insecure: bool = False,
+    config: Config | None = None,
 ) -> Cluster:
     """Return a client of the coordination service, for a `with` block. Each process needs its own.
 
@@ -33,6 +45,7 @@ def connect(
     Args:
         cluster: `host:port` of one or more members.
         timeout: seconds for each request, with its retries. It does not limit the wait for a lock.
+        secret, insecure: see `create_client`.
         config: its TLS settings and message sizes apply to the client.
 
     Raises:
@@ -40,12 +53,13 @@ def connect(
     """
     addresses: Any = [*cluster] if isinstance(cluster, Iterator) else cluster
     timeout = seconds(timeout, 10.0)
+    config = with_environment(with_arguments(config, secret, insecure=insecure))
     new_client = partial(create_client, addresses, timeout=timeout, config=config)
 
     @asynccontextmanager
     async def backend() -> AsyncIterator[tuple[StoreCaller, RemoteEvents]]:
         async with new_client() as client:
-            events = RemoteEvents(client, config or Config())
+            events = RemoteEvents(client, config)
             try:
                 yield StoreCaller(client), events
             finally:
@@ -61,6 +75,9 @@ def serve(
     cluster: str | Iterable[str],
     data_dir: str | os.PathLike[str],
     gateway: str | None = None,
+    secret: Secrets | None = None,
+    insecure: bool = False,
+    config: Config | None = None,
     **options: Any,
 ) -> Cluster:
     """Return the coordination service with a member in this process, for a `with` block.
@@ -69,16 +86,19 @@ def serve(
     The block is entered immediately, and requests wait for a leader until their timeout.
 
     Args:
-        address, cluster, data_dir, options: the arguments of `Raft.open`.
+        address, cluster, data_dir, secret, insecure, config, options: the arguments of `Raft.open`.
         gateway: `host:port` for the JSON form of the etcd API. It needs the extra `http`.
 
     Raises:
         ConfigError: an argument is invalid.
         RaftifyError: in the block, if the node cannot start or fails; see `Raft.open`.
     """
+    config = with_environment(with_arguments(config, secret, insecure=insecure))
     if gateway is not None:
-        Address.parse(gateway)
-    member = EmbeddedMember(address=address, cluster=cluster, data_dir=data_dir, **options)
+        check_protected(config, [Address.parse(gateway)])
+    member = EmbeddedMember(
+        address=address, cluster=cluster, data_dir=data_dir, config=config, **options
+    )
 
     @asynccontextmanager
     async def backend() -> AsyncIterator[tuple[MemberCaller, WatchHub]]:

@@ -55,7 +55,7 @@ def add_console(
 
     Args:
         addresses: `host:port` of one or more members.
-        config: its TLS settings apply to the calls to the nodes.
+        config: its secret or TLS settings apply to the calls to the nodes; see `Config.secret`.
         cluster_id: reject nodes of other clusters.
         timeout: seconds after which a node counts as not answering.
         allowed_hosts: names under which a browser may open the page, in addition to IP addresses,

@@ -10,6 +10,7 @@ from typing import Final, Self
 from raftify.errors import ConfigError, RaftifyError
 from raftify.monitoring.cluster_status import ClusterStatus, Observations
 from raftify.raft.config import Config
+from raftify.raft.config.protection import with_environment
 from raftify.raft.peers import Address
 from raftify.raft.transport import connect
 from raftify.raft.wire.report import NodeReport
@@ -31,7 +32,7 @@ class ClusterPoller:
         if isinstance(addresses, str) or not addresses:
             raise ConfigError("addresses must be a list with the host:port of at least one member")
         self.observations = Observations([*map(Address.parse, addresses)], cluster_id)
-        self._config = config
+        self._config = with_environment(config)
         self._timeout = timeout
         self._tasks: dict[str, asyncio.Task[None]] = {}
         self._complete = asyncio.Event()

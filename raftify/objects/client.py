@@ -8,6 +8,7 @@ from typing import Self, cast
 from raftify.objects.caller import S, StateCaller
 from raftify.raft.client import RaftServiceClient, create_client
 from raftify.raft.config import Config
+from raftify.raft.config.protection import Secrets, with_arguments
 
 
 class Client(StateCaller[S]):
@@ -20,6 +21,7 @@ class Client(StateCaller[S]):
 
     Args:
         cluster: `host:port` of one or more members.
+        secret, insecure: see `create_client`.
         config: its TLS settings, message sizes and `proposal_timeout` apply to the client.
 
     Raises:
@@ -27,8 +29,16 @@ class Client(StateCaller[S]):
     """
 
     def __init__(
-        self, state: type[S], /, *, cluster: str | Sequence[str], config: Config | None = None
+        self,
+        state: type[S],
+        /,
+        *,
+        cluster: str | Sequence[str],
+        secret: Secrets | None = None,
+        insecure: bool = False,
+        config: Config | None = None,
     ) -> None:
+        config = with_arguments(config, secret, insecure=insecure)
         super().__init__(state, config)
         self._client = create_client(cluster, timeout=self._config.proposal_timeout, config=config)
         self._connect(self._client)

@@ -24,6 +24,7 @@ from raftify.objects.store.replica import Replica
 from raftify.raft.api.monitor import NodeMonitor
 from raftify.raft.api.raft import Raft
 from raftify.raft.config import Config
+from raftify.raft.config.protection import Secrets, with_arguments
 
 
 class Node(Member[S]):
@@ -40,6 +41,7 @@ class Node(Member[S]):
         subprocess: run commands in a child process instead of a thread. Then a command that
             crashes, takes all memory or hangs in C code fails alone. The child imports the module
             of `state` at the start, so it does not see values that the program assigns later.
+            It does not inherit RAFTIFY_SECRET and RAFTIFY_SECRET_FILE.
         exit_on_failure: applies only to `lifespan`.
 
     Raises:
@@ -61,11 +63,13 @@ class Node(Member[S]):
         rejoin: bool = False,
         listen_address: str | None = None,
         peer_address: str | None = None,
+        secret: Secrets | None = None,
+        insecure: bool = False,
         config: Config | None = None,
         subprocess: bool = False,
         exit_on_failure: bool = True,
     ) -> None:
-        super().__init__(state, config)
+        super().__init__(state, with_arguments(config, secret, insecure=insecure))
         self._exit_on_failure = check_bool("exit_on_failure", exit_on_failure)
         self._data_dir = data_dir
         self._code = ClassCode(self._definition) if check_bool("subprocess", subprocess) else None

@@ -299,7 +299,8 @@ async def _remove(client: RaftServiceClient, arguments: argparse.Namespace) -> M
             )
         print_warning(f"node {missing} is not a member")
     if arguments.block:
-        has_tls = client_config(arguments).tls is not None
+        config = client_config(arguments)
+        has_tls = config.tls is not None and config.secret is None
         for unnamed in (i for i in ids if has_tls and not membership.peers[i].name):
             raise ConfChangeRejected(
                 f"node {unnamed} has not reported the name in its certificate: use `member block "

@@ -14,7 +14,7 @@ from pathlib import Path
 from typing import Any
 
 from raftify.cli.format import Decoders, import_callable
-from raftify.cli.options import Commands, add_command
+from raftify.cli.options import Commands, add_command, add_secret_file, secret_option
 from raftify.cli.output import print_result
 from raftify.concurrency.event_loop import new_event_loop
 from raftify.concurrency.files import private_opener, reject_links
@@ -27,6 +27,7 @@ from raftify.errors import (
     StorageError,
 )
 from raftify.raft.config import Config
+from raftify.raft.config.protection import SECRET_VARIABLES, with_arguments
 from raftify.raft.storage.backend import LOG_NAMES, sync_directory
 from raftify.raft.storage.records.directory import CONFLICT_FILE
 
@@ -59,6 +60,8 @@ def add_serve(commands: Commands) -> None:
     )
     add("--data-dir", required=True, metavar="DIR", help="for the data of this node")
     add("--config", metavar="FILE", help="TOML settings; RAFTIFY_* variables take precedence")
+    add_secret_file(serve)
+    add("--insecure", action="store_true", help="run without a secret, also outside loopback")
     add("--certs", metavar="DIR", help="use TLS, with a directory that `certs issue` has created")
     add("--backend", choices=("lmdb", "rocksdb"), default="lmdb", help="default: lmdb")
     add("--initial-size", type=int, metavar="N", help="number of nodes that create the cluster")
@@ -75,11 +78,23 @@ def add_serve(commands: Commands) -> None:
     add("--log-level", choices=levels, default="info", help="default: info")
 
 
-def _serve(arguments: argparse.Namespace, _decoders: Decoders) -> None:
+def _load_config(arguments: argparse.Namespace) -> Config:
+    """Return the settings. The options for the protection win over the variables."""
     if arguments.certs == "":  # for example, from a shell variable that is not set
         raise ConfigError("--certs is empty: pass a directory, or omit the option for no TLS")
-    certs = {"RAFTIFY_TLS__DIRECTORY": arguments.certs} if arguments.certs else {}
-    config = Config.load(arguments.config, environment=os.environ | certs)
+    secret, variables = secret_option(arguments), dict(os.environ)
+    if secret or arguments.certs or arguments.insecure:
+        variables |= dict.fromkeys(SECRET_VARIABLES, "")
+    if secret:
+        variables.pop("RAFTIFY_TLS__DIRECTORY", None)
+    if arguments.certs:
+        variables["RAFTIFY_TLS__DIRECTORY"] = arguments.certs
+    config = Config.load(arguments.config, environment=variables)
+    return with_arguments(config, secret, insecure=arguments.insecure)
+
+
+def _serve(arguments: argparse.Namespace, _decoders: Decoders) -> None:
+    config = _load_config(arguments)
     if arguments.state is not None and arguments.gateway is not None:
         raise ConfigError("--gateway belongs to the coordination service: omit it or the class")
     if arguments.console and arguments.http is None:

@@ -23,6 +23,7 @@ from raftify.objects.leader.child_main import LENGTH_BYTES, Ending, Launch, dige
 from raftify.objects.leader.executor import IDLE, MAX_ENTRY_BYTES
 from raftify.objects.state.definition import Definition
 from raftify.objects.store.replica import Replica
+from raftify.raft.config.protection import SECRET_VARIABLES
 
 #: Seconds for the import of the class, and for the end of a child.
 _START_TIMEOUT: Final = 120.0
@@ -187,10 +188,14 @@ def _spawn(descriptors: tuple[int, int], path: list[str]) -> subprocess.Popen[by
     """Start a new interpreter. With -P, it imports nothing from the current directory."""
     flags = subprocess._args_from_interpreter_flags()  # type: ignore[attr-defined]  # as multiprocessing
     arguments = [sys.executable, *flags, "-P", "-c", _PROGRAM, *map(str, descriptors), *path]
+    # Commands need no secret, and a program that they start would inherit it.
+    environment = {name: text for name, text in os.environ.items() if name not in SECRET_VARIABLES}
     stop_signals = [signal.Signals[name] for name in child_main.STOP_SIGNALS]
     mask = signal.pthread_sigmask(signal.SIG_BLOCK, stop_signals)
     try:
-        return subprocess.Popen(arguments, stdin=subprocess.DEVNULL, pass_fds=descriptors)  # noqa: S603 - this package
+        return subprocess.Popen(  # noqa: S603 - this package
+            arguments, stdin=subprocess.DEVNULL, pass_fds=descriptors, env=environment
+        )
     finally:
         signal.pthread_sigmask(signal.SIG_SETMASK, mask)
 

@@ -4,11 +4,14 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Iterable
+from dataclasses import replace
 from random import Random
 
 from raftify.errors import ConfigError
 from raftify.errors.arguments import check_bool, check_int, short_repr
 from raftify.raft.config import Config
+from raftify.raft.config.protection import check_protected, with_environment
+from raftify.raft.config.secret import SecretTls
 from raftify.raft.node.start.discovery import ClusterSettings
 from raftify.raft.peers import Address, check_machine_name, reachable_address
 from raftify.raft.state_machine import AbstractStateMachine
@@ -22,7 +25,6 @@ def check_bootstrap(
     raft_addr: str,
     log_storage: object,
     fsm: object,
-    config: object,
     logger: object,
     transport: object,
     random: object,
@@ -39,15 +41,11 @@ def check_bootstrap(
             f"log_storage must be a StableStorage, not {type(log_storage).__name__}: "
             "use LmdbStorage.create"
         )
-    return check_machine("raft_addr", raft_addr, "fsm", fsm, config)
+    return check_machine("raft_addr", raft_addr, "fsm", fsm)
 
 
-def check_machine(
-    address_name: str, address: str, machine_name: str, machine: object, config: object
-) -> Address:
+def check_machine(address_name: str, address: str, machine_name: str, machine: object) -> Address:
     """Check the arguments that `bootstrap` and `open` have in common; return the parsed address."""
-    if not isinstance(config, Config):
-        raise ConfigError(f"config must be a Config, not {type(config).__name__}")
     parsed = reachable_address(address_name, address)
     if not isinstance(machine, AbstractStateMachine):
         raise ConfigError(
@@ -62,6 +60,16 @@ def check_machine(
     return parsed
 
 
+def node_config(config: Config, addresses: Iterable[str | None]) -> Config:
+    """Return the settings of a node that uses gRPC, and that clients can call at `addresses`."""
+    config = with_environment(config)
+    if not isinstance(config.tls, SecretTls):
+        return config
+    hosts = [Address.parse(address).host for address in addresses if address is not None]
+    hosts += ["localhost", "127.0.0.1", "::1"]
+    return replace(config, tls=replace(config.tls, hosts=tuple(dict.fromkeys(hosts))))
+
+
 def create_transport(
     address: Address,
     listen_address: str | None,
@@ -71,9 +79,12 @@ def create_transport(
 ) -> GrpcTransport:
     """Check the addresses of this node; return a transport that will listen on them."""
     listen = address if listen_address is None else Address.parse(listen_address)
-    if peer_address is None:
+    peer = None if peer_address is None else reachable_address("peer_address", peer_address)
+    # If only `address` is outside loopback, a proxy forwards the calls of other machines.
+    if warning := check_protected(config, filter(None, (listen, address, peer))):
+        logger.warning("%s", warning)
+    if peer is None:
         return GrpcTransport(listen, config, logger)
-    peer = reachable_address("peer_address", peer_address)
     for_peers = peer if listen_address is None else f"{listen.host}:{peer.port}"
     if peer == address or for_peers == listen:
         raise ConfigError(f"peer_address {peer} is the port for clients: choose another port")

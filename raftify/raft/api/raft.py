@@ -41,6 +41,7 @@ from raftify.raft.api.arguments import (
     cluster_settings,
     create_transport,
     machine_name,
+    node_config,
 )
 from raftify.raft.api.leader_tasks import LeaderCallback, LeaderTask
 from raftify.raft.api.monitor import NodeMonitor
@@ -52,6 +53,7 @@ from raftify.raft.client.payloads import message as checked_message
 from raftify.raft.client.payloads import payload, payloads
 from raftify.raft.client.session import Session
 from raftify.raft.config import Config
+from raftify.raft.config.protection import Secrets, with_arguments
 from raftify.raft.node.node import RaftNode
 from raftify.raft.node.shared.state import RuntimeConfig
 from raftify.raft.node.start.discovery import ClusterSettings
@@ -99,6 +101,7 @@ class Raft(MembershipChanges, ServiceCalls, Generic[Machine_co]):
 
     def __init__(self, node: RaftNode[Machine_co]) -> None:
         self._node: RaftNode[Machine_co] = node
+        self._has_secret = node.config.secret is not None
         self._monitor = NodeMonitor(str(node.state.address), node.config, node)
         self._task: asyncio.Task[None] | None = None
         self._block: InterruptedBlock | None = None
@@ -117,6 +120,8 @@ class Raft(MembershipChanges, ServiceCalls, Generic[Machine_co]):
         *,
         listen_address: str | None = None,
         peer_address: str | None = None,
+        secret: Secrets | None = None,
+        insecure: bool = False,
         transport: Transport | None = None,
         random: Random | None = None,
     ) -> Raft[Machine]:
@@ -140,6 +145,7 @@ class Raft(MembershipChanges, ServiceCalls, Generic[Machine_co]):
             listen_address: `host:port` to listen on if it differs from `raft_addr`, for example
                 "0.0.0.0:7171" behind NAT or in a container with a published port.
             peer_address: a separate port for the members; see `open`.
+            secret, insecure: see `open`.
             transport: gRPC by default.
             random: source of the random election timeouts. Use a seeded one to repeat a run.
 
@@ -149,11 +155,12 @@ class Raft(MembershipChanges, ServiceCalls, Generic[Machine_co]):
             StorageCopied: the log directory was copied or restored from a backup.
             StorageLocked: another node uses this storage object.
         """
-        config = Config() if config is None else config
+        config = with_arguments(config, secret, insecure=insecure)
         logger = logging.getLogger("raftify") if logger is None else logger
-        address = check_bootstrap(raft_addr, log_storage, fsm, config, logger, transport, random)
+        address = check_bootstrap(raft_addr, log_storage, fsm, logger, transport, random)
         logger = line_logger(logger)
         if transport is None:
+            config = node_config(config, [address, listen_address])
             transport = create_transport(address, listen_address, peer_address, config, logger)
         elif listen_address is not None or peer_address is not None:
             raise ConfigError(
@@ -192,6 +199,8 @@ class Raft(MembershipChanges, ServiceCalls, Generic[Machine_co]):
         rejoin: bool = False,
         listen_address: str | None = None,
         peer_address: str | None = None,
+        secret: Secrets | None = None,
+        insecure: bool = False,
         config: Config | None = None,
     ) -> AsyncIterator[Raft[Machine]]:
         """Run a node in every situation. All nodes make the same call at every start.
@@ -228,20 +237,24 @@ class Raft(MembershipChanges, ServiceCalls, Generic[Machine_co]):
             peer_address: `host:port` of a second port that serves only the members, so that client
                 connections cannot block them. `address` and `cluster` still name the client port.
                 With `listen_address`, the node listens for it on that host.
+            secret: protects the cluster; by default from RAFTIFY_SECRET or RAFTIFY_SECRET_FILE.
+                Create it with `raftify-cli secret`. See `Config.secret`.
+            insecure: run without a secret, also outside loopback. See `Config.insecure`.
             config: the defaults suit machines in one data centre.
 
         Raises:
-            ConfigError: an argument is invalid.
+            ConfigError: an argument is invalid, or an address outside loopback has no protection.
             StorageLocked: another process uses `data_dir`.
             StorageError: the data is damaged, or belongs to another cluster.
             NodeRemoved: an operator removed this node, and `rejoin` is False.
             RaftifyError: the node failed; see `run`.
         """
-        config = Config() if config is None else config
+        config = with_arguments(config, secret, insecure=insecure)
         logger = line_logger(logging.getLogger("raftify"))
-        own = check_machine("address", address, "state_machine", state_machine, config)
-        transport = create_transport(own, listen_address, peer_address, config, logger)
+        own = check_machine("address", address, "state_machine", state_machine)
         settings = cluster_settings(address, cluster, initial_size, name, create=create)
+        config = node_config(config, [own, listen_address, *settings.addresses])
+        transport = create_transport(own, listen_address, peer_address, config, logger)
         name = machine_name(settings.name, config)
         settings = replace(settings, name=name, peer_address=peer_address or "")
         check_bool("rejoin", rejoin)
@@ -427,6 +440,8 @@ class Raft(MembershipChanges, ServiceCalls, Generic[Machine_co]):
         *,
         identity: str = "",
         timeout: float | None = None,
+        secret: Secrets | None = None,
+        insecure: bool = False,
         config: Config | None = None,
     ) -> ClusterJoinTicket:
         """Reserve an id for a new node with the address `raft_addr`.
@@ -438,16 +453,15 @@ class Raft(MembershipChanges, ServiceCalls, Generic[Machine_co]):
         Args:
             peer_addr: address of any member.
             identity: name of the reservation; by default `raft_addr`.
+            secret, insecure: see `create_client`.
 
         Raises:
             ConfigError: an argument is invalid.
             NoLeader: no leader answered within `timeout` seconds.
             JoinRejected: a member already has this address.
         """
-        config = Config() if config is None else config
+        config = with_arguments(config, secret, insecure=insecure)
         reachable_address("raft_addr", raft_addr)
-        if not isinstance(config, Config):
-            raise ConfigError(f"config must be a Config, not {type(config).__name__}")
         timeout = seconds(timeout, config.conf_change_request_timeout)
         async with create_client(peer_addr, timeout=timeout, config=config) as client:
             return await client.request_id(raft_addr, identity=identity)

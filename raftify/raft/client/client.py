@@ -36,6 +36,7 @@ from raftify.raft.client.payloads import message as checked_message
 from raftify.raft.client.payloads import payload, payloads
 from raftify.raft.client.session import Session
 from raftify.raft.config import Config
+from raftify.raft.config.protection import Secrets, with_arguments, with_environment
 from raftify.raft.peers import (
     Address,
     ClusterJoinTicket,
@@ -66,6 +67,8 @@ def create_client(
     *,
     timeout: float = 10.0,
     cluster_id: str = "",
+    secret: Secrets | None = None,
+    insecure: bool = False,
     config: Config | None = None,
     connect: Connect = connect_over_grpc,
     source: random.Random | None = None,
@@ -82,6 +85,8 @@ def create_client(
         addr: `host:port` of one or more members.
         timeout: default timeout of a call in seconds, including all retries.
         cluster_id: reject nodes of other clusters. By default the first node that answers decides.
+        secret: that of the cluster; by default from RAFTIFY_SECRET or RAFTIFY_SECRET_FILE.
+        insecure: ignore these variables, to call a cluster without a secret.
         config: the TLS and message size settings apply to the client.
         connect: opens a connection to a node; for tests.
         source: random source of the retry delays; for tests.
@@ -95,9 +100,9 @@ def create_client(
     if not given:
         raise ConfigError("addr is empty: give the address of at least one member of the cluster")
     seeds = [Address.parse(address) for address in given]
-    settings = config if config is not None else Config()
-    if not isinstance(settings, Config):
-        raise ConfigError(f"config must be a Config, not {type(settings).__name__}")
+    settings = with_arguments(config, secret, insecure=insecure)
+    if connect is connect_over_grpc:
+        settings = with_environment(settings)
     if not callable(connect):
         raise ConfigError(f"connect must be a function of an address, not {connect!r:.60}")
     if source is not None and not isinstance(source, random.Random):
@@ -108,6 +113,7 @@ def create_client(
         timeout=checked_seconds(timeout, 10.0),
         attempt_timeout=settings.request_timeout,
         source=source if source is not None else random.Random(),
+        has_secret=settings.secret is not None,
     )
 
 
@@ -141,7 +147,9 @@ class RaftServiceClient(MembershipChanges):
         timeout: float,
         attempt_timeout: float,
         source: random.Random,
+        has_secret: bool = False,
     ) -> None:
+        self._has_secret = has_secret
         self._endpoints = endpoints
         self._timeout = timeout
         self._attempt_timeout = attempt_timeout

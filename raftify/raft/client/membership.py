@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 from abc import ABC, abstractmethod
 from collections.abc import Awaitable, Callable, Iterable, Mapping
 from functools import partial
@@ -17,6 +18,7 @@ from raftify.core.types import (
 )
 from raftify.errors import ConfigError, LocalApplyPending, NotLeader
 from raftify.errors.arguments import as_list, check_bool
+from raftify.raft.config.secret import BLOCK_WARNING
 from raftify.raft.peers import (
     InitialRole,
     Membership,
@@ -190,6 +192,9 @@ class MembershipChanges(ABC):
         NoLeader: no leader accepted the change within `timeout` seconds.
         OutcomeUnknown (DeadlineExceeded, LeadershipLost): the change may or may not take effect.
     """
+
+    #: True if the caller has the secret of the cluster.
+    _has_secret = False
 
     @abstractmethod
     async def _ask_leader(
@@ -440,6 +445,8 @@ class MembershipChanges(ABC):
         member keeps its rights until it is removed. Block it first, so that it cannot join again in
         between. If the call is cancelled, the change may still take effect.
 
+        With a secret it logs a warning, because a holder can choose another name.
+
         Args:
             names: see `Peer.machine_name`.
             unblock: allow the machines again. Do this while all members run: a member that has
@@ -455,6 +462,8 @@ class MembershipChanges(ABC):
         for name in wanted:
             check_machine_name(name)
         check_bool("unblock", unblock)
+        if self._has_secret and not unblock:
+            logging.getLogger("raftify").warning(BLOCK_WARNING)
         return await self._ask_leader(
             lambda leader, left: leader.block_machines(wanted, unblock=unblock, timeout=left),
             timeout=self._change_timeout(timeout),

@@ -1,4 +1,4 @@
-"""The settings of a node: `Config` and `TlsConfig`."""
+"""The settings of a node: `Config`, `TlsConfig` and the secret."""
 
 from raftify.raft.config.config import MIB, Config
 from raftify.raft.config.tls import TlsConfig

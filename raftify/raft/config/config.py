@@ -12,6 +12,7 @@ from typing import Final, Self
 from raftify.core.config import RaftConfig
 from raftify.errors import ConfigError
 from raftify.raft.config import load
+from raftify.raft.config.secret import Secrets, SecretTls, choose_secrets, parse_secrets
 from raftify.raft.config.tls import TlsConfig
 from raftify.raft.peers import Peers
 
@@ -35,6 +36,7 @@ _CAN_BE_ZERO: Final = frozenset(
 )
 #: Settings that are stored as absolute paths.
 _PATHS: Final = frozenset(["log_dir", "compacted_log_dir", "bootstrap_from_snapshot"])
+_SECRET_KEYS: Final = ("secret", "secret_file")
 _MAX: Final = (1 << 63) - 1
 _ERROR_PREFIX: Final = "invalid configuration: "
 
@@ -60,9 +62,16 @@ class Config:
         initial_peers: all initial members, including this node, to create a cluster without
             joining. The value must be the same on all nodes, because it determines the first
             membership. It is used only if the log is empty.
-        tls: certificates for all connections, including those of clients. None turns TLS off: there
-            is no encryption and no authentication, so keep the port in a private network. See
-            docs/operations/security.md.
+        secret: created by `raftify-cli secret`. It encrypts and authenticates all connections, and
+            each program that has it has all rights. With a list, all are accepted and the first is
+            used, so that the secret can be changed without downtime. If `secret`, `tls` and
+            `insecure` are not set, nodes and clients take it from RAFTIFY_SECRET, or from the file
+            RAFTIFY_SECRET_FILE. See docs/operations/security.md.
+        tls: certificate files for all connections, instead of a secret. With a secret, the
+            constructor sets it to the certificates that it derives.
+        insecure: allow a node to use an address outside loopback without a secret or client
+            certificates. Anyone who reaches the port then has all rights. RAFTIFY_INSECURE=1 also
+            allows it.
         tick_interval: length of a tick, the time unit of `raft_config`. Increase it if the round
             trip between the nodes takes longer than this.
         proposal_timeout: default time limit of `propose` and of reads, including the search for a
@@ -151,7 +160,9 @@ class Config:
     raft_config: RaftConfig = field(default_factory=RaftConfig)
     cluster_id: str = "default"
     initial_peers: Peers | None = None
+    secret: Secrets | None = field(default=None, repr=False)
     tls: TlsConfig | None = None
+    insecure: bool = False
 
     # -- timing ------------------------------------------------------------------------------------
 
@@ -218,7 +229,7 @@ class Config:
         Raises:
             ConfigError: settings are invalid. The message names all of them.
         """
-        problems = self._problems()
+        problems = self._use_secret() + self._problems()
         if problems:
             raise ConfigError(_ERROR_PREFIX + "; ".join(problems))
 
@@ -253,6 +264,8 @@ class Config:
             RAFTIFY_RAFT_CONFIG__ELECTION_TICK=20
             RAFTIFY_INITIAL_PEERS=1=10.0.0.1:7171,2=10.0.0.2:7171/learner
 
+        `secret_file` and RAFTIFY_SECRET_FILE name a file that contains `secret`.
+
         Variables that Kubernetes sets for a service with the name "raftify" are ignored, such as
         RAFTIFY_SERVICE_HOST and RAFTIFY_PORT. So are RAFTIFY_ADDRESS and RAFTIFY_PROFILE.
         All other variables with the prefix must be settings.
@@ -269,9 +282,18 @@ class Config:
         """
         variables = os.environ if environment is None else environment
         table = {} if path is None else load.read_toml(path)
-        table = load.deep_merge(table, load.read_environment(variables, prefix))
+        overrides = load.read_environment(variables, prefix)
+        source = overrides if any(map(overrides.get, _SECRET_KEYS)) else table
+        secret, file = map(source.get, _SECRET_KEYS)
+        table = load.deep_merge(table, overrides)
         problems: list[str] = []
-        arguments = load.convert_table(cls, table, problems)
+        # The messages of `convert_table` show values.
+        others = {name: value for name, value in table.items() if name not in _SECRET_KEYS}
+        arguments = load.convert_table(cls, others, problems)
+        try:
+            arguments["secret"] = choose_secrets(secret, file, _SECRET_KEYS)
+        except ConfigError as error:
+            problems.append(str(error))
         try:
             config = cls(**arguments)
         except ConfigError as error:
@@ -279,6 +301,20 @@ class Config:
         if problems:
             raise ConfigError(_ERROR_PREFIX + "; ".join(problems))
         return config
+
+    def _use_secret(self) -> list[str]:
+        """Derive `tls` from `secret`; return the problems."""
+        if self.secret is None:
+            return []
+        try:
+            self.secret = secrets = parse_secrets(self.secret)
+        except ConfigError as error:
+            return [str(error)]
+        if self.tls is not None and not isinstance(self.tls, SecretTls):
+            return ["secret and tls are both set: remove one of them"]
+        if self.tls is None or self.tls.secrets != secrets:
+            self.tls = SecretTls(secrets=secrets)
+        return []
 
     def _problems(self) -> list[str]:
         problems = self._number_problems() + self._path_problems()
@@ -334,10 +370,11 @@ class Config:
             for name, value in paths.items()
             if not isinstance(value, str | os.PathLike)
         ]
-        archive: object = self.archive_compacted_logs
-        if not isinstance(archive, bool):
-            problems.append(f"archive_compacted_logs must be True or False, not {archive!r}")
-        return problems
+        return problems + [
+            f"{name} must be True or False, not {value!r:.20}"
+            for name in ("archive_compacted_logs", "insecure")
+            if not isinstance(value := getattr(self, name), bool)
+        ]
 
     def _raft_config_problems(self) -> list[str]:
         settings: object = self.raft_config

@@ -76,9 +76,8 @@ def read_environment(environment: Mapping[str, str], prefix: str) -> dict[str, A
     if not isinstance(environment, Mapping) or not all(
         isinstance(text, str) for text in (*environment, *environment.values())
     ):
-        raise ConfigError(
-            f"environment must be a mapping of strings, like os.environ, not {environment!r:.60}"
-        )
+        # The value is not shown, because it can contain the secret.
+        raise ConfigError("environment must be a mapping of strings, like os.environ")
     if not isinstance(prefix, str):
         raise ConfigError(f"prefix must be a string, not {prefix!r:.60}")
     result: dict[str, Any] = {}
@@ -153,7 +152,7 @@ def _convert(kind: Any, value: object, name: str, problems: list[str]) -> object
     if isinstance(kind, type) and issubclass(kind, Enum):
         return _convert_enum(kind, value, name)
     if isinstance(value, str):
-        return _parse(kind, value, name)
+        return parse_text(kind, value, name)
     if isinstance(value, int) and not isinstance(value, bool) and kind is float:
         return float(value)
     if not isinstance(value, kind) or (isinstance(value, bool) and kind is not bool):
@@ -161,7 +160,8 @@ def _convert(kind: Any, value: object, name: str, problems: list[str]) -> object
     return value
 
 
-def _parse(kind: type, text: str, name: str) -> object:
+def parse_text(kind: type, text: str, name: str) -> object:
+    """Convert the text of the setting `name` to `kind`. Raises ConfigError if it is invalid."""
     if kind in (str, Path):
         return text
     if kind is bool:

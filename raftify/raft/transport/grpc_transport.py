@@ -20,6 +20,7 @@ from raftify.core.types import INVALID_ID, Message, MessageType
 from raftify.errors import AddressInUse, ConfigError, NodeStopped, PeerUnreachable
 from raftify.errors.text import line_logger
 from raftify.raft.config import Config
+from raftify.raft.config.protection import check_protected
 from raftify.raft.peers import Address, Peer
 from raftify.raft.transport.connection.channel import PEER_PORT_CONNECTIONS, create_server, register
 from raftify.raft.transport.connection.tls import CertificateExpiryMonitor, server_credentials
@@ -221,6 +222,7 @@ class _Listener:
 
     async def start(self, service: PeerService, on_contact: Callable[[int], None]) -> None:
         addresses = await self._wait_for_own_address()
+        check_protected(self._config, addresses)  # even `localhost` can have another address
         self.servicer = RaftServicer(
             service, self._config, self._logger, on_contact, is_peer_port=self._is_peer_port
         )

@@ -466,12 +466,14 @@ class VerifiedCaller:
         node_id: the id of a member; 0 for other callers.
         client_name: the first DNS name in a client's certificate. It is not compared, because the
             clients of one role share their limits.
+        lacks_secret: the cluster has a secret, and the caller has only a certificate from it.
     """
 
     role: CallerRole = CallerRole.ADMINISTRATOR
     machine_name: str = ""
     node_id: int = 0
     client_name: str = field(default="", compare=False)
+    lacks_secret: bool = field(default=False, compare=False)
 
     def for_service(self) -> Caller:
         is_administrator = self.role in (CallerRole.MEMBER, CallerRole.ADMINISTRATOR)

@@ -12,6 +12,7 @@ from contextlib import AbstractAsyncContextManager
 from typing import Any, Final
 
 from raftify.raft.config import Config
+from raftify.raft.config.protection import check_protected
 from raftify.raft.peers import Address
 from raftify.raft.transport.connection.channel import max_connections
 from raftify.raft.transport.connection.rpc_errors import status_of
@@ -71,13 +72,15 @@ def serve_gateway(
             `ServiceRouter.admit`.
 
     Raises:
-        ConfigError: the host of `address` does not belong to this machine.
+        ConfigError: the host of `address` does not belong to this machine, or is outside loopback
+            while `config` has no protection.
         AddressInUse: another program uses the port.
     """
     from aiohttp import web  # noqa: PLC0415 - optional
 
     from raftify.raft.transport.http_listener import listen, server_options  # noqa: PLC0415
 
+    check_protected(config, [address])
     options = server_options(idle_seconds=_IDLE_TIMEOUT)
     server = web.Server(handle, max_headers=32, max_field_size=2048, **options)
     return listen(server, address, config.tls, max_connections(config))

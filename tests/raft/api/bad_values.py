@@ -163,6 +163,7 @@ KINDS: Final[Mapping[str, Kind]] = {
         oversized=("a" * 10_000 + ":1",), malicious=("nowhere", ["a:1", "b"], _SURROGATE + ":1"),
     ),
     "cluster_id": Kind("", (None, 7, b"x", [], Anything()), malicious=(_SURROGATE,)),
+    "secret": Kind(None, (7, b"x", [7], Anything()), empty=("", []), malicious=(_SURROGATE, "pw")),
     "config": Kind(None, (7, "config", {}, Anything())),
     "connect": Kind(None, (7, "connect")),
     "source": Kind(None, (7, "seed")),

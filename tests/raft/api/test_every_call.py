@@ -24,6 +24,7 @@ WITHOUT_ROWS: Final = {
     "raftify.core": "called only by a driver; tested in tests/core/test_invalid_input.py",
     "raftify.raft.transport": "called by the node; programs connect with `create_client`",
     "raftify.raft.transport.services": "tested with the etcd API in tests/coordination/etcd",
+    "raftify.raft.config.protection": "tested in tests/raft/config/test_secret.py",
     "raftify.cli.main": "tested in tests/tools/cli",
     "raftify.monitoring.console": "tested in tests/tools/monitoring",
     "raftify.blocking": "passes its arguments to the asyncio API",

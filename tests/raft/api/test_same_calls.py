@@ -12,7 +12,7 @@ from tests.raft.api.bad_calls import public_calls
 #: The parameters that only one class has, with the reason.
 ONLY_ON_NODE = {
     "propose": {"term", "wait_for_apply"},  # they refer to the local node
-    "request_id": {"peer_addr", "config"},  # a client has them from `create_client`
+    "request_id": {"peer_addr", "secret", "insecure", "config"},  # see `create_client`
     "inspect": {"decoder"},  # a client receives no log entries
 }
 ONLY_ON_CLIENT = {

@@ -36,7 +36,7 @@ _JOIN_TIMEOUT = 25.0
 
 def make_config(settings: dict[str, Any]) -> Config:
     """Return a config with an election timeout of 0.5 to 1 s, modified by `settings`."""
-    defaults: dict[str, Any] = {"tick_interval": 0.05, "lmdb_map_size": 1 << 30}
+    defaults: dict[str, Any] = {"tick_interval": 0.05, "lmdb_map_size": 1 << 30, "insecure": True}
     return Config(
         raft_config=RaftConfig(election_tick=10, heartbeat_tick=2), **{**defaults, **settings}
     )

@@ -325,9 +325,7 @@ class ClusterFinder:
         needed = dict.fromkeys([*discovery.addresses, *(p.address for p in peers.values())])
         silent = [address for address in needed if address not in nodes]
         if silent or not peers:
-            rejections = [discovery.rejections[a] for a in silent if a in discovery.rejections]
-            names = ", ".join(silent or self._settings.addresses)
-            return None, "; ".join([f"an answer of {names}", *dict.fromkeys(rejections)])
+            return None, self._missing_answers(silent)
         old = [nodes[a].address for a in needed if a in answers and not answers[a].is_new]
         if old:
             return None, f"a leader: {', '.join(old)} has data of a cluster"
@@ -358,6 +356,12 @@ class ClusterFinder:
             return None, f"a call of {', '.join(hidden)}; perhaps their lists of nodes differ"
         cluster_id = self._state.identity.cluster_id
         return first_membership(cluster_id, with_ids(peers.values(), settings.initial_peers)), ""
+
+    def _missing_answers(self, silent: list[str]) -> str:
+        """Name the addresses without an answer, and the rejections among them."""
+        rejections = dict.fromkeys(filter(None, map(self.discovery.rejections.get, silent)))
+        names = ", ".join(silent or self._settings.addresses)
+        return "; ".join([f"an answer of {names}", *rejections])
 
     def _is_ambiguous(self, members: Iterable[DiscoveryAnswer]) -> bool:
         """Return True if a new node finds two clusters that are not related by a recovery."""
@@ -409,7 +413,7 @@ class ClusterFinder:
                 needs_operator=True,
             )
         elif silent:
-            self._wait_for(f"a leader, and for an answer of {', '.join(silent)}")
+            self._wait_for(f"a leader, and for {self._missing_answers(silent)}")
         else:
             self._wait_for("a leader")
 

@@ -280,7 +280,7 @@ class Discovery:
             if self._has_certified_names:
                 answer = await self._call_machine(address, answer.node.name)
         except (PeerRejected, PermissionDenied) as error:
-            if address in self.addresses:  # any program can cause a question to another address
+            if self.is_listed(address):  # any program can cause a question to another address
                 self.rejections[address] = str(error)
             self._received.pop(address, None)
         except RaftifyError:

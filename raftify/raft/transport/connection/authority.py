@@ -1,4 +1,6 @@
-"""A certificate authority for one cluster. Also reads certificates and revocation lists.
+"""The certificate authority of a cluster, in files or derived from its secret.
+
+The module also reads certificates and revocation lists.
 
 Import this module only when it is used, so that a program without TLS does not load cryptography.
 """
@@ -10,6 +12,7 @@ import os
 import re
 import tempfile
 from collections.abc import Iterable, Sequence
+from contextlib import suppress
 from datetime import UTC, datetime, timedelta
 from functools import lru_cache
 from pathlib import Path
@@ -19,9 +22,11 @@ from cryptography import x509
 from cryptography.exceptions import UnsupportedAlgorithm
 from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import ec
+from cryptography.hazmat.primitives.kdf.hkdf import HKDF
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
 from raftify.errors import ConfigError
+from raftify.raft.config.secret import HOLDER_NAME, Secret, SecretTls
 from raftify.raft.config.tls import DOMAIN, MACHINE_NAME, ROLE_DOMAINS
 
 _PEM: Final = serialization.Encoding.PEM
@@ -35,6 +40,10 @@ _AUTHORITY_LIFETIME: Final = timedelta(days=20 * 365)
 _MAX_NAME_LENGTH: Final = 64
 #: The directory of the authority's own files. No certificate can have this name.
 _PRIVATE: Final = "authority"
+#: The validity of certificates that need no clock. RFC 5280 defines this end as "no expiry".
+_ALWAYS: Final = (datetime(1970, 1, 1, tzinfo=UTC), datetime(9999, 12, 31, 23, 59, 59, tzinfo=UTC))
+#: The order of the group of P-256.
+_ORDER: Final = 0xFFFFFFFF00000000FFFFFFFFFFFFFFFFBCE6FAADA7179E84F3B9CAC2FC632551
 
 
 class CertificateId(NamedTuple):
@@ -104,6 +113,118 @@ def read_revocations(crl_pem: bytes, issuers_pem: bytes) -> frozenset[Certificat
     )
 
 
+class _Signer(NamedTuple):
+    """The certificate and the key of an authority."""
+
+    certificate: x509.Certificate
+    key: ec.EllipticCurvePrivateKey
+
+    def issue(
+        self,
+        name: str,
+        names: Sequence[x509.GeneralName],
+        serial: int,
+        validity: tuple[datetime, datetime],
+        *,
+        is_server: bool,
+    ) -> tuple[bytes, bytes]:
+        """Return a new certificate and its key in PEM format."""
+        usages = [ExtendedKeyUsageOID.CLIENT_AUTH]
+        if is_server:
+            usages.append(ExtendedKeyUsageOID.SERVER_AUTH)
+        key = ec.generate_private_key(ec.SECP256R1())
+        issuer_key = x509.AuthorityKeyIdentifier.from_issuer_public_key(self.key.public_key())
+        certificate = (
+            _builder(_common_name(name), key, serial, validity, is_ca=False)
+            .issuer_name(self.certificate.subject)
+            .add_extension(x509.SubjectAlternativeName(names), critical=False)
+            .add_extension(x509.ExtendedKeyUsage(usages), critical=False)
+            .add_extension(issuer_key, critical=False)
+            .sign(self.key, hashes.SHA256())
+        )
+        return certificate.public_bytes(_PEM), _encode_key(key)
+
+    def revocation_list(self, entries: Iterable[x509.RevokedCertificate]) -> bytes:
+        builder = (
+            x509.CertificateRevocationListBuilder()
+            .issuer_name(self.certificate.subject)
+            .last_update(datetime.now(UTC) - _CLOCK_SKEW)
+            .next_update(self.certificate.not_valid_after_utc)
+        )
+        for entry in entries:
+            builder = builder.add_revoked_certificate(entry)
+        return builder.sign(self.key, hashes.SHA256()).public_bytes(_PEM)
+
+
+def _derive(secret: Secret) -> _Signer:
+    """Return the authority of `secret`. In each process, only its signature is different."""
+    # With 128 more bits than the order, the remainder has no usable bias (FIPS 186-5, A.2.1).
+    derivation = HKDF(hashes.SHA256(), 48, salt=None, info=b"raftify certificate authority 1")
+    key = ec.derive_private_key(
+        int.from_bytes(derivation.derive(secret.encode())) % (_ORDER - 1) + 1, ec.SECP256R1()
+    )
+    # TLS finds an issuer by its name, so the authorities of a list need different ones.
+    key_id = x509.SubjectKeyIdentifier.from_public_key(key.public_key()).digest
+    name = _common_name(f"raftify secret {key_id[:8].hex()}")
+    builder = _builder(name, key, 1, _ALWAYS, is_ca=True).issuer_name(name)
+    return _Signer(builder.sign(key, hashes.SHA256()), key)
+
+
+def _authorities(secrets: Sequence[Secret]) -> tuple[_Signer, bytes]:
+    """Return the authority of the first secret, and the certificates of all in PEM format."""
+    signers = [_derive(secret) for secret in dict.fromkeys(secrets)]
+    return signers[0], b"".join(signer.certificate.public_bytes(_PEM) for signer in signers)
+
+
+def issue_to_holder(tls: SecretTls) -> tuple[bytes, bytes, bytes]:
+    """Return the authorities, a certificate and its key for this process, in PEM format.
+
+    The certificate never expires. Its key exists only beside the secret, so an expiry would protect
+    nothing, and a wrong clock could stop the cluster.
+    """
+    signer, authorities = _authorities(tls.secrets)
+    names: list[x509.GeneralName] = [*map(x509.DNSName, (HOLDER_NAME, tls.server_name_override))]
+    for host in tls.hosts:
+        with suppress(ConfigError):  # only clients of etcd need the host
+            names.append(_host_name(host.strip("[]").removesuffix(".")))
+    serial = x509.random_serial_number()
+    return authorities, *signer.issue(HOLDER_NAME, names, serial, _ALWAYS, is_server=True)
+
+
+def issue_from_secret(
+    secrets: Sequence[Secret],
+    directory: Path,
+    name: str,
+    role: str,
+    *,
+    days: int,
+    hosts: Sequence[str] = (),
+) -> Path:
+    """Create a certificate for a cluster with a secret, like `Authority.issue`.
+
+    Raises:
+        ConfigError: an argument is invalid.
+    """
+    if role == "member":
+        raise ConfigError(
+            "the members of this cluster use the secret, and need no certificate: add --role "
+            "client, read-only or admin. For a cluster without a secret, run `certs init` first"
+        )
+    _check_request(name, role, days, hosts)
+    signer, authorities = _authorities(secrets)
+    names = [x509.DNSName(f"{name}.{ROLE_DOMAINS[role]}")]
+    serial = x509.random_serial_number()
+    certificate, key = signer.issue(name, names, serial, _from_now(days), is_server=False)
+    directory.mkdir(mode=0o700, parents=True, exist_ok=True)
+    # `TlsConfig.directory` requires a revocation list.
+    return _write_all(directory / name, authorities, signer.revocation_list(()), key, certificate)
+
+
+def has_authority(directory: Path) -> bool:
+    """Return True if `Authority.create` was called for `directory`."""
+    return (directory / _PRIVATE).exists()
+
+
 class Authority:
     """The authority in `directory`. Each issued name has a subdirectory for `TlsConfig.directory`.
 
@@ -138,7 +259,9 @@ class Authority:
         key = ec.generate_private_key(ec.SECP256R1())
         # The old and the new authority need different names while one replaces the other.
         name = _common_name(f"raftify authority {os.urandom(4).hex()}")
-        builder = _builder(name, key, x509.random_serial_number(), _AUTHORITY_LIFETIME, is_ca=True)
+        builder = _builder(
+            name, key, x509.random_serial_number(), _from_now(_AUTHORITY_LIFETIME.days), is_ca=True
+        )
         certificate = builder.issuer_name(name).sign(key, hashes.SHA256())
         _write(private / "ca-key.pem", _encode_key(key))
         _write(private / "ca.pem", certificate.public_bytes(_PEM))
@@ -151,53 +274,33 @@ class Authority:
 
         Args:
             role: a key of `ROLE_DOMAINS`.
-            hosts: further host names and IP addresses of a member.
+            hosts: further host names and IP addresses of a member. By default, a renewal keeps
+                those of the newest certificate.
 
         Raises:
             ConfigError: an argument is invalid, or `name` has a valid certificate of another role.
         """
-        if not MACHINE_NAME.fullmatch(name) or len(name) > _MAX_NAME_LENGTH or name == _PRIVATE:
-            raise ConfigError(
-                f"invalid name {name!r:.80}: use up to {_MAX_NAME_LENGTH} lower-case letters, "
-                f"digits, '-' and '.', but not {_PRIVATE!r}"
-            )
-        if not 1 <= days <= _AUTHORITY_LIFETIME.days:
-            raise ConfigError(f"days must be from 1 to {_AUTHORITY_LIFETIME.days}, not {days}")
-        if hosts and role != "member":
-            raise ConfigError("only the certificates of members can have host names")
+        _check_request(name, role, days, hosts)
         dns_name, serial = f"{name}.{ROLE_DOMAINS[role]}", x509.random_serial_number()
         revoked = {entry.serial_number for entry in self._list()}
-        for earlier in self._issued(name):
+        issued = self._issued(name)
+        for earlier in issued:
             if earlier.serial_number not in revoked and dns_name not in _dns_names(earlier):
                 raise ConfigError(
                     f"{name!r} has a certificate with another role: renew it with the same --role, "
                     "or revoke it first"
                 )
         names: list[x509.GeneralName] = [x509.DNSName(dns_name)]
-        usages = [ExtendedKeyUsageOID.CLIENT_AUTH]
-        if role == "member":
+        is_member = role == "member"
+        if is_member:
             names += map(x509.DNSName, (ROLE_DOMAINS[role], f"{serial:x}{_SERIAL_DOMAIN}"))
-            names += map(_host_name, hosts)
-            usages.append(ExtendedKeyUsageOID.SERVER_AUTH)
-        key = ec.generate_private_key(ec.SECP256R1())
-        issuer_key = x509.AuthorityKeyIdentifier.from_issuer_public_key(self._key.public_key())
-        certificate = (
-            _builder(_common_name(name), key, serial, timedelta(days=days), is_ca=False)
-            .issuer_name(self._certificate.subject)
-            .add_extension(x509.SubjectAlternativeName(names), critical=False)
-            .add_extension(x509.ExtendedKeyUsage(usages), critical=False)
-            .add_extension(issuer_key, critical=False)
-            .sign(self._key, hashes.SHA256())
-            .public_bytes(_PEM)
-        )
+            names += map(_host_name, hosts) if hosts or not issued else _hosts_in(issued[-1])
+        signer = _Signer(self._certificate, self._key)
+        certificate, key = signer.issue(name, names, serial, _from_now(days), is_server=is_member)
         # First the record, so that each certificate that exists can be revoked.
         _write(self._private / "issued" / f"{name}@{serial:x}.pem", certificate)
-        target = self._directory / name
-        for file in ("ca.pem", "crl.pem"):
-            _write(target / file, (self._private / file).read_bytes())
-        _write(target / "key.pem", _encode_key(key))
-        _write(target / "cert.pem", certificate)
-        return target
+        ca, crl = ((self._private / file).read_bytes() for file in ("ca.pem", "crl.pem"))
+        return _write_all(self._directory / name, ca, crl, key, certificate)
 
     def revoke(self, name: str) -> Path:
         """Revoke all certificates that were issued for `name`; return the path of the new list.
@@ -215,23 +318,19 @@ class Authority:
         return self._private / "crl.pem"
 
     def _issued(self, name: str) -> list[x509.Certificate]:
+        """Return the certificates of `name`, the oldest first."""
         files = (self._private / "issued").glob("*.pem")
-        return [_load(file) for file in files if file.name.partition("@")[0] == name]
+        own = [file for file in files if file.name.partition("@")[0] == name]
+        # The dates in a certificate have whole seconds, so the time of its file breaks a tie.
+        by_time = map(_load, sorted(own, key=lambda file: file.stat().st_mtime_ns))
+        return sorted(by_time, key=lambda certificate: certificate.not_valid_before_utc)
 
     def _list(self) -> x509.CertificateRevocationList:
         return x509.load_pem_x509_crl((self._private / "crl.pem").read_bytes())
 
     def _write_list(self, entries: Iterable[x509.RevokedCertificate]) -> None:
         """Write the list, also to the issued directories that are still here."""
-        builder = (
-            x509.CertificateRevocationListBuilder()
-            .issuer_name(self._certificate.subject)
-            .last_update(datetime.now(UTC) - _CLOCK_SKEW)
-            .next_update(self._certificate.not_valid_after_utc)
-        )
-        for entry in entries:
-            builder = builder.add_revoked_certificate(entry)
-        pem = builder.sign(self._key, hashes.SHA256()).public_bytes(_PEM)
+        pem = _Signer(self._certificate, self._key).revocation_list(entries)
         for file in (self._private / "crl.pem", *self._directory.glob("*/crl.pem")):
             _write(file, pem)
 
@@ -240,11 +339,11 @@ def _builder(
     subject: x509.Name,
     key: ec.EllipticCurvePrivateKey,
     serial: int,
-    lifetime: timedelta,
+    validity: tuple[datetime, datetime],
     *,
     is_ca: bool,
 ) -> x509.CertificateBuilder:
-    now, public = datetime.now(UTC), key.public_key()
+    public = key.public_key()
     usage = x509.KeyUsage(
         digital_signature=True, key_cert_sign=is_ca, crl_sign=is_ca, content_commitment=False,
         key_encipherment=False, data_encipherment=False, key_agreement=False, encipher_only=False,
@@ -255,12 +354,29 @@ def _builder(
         .subject_name(subject)
         .public_key(public)
         .serial_number(serial)
-        .not_valid_before(now - _CLOCK_SKEW)
-        .not_valid_after(now + lifetime)
+        .not_valid_before(validity[0])
+        .not_valid_after(validity[1])
         .add_extension(x509.BasicConstraints(is_ca, 0 if is_ca else None), critical=True)
         .add_extension(usage, critical=True)
         .add_extension(x509.SubjectKeyIdentifier.from_public_key(public), critical=False)
     )
+
+
+def _from_now(days: int) -> tuple[datetime, datetime]:
+    now = datetime.now(UTC)
+    return now - _CLOCK_SKEW, now + timedelta(days=days)
+
+
+def _check_request(name: str, role: str, days: int, hosts: Sequence[str]) -> None:
+    if not MACHINE_NAME.fullmatch(name) or len(name) > _MAX_NAME_LENGTH or name == _PRIVATE:
+        raise ConfigError(
+            f"invalid name {name!r:.80}: use up to {_MAX_NAME_LENGTH} lower-case letters, "
+            f"digits, '-' and '.', but not {_PRIVATE!r}"
+        )
+    if not 1 <= days <= _AUTHORITY_LIFETIME.days:
+        raise ConfigError(f"days must be from 1 to {_AUTHORITY_LIFETIME.days}, not {days}")
+    if hosts and role != "member":
+        raise ConfigError("only the certificates of members can have host names")
 
 
 def _common_name(name: str) -> x509.Name:
@@ -278,6 +394,11 @@ def _host_name(host: str) -> x509.GeneralName:
     return x509.DNSName(name)
 
 
+def _hosts_in(certificate: x509.Certificate) -> list[x509.GeneralName]:
+    """Return the `hosts` of a member certificate. They follow its three other names."""
+    return [*certificate.extensions.get_extension_for_class(x509.SubjectAlternativeName).value][3:]
+
+
 def _dns_names(certificate: x509.Certificate) -> list[str]:
     try:
         names = certificate.extensions.get_extension_for_class(x509.SubjectAlternativeName)
@@ -292,6 +413,12 @@ def _load(path: Path) -> x509.Certificate:
 
 def _encode_key(key: ec.EllipticCurvePrivateKey) -> bytes:
     return key.private_bytes(_PEM, serialization.PrivateFormat.PKCS8, serialization.NoEncryption())
+
+
+def _write_all(target: Path, ca: bytes, crl: bytes, key: bytes, cert: bytes) -> Path:
+    for file, content in {"ca": ca, "crl": crl, "key": key, "cert": cert}.items():
+        _write(target / f"{file}.pem", content)
+    return target
 
 
 def _write(path: Path, content: bytes) -> None:

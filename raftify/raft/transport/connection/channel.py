@@ -13,12 +13,16 @@ import grpc
 from grpc.aio import Channel, Server, StreamStreamMultiCallable, StreamUnaryMultiCallable
 
 from raftify.concurrency.fork import FORK_HINT
-from raftify.errors import ConfigError, PeerUnreachable, TransportError
+from raftify.errors import CertificateRejected, ConfigError, PeerUnreachable, TransportError
 from raftify.raft.config import Config
 from raftify.raft.peers import Address
-from raftify.raft.transport.connection.rpc_errors import classify_connection_error, describe
+from raftify.raft.transport.connection.rpc_errors import (
+    classify_connection_error,
+    describe,
+    was_closed,
+)
 from raftify.raft.transport.connection.tls import channel_credentials, files_of, version_of
-from raftify.raft.transport.connection.trust import revocations_of, verify_server
+from raftify.raft.transport.connection.trust import revocations_of, uses_tls, verify_server
 from raftify.raft.wire import raft_service_pb2 as pb
 from raftify.raft.wire.raft_service_pb2_grpc import (
     RaftServiceServicer,
@@ -350,13 +354,21 @@ class Dialer:
             await diagnose(b"", timeout=_DIAGNOSIS_TIMEOUT)
         except grpc.aio.AioRpcError as error:
             if error.code() is grpc.StatusCode.UNAVAILABLE:
-                return classify_connection_error(
-                    error.details() or "", self._address, self._config.tls, name=self._name
-                )
+                return await self._classify(error.details() or "")
             reason = describe(error)
         else:
             reason = "the connection was too slow"
         return PeerUnreachable(f"cannot connect to {self._address} ({reason})")
+
+    async def _classify(self, details: str) -> TransportError:
+        address, tls = self._address, self._config.tls
+        # A server with TLS closes other connections without a reason, as a stopping one does.
+        if tls is None and was_closed(details) and await uses_tls(address):
+            return CertificateRejected(
+                f"{address} requires a secret or a certificate, and this program has none: set "
+                "RAFTIFY_SECRET or RAFTIFY_SECRET_FILE, or pass secret= or Config.tls"
+            )
+        return classify_connection_error(details, address, tls, name=self._name)
 
     async def _close_channel(self) -> None:
         channel, self._channel, self._stub = self._channel, None, None

@@ -25,6 +25,7 @@ from raftify.errors import (
 )
 from raftify.errors.text import short_line
 from raftify.raft.config import TlsConfig
+from raftify.raft.config.secret import SecretTls
 from raftify.raft.transport.connection.tls import files_of
 from raftify.raft.wire.codec import decode_error, encode_error
 
@@ -258,12 +259,20 @@ def classify_connection_error(
     """
     if tls is None:
         if _CLOSED.search(details):
-            hint = (
-                "it closed the connection immediately; if it requires TLS, set Config.tls, or "
-                "--certs on the command line"
+            return PeerUnreachable(
+                f"cannot connect to {where}: it closed the connection immediately ({details})"
             )
-            return PeerUnreachable(f"cannot connect to {where}: {hint} ({details})")
         return _unreachable(where, details)
+    if isinstance(tls, SecretTls) and _VERIFY.search(details):
+        return CertificateRejected(
+            f"{where} has another secret than this program, or uses certificate files: give all "
+            "nodes and clients the same secret"
+        )
+    if isinstance(tls, SecretTls) and _NO_TLS.search(details):
+        return CertificateRejected(
+            f"{where} has no secret, but this program has one (`secret`, RAFTIFY_SECRET or "
+            "RAFTIFY_SECRET_FILE): give it to all nodes and clients, or to none"
+        )
     if verify := _VERIFY.search(details):
         # Old versions of gRPC do not give a reason.
         reason = verify[1].strip() or "it has expired, or another authority signed it"
@@ -290,6 +299,11 @@ def classify_connection_error(
     return _unreachable(where, details)
 
 
+def was_closed(details: str) -> bool:
+    """Return True if gRPC's error text says that the server closed the connection."""
+    return _CLOSED.search(details) is not None
+
+
 def _unreachable(where: str, details: str) -> PeerUnreachable:
     """Return an error with the meaning of `details`, which are in the notes of the error."""
     cause = next((words for pattern, words in _CAUSES if pattern.search(details)), details)
@@ -305,6 +319,8 @@ def is_tls_failure(failure: TransportError) -> bool:
 
 def _certificate_hint(tls: TlsConfig) -> str:
     """Return the probable reason why a server closed the connection during the TLS handshake."""
+    if isinstance(tls, SecretTls):
+        return "the node may not have the first secret of this program in its list"
     if not tls.cert:
         return "the node may require a client certificate, and this program has none"
     faults = files_of(tls).faults()

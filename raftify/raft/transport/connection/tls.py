@@ -4,10 +4,12 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import os
 import ssl
 import threading
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from dataclasses import dataclass, field
 from functools import lru_cache
 from pathlib import Path
@@ -18,6 +20,7 @@ import grpc
 from raftify.errors import ConfigError
 from raftify.errors.text import format_days
 from raftify.raft.config import TlsConfig
+from raftify.raft.config.secret import SecretTls
 
 _LOGGER: Final = logging.getLogger("raftify.tls")
 
@@ -124,10 +127,27 @@ class CertificateFiles:
         return Pem(authority, cert, key, version, expires_at)
 
 
+class SecretCertificates:
+    """Like `CertificateFiles`, for the certificates of a secret. They never change or expire."""
+
+    expires_at: Final = None
+
+    def __init__(self, tls: SecretTls) -> None:
+        from raftify.raft.transport.connection.authority import issue_to_holder  # noqa: PLC0415 - loads cryptography
+
+        self._pem = Pem(*issue_to_holder(tls), version=0, expires_at=None)
+
+    def current(self) -> Pem:
+        return self._pem
+
+    def faults(self) -> list[str]:
+        return []
+
+
 @lru_cache(maxsize=128)
-def files_of(tls: TlsConfig) -> CertificateFiles:
+def files_of(tls: TlsConfig) -> CertificateFiles | SecretCertificates:
     """Return the files of `tls`, shared by all connections with the same settings."""
-    return CertificateFiles(tls)
+    return SecretCertificates(tls) if isinstance(tls, SecretTls) else CertificateFiles(tls)
 
 
 def version_of(tls: TlsConfig | None) -> int:
@@ -175,9 +195,25 @@ def server_context(tls: TlsConfig) -> ssl.SSLContext:
 def _server_context(tls: TlsConfig, pem: Pem) -> ssl.SSLContext:
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
     context.load_verify_locations(cadata=pem.ca_cert.decode("ascii", "ignore"))
-    context.load_cert_chain(tls.cert or "", tls.key, password="")
+    if isinstance(tls, SecretTls):
+        with _pipe_with(pem.cert) as cert, _pipe_with(pem.key) as key:
+            context.load_cert_chain(cert, key, password="")
+    else:
+        context.load_cert_chain(tls.cert or "", tls.key, password="")
     context.verify_mode = ssl.CERT_REQUIRED if tls.require_client_cert else ssl.CERT_NONE
     return context
+
+
+@contextmanager
+def _pipe_with(content: bytes | None) -> Iterator[str]:
+    """Provide `content` at a path, but not on a disk. The module `ssl` accepts only paths."""
+    reader, writer = os.pipe()
+    try:
+        with open(writer, "wb") as file:  # noqa: PTH123 - a descriptor
+            file.write(content or b"")
+        yield f"/dev/fd/{reader}"
+    finally:
+        os.close(reader)
 
 
 def _server_configuration(pem: Pem) -> grpc.ServerCertificateConfiguration:

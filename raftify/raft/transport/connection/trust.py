@@ -18,6 +18,7 @@ from typing import Final
 
 from raftify.errors import CertificateRejected, ConfigError, PermissionDenied
 from raftify.raft.config import TlsConfig
+from raftify.raft.config.secret import HOLDER_NAME, SecretTls
 from raftify.raft.peers import Address
 from raftify.raft.transport.connection.rpc_errors import classify_connection_error
 from raftify.raft.transport.connection.tls import files_of
@@ -45,6 +46,9 @@ def identify(auth: Mapping[str, Iterable[bytes]], tls: TlsConfig) -> VerifiedCal
 @lru_cache(maxsize=1024)
 def _caller_with(dns_names: tuple[bytes, ...], tls: TlsConfig) -> VerifiedCaller:
     names = [name.decode("ascii", "replace").lower() for name in dns_names if b"*" not in name]
+    has_secret = isinstance(tls, SecretTls)
+    if has_secret and HOLDER_NAME in names:
+        return VerifiedCaller(CallerRole.ADMINISTRATOR, client_name=HOLDER_NAME)
     machines = tls.machines_in(names)
     if len(machines) > 1:
         raise PermissionDenied(f"the caller's certificate names several machines: {machines}")
@@ -58,7 +62,7 @@ def _caller_with(dns_names: tuple[bytes, ...], tls: TlsConfig) -> VerifiedCaller
         (CallerRole.CLIENT, tls.client_names),
     ):
         if any(fnmatchcase(name, pattern.lower()) for name in names for pattern in patterns):
-            return VerifiedCaller(role, client_name=first)
+            return VerifiedCaller(role, client_name=first, lacks_secret=has_secret)
     if tls.client_names:
         raise PermissionDenied(
             f"the DNS names of the caller's certificate have no role in this cluster: {names}"
@@ -156,6 +160,22 @@ async def verify_server(address: str, tls: TlsConfig, machine_name: str) -> byte
     if revocations.contains(certificate):
         raise CertificateRejected(f"the certificate of {address} is revoked")
     return certificate
+
+
+async def uses_tls(address: str) -> bool:
+    """Return True if the server at `address` completes a TLS handshake. It sends no data."""
+    context, parsed = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT), Address(address)
+    context.check_hostname, context.verify_mode = False, ssl.CERT_NONE
+    context.set_alpn_protocols(["h2"])
+    try:
+        async with asyncio.timeout(_CONNECT_TIMEOUT):
+            transport, _ = await asyncio.get_running_loop().create_connection(
+                asyncio.Protocol, parsed.host.strip("[]"), parsed.port, ssl=context
+            )
+    except (OSError, ValueError):
+        return False
+    transport.abort()
+    return True
 
 
 @lru_cache(maxsize=128)

@@ -8,7 +8,6 @@ import asyncio
 import logging
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
 from contextlib import AbstractContextManager, contextmanager
-from dataclasses import replace
 from functools import partial
 from typing import Any, Final
 
@@ -33,7 +32,11 @@ from raftify.raft.transport.interface import (
     PeerService,
     VerifiedCaller,
 )
-from raftify.raft.transport.protocol.authorization import authorize, check_request
+from raftify.raft.transport.protocol.authorization import (
+    authorize,
+    certified_handshake,
+    check_request,
+)
 from raftify.raft.transport.protocol.handshake import (
     ACCEPTED_KEY,
     LIMIT_KEY,
@@ -262,8 +265,8 @@ class RaftServicer(RaftServiceServicer):
     @contextmanager
     def _accept_peer(self, context: RpcContext, kind: str) -> Iterator[Handshake]:
         """Check the handshake of a peer, and count its stream while it runs."""
-        name = self._certified(context).machine_name
-        handshake = replace(read_handshake(context.invocation_metadata()), from_name=name)
+        certified = self._certified(context)
+        handshake = certified_handshake(read_handshake(context.invocation_metadata()), certified)
         self._service.check_handshake(handshake)
         is_member = self._is_member(handshake)
         with (

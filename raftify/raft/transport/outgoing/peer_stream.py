@@ -230,7 +230,7 @@ class PeerStream:
             await self._dialer.renew_certificates()
             stub = await self._dialer.stub(timeout=self._config.request_timeout)
         except TransportError as error:
-            if self._config.tls is not None and is_tls_failure(error):
+            if is_tls_failure(error):
                 self._on_untrusted(error)
                 return _RETRY_REJECTED
             return self._on_connection_lost(str(error))

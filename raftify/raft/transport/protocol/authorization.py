@@ -7,7 +7,7 @@ from typing import Any
 
 from raftify.errors import PermissionDenied
 from raftify.raft.service import Caller
-from raftify.raft.transport.interface import CallerRole, PeerService, VerifiedCaller
+from raftify.raft.transport.interface import CallerRole, Handshake, PeerService, VerifiedCaller
 from raftify.raft.transport.protocol.handshake import (
     ReceivedMetadata,
     check_caller,
@@ -45,7 +45,7 @@ def authorize(
         check_caller(metadata, own, joins=rpc is REQUEST_ID)
         handshake = handshake_of_call(metadata)
     if handshake is not None:
-        handshake = replace(handshake, from_name=certified.machine_name)
+        handshake = certified_handshake(handshake, certified)
     caller = service.identify(certified, handshake)
     if caller.role not in rpc.roles:
         roles = [role for role in rpc.roles if role is not CallerRole.NON_MEMBER]
@@ -54,6 +54,19 @@ def authorize(
             f"{', '.join(roles)}. See docs/operations/security.md"
         )
     return caller
+
+
+def certified_handshake(handshake: Handshake, certified: VerifiedCaller) -> Handshake:
+    """Return the handshake of a node with the machine name in its certificate.
+
+    Raises:
+        PermissionDenied: nodes need the secret, and the caller does not have it.
+    """
+    if certified.lacks_secret:
+        raise PermissionDenied(
+            f"the caller claims to be node {handshake.from_id}, but does not have the secret"
+        )
+    return replace(handshake, from_name=certified.machine_name)
 
 
 def caller_of(item: pb.ProposeItem, sender: Caller, *, is_member: bool) -> Caller:

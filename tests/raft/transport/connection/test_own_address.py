@@ -74,7 +74,7 @@ async def test_the_start_waits_for_the_own_host_name(
 async def test_quit_ends_the_wait_for_the_own_host_name(monkeypatch: pytest.MonkeyPatch) -> None:
     server = NameServer(None)
     monkeypatch.setattr(socket, "getaddrinfo", server)
-    raft = Raft.bootstrap(1, f"{NAME}:7171", MemStorage(), Tally(), make_config())
+    raft = Raft.bootstrap(1, f"{NAME}:7171", MemStorage(), Tally(), make_config(), insecure=True)
     running = asyncio.create_task(raft.run())
     async with asyncio.timeout(20):
         await server.last.wait()
@@ -116,7 +116,7 @@ async def test_nodes_behind_published_ports(tmp_path: Path) -> None:
 @pytest.mark.real
 async def test_the_advertised_name_need_not_be_known_locally() -> None:
     raft = Raft.bootstrap(
-        1, "unknown.invalid:7171", MemStorage(), Tally(), make_config(),
+        1, "unknown.invalid:7171", MemStorage(), Tally(), make_config(insecure=True),
         listen_address=f"127.0.0.1:{free_port()}",
     )  # fmt: skip
     async with asyncio.timeout(20), raft:

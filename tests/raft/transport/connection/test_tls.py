@@ -128,8 +128,8 @@ async def wait_until_unreachable(sender: Running, receiver: Running, *, times: i
 class TestClients:
     async def test_a_client_without_tls_is_rejected(self, one: Running) -> None:
         error = await call_error(one.address, None)
-        assert isinstance(error, PeerUnreachable)
-        assert "if it requires TLS, set Config.tls" in str(error)
+        assert isinstance(error, CertificateRejected)
+        assert "requires a secret or a certificate" in str(error)
 
     async def test_a_node_without_tls_is_rejected(
         self, machines: Machines, authority: Authority

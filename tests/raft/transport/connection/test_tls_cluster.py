@@ -12,7 +12,6 @@ from raftify import Config, Raft, TlsConfig, create_client
 from raftify.cli.main import EXIT_FAILED, EXIT_OK, EXIT_USAGE
 from raftify.errors import (
     CertificateRejected,
-    NoLeader,
     PermissionDenied,
     RaftifyError,
 )
@@ -69,7 +68,7 @@ async def test_clients_and_tools_need_a_certificate(
             assert await client.propose(b"one") == b"one:1"
             assert len((await client.get_cluster_view()).membership.peers) == 2
         async with create_client(first_node.address, timeout=1) as client:
-            with pytest.raises(NoLeader, match=r"if it requires TLS, set Config.tls"):
+            with pytest.raises(CertificateRejected, match="requires a secret or a certificate"):
                 await client.propose(b"two")
         foreign = Config(tls=untrusted.tls("client", "client"))
         async with create_client(first_node.address, config=foreign) as client:
@@ -88,7 +87,7 @@ async def test_clients_and_tools_need_a_certificate(
             assert json.loads(out)["node_id"] == 1
             code, out, err = await cli.run(*describe)
             assert (code, out) == (EXIT_FAILED, "")
-            assert "if it requires TLS, set Config.tls" in err
+            assert "requires a secret or a certificate" in err
             code, out, err = await cli.run(*describe, "--ca-cert", "nowhere.pem")
             assert (code, out) == (EXIT_USAGE, "")
             assert "/nowhere.pem: No such file" in err
@@ -129,7 +128,7 @@ async def test_joining_requires_a_certificate(
 ) -> None:
     async with TlsCluster(tmp_path, authority) as cluster:
         first_node = await cluster.bootstrap()
-        with pytest.raises(NoLeader, match=r"if it requires TLS, set Config.tls"):
+        with pytest.raises(CertificateRejected, match="requires a secret or a certificate"):
             await Raft.request_id(free_address(), first_node.address, timeout=1)
         foreign = Config(tls=untrusted.tls("joiner"))
         with pytest.raises(CertificateRejected, match="is not valid for ca_cert"):

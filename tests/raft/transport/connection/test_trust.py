@@ -115,7 +115,7 @@ def test_the_message_describes_the_cause(tls: TlsConfig | None, details: str, me
 def test_without_tls() -> None:
     closed = classify_connection_error(_CLOSED, "there", None)
     assert type(closed) is PeerUnreachable
-    assert "if it requires TLS, set Config.tls" in str(closed)
+    assert "closed the connection immediately" in str(closed)
     down = classify_connection_error(_REFUSED, "there", None)
     assert type(down) is PeerUnreachable
     assert "TLS" not in str(down)

@@ -1,0 +1,140 @@
+"""The secret of a cluster: its format, its sources, and the TLS settings that follow from it."""
+
+from __future__ import annotations
+
+import base64
+import re
+import secrets
+from collections.abc import Sequence
+from dataclasses import dataclass, field
+from hashlib import sha256
+from pathlib import Path
+from typing import Final, TypeAlias
+
+from raftify.errors import ConfigError
+from raftify.raft.config.tls import DOMAIN, ROLE_DOMAINS, TlsConfig
+
+#: One secret, or several while it is being changed.
+Secrets: TypeAlias = str | Sequence[str]
+
+#: The first DNS name in the certificate of each program that has the secret.
+HOLDER_NAME: Final = f"holder.secret.{DOMAIN}"
+BLOCK_WARNING: Final = (
+    "a blocked machine keeps all rights while it has the secret: only a new secret excludes it. "
+    "See docs/operations/security.md"
+)
+_PREFIX: Final = "raftify_secret_"
+_RANDOM_BYTES: Final = 32
+_CHECKSUM_BYTES: Final = 3
+_BASE32: Final = re.compile(r"[a-z2-7]{56}")
+#: A secret in the place of a path. Error messages show paths.
+_MISPLACED: Final = re.compile(_PREFIX + r"\w{32}")
+#: A longer file is not a list of secrets, and a device may have no end.
+_MAX_FILE_BYTES: Final = 1 << 16
+
+
+class Secret(str):
+    """A secret whose `repr` hides it, because test reports and error trackers show variables."""
+
+    __slots__ = ()
+
+    def __repr__(self) -> str:
+        return "<secret>"
+
+
+def generate_secret() -> Secret:
+    """Return a new secret: a prefix, and 256 random bits with their checksum in base32."""
+    return _encode(secrets.token_bytes(_RANDOM_BYTES))
+
+
+def _encode(random: bytes) -> Secret:
+    checksum = sha256(random).digest()[:_CHECKSUM_BYTES]
+    return Secret(_PREFIX + base64.b32encode(random + checksum).decode().lower())
+
+
+def parse_secrets(given: object, source: str = "secret") -> tuple[Secret, ...]:
+    """Return the secrets in a list, or in a string that separates them by commas or white space.
+
+    Raises:
+        ConfigError: one is invalid. The message names `source`, and contains no part of `given`.
+    """
+    texts = [given] if isinstance(given, str) else given
+    if not isinstance(texts, list | tuple) or not all(isinstance(text, str) for text in texts):
+        raise ConfigError(f"{source} must be a string or a list of strings")
+    found = tuple(Secret(word) for text in texts for word in text.replace(",", " ").split())
+    if not found:
+        raise ConfigError(f"{source} is empty: create a secret with `raftify-cli secret`")
+    for number, secret in enumerate(found, 1):
+        if problem := _problem(secret):
+            which = f" (number {number} of {len(found)})" if len(found) > 1 else ""
+            raise ConfigError(f"{source}{which} {problem}")
+    return found
+
+
+def _problem(secret: Secret) -> str:
+    if not secret.startswith(_PREFIX):
+        return (
+            f"does not start with {_PREFIX!r}: create it with `raftify-cli secret`. A password is "
+            "not accepted, because an attacker could guess it offline"
+        )
+    if not _BASE32.fullmatch(secret, len(_PREFIX)) or secret != _encode(
+        base64.b32decode(secret[len(_PREFIX) :].upper())[:_RANDOM_BYTES]
+    ):
+        return "is incomplete or has a typing error: copy it again"
+    return ""
+
+
+def read_secret_file(path: object, source: str) -> tuple[Secret, ...]:
+    """Return the secrets in a file. Raises ConfigError if it is unreadable or invalid."""
+    if not isinstance(path, str | Path) or not path or _MISPLACED.search(str(path)):
+        raise ConfigError(f"{source} must be the path of a file that contains the secret")
+    try:
+        with Path(path).open(encoding="utf-8-sig", errors="replace") as file:
+            content = Secret(file.read(_MAX_FILE_BYTES))
+    except (OSError, ValueError) as error:
+        reason = getattr(error, "strerror", "invalid path")
+        raise ConfigError(f"{source}: cannot read {path}: {reason}") from None
+    return parse_secrets(content, f"the secret in {path}")
+
+
+def choose_secrets(
+    secret: object, file: object, names: tuple[str, str]
+) -> tuple[Secret, ...] | None:
+    """Return the secrets of two settings with these `names`; None if both are missing or empty."""
+    has_secret, has_file = secret not in (None, ""), file not in (None, "")
+    if has_secret and has_file:
+        raise ConfigError(f"{names[0]} and {names[1]} are both set: remove one of them")
+    if has_file:
+        return read_secret_file(file, names[1])
+    return parse_secrets(secret, names[0]) if has_secret else None
+
+
+@dataclass(frozen=True, kw_only=True)
+class SecretTls(TlsConfig):
+    """The value of `Config.tls` with a secret. The certificates exist only in memory.
+
+    They contain no machine names, because each holder could issue a certificate for any name.
+
+    Attributes:
+        secrets: the program accepts certificates of all, and issues its own with the first.
+        hosts: host names and IP addresses for the certificate of a node. Clients of etcd need them.
+    """
+
+    secrets: tuple[Secret, ...] = field(repr=False)
+    hosts: tuple[str, ...] = ()
+    server_name_override: str = ROLE_DOMAINS["member"]
+    admin_names: tuple[str, ...] = (f"*.{ROLE_DOMAINS['admin']}",)
+    client_names: tuple[str, ...] = (f"*.{ROLE_DOMAINS['client']}",)
+    read_only_names: tuple[str, ...] = (f"*.{ROLE_DOMAINS['read-only']}",)
+
+    def __repr__(self) -> str:
+        return "<certificates from the secret>"
+
+    def role_warning(self) -> str:
+        return ""
+
+    def problems(self) -> list[str]:
+        return []
+
+    def problems_for_node(self) -> list[str]:
+        return []
