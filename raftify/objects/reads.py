@@ -8,6 +8,7 @@ from collections import deque
 from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import dataclass, field
+from itertools import filterfalse
 from typing import Any, Final, TypeVar
 
 from raftify.concurrency.threads import InterruptibleExecutor
@@ -24,7 +25,10 @@ _SHARE_SECONDS: Final = 0.02
 #: Further reads wait. The event loop shares the GIL with these threads: beside 32, it was late by
 #: 0.6 s, which can cause an election.
 MAX_RUNNING: Final = 8
-#: The same, together with the threads that do not end after their time limit.
+#: Beside this number of slow reads, further calls of their functions wait. So a flood of one slow
+#: query leaves threads for the other queries.
+MAX_SLOW: Final = 4
+#: Like `MAX_RUNNING`, with the threads that do not end after their time limit.
 MAX_THREADS: Final = 32
 #: Seconds until a read tries again while the store is rebuilt.
 _RETRY_INTERVAL: Final = 0.05
@@ -58,6 +62,8 @@ class Reads:
         self._queue: deque[_Read] = deque()
         self._idle: list[InterruptibleExecutor] = []
         self._busy = 0
+        #: The labels of the slow reads that are running.
+        self._slow: list[str] = []
         #: A group is younger than `_SHARE_SECONDS`. New reads wait for it.
         self._has_new_group = False
         self._is_closed = False
@@ -77,10 +83,14 @@ class Reads:
         """
         while not self._is_closed:
             future: asyncio.Future[R] = asyncio.get_running_loop().create_future()
-            self._queue.append(_Read(function, label, time_limit, future))
+            self._queue.append(read := _Read(function, label, time_limit, future))
             self._start_group()
             try:
                 return await future
+            except asyncio.CancelledError:
+                with suppress(ValueError):
+                    self._queue.remove(read)  # it has the request, and no limit counts that now
+                raise
             except StorageError:
                 if self._replica.is_usable:
                     raise
@@ -101,13 +111,22 @@ class Reads:
         if self._threads.abandoned >= MAX_THREADS:
             problem = f"{MAX_THREADS} reads or commands of this member do not end: restart it"
             _fail(self._queue, Overloaded(problem))
-        elif self._busy < min(MAX_RUNNING, MAX_THREADS - self._threads.abandoned):
+        elif self._busy < min(MAX_RUNNING, MAX_THREADS - self._threads.abandoned) and any(
+            map(self._may_run, self._queue)
+        ):
             self._has_new_group = True
             self._busy += 1
             self._threads.background.add(asyncio.create_task(self._serve()), "run reads")
 
+    def _may_run(self, read: _Read) -> bool:
+        return len(self._slow) < MAX_SLOW or read.label not in self._slow
+
     async def _serve(self) -> None:
         group, self._queue = _Group(self._queue), deque()
+        if len(self._slow) >= MAX_SLOW:
+            self._queue.extend(filterfalse(self._may_run, group.waiting))
+            group.waiting = deque(filter(self._may_run, group.waiting))
+        slow = None
         thread = self._idle.pop() if self._idle else self._threads.create()
         job = thread.run(self._run_group, group)
         try:
@@ -116,9 +135,12 @@ class Reads:
                 await asyncio.wait([job], timeout=_SHARE_SECONDS)
             with suppress(IndexError):  # the thread takes them from the other end
                 while True:
-                    self._queue.appendleft(group.waiting.pop())
+                    if not (read := group.waiting.pop()).future.done():
+                        self._queue.appendleft(read)
             if job.done():
                 self._idle.append(thread)
+            elif (slow := group.running) is not None:
+                self._slow.append(slow.label)
             self._has_new_group = False
             self._start_group()
             if not job.done():
@@ -128,6 +150,8 @@ class Reads:
             raise
         finally:
             self._busy -= 1
+            if slow is not None:
+                self._slow.remove(slow.label)
             job.cancel()
             _deliver(group)
             group.waiting.extend(filter(None, [group.running]))

@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import asyncio
+import gc
 import logging
+import weakref
 from collections.abc import Callable
 from typing import Any, cast
 
@@ -11,7 +13,7 @@ import pytest
 
 from raftify.errors import NodeStopped, Overloaded
 from raftify.objects.leader.threads import Threads
-from raftify.objects.reads import MAX_RUNNING, MAX_THREADS, Reads
+from raftify.objects.reads import MAX_RUNNING, MAX_SLOW, MAX_THREADS, Reads
 from raftify.objects.store.records import Changes
 from raftify.objects.store.replica import Replica
 from raftify.testing.simulation import virtual_time
@@ -42,8 +44,8 @@ class Store:
         self.created.append(Thread())
         return self.created[-1]
 
-    async def start_read(self) -> asyncio.Task[bytes | None]:
-        read = asyncio.create_task(self.reads.run(lambda view, *_: view.get(b"x"), "a read", 1))
+    async def start_read(self, label: str = "a read") -> asyncio.Task[bytes | None]:
+        read = asyncio.create_task(self.reads.run(lambda view, *_: view.get(b"x"), label, 1))
         await asyncio.sleep(0.0001)
         return read
 
@@ -79,8 +81,8 @@ async def test_a_thread_that_finishes_after_the_stop_ends() -> None:
     assert [thread.has_ended for thread in store.created] == [True]
 
 
-@virtual_time
-async def test_only_some_slow_reads_run_at_a_time(monkeypatch: pytest.MonkeyPatch) -> None:
+@pytest.fixture
+def slow_reads(monkeypatch: pytest.MonkeyPatch) -> None:
     async def run_slowly(call: Callable[..., None], group: Any) -> None:
         group.running = group.waiting[0]
         await asyncio.sleep(0.01)
@@ -90,6 +92,38 @@ async def test_only_some_slow_reads_run_at_a_time(monkeypatch: pytest.MonkeyPatc
         call(group)
 
     monkeypatch.setattr(Thread, "run", lambda _, *args: asyncio.create_task(run_slowly(*args)))
+
+
+@pytest.mark.usefixtures("slow_reads")
+@virtual_time
+async def test_only_some_slow_reads_run_at_a_time() -> None:
     store = Store()
-    await asyncio.gather(*[await store.start_read() for _ in range(3 * MAX_RUNNING)])
+    await asyncio.gather(*[await store.start_read(str(n)) for n in range(3 * MAX_RUNNING)])
     assert len(store.created) == MAX_RUNNING
+
+
+@pytest.mark.usefixtures("slow_reads")
+@virtual_time
+async def test_a_flood_of_one_slow_query_does_not_delay_another_query() -> None:
+    store = Store()
+    flood = [await store.start_read() for _ in range(3 * MAX_RUNNING)]
+    await asyncio.sleep(0.5)
+    await (await store.start_read("another read"))
+    assert sum(read.done() for read in flood) == MAX_SLOW
+    await asyncio.gather(*flood)
+
+
+@pytest.mark.usefixtures("slow_reads")
+@virtual_time
+async def test_a_cancelled_read_that_waits_releases_its_request() -> None:
+    store = Store()
+    running = [await store.start_read(str(n)) for n in range(MAX_RUNNING)]
+    await asyncio.sleep(0.5)
+    functions = weakref.WeakSet([function := lambda *_: None])
+    with pytest.raises(TimeoutError):
+        await asyncio.wait_for(store.reads.run(function, "a read", 1), 0.01)
+    del function
+    await asyncio.sleep(0.01)
+    gc.collect()
+    assert not functions
+    await asyncio.gather(*running)
