@@ -46,6 +46,10 @@ from raftify.raft.client.session import Session
 #: so that the caller learns the cause, and the commands behind it still succeed.
 DEFAULT_TIME_LIMIT: Final = 5.0
 _MAX_REQUESTS: Final = 512
+#: After requests of this size, those whose deadline has passed are removed from the whole queue.
+#: The Raft layer counts only the others. Each request needs `_CALL_BYTES` beside its data.
+_SWEEP_BYTES: Final = 4 << 20
+_CALL_BYTES: Final = 512
 #: The number of entries that are not applied yet. It limits the bytes of the overlay, too.
 _MAX_ENTRIES: Final = 4
 #: Seconds between two checks of a condition without an event: a time limit, the role, the store.
@@ -105,6 +109,7 @@ class Pipeline:
         self._logger = logger
         self._loop = asyncio.get_running_loop()
         self._queue: deque[_Call] = deque()
+        self._unswept_bytes = 0
         #: The steps of jobs. They take turns with the requests, so that neither waits for long.
         self._steps: deque[_Call] = deque()
         self._are_steps_first = False
@@ -146,8 +151,13 @@ class Pipeline:
 
     def _admit(self, queue: deque[_Call], request: Request) -> asyncio.Future[bytes]:
         future = self._loop.create_future()
-        while queue and queue[0][0].done():
-            queue.popleft()  # its deadline has passed while no command could run
+        self._unswept_bytes += len(request.data) + _CALL_BYTES
+        if self._unswept_bytes > _SWEEP_BYTES:
+            self._unswept_bytes = 0
+            for each in (self._queue, self._steps):
+                waiting = [call for call in each if not call[0].done()]
+                each.clear()
+                each.extend(waiting)
         queue.append((future, request))
         if self._is_leading:
             self._changed.set()

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import sys
 from contextlib import closing, suppress
 from typing import Any
 
@@ -233,3 +234,20 @@ async def test_an_error_of_the_executor_fails_only_its_batch(
             await members.call(node, Bank.deposit, "ann")
     assert caplog.text.count("ZeroDivisionError") == 1
     assert await members.call(node, Bank.deposit, "ann") == 2
+
+
+@replicated(Ledger, 1)
+async def test_expired_requests_do_not_pile_up_behind_a_slow_command(members: Members) -> None:
+    (leader,) = await members.roles()
+    session = await RawSession.open(leader)
+    work = asyncio.create_task(session.call(0, Ledger.work, 4.0))
+    await members.cluster.until(lambda: bool(RUNS))
+    deposit = asyncio.create_task(session.call(1, Ledger.deposit, 1))
+    data = bytes(1 << 20)
+    references = sys.getrefcount(data)
+    for _ in range(20):
+        with pytest.raises(RaftifyError):
+            await leader.runtime.api.request(data, timeout=0.001)
+    assert not work.done()
+    assert sys.getrefcount(data) - references <= 5
+    assert (await deposit, await work) == (1001, None)
