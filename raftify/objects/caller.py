@@ -221,7 +221,7 @@ class StateCaller(Generic[S]):
             ChangesLost: during the iteration. The next change is too old, or is from before a
                 restart of the members or a recovery. Read the data again.
             Overloaded: during the iteration. Each member has 200 watches of this client, or too
-                many of all clients.
+                many of all clients, or has had no room for its responses for several seconds.
         """
         low, high = watched_keys(
             self._definition, table, key=key, prefix=prefix, start=start, stop=stop

@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import asyncio
+import tracemalloc
 from collections.abc import AsyncIterator
+from contextlib import nullcontext
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, assert_type
@@ -16,6 +18,7 @@ from raftify.errors import (
     ChangesLost,
     ConfigError,
     MalformedMessage,
+    Overloaded,
     RejectEntry,
     TransportError,
     UnsupportedCommand,
@@ -231,6 +234,42 @@ async def test_only_a_slow_watch_falls_out_of_the_history(
     assert dict((await idle).records(lambda hall: hall.notes)) == {"rare": "now"}
     with pytest.raises(ChangesLost, match="has only the changes after"):
         await anext(slow)
+    await client.client.close()
+
+
+@replicated(Hall, 1)
+async def test_unread_watches_keep_neither_their_update_nor_their_request(members: Members) -> None:
+    (node,) = await members.roles()
+    revision, _ = await members.read(node, Hall.names)
+    await members.call(node, Hall.note, "large", "x" * 200_000)
+    request = history.WatchRequest(b"a" * 100_000, b"z" * 100_000, revision)
+    tracemalloc.start()
+    try:
+        for _ in range(20):
+            part = await node.runtime.api.read_stream("", msgpack.encode(request), timeout=1)
+            assert len(part.message or b"") > 200_000
+        assert tracemalloc.get_traced_memory()[0] < 1_000_000
+    finally:
+        tracemalloc.stop()
+
+
+@pytest.mark.parametrize("refusals", [5, 100])
+@replicated(Bank, 1)
+async def test_a_watch_waits_for_a_while_if_its_member_has_no_room(
+    members: Members, monkeypatch: pytest.MonkeyPatch, refusals: int
+) -> None:
+    client = SimulatedClient(Bank, members.cluster)
+    watch, stream, left = await client.watch(), client.client.stream, [0] * refusals
+    await client.call(Bank.deposit, "ann")
+
+    def refuse(data: bytes) -> AsyncIterator[bytes]:
+        if not left:
+            return stream(data)
+        raise Overloaded(f"no room {left.pop()}")
+
+    monkeypatch.setattr(client.client, "stream", refuse)
+    with pytest.raises(Overloaded) if refusals == 100 else nullcontext():
+        assert await balances(watch, 1) == [1]
     await client.client.close()
 
 

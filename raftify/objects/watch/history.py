@@ -22,6 +22,7 @@ from raftify.errors import (
     UnsupportedCommand,
 )
 from raftify.objects.store.records import (
+    END,
     FRAMEWORK,
     MAX_KEY_BYTES,
     ChangeEntry,
@@ -163,12 +164,21 @@ class ChangeHistory:
             request = msgpack.decode(data, type=WatchRequest)
         except (DecodeError, UnicodeError) as error:
             raise UnsupportedCommand(f"this is not the request of a watch: {error}") from None
-        async for update in self.follow(request):
-            yield msgpack.encode(update)
+        # Longer bounds select the same keys, and would stay in memory.
+        request.low, request.high = request.low[: len(END)], request.high[: len(END)]
+        request.cluster_uid = request.cluster_uid[: len(END)]
+        del data
+        with suppress(StopAsyncIteration):
+            updates = self.follow(request)
+            while True:
+                yield msgpack.encode(await anext(updates))
         raise NodeStopped("this member is stopping")
 
     async def follow(self, request: WatchRequest) -> AsyncGenerator[WatchUpdate, None]:
-        """Yield the changes that `request` selects, until `end` is called. Raises ChangesLost."""
+        """Yield the changes that `request` selects, until `end` is called. Raises ChangesLost.
+
+        No variable refers to an update after its `yield`, so an unread watch needs no memory.
+        """
         await self._catch_up(request.after)
         # The first update is due at once: it shows that this member has accepted the watch.
         after, reported, due = request.after, -1, self._loop.time()
@@ -176,24 +186,31 @@ class ChangeHistory:
         prefix = _common_prefix(request.low[:MAX_KEY_BYTES], request.high)
         while not self._has_ended:
             async with self._turn:
-                head, last, entries = self._read(after, request.cluster_uid)
-                transactions = [
-                    selected
-                    for entry in entries
-                    if entry.has_ranges or prefix in entry.data
-                    for transaction in _decode_transactions(entry.data)
-                    if transaction.revision > after and (selected := _select(transaction, request))
-                ]
+                head, pending = self._next_update(request, after, prefix)
                 await asyncio.sleep(0)
-            after = last
-            if transactions or (after > reported and self._loop.time() >= due):
-                yield WatchUpdate(after, head.cluster_uid, transactions)
+            after = pending[0].revision
+            if pending[0].transactions or (after > reported and self._loop.time() >= due):
+                yield pending.pop()
                 reported, due = after, self._loop.time() + _PROGRESS_SECONDS
             if after < head.revision:
                 continue
             with suppress(TimeoutError):
                 async with asyncio.timeout_at(due if after > reported else None):
                     await self._wait_for_change(head)
+
+    def _next_update(
+        self, request: WatchRequest, after: int, prefix: bytes
+    ) -> tuple[Head, list[WatchUpdate]]:
+        """Return the last head, and the update in a list from which the caller can remove it."""
+        head, last, entries = self._read(after, request.cluster_uid)
+        transactions = [
+            selected
+            for entry in entries
+            if entry.has_ranges or prefix in entry.data
+            for transaction in _decode_transactions(entry.data)
+            if transaction.revision > after and (selected := _select(transaction, request))
+        ]
+        return head, [WatchUpdate(last, head.cluster_uid, transactions)]
 
     async def _catch_up(self, revision: int) -> None:
         """Wait until this member has `revision`. Raise ChangesLost if the cluster lacks it."""

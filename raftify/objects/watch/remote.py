@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import AsyncGenerator
 from random import Random
+from typing import Final
 
 from msgspec import DecodeError, Raw, msgpack, structs
 
@@ -20,6 +21,10 @@ from raftify.errors import (
 )
 from raftify.objects.watch.history import WatchRequest, WatchUpdate
 from raftify.raft.client import RaftServiceClient
+
+#: After Overloaded, for about five seconds. A member has no room to send one large change to many
+#: watches at the same time.
+_FURTHER_ATTEMPTS: Final = 16
 
 
 def decode_update(data: bytes) -> WatchUpdate:
@@ -56,6 +61,7 @@ async def follow_cluster(
                 raise
             if errors:
                 errors.append(error)
-        if len(errors) >= len(client.addresses()):
+        is_overloaded = errors and isinstance(errors[0], Overloaded)
+        if len(errors) >= len(client.addresses()) + (_FURTHER_ATTEMPTS if is_overloaded else 0):
             raise errors[0]
         await asyncio.sleep(backoff.next_delay())

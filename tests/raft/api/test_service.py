@@ -295,3 +295,22 @@ async def test_a_client_spreads_its_streams_and_keeps_capacity_for_calls(
         assert await anext(streams[0]) == b"A"
         for stream in streams:
             await stream.aclose()
+
+
+@simulated(1, machine=Journal)
+async def test_unread_messages_have_a_limit(
+    cluster: SimulatedCluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("raftify.raft.node.service.service_host._UNREAD_BYTES", 2500)
+    node = await cluster.leader()
+    service, read = JournalService(node.raft), node.runtime.api.read_stream
+    parts = [await read("", b"0", timeout=0.01) for _ in range(5)]
+    waiting = asyncio.create_task(read("", b"0", timeout=10))
+    await node.raft.request(b"a" * 1000)
+    assert (await waiting).message == b"A" * 1000
+    await cluster.until(lambda: service.open_streams == 3)
+    for part in parts[:2]:
+        assert (await read(part.stream_id, b"", timeout=1)).message == b"A" * 1000
+    for part in parts[2:]:
+        with pytest.raises(RaftifyError, match="has closed the stream"):
+            await read(part.stream_id, b"", timeout=1)

@@ -6,7 +6,6 @@ import asyncio
 import secrets
 from collections import deque
 from collections.abc import AsyncIterator, Awaitable
-from contextlib import suppress
 from dataclasses import dataclass
 from typing import Final
 
@@ -33,6 +32,8 @@ from raftify.raft.wire.records import StreamPart
 _START_SECONDS: Final = 1.0
 #: Seconds for which a stream remains open while its client does not read.
 _IDLE_SECONDS: Final = 30.0
+#: For the messages of all streams that arrive while their clients do not read.
+_UNREAD_BYTES: Final = 16 << 20
 
 
 @dataclass(slots=True, eq=False)
@@ -41,6 +42,8 @@ class _Stream:
     #: Takes the next message. It continues between two reads.
     step: asyncio.Task[bytes | None] | None = None
     last_read: float = 0.0
+    #: The size of the message that `step` has.
+    unread_bytes: int = 0
 
 
 class ServiceHost:
@@ -207,7 +210,7 @@ class ServiceHost:
                 "not read for a long time"
             )
         if stream.step is None:
-            stream.step = loop.create_task(self._next(stream.messages), name="raftify-stream")
+            stream.step = loop.create_task(self._next(stream), name="raftify-stream")
             self._context.background.add(stream.step)
         step = stream.step
         self._reading.append(stream)
@@ -232,7 +235,7 @@ class ServiceHost:
         if step.cancelled():
             raise self._state.stopped_error()
         if step.done():
-            stream.step = None
+            stream.step, stream.unread_bytes = None, 0
             return step.result()
         if not self._state.leader_id:
             # This member may be cut off, so that it learns of no changes.
@@ -256,13 +259,22 @@ class ServiceHost:
         except Exception as error:  # noqa: BLE001 - passed to the caller
             raise self._failure("stream", QueryFailed, error) from None
 
-    async def _next(self, messages: AsyncIterator[bytes]) -> bytes | None:
+    async def _next(self, stream: _Stream) -> bytes | None:
         try:
-            with suppress(StopAsyncIteration):
-                return await anext(messages)
+            message = await anext(stream.messages)
+            stream.unread_bytes = len(message)
+        except StopAsyncIteration:
+            return None
         except Exception as error:  # noqa: BLE001 - passed to the caller
             raise self._failure("stream", QueryFailed, error) from None
-        return None
+        idle = self._idle
+        if stream not in self._reading and (
+            sum(each.unread_bytes for each in idle.values()) > _UNREAD_BYTES
+        ):
+            # The next read fails, so the client knows that it must open another stream.
+            self._idle = {name: each for name, each in idle.items() if each is not stream}
+            stream.step = None
+        return message
 
 
 def _close(stream: _Stream) -> None:
