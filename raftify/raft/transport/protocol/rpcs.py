@@ -378,7 +378,7 @@ WAIT_UNTIL_CAUGHT_UP = Rpc(
     "WaitUntilCaughtUp",
     _wait_for_member,
     "conf_change_request_timeout",
-    _READ,
+    _ADMIN,  # the leader checks each waiting call after each write
     is_mutation=False,
     for_leader=True,
 )
