@@ -15,7 +15,7 @@ from raftify.coordination.store import operations
 from raftify.coordination.store.callers import MemberCaller
 from raftify.coordination.store.key_values import KeyValueStore
 from raftify.coordination.store.watches import WatchHub
-from raftify.raft.transport.services import CallContext, StatusCode, StatusError, decode_protobuf
+from raftify.raft.transport.services import ServiceCall, StatusCode, StatusError, decode_protobuf
 
 #: The release of etcd that clients are told. They select features by it.
 VERSION: Final = "3.5.0"
@@ -70,7 +70,7 @@ class EtcdMember:
 @dataclass(slots=True)
 class EtcdCall:
     member: EtcdMember
-    context: CallContext
+    context: ServiceCall
     request_type: Any
 
     def writer(self) -> MemberCaller:

@@ -37,6 +37,7 @@ class _HttpCall:
         self.request = request
         self.stream = web.StreamResponse(headers={"Content-Type": "application/json"})
         self._was_read = False
+        self._peer = request.get_extra_info("peername") or ("", 0)
         self._auth: dict[str, list[bytes]] = {}
         if (tls := request.get_extra_info("ssl_object")) and (certificate := tls.getpeercert()):
             names = certificate.get("subjectAltName", ())
@@ -49,6 +50,9 @@ class _HttpCall:
 
     def auth_context(self) -> dict[str, list[bytes]]:
         return self._auth
+
+    def peer(self) -> str:
+        return f"http:{self._peer[0]}:{self._peer[1]}"
 
     def invocation_metadata(self) -> tuple[tuple[str, str], ...]:
         return GATEWAY, ("hasleader", self.request.headers.get("Grpc-Metadata-Hasleader", ""))

@@ -71,6 +71,11 @@ class EtcdMethod(NamedTuple):
     reads_stream: bool
     writes_stream: bool
 
+    @property
+    def is_short(self) -> bool:
+        """True for a unary method that does not wait for other clients."""
+        return not self.writes_stream and self.handler not in (election.lock, election.campaign)
+
 
 def _method(
     name: str, url: str, handler: Callable[[EtcdCall, Any], Awaitable[object]]

@@ -19,7 +19,7 @@ from raftify.errors import DeadlineExceeded, NoLeader, RaftifyError
 from raftify.errors.arguments import require_extra
 from raftify.raft.peers import Address
 from raftify.raft.transport.services import (
-    CallContext,
+    ServiceCall,
     ServiceMethod,
     StatusCode,
     StatusError,
@@ -51,7 +51,7 @@ async def serve_etcd(
     address = None if gateway is None else Address.parse(gateway)
     methods = {
         each.path: ServiceMethod(
-            partial(_serve, member, each), each.reads_stream, each.writes_stream
+            partial(_serve, member, each), each.reads_stream, each.writes_stream, each.is_short
         )
         for each in METHODS
     }
@@ -89,7 +89,7 @@ async def _reject(code: StatusCode, message: str, *_: object) -> None:
 
 
 async def _serve(
-    member: EtcdMember, method: EtcdMethod, context: CallContext, data: bytes
+    member: EtcdMember, method: EtcdMethod, context: ServiceCall, data: bytes
 ) -> bytes | None:
     try:
         return await _run(EtcdCall(member, context, method.request), method, data)

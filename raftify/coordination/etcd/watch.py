@@ -152,6 +152,7 @@ class _Stream:
                     events = await source.next()
                     own.waiting = None
                     async with self._sending:
+                        await self._call.context.wait_for_room()
                         reason = await self._send_events(request, events)
                     del events
         except RevisionCompacted as error:

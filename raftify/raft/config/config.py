@@ -149,9 +149,13 @@ class Config:
             loop for about 3 ms per MiB. See docs/operations/security.md.
         max_connections: maximum number of open connections, including those of peers. 0: derived
             from the limit of open files of the process.
-        max_client_calls: maximum number of concurrent calls and streams of clients. Further ones
-            fail with Overloaded. Calls of members are not limited, so that clients cannot stop the
-            replication.
+        max_client_calls: maximum number of concurrent calls and streams of one caller: a name in a
+            certificate, or without TLS a connection. All callers of a role together have fewer than
+            twice as many. Further calls fail with Overloaded. Calls of members are not limited, so
+            that clients cannot stop the replication.
+        max_client_bytes: maximum size of the requests and responses of clients that this node
+            holds; at least four times `max_grpc_message_bytes` applies. One caller gets half of it.
+            Its calls wait when it has a quarter. See docs/operations/memory.md.
 
     Raises:
         ConfigError: settings are invalid. The message names all of them.
@@ -209,6 +213,7 @@ class Config:
     max_grpc_message_bytes: int = 8 * MIB
     max_connections: int = 0
     max_client_calls: int = 1_000
+    max_client_bytes: int = 128 * MIB
 
     def __setattr__(self, name: str, value: object) -> None:
         if name in _PATHS and isinstance(value, str | os.PathLike):

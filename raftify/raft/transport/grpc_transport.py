@@ -26,6 +26,7 @@ from raftify.raft.transport.connection.channel import PEER_PORT_CONNECTIONS, cre
 from raftify.raft.transport.connection.tls import CertificateExpiryMonitor, server_credentials
 from raftify.raft.transport.connection.trust import revocations_of
 from raftify.raft.transport.incoming.admission import DecodeErrorInterceptor
+from raftify.raft.transport.incoming.budget import ClientBudget
 from raftify.raft.transport.incoming.server import RaftServicer
 from raftify.raft.transport.incoming.services import ServiceRouter
 from raftify.raft.transport.interface import PeerService, RemoteNode, Transport
@@ -73,6 +74,7 @@ class GrpcTransport(Transport):
             self._listeners.append(
                 _Listener(peer_listen_address, limited, logger, is_peer_port=True)
             )
+        self._budget = ClientBudget(config, self._logger)
         self._service: PeerService | None = None
         self._streams: dict[int, PeerStream] = {}
         self._snapshots: SnapshotSender | None = None
@@ -100,7 +102,7 @@ class GrpcTransport(Transport):
         _check_certificate(self._config, self._logger)
         self._service = service
         for listener in self._listeners:
-            await listener.start(service, self._on_contact)
+            await listener.start(service, self._budget, self._on_contact)
         if self._expiry is not None:
             self._expiry.start()
         self._snapshots = SnapshotSender(
@@ -194,6 +196,7 @@ class GrpcTransport(Transport):
             await settle(*self._retiring)
         remaining = deadline.remaining()
         await asyncio.gather(*(listener.stop(grace=remaining) for listener in self._listeners))
+        self._budget.close()
 
     def _retire(self, stream: PeerStream) -> None:
         closing = asyncio.get_running_loop().create_task(
@@ -204,7 +207,7 @@ class GrpcTransport(Transport):
 
 
 class _Listener:
-    """A gRPC server on one port. Each has its own limits for connections and calls."""
+    """A gRPC server on one port. Each has its own limit for connections."""
 
     def __init__(
         self, address: str, config: Config, logger: logging.Logger, *, is_peer_port: bool = False
@@ -220,14 +223,16 @@ class _Listener:
         self.servicer: RaftServicer | None = None
         self.port = 0
 
-    async def start(self, service: PeerService, on_contact: Callable[[int], None]) -> None:
+    async def start(
+        self, service: PeerService, budget: ClientBudget, on_contact: Callable[[int], None]
+    ) -> None:
         addresses = await self._wait_for_own_address()
         check_protected(self._config, addresses)  # even `localhost` can have another address
         self.servicer = RaftServicer(
-            service, self._config, self._logger, on_contact, is_peer_port=self._is_peer_port
+            service, budget, self._logger, on_contact, is_peer_port=self._is_peer_port
         )
         interceptor = DecodeErrorInterceptor(self.servicer.admission)
-        server = create_server(self._config, [interceptor])
+        server = create_server(self._config, [interceptor], is_peer_port=self._is_peer_port)
         register(self.servicer, server)
         server.add_generic_rpc_handlers([self.servicer.health, self.servicer.services])
         try:

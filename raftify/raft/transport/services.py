@@ -19,6 +19,7 @@ from raftify.raft.transport.connection.rpc_errors import status_of
 from raftify.raft.transport.incoming.admission import read_single
 from raftify.raft.transport.incoming.services import (
     CallContext,
+    ServiceCall,
     ServiceMethod,
     ServiceRouter,
     StatusCode,
@@ -30,6 +31,7 @@ from raftify.raft.wire.framing import check_all_fields
 
 __all__ = [
     "CallContext",
+    "ServiceCall",
     "ServiceMethod",
     "ServiceRouter",
     "StatusCode",

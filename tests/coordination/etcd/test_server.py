@@ -186,7 +186,9 @@ async def test_calls_of_etcd_have_the_limits_of_the_client_port(server: Server) 
         assert await stub(channel, "Txn")(pb.TxnRequest()).code() is Code.PERMISSION_DENIED
     stream = await server.watch()
     assert "max_client_calls" in await server.call("Txn", pb.TxnRequest()).details()
-    assert (await server.post("kv/txn"))[0] == 429
+    async with server.http.post("/v3/watch", json={"create_request": {}}) as other_connection:
+        assert other_connection.status == 200
+        assert (await server.post("kv/txn"))[0] == 429
     stream.cancel()
 
 

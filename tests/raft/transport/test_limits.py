@@ -117,8 +117,9 @@ class OpenNode(FakeNode):
 
 class TestCallsOfClients:
     async def open_calls(self, stack: AsyncExitStack, one: Running, count: int) -> list[Stream]:
-        """Start calls that never send their request."""
-        channel = await stack.enter_async_context(grpc.aio.insecure_channel(one.address))
+        """Start calls that never send their request, on a new connection."""
+        own = grpc.aio.insecure_channel(one.address, [("grpc.use_local_subchannel_pool", 1)])
+        channel = await stack.enter_async_context(own)
         calls = [stream(channel, "ProposeStream") for _ in range(count)]
         for call in calls:
             assert is_accepted(await call.initial_metadata())
@@ -131,6 +132,8 @@ class TestCallsOfClients:
     async def test_a_call_above_the_limit_is_rejected(self, one: Running) -> None:
         async with AsyncExitStack() as stack:
             calls = await self.open_calls(stack, one, 3)
+            for count in (2, 1):  # further connections get half of the remaining calls
+                await self.open_calls(stack, one, count)
             remote = connect(one.address, Config())
             with pytest.raises(Overloaded, match="max_client_calls"):
                 await remote.read_index(timeout=5)
@@ -150,7 +153,8 @@ class TestCallsOfClients:
         two = await machines.start(2)
         one.node.known[2] = "store-2"
         async with AsyncExitStack() as stack:
-            await self.open_calls(stack, one, 3)
+            for count in (3, 2, 1):
+                await self.open_calls(stack, one, count)
             remote = two.transport.connect(one.address, to_id=1)
             assert await remote.read_index(timeout=5) == 77
             assert await remote.propose(b"x", timeout=5) == b"re:x"

@@ -3,12 +3,16 @@
 from __future__ import annotations
 
 import asyncio
+import ssl
+from collections import Counter
 from contextlib import suppress
 from typing import Self
 
 PREFACE = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n"
 DATA, HEADERS, RST_STREAM, SETTINGS, PING, WINDOW_UPDATE, CONTINUATION = 0, 1, 3, 4, 6, 8, 9
 END_STREAM, END_HEADERS, ACK = 1, 4, 1
+#: The defaults of HTTP/2.
+_WINDOW, _FRAME_BYTES = 65_535, 16_384
 
 
 def frame(kind: int, flags: int, stream: int, payload: bytes) -> bytes:
@@ -34,11 +38,12 @@ def _text(text: str) -> bytes:
 
 
 def request_headers(method: str, metadata: tuple[tuple[str, str], ...] = ()) -> bytes:
+    path = method if "/" in method else f"/raftify.RaftService/{method}"
     return b"".join(
         header(name, value)
         for name, value in (
             (":method", "POST"), (":scheme", "http"), (":authority", "x"),
-            (":path", f"/raftify.RaftService/{method}"), ("te", "trailers"),
+            (":path", path), ("te", "trailers"),
             ("content-type", "application/grpc"), *metadata,
         )
     )  # fmt: skip
@@ -58,12 +63,18 @@ class RawConnection:
         self._has_sent = False
         #: The streams that the server has closed.
         self.ended: set[int] = set()
+        #: By how much the server has changed the window of each stream, or with 0 the connection's.
+        self._windows: Counter[int] = Counter()
+        self._changed = asyncio.Event()
         self._reading = asyncio.create_task(self._read_frames())
+        self._reading.add_done_callback(lambda _: self._changed.set())
 
     @classmethod
-    async def open(cls, address: str, *, preface: bool = True) -> Self:
+    async def open(
+        cls, address: str, *, preface: bool = True, tls: ssl.SSLContext | None = None
+    ) -> Self:
         host, _, port = address.rpartition(":")
-        reader, writer = await asyncio.open_connection(host, int(port))
+        reader, writer = await asyncio.open_connection(host, int(port), ssl=tls)
         connection = cls(reader, writer)
         if preface:
             connection.send(PREFACE + frame(SETTINGS, 0, 0, b""))
@@ -86,6 +97,19 @@ class RawConnection:
         self.send(frame(HEADERS, flags, stream, request_headers(method, metadata)))
         return stream
 
+    async def send_message(self, stream: int, message: bytes, *, missing: int = 0) -> None:
+        """Send a gRPC message within the server's windows, and announce `missing` more bytes."""
+        data = memoryview(b"\0" + (len(message) + missing).to_bytes(4) + message)
+        while data and not self.has_ended(stream):
+            size = min(len(data), _FRAME_BYTES, *(_WINDOW + self._windows[s] for s in (0, stream)))
+            if size > 0:
+                self.send(frame(DATA, 0, stream, bytes(data[:size])))
+                self._windows.subtract({0: size, stream: size})
+                data = data[size:]
+            else:
+                self._changed.clear()
+                await self._changed.wait()
+
     @property
     def is_closed(self) -> bool:
         return self._reading.done()
@@ -103,12 +127,15 @@ class RawConnection:
         await asyncio.gather(self._reading, return_exceptions=True)
 
     async def _read_frames(self) -> None:
-        with suppress(asyncio.IncompleteReadError, ConnectionError):
+        with suppress(asyncio.IncompleteReadError, OSError):
             while True:
                 frame_header = await self._reader.readexactly(9)
                 payload = await self._reader.readexactly(int.from_bytes(frame_header[:3]))
                 kind, flags = frame_header[3], frame_header[4]
                 if kind == RST_STREAM or (kind == HEADERS and flags & END_STREAM):
                     self.ended.add(int.from_bytes(frame_header[5:]))
+                if kind == WINDOW_UPDATE:
+                    self._windows[int.from_bytes(frame_header[5:])] += int.from_bytes(payload)
+                self._changed.set()
                 if kind in (SETTINGS, PING) and not flags & ACK and self._has_sent:
                     self.send(frame(kind, ACK, 0, payload if kind == PING else b""))

@@ -34,6 +34,8 @@ EMPTY_PROPOSAL: Final = b"\x00"
 _BATCH_BYTES: Final = 1 << 20
 #: Maximum number of entries that wait in memory. The applier reads the others from the log.
 _MAX_QUEUED_ENTRIES = 1 << 16
+#: The same for batches, which limits the bytes: see `RaftConfig.max_committed_size_per_ready`.
+_MAX_QUEUED_BATCHES: Final = 16
 #: Seconds until entries that the storage is still fetching are read again.
 FETCH_RETRY_INTERVAL: Final = 0.05
 #: Error numbers if the process or the system has too many open files.
@@ -92,7 +94,8 @@ class Applier:
             follows = self._queued[-1][-1].index + 1 == first
         else:
             follows = self.applied + 1 == first or self._busy_until + 1 == first
-        if follows and self._queued_count + count <= _MAX_QUEUED_ENTRIES:
+        has_room = len(self._queued) < _MAX_QUEUED_BATCHES
+        if follows and has_room and self._queued_count + count <= _MAX_QUEUED_ENTRIES:
             self._queued.append(entries)
             self._queued_count += count
 

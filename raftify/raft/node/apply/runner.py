@@ -50,6 +50,8 @@ _WRITE_BYTES: Final = 1 << 20
 #: `apply` returns the results so far after this many seconds. The callers that wait for the first
 #: entries, and the shutdown of the node, then do not have to wait for the rest of the batch.
 _BATCH_SECONDS: Final = 0.02
+#: It also returns after results of this size, because an entry can be much smaller than its result.
+_RESULT_BYTES: Final = 1 << 20
 #: Seconds after which a batch of coroutines yields to the event loop.
 _LOOP_SHARE_SECONDS: Final = 0.002
 #: Seconds after which `query_some` starts no further query.
@@ -101,8 +103,9 @@ class StateMachineRunner:
     async def apply(self, first_index: int, payloads: Sequence[bytes | None]) -> list[bytes]:
         """Apply consecutive entries; return their results.
 
-        If it takes long, only the first entries are applied, and the list is shorter. None stands
-        for an entry that the state machine does not receive; its result is empty.
+        If it takes long or the results are large, only the first entries are applied, and the list
+        is shorter. None stands for an entry that the state machine does not receive; its result is
+        empty.
         """
         async with self._lock:
             self._begin_change("apply")
@@ -249,7 +252,7 @@ class StateMachineRunner:
         loop = asyncio.get_running_loop()
         start = loop.time()
         yield_at, end = start + _LOOP_SHARE_SECONDS, start + _BATCH_SECONDS
-        results: list[bytes] = []
+        results, size = list[bytes](), 0
         for index, payload in enumerate(payloads, first_index):
             if payload is None:
                 results.append(b"")
@@ -269,7 +272,7 @@ class StateMachineRunner:
             if data is not payload:
                 sessions.finish(results[-1])
             now = loop.time()
-            if now > end:
+            if now > end or (size := size + len(results[-1])) > _RESULT_BYTES:
                 break
             # A coroutine that never waits would otherwise delay heartbeats.
             if now > yield_at:
@@ -286,7 +289,7 @@ class StateMachineRunner:
         if self.persistent is not None:
             apply = partial(self._with_space, apply)
         end = clock() + _BATCH_SECONDS
-        results: list[bytes] = []
+        results, size = list[bytes](), 0
         for index, payload in enumerate(payloads, first_index):
             if payload is None:
                 results.append(b"")
@@ -305,7 +308,7 @@ class StateMachineRunner:
             results.append(result if type(result) is bytes else self._checked(result, index))
             if data is not payload:
                 sessions.finish(results[-1])
-            if clock() > end:
+            if clock() > end or (size := size + len(results[-1])) > _RESULT_BYTES:
                 break
         return results
 

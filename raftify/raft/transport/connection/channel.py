@@ -46,6 +46,8 @@ _HANDSHAKE_MS: Final = 10_000
 _IDLE_MS: Final = 120_000
 #: Concurrent calls on one connection. gRPC queues further calls on the client.
 _STREAMS_PER_CONNECTION: Final = 256
+#: gRPC buffers this much of each call before the node reads it. It is the default of HTTP/2.
+STREAM_WINDOW_BYTES: Final = 64 * 1024
 _METADATA_BYTES: Final = 16 * 1024
 #: File descriptors for the log, snapshots, outgoing connections and the port for members.
 _OWN_FILES: Final = 200
@@ -71,7 +73,7 @@ def _common(config: Config) -> _Options:
     )
 
 
-def server_options(config: Config) -> _Options:
+def server_options(config: Config, *, is_peer_port: bool = False) -> _Options:
     return (
         *_common(config),
         # Otherwise a second process can bind the same port, and the kernel distributes the
@@ -88,6 +90,11 @@ def server_options(config: Config) -> _Options:
         # always.
         ("grpc.max_metadata_size", _METADATA_BYTES // 2),
         ("grpc.absolute_max_metadata_size", _METADATA_BYTES),
+        # The probes raise the window of each call to 4 MiB or more. A call that the node reads gets
+        # a larger window also without them.
+        ("grpc.http2.bdp_probe", int(is_peer_port)),
+        # gRPC would expand a request of 8 KiB to 8 MiB, and old versions to any size.
+        ("grpc.per_message_decompression", 0),
     )
 
 
@@ -171,11 +178,12 @@ def open_channel(address: str, config: Config, *, dns_name: str = "") -> grpc.ai
 
 
 def create_server(
-    config: Config, interceptors: Sequence[grpc.aio.ServerInterceptor]
+    config: Config, interceptors: Sequence[grpc.aio.ServerInterceptor], *, is_peer_port: bool
 ) -> grpc.aio.Server:
     """Return a new server without a port."""
     check_process()
-    server = grpc.aio.server(interceptors=interceptors, options=server_options(config))
+    options = server_options(config, is_peer_port=is_peer_port)
+    server = grpc.aio.server(interceptors=interceptors, options=options)
     _in_use.add(server)
     return server
 

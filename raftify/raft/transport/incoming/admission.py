@@ -1,11 +1,10 @@
-"""Limits for the calls that a node serves: their number, and the size of their requests."""
+"""Limits for the streams of peers, and for the requests of all calls."""
 
 from __future__ import annotations
 
 import asyncio
-from collections import Counter
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
-from contextlib import AbstractContextManager, contextmanager
+from contextlib import contextmanager
 from functools import partial
 from typing import Any, Final, TypeAlias, TypeVar, cast
 
@@ -14,7 +13,7 @@ import grpc
 from raftify.errors import MalformedMessage, Overloaded, RaftifyError, TransportError
 from raftify.raft.transport.connection.channel import MESSAGES_METHOD
 from raftify.raft.transport.connection.rpc_errors import RpcContext, abort
-from raftify.raft.transport.interface import VerifiedCaller
+from raftify.raft.transport.incoming.budget import ClientCall
 from raftify.raft.transport.protocol.rpcs import RPCS
 from raftify.raft.wire import codec
 from raftify.raft.wire.framing import check_fields
@@ -31,39 +30,12 @@ _MAX_STREAMS_OF_NON_MEMBERS: Final = {MESSAGES: 32, INSTALL_SNAPSHOT: 2}
 _NON_MEMBERS: Final = 0
 
 
-class ConcurrencyLimiter:
-    """Limits the number of running calls. Each role has its own capacity.
+class PeerStreamLimiter:
+    """Limits the number of streams for messages and snapshots."""
 
-    Args:
-        max_client_calls: see `Config.max_client_calls`.
-    """
-
-    def __init__(self, max_client_calls: int) -> None:
-        self._max_client_calls = max_client_calls
-        self._calls: Counter[VerifiedCaller] = Counter()
+    def __init__(self) -> None:
         self._streams: dict[tuple[str, int], list[asyncio.Task[object]]] = {}
         self._preempted: set[asyncio.Task[object]] = set()
-
-    @contextmanager
-    def call(self, caller: VerifiedCaller) -> Iterator[None]:
-        """Count a call while it runs.
-
-        Raises:
-            Overloaded: too many calls of such callers are running.
-        """
-        # A member forwards the calls of many clients.
-        if not caller.node_id and self._calls[caller] >= self._max_client_calls:
-            raise Overloaded(
-                f"this node already serves {self._max_client_calls} client calls "
-                "(Config.max_client_calls): retry later, or use fewer concurrent calls"
-            )
-        self._calls[caller] += 1
-        try:
-            yield
-        finally:
-            self._calls[caller] -= 1
-            if not self._calls[caller]:
-                del self._calls[caller]
 
     @contextmanager
     def peer_stream(self, kind: str, from_id: int, *, is_member: bool) -> Iterator[None]:
@@ -120,7 +92,7 @@ _MESSAGE_FIELD: Final = 1
 
 _Handler: TypeAlias = "grpc.RpcMethodHandler[_Q, _A]"
 #: Checks the caller of the RPC with this name, and counts the call while it runs.
-Admit: TypeAlias = Callable[[str, RpcContext], AbstractContextManager[None]]
+Admit: TypeAlias = Callable[[str, RpcContext], ClientCall]
 
 
 class DecodeErrorInterceptor(grpc.aio.ServerInterceptor):
@@ -144,34 +116,31 @@ class DecodeErrorInterceptor(grpc.aio.ServerInterceptor):
             return handler
         method = handler_call_details.method
         name = method.rpartition("/")[2]
-        # `RaftServicer.Messages` decodes its batches itself.
-        read = (
-            None
-            if method == MESSAGES_METHOD
-            else partial(_read, handler.request_deserializer, name)
-        )
+        parse = partial(decode_request, handler.request_deserializer, name)
+        # `ProposeSession` and `RaftServicer.Messages` convert their messages themselves.
         if handler.stream_stream is not None:
-            return grpc.stream_stream_rpc_method_handler(
-                drop_references(handler.stream_stream), read, handler.response_serializer
-            )
+            return grpc.stream_stream_rpc_method_handler(drop_references(handler.stream_stream))
         if handler.stream_unary is not None:
+            read = None if method == MESSAGES_METHOD else parse
             return grpc.stream_unary_rpc_method_handler(
                 drop_references(handler.stream_unary), read, handler.response_serializer
             )
         serve = cast("Callable[[_Q, RpcContext], Awaitable[_A]]", handler.unary_unary)
-        assert read is not None
-        parse = cast("Callable[[bytes], _Q]", read)
+        encode, rpc = cast("Callable[[_A], bytes]", handler.response_serializer), RPCS[name]
 
-        async def read_and_serve(_: AsyncIterator[bytes], context: RpcContext) -> _A:
+        async def read_and_serve(_: AsyncIterator[bytes], context: RpcContext) -> bytes:
             try:
-                with self._admit(name, context):
-                    return await serve(parse(await read_single(context.read)), context)
+                call = self._admit(name, context)
+                if rpc.has_payload:
+                    await call.reserve()
+                request = parse(await read_single(partial(call.read_request, context.read)))
+                response = encode(await serve(request, context))
+                call.hold_response(len(response), has_effect=rpc.is_mutation)
             except RaftifyError as error:
                 await abort(context, error)
+            return response
 
-        unary: object = grpc.stream_unary_rpc_method_handler(
-            drop_references(read_and_serve), response_serializer=handler.response_serializer
-        )
+        unary: object = grpc.stream_unary_rpc_method_handler(drop_references(read_and_serve))
         return cast("_Handler[_Q, _A]", unary)
 
 
@@ -194,7 +163,7 @@ def drop_references(serve: Any) -> Callable[[Any, Any], Awaitable[Any]]:
     return call
 
 
-def _read(parse: Callable[[bytes], _Q], name: str, data: bytes) -> _Q:
+def decode_request(parse: Callable[[bytes], _Q], name: str, data: bytes) -> _Q:
     """Decode the request of the call `name`.
 
     Raises:

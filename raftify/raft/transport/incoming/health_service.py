@@ -7,7 +7,7 @@ from functools import partial
 from typing import Final
 
 from raftify.raft.transport.incoming.services import (
-    CallContext,
+    ServiceCall,
     ServiceMethod,
     StatusCode,
     StatusError,
@@ -34,16 +34,16 @@ async def _status(node: PeerService, name: str) -> bytes:
     return wire.NOT_SERVING if getattr(await node.check_health(), name) else wire.SERVING
 
 
-async def _check(node: PeerService, _context: CallContext, request: bytes) -> bytes:
+async def _check(node: PeerService, _call: ServiceCall, request: bytes) -> bytes:
     status = await _status(node, wire.service_name(request))
     if status == wire.SERVICE_UNKNOWN:
         raise StatusError(StatusCode.NOT_FOUND, f"use a service of: {', '.join(Health._fields)}")
     return status
 
 
-async def _watch(node: PeerService, context: CallContext, request: bytes) -> None:
+async def _watch(node: PeerService, call: ServiceCall, request: bytes) -> None:
     name, sent = wire.service_name(request), None
     while True:
         if (status := await _status(node, name)) != sent:
-            await context.write(sent := status)
+            await call.write(sent := status)
         await asyncio.sleep(_INTERVAL)

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable, Sequence
 from functools import partial
 from typing import Final
 
@@ -11,6 +11,8 @@ from raftify.concurrency.tasks import settle
 from raftify.errors import NodeStopped, OutcomeUnknown, RaftifyError
 from raftify.raft.config import Config
 from raftify.raft.transport.connection.channel import max_payload_bytes
+from raftify.raft.transport.incoming.admission import decode_request
+from raftify.raft.transport.incoming.budget import SMALL_BYTES, ClientCall
 from raftify.raft.transport.interface import LeaderApi, NodeApi, VerifiedCaller
 from raftify.raft.transport.protocol.authorization import caller_of
 from raftify.raft.wire import raft_service_pb2 as pb
@@ -22,6 +24,9 @@ MAX_PENDING: Final = 4096
 #: Size of the results in one message, unless a single one is larger.
 _RESULT_BYTES: Final = 1 << 20
 _PER_RESULT_BYTES: Final = 32
+#: Memory of a pending proposal beside its data, and of one in a batch that is not passed on yet.
+_PENDING_BYTES: Final = 1024
+_PARSED_BYTES: Final = 96
 #: Maximum number of results in one message. The client then proposes its next entries while this
 #: node still works on the others.
 _MAX_RESULTS: Final = 256
@@ -42,15 +47,18 @@ class ProposeSession:
         self,
         node: NodeApi,
         config: Config,
-        write: Callable[[pb.ProposeResults], Awaitable[None]],
+        write: Callable[[bytes], Awaitable[None]],
         message_bytes: int,
         caller: VerifiedCaller,
+        *,
+        call: ClientCall,
         leader: LeaderApi | None = None,
     ) -> None:
         """Create a session.
 
         Args:
             message_bytes: size of the largest message that both ends accept.
+            call: counts the proposals and their results, also those that outlast the stream.
             leader: processes the proposals of a client. None: `node` does, if it leads.
         """
         self._node = node
@@ -61,25 +69,29 @@ class ProposeSession:
         self._message_limit = max_payload_bytes(message_bytes)
         self._max_bytes = config.max_send_queue_bytes
         self._write = write
+        self._call = call
         self._pending = 0
         self._pending_bytes = 0
-        self._results: list[tuple[int, bytes | BaseException]] = []
+        #: No exceptions, because their tracebacks keep the proposals in memory.
+        self._results: list[tuple[int, bytes | pb.Error]] = []
         #: The batches that wait for their last future, with the timer for `_BATCH_WAIT`.
         self._batches: dict[asyncio.Future[bytes], tuple[list[_Request], asyncio.Handle]] = {}
         self._results_ready = asyncio.Event()
         self._capacity = asyncio.Event()
         self._no_more_requests = False
         self._finishing = False
+        self._has_ended = False
 
-    async def serve(self, requests: AsyncIterator[pb.ProposeBatch]) -> None:
+    async def serve(self, read: Callable[[], Awaitable[object]]) -> None:
         """Serve the stream until the client has closed it and received all results.
 
         Raises:
             MalformedMessage: a request is not a batch of proposals.
             NodeStopped: `finish` was called.
+            Overloaded: the caller sends much more than its share, on many streams at once.
         """
         loop = asyncio.get_running_loop()
-        reading = loop.create_task(self._read(requests), name="raftify-propose-read")
+        reading = loop.create_task(self._read(read), name="raftify-propose-read")
         writing = loop.create_task(self._write_results(), name="raftify-propose-write")
         try:
             await asyncio.wait((reading, writing), return_when=asyncio.FIRST_COMPLETED)
@@ -89,6 +101,8 @@ class ProposeSession:
             if self._finishing:
                 raise NodeStopped("this node is stopping")
         finally:
+            self._has_ended = True
+            self._drop_results()
             await settle(reading, writing)
 
     def finish(self) -> None:
@@ -100,21 +114,54 @@ class ProposeSession:
 
     # -- proposals --------------------------------------------------------------------------
 
-    async def _read(self, requests: AsyncIterator[pb.ProposeBatch]) -> None:
-        async for batch in requests:
-            items = batch.items
-            for begin in range(0, len(items), MAX_PENDING):
-                self._submit(items[begin : begin + MAX_PENDING])
-                await asyncio.sleep(0)  # a large batch must not block the event loop
-                while self._pending >= MAX_PENDING or self._pending_bytes > self._max_bytes:
-                    self._capacity.clear()
-                    await self._capacity.wait()
+    async def _read(self, read: Callable[[], Awaitable[object]]) -> None:
+        # An idle stream must not keep its last batch, so another function has the variables.
+        while await self._read_batch(read):
+            await self._wait_for_capacity()
+            await self._call.wait_for_room()
         self._no_more_requests = True
         self._results_ready.set()
 
+    async def _read_batch(self, read: Callable[[], Awaitable[object]]) -> bool:
+        call = self._call
+        if not isinstance(data := await call.read(read), bytes):
+            return False
+        items = decode_request(pb.ProposeBatch.FromString, "ProposeStream", data).items
+        size = len(data) + len(items) * _PARSED_BYTES if len(items) > MAX_PENDING else 0
+        del data
+        call.add(size)
+        try:
+            for begin in range(0, len(items), MAX_PENDING):
+                if begin:
+                    await self._wait_for_capacity()
+                if call.is_far_above_share and not self._is_member:
+                    raise call.refusal()  # even the refusals of its proposals need memory
+                self._submit(items[begin : begin + MAX_PENDING])
+        finally:
+            call.add(-size)
+        return True
+
+    async def _wait_for_capacity(self) -> None:
+        await asyncio.sleep(0)  # many batches must not block the event loop
+        while self._pending >= MAX_PENDING or self._pending_bytes > self._max_bytes:
+            self._capacity.clear()
+            await self._capacity.wait()
+
+    def _count(self, proposals: int, size: int) -> None:
+        self._pending += proposals
+        self._pending_bytes += size
+        self._call.add(proposals * _PENDING_BYTES + size)
+
     def _submit(self, items: Sequence[pb.ProposeItem]) -> None:
         propose, default = self._propose, self._default_timeout
+        if not (self._is_member or self._call.has_room or _is_small(items)):
+            refusal = error_to_wire(self._call.refusal())
+            self._count(len(items), 0)
+            self._results += [(item.request_id, refusal) for item in items]
+            self._results_ready.set()
+            return
         requests: list[_Request] = []
+        size = 0
         for item in items:
             data, timeout = item.data, item.timeout_ms / 1000 or default
             try:
@@ -127,8 +174,8 @@ class ProposeSession:
                 future = asyncio.get_running_loop().create_future()
                 future.set_exception(error)
             requests.append((item.request_id, len(data), future))
-            self._pending_bytes += len(data)
-        self._pending += len(requests)
+            size += len(data)
+        self._count(len(requests), size)
         # The entries of a batch are usually applied together.
         timer = future.get_loop().call_later(_BATCH_WAIT, self._end_batch, future)
         self._batches[future] = (requests, timer)
@@ -144,6 +191,7 @@ class ProposeSession:
 
     def _collect(self, requests: list[_Request], _done: object = None) -> None:
         """Take the available results, and wait for each other one."""
+        change = 0
         for request in requests:
             request_id, size, future = request
             result: bytes | BaseException
@@ -156,11 +204,24 @@ class ProposeSession:
                 result = error
             elif len(result := future.result()) > self._message_limit:
                 result = _too_large(result)
+            elif len(result) <= _PENDING_BYTES:
+                change += len(result)  # from now on, it occupies memory instead of the proposal
+            elif self._call.has_room:
+                self._count(0, len(result))
             else:
-                size -= len(result)  # from now on, it occupies memory instead of the proposal
-            self._pending_bytes -= size
-            self._results.append((request_id, result))
+                result = self._call.refusal(has_effect=True)
+            change -= size
+            self._results.append(
+                (request_id, result if isinstance(result, bytes) else error_to_wire(result))
+            )
+        self._count(0, change)
         self._results_ready.set()
+        if self._has_ended:
+            self._drop_results()
+
+    def _drop_results(self) -> None:
+        results, self._results = self._results, []
+        self._count(-len(results), -sum(len(r) for _, r in results if isinstance(r, bytes)))
 
     async def _write_results(self) -> None:
         while True:
@@ -168,31 +229,39 @@ class ProposeSession:
             self._results_ready.clear()
             while self._results:
                 await self._write(self._take_results())
+                self._call.sent()
             if self._finishing or (self._no_more_requests and not self._pending):
                 return
 
-    def _take_results(self) -> pb.ProposeResults:
+    def _take_results(self) -> bytes:
         """Return the next results as one message."""
-        answers, room, taken = self._results, _RESULT_BYTES, 0
+        answers, room, taken, size = self._results, _RESULT_BYTES, 0, 0
         results = pb.ProposeResults(applied_index=self._node.applied_index)
         add = results.results.add
         for request_id, result in answers[:_MAX_RESULTS]:
             if not isinstance(result, bytes):
                 if room <= 0:
                     break
-                add(request_id=request_id, error=error_to_wire(result))
+                add(request_id=request_id, error=result)
                 room -= 1024
             elif len(result) > room and taken:
                 break
             else:
                 add(request_id=request_id, result=result)
                 room -= len(result) + _PER_RESULT_BYTES
-                self._pending_bytes -= len(result)
+                size += len(result)
             taken += 1
-        self._pending -= taken
+        message: bytes = results.SerializeToString()
+        self._call.sending(len(message))
+        self._count(-taken, -size)
         self._capacity.set()
         del answers[:taken]
-        return results
+        return message
+
+
+def _is_small(items: Sequence[pb.ProposeItem]) -> bool:
+    """Return True for a batch that is accepted also without room, such as one renewal."""
+    return len(items) * _PENDING_BYTES <= SMALL_BYTES >= sum(len(item.data) for item in items)
 
 
 def _too_large(result: bytes) -> OutcomeUnknown:

@@ -7,7 +7,7 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
-from contextlib import AbstractContextManager, contextmanager
+from contextlib import contextmanager
 from functools import partial
 from typing import Any, Final
 
@@ -16,11 +16,11 @@ import grpc
 from raftify.concurrency.tasks import Deadline, settle
 from raftify.core.types import Message
 from raftify.errors import NodeStopped, PermissionDenied, RaftifyError
-from raftify.raft.config import Config
 from raftify.raft.transport.connection.channel import max_reassembled_bytes
 from raftify.raft.transport.connection.rpc_errors import RpcContext, abort
 from raftify.raft.transport.connection.trust import identify
-from raftify.raft.transport.incoming.admission import INSTALL_SNAPSHOT, MESSAGES, ConcurrencyLimiter
+from raftify.raft.transport.incoming.admission import INSTALL_SNAPSHOT, MESSAGES, PeerStreamLimiter
+from raftify.raft.transport.incoming.budget import ClientBudget, ClientCall
 from raftify.raft.transport.incoming.health_service import health_methods
 from raftify.raft.transport.incoming.propose_server import ProposeSession
 from raftify.raft.transport.incoming.services import CallContext, ServiceRouter
@@ -71,7 +71,7 @@ class RaftServicer(RaftServiceServicer):
     def __init__(
         self,
         service: PeerService,
-        config: Config,
+        budget: ClientBudget,
         logger: logging.Logger,
         on_contact: Callable[[int], None],
         *,
@@ -79,13 +79,14 @@ class RaftServicer(RaftServiceServicer):
     ) -> None:
         self._is_peer_port = is_peer_port
         self._service = service
-        self._config = config
+        self._budget = budget
+        self._config = config = budget.config
         self._logger = logger
         self._on_contact = on_contact
         for rpc in RPCS.values():
             setattr(self, rpc.name, partial(self._serve_unary, rpc))
         self._snapshots = SnapshotReceiver(service, config, logger)
-        self._limiter = ConcurrencyLimiter(config.max_client_calls)
+        self._limiter = PeerStreamLimiter()
         # A peer with the same settings sends at most a third of this number.
         self._max_entries = max(1 << 16, config.raft_config.max_size_per_msg // 2)
         # Only one thread decodes the batches of non-members, because threads compete with the event
@@ -95,28 +96,28 @@ class RaftServicer(RaftServiceServicer):
         self._peer_calls: set[asyncio.Task[object]] = set()
         self._other_calls: set[asyncio.Task[object]] = set()
         self._closing = False
-        self.services = ServiceRouter(
-            self, partial(self._admit_reader, self._limiter), config, logger
-        )
+        self.services = ServiceRouter(self, self._admit_reader, config, logger)
         # Health checks have their own limit: a probe must not fail because the node is busy.
-        admit_probe = partial(self._admit_reader, ConcurrencyLimiter(config.max_client_calls))
+        admit_probe = partial(self._admit_reader, is_probe=True)
         self.health = ServiceRouter(self, admit_probe, config, logger, health_methods(service))
 
-    def admission(self, name: str, context: RpcContext) -> AbstractContextManager[None]:
+    def admission(self, name: str, context: RpcContext) -> ClientCall:
         """Check the caller of the RPC `name`, and count the call while it runs.
 
         Raises:
             Overloaded: too many calls are running.
             PeerRejected, PermissionDenied: see `authorize`.
         """
-        return self._limiter.call(self._authorize(RPCS[name], context))
+        return self._budget.admit(self._authorize(RPCS[name], context), context.peer())
 
     @contextmanager
-    def _admit_reader(self, limiter: ConcurrencyLimiter, context: CallContext) -> Iterator[None]:
+    def _admit_reader(
+        self, context: CallContext, *, is_probe: bool = False
+    ) -> Iterator[ClientCall]:
         """Check and count a call of `services`. End it when its caller may no longer read."""
         caller = self._authorize(QUERY, context)
-        with limiter.call(caller), self._until_revoked(context, QUERY):
-            yield
+        with self._until_revoked(context, QUERY):
+            yield self._budget.admit(caller, context.peer(), is_probe=is_probe)
 
     def check_writer(self, context: CallContext) -> None:
         """Raise PermissionDenied unless the caller may propose."""
@@ -277,23 +278,22 @@ class RaftServicer(RaftServiceServicer):
 
     # -- clients ----------------------------------------------------------------------------
 
-    async def ProposeStream(
-        self, requests: AsyncIterator[pb.ProposeBatch], context: RpcContext
-    ) -> None:
-        async def write_to_node(results: pb.ProposeResults) -> None:
+    async def ProposeStream(self, _requests: object, context: RpcContext) -> None:
+        async def write_to_node(results: bytes) -> None:
             # The caller waits until it has applied the entries, too.
             self._service.broadcast_commit()
             await context.write(results)
 
-        async def from_machine() -> AsyncIterator[pb.ProposeBatch]:
-            async for batch in requests:
-                # The machine may have been removed since the last batch.
-                self._authorize(PROPOSE, context)
-                yield batch
+        async def read_from_machine() -> object:
+            batch = await context.read()
+            # The machine may have been removed since the last batch.
+            self._authorize(PROPOSE, context)
+            return batch
 
         async def serve() -> None:
             caller = self._authorize(PROPOSE, context)
-            with self._limiter.call(caller), self._until_revoked(context):
+            call = self._budget.admit(caller, context.peer())
+            with self._until_revoked(context):
                 await self.send_accepted(context)
                 limit = negotiated_message_bytes(
                     context.invocation_metadata(), self._config.max_grpc_message_bytes
@@ -304,12 +304,13 @@ class RaftServicer(RaftServiceServicer):
                     write_to_node if caller.node_id else context.write,
                     limit,
                     caller,
+                    call=call,
                     leader=self._leader_for(caller, context),
                 )
                 self._sessions.add(session)
                 try:
                     is_machine = caller.node_id or caller.machine_name
-                    await session.serve(from_machine() if is_machine else requests)
+                    await session.serve(read_from_machine if is_machine else context.read)
                 finally:
                     self._sessions.discard(session)
 

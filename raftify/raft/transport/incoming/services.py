@@ -15,6 +15,7 @@ from raftify.errors import ConfigError, NodeStopped, RaftifyError
 from raftify.raft.config import Config
 from raftify.raft.transport.connection.rpc_errors import RpcContext, abort
 from raftify.raft.transport.incoming.admission import drop_references, read_single
+from raftify.raft.transport.incoming.budget import ClientCall
 
 #: Seconds in which a cancelled call can clean up, before it is cancelled again.
 _CLEANUP_TIME: Final = 1.0
@@ -34,6 +35,9 @@ class CallContext(Protocol):
 
     def auth_context(self) -> Mapping[str, Iterable[bytes]]: ...
     def invocation_metadata(self) -> Any: ...
+    def peer(self) -> str:
+        """Return the other end of the connection, such as "ipv4:10.0.0.1:5000"."""
+
     async def read(self) -> object:
         """Return the next request. At the end, return a value that is not bytes."""
 
@@ -41,12 +45,43 @@ class CallContext(Protocol):
         """Send a response of a stream. Wait while the caller does not read."""
 
 
-class ServiceMethod(NamedTuple):
-    """`serve` takes the context and the request, which is empty if it reads a stream itself."""
+class ServiceCall:
+    """The context that a method receives. Its messages count for `Config.max_client_bytes`.
 
-    serve: Callable[[CallContext, bytes], Awaitable[bytes | None]]
+    `read` and `write` raise Overloaded for a large message while the caller has used up its share.
+    A stream avoids this if it awaits `wait_for_room` before it builds a large response.
+    """
+
+    def __init__(self, context: CallContext, call: ClientCall) -> None:
+        self._context = context
+        self._call = call
+        self.auth_context = context.auth_context
+        self.invocation_metadata = context.invocation_metadata
+        self.peer = context.peer
+        self.wait_for_room = call.wait_for_room
+        #: The method has called `ServiceRouter.check_writer`.
+        self.is_write = False
+
+    async def read(self) -> object:
+        return await self._call.read_request(self._context.read)
+
+    async def write(self, message: bytes, /) -> None:
+        self._call.hold_response(len(message), has_effect=self.is_write)
+        await self._context.write(message)
+        self._call.sent()  # not after a cancellation, because gRPC still has the message
+
+
+class ServiceMethod(NamedTuple):
+    """`serve` takes the call and the request, which is empty if it reads a stream itself.
+
+    `is_short` is for a unary method that does not wait for other clients. Its calls start only when
+    there is room for their messages.
+    """
+
+    serve: Callable[[ServiceCall, bytes], Awaitable[bytes | None]]
     reads_stream: bool = False
     writes_stream: bool = False
+    is_short: bool = False
 
 
 class _Servicer(Protocol):
@@ -65,20 +100,24 @@ class ServiceRouter(grpc.GenericRpcHandler):
     def __init__(
         self,
         servicer: _Servicer,
-        admit: Callable[[CallContext], AbstractContextManager[None]],
+        admit: Callable[[CallContext], AbstractContextManager[ClientCall]],
         config: Config,
         logger: logging.Logger,
         methods: Mapping[str, ServiceMethod] | None = None,
     ) -> None:
         self.config = config
-        self.check_writer = servicer.check_writer
         self._servicer = servicer
         self._admit = admit
         self._logger = logger
         self._methods: Mapping[str, ServiceMethod] = methods or {}
         self._fixed_paths = frozenset(self._methods)
-        self._calls: set[asyncio.Task[object]] = set()
+        self._calls: dict[asyncio.Task[object], ClientCall] = {}
         self._idle = asyncio.Event()
+
+    def check_writer(self, call: ServiceCall) -> None:
+        """Raise PermissionDenied unless the caller may propose."""
+        self._servicer.check_writer(call)
+        call.is_write = True
 
     @asynccontextmanager
     async def serve(self, methods: Mapping[str, ServiceMethod]) -> AsyncIterator[None]:
@@ -113,9 +152,8 @@ class ServiceRouter(grpc.GenericRpcHandler):
         """Check and count a call of the current task. Raises RaftifyError or StatusError."""
         task = asyncio.current_task()
         assert task is not None
-        self._calls.add(task)
         try:
-            with self._admit(context):
+            with self._admit(context) as self._calls[task]:
                 if not self._methods:
                     raise NodeStopped(  # noqa: TRY301
                         "this node is starting or stopping, or its program lacks this service"
@@ -135,7 +173,7 @@ class ServiceRouter(grpc.GenericRpcHandler):
             message = "internal error; see the log of this node"
             raise StatusError(StatusCode.INTERNAL, message) from None
         finally:
-            self._calls.discard(task)
+            self._calls.pop(task, None)
             if not self._calls:
                 self._idle.set()
 
@@ -144,8 +182,16 @@ class ServiceRouter(grpc.GenericRpcHandler):
         method = self._find(path)
         if method is None:
             raise StatusError(StatusCode.UNIMPLEMENTED, f"raftify does not support {path!r:.200}")
-        request = b"" if method.reads_stream else await read_single(context.read)
-        return await method.serve(context, request)
+        task = asyncio.current_task()
+        assert task is not None
+        counted = self._calls[task]
+        if method.is_short:
+            await counted.reserve()
+        call = ServiceCall(context, counted)
+        request = b"" if method.reads_stream else await read_single(call.read)
+        if (response := await method.serve(call, request)) is not None:
+            counted.hold_response(len(response), has_effect=call.is_write)
+        return response
 
     def _find(self, path: str) -> ServiceMethod | None:
         return self._methods.get(path) or self._methods.get(path.rpartition("/")[0])

@@ -219,3 +219,21 @@ async def test_the_state_machine_knows_the_index_of_each_entry() -> None:
     await StateMachineRunner(machine, executors(worker)).apply(7, [b"a", None, b"b"])
     assert machine.indexes == [7, 9]
     await worker.close()
+
+
+class Large(Tally):
+    async def apply(self, data: bytes) -> bytes:
+        return bytes(600_000)
+
+
+class PlainLarge(PlainTally):
+    def apply(self, data: bytes) -> bytes:
+        return bytes(600_000)
+
+
+@pytest.mark.parametrize("make_machine", [Large, PlainLarge])
+async def test_large_results_end_a_batch(make_machine: type[Large | PlainLarge]) -> None:
+    worker = ThreadWorker("test")
+    runner = StateMachineRunner(make_machine(), executors(worker))
+    assert len(await runner.apply(1, [b"small"] * 100)) <= 2
+    await worker.close()

@@ -1,0 +1,371 @@
+"""ClientBudget: limits the calls of clients, and the bytes of their requests and responses.
+
+One rule shares each resource: a caller gets more only while it has less than remains free. So one
+caller gets at most half, and a caller that has nothing is served. See decision 42.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import socket
+from collections import Counter, deque
+from collections.abc import Awaitable, Callable, Hashable
+from contextlib import suppress
+from dataclasses import dataclass, field
+from typing import Final, TypeVar
+
+from raftify.errors import OutcomeUnknown, Overloaded, RaftifyError
+from raftify.raft.config import Config
+from raftify.raft.transport.connection.channel import STREAM_WINDOW_BYTES
+from raftify.raft.transport.incoming import sockets
+from raftify.raft.transport.interface import VerifiedCaller
+
+T = TypeVar("T")
+
+#: A call can always hold a message of this size, so that small calls succeed during an overload.
+SMALL_BYTES: Final = 16 << 10
+#: Seconds in which a client must read a larger response.
+_UNREAD_SECONDS: Final = 60.0
+#: Seconds after which a reservation ends, so that slow calls do not delay the others for long.
+_RESERVATION_SECONDS: Final = 1.0
+#: Seconds between two checks of the reservations and of the process's memory.
+_INTERVAL: Final = 0.1
+#: The sockets are examined when the process has grown by this part of the budget.
+_GROWTH: Final = 1 / 8
+#: Estimated bytes of HTTP/2 and TLS for a call, for a message, and for the pings of a second.
+_CALL_FRAMES: Final = 512
+_MESSAGE_FRAMES: Final = 128
+_PING_FRAMES: Final = 128
+
+
+@dataclass(slots=True, eq=False)
+class _Account:
+    """The share of one caller. `estimate` is the size that its next call reserves."""
+
+    name: str
+    is_member: bool
+    estimate: int
+    calls: int = 0
+    held: int = 0
+    reserved: int = 0
+    waiting: deque[tuple[asyncio.Future[None], ClientCall, float]] = field(default_factory=deque)
+
+
+@dataclass(slots=True, eq=False)
+class _Connection:
+    """`explained` is the part of the received bytes that is known to have left gRPC's buffers."""
+
+    account: _Account
+    checked_at: float
+    explained: int = 0
+    calls: int = 0
+    reads: int = 0
+
+
+class ClientBudget:
+    """The accounts of all callers of a node. Messages and snapshots of Raft do not use it.
+
+    A caller is the name in a certificate, or without TLS a connection. A member is a caller when it
+    forwards calls. It has applied its own budget to them, so only its responses are limited here.
+    """
+
+    def __init__(self, config: Config, logger: logging.Logger) -> None:
+        self.config = config
+        self.limit = max(config.max_client_bytes, 4 * config.max_grpc_message_bytes)
+        self.held = 0
+        self._logger = logger
+        self._reserved = 0
+        self._accounts: dict[Hashable, _Account] = {}
+        self._calls: Counter[Hashable] = Counter()
+        self._connections: dict[str, _Connection] = {}
+        #: The accounts with waiting calls, in the order in which they are served.
+        self._waiting: dict[_Account, None] = {}
+        #: The size and the end of each reservation.
+        self._reservations: dict[ClientCall, tuple[int, float]] = {}
+        #: Since when the large response of each call is being sent.
+        self.unread: dict[ClientCall, float] = {}
+        self._timer: asyncio.TimerHandle | None = None
+        self._next_cleanup = 0.0
+        #: The lowest memory of the process since the last examination, and the connections then.
+        self._resident = sockets.resident_bytes()
+        self._known_connections = 0
+
+    def admit(self, caller: VerifiedCaller, peer: str, *, is_probe: bool = False) -> ClientCall:
+        """Count a call until the current task ends, which includes the sending of its response.
+
+        Each role has its own capacity for calls, and so have health checks.
+
+        Raises:
+            Overloaded: too many calls are running.
+        """
+        name = caller.machine_name or caller.client_name or peer
+        account = self._accounts.get(key := (caller, caller.node_id or name))
+        if account is None:
+            estimate = self.config.max_grpc_message_bytes
+            account = self._accounts[key] = _Account(name, bool(caller.node_id), estimate)
+        loop, task, calls = asyncio.get_running_loop(), asyncio.current_task(), self._calls
+        assert task is not None
+        if self._timer is None:
+            self._timer = loop.call_later(_INTERVAL, self._check)
+        if (connection := self._connections.get(peer)) is None:
+            connection = self._connections[peer] = _Connection(account, loop.time())
+        connection.account = account
+        connection.explained += _CALL_FRAMES
+        own, role = (account, is_probe), (caller.role, is_probe)
+        if not account.is_member and calls[own] >= 2 * self.config.max_client_calls - calls[role]:
+            raise Overloaded(
+                f"this node already serves {calls[role]} client calls, {calls[own]} of them for "
+                "this caller (Config.max_client_calls): retry later, or use fewer concurrent calls"
+            )
+        call = ClientCall(self, account, connection, peer)
+
+        def count(change: int) -> None:
+            calls[own] += change
+            calls[role] += change
+            account.calls += change
+            connection.calls += change
+            if not calls[own]:
+                del calls[own]
+
+        def end(_task: object) -> None:
+            count(-1)
+            call.end()
+
+        count(1)
+        task.add_done_callback(end)
+        return call
+
+    def close(self) -> None:
+        if self._timer is not None:
+            self._timer.cancel()
+
+    # -- reservations -----------------------------------------------------------------------
+
+    def _has_room(self, account: _Account) -> bool:
+        """Calls wait long before their messages are refused, at a quarter of the budget."""
+        used = account.reserved + account.held
+        return used < self.limit - self._reserved and account.held < self.limit // 4
+
+    def is_reserved(self, call: ClientCall, size: int) -> bool:
+        """Return True if a message of `size` can use the reservation of `call`."""
+        return size <= self._reservations.get(call, (0, 0))[0] and self.held < self.limit
+
+    def must_wait(self, account: _Account) -> bool:
+        return not account.is_member and (bool(account.waiting) or not self._has_room(account))
+
+    def reserve(self, call: ClientCall, seconds: float) -> None:
+        self.release(call, wake=False)
+        size = max(call.account.estimate, self.limit // 256)
+        call.account.reserved += size
+        self._reserved += size
+        self._reservations[call] = size, asyncio.get_running_loop().time() + seconds
+
+    async def wait_and_reserve(self, call: ClientCall, seconds: float) -> None:
+        granted = asyncio.get_running_loop().create_future()
+        call.account.waiting.append(waiter := (granted, call, seconds))
+        self._waiting[call.account] = None
+        try:
+            await granted
+        except asyncio.CancelledError:
+            with suppress(ValueError):
+                call.account.waiting.remove(waiter)
+            raise
+
+    def release(self, call: ClientCall, *, wake: bool = True) -> None:
+        size, _ = self._reservations.pop(call, (0, 0))
+        call.account.reserved -= size
+        self._reserved -= size
+        if wake:
+            self.wake()
+
+    def wake(self) -> None:
+        """Start waiting calls, one of each caller in turn."""
+        while account := next(filter(self._has_room, self._waiting), None):
+            del self._waiting[account]
+            if account.waiting:
+                granted, call, seconds = account.waiting.popleft()
+                self._waiting[account] = None
+                if not granted.done():
+                    self.reserve(call, seconds)
+                    granted.set_result(None)
+
+    # -- memory inside gRPC -----------------------------------------------------------------
+
+    def _check(self) -> None:
+        loop = asyncio.get_running_loop()
+        now = loop.time()
+        self._timer = loop.call_later(_INTERVAL, self._check) if self._accounts else None
+        for call in [call for call, (_, end) in self._reservations.items() if end <= now]:
+            self.release(call)
+        if late := [call for call, since in self.unread.items() if since + _UNREAD_SECONDS < now]:
+            for call in late:
+                del self.unread[call]
+            reason = f"did not read a response within {_UNREAD_SECONDS:g} s"
+            self._disconnect({call.peer for call in late}, late[0].account, reason)
+        resident = sockets.resident_bytes()
+        self._resident = min(self._resident, resident)
+        has_grown = resident > self._resident + self.limit * _GROWTH
+        if has_grown or len(self._connections) > 2 * self._known_connections + 64:
+            self._resident = resident
+            self._limit_incomplete(self._incomplete_bytes(now))
+        if now >= self._next_cleanup:
+            self._next_cleanup = now + _RESERVATION_SECONDS
+            self._accounts = {key: a for key, a in self._accounts.items() if a.calls or a.held}
+
+    def _incomplete_bytes(self, now: float) -> Counter[str]:
+        """Estimate the bytes of each connection's incomplete requests. Forget closed ones."""
+        received: Counter[tuple[str, str]] = Counter()
+        for address, found in sockets.connected_sockets():
+            received[address] += sockets.received_bytes(found)
+        sizes: Counter[str] = Counter()
+        for peer, connection in list(self._connections.items()):
+            address = sockets.address_of(peer)
+            if address not in received and not connection.calls:
+                del self._connections[peer]
+                continue
+            pings = int((now - connection.checked_at) * _PING_FRAMES)
+            windows = (connection.calls - connection.reads) * STREAM_WINDOW_BYTES
+            most = connection.reads * self.config.max_grpc_message_bytes + windows
+            size = max(min(received[address] - connection.explained - pings, most), 0)
+            connection.explained, connection.checked_at = received[address] - size, now
+            if size > windows and not connection.account.is_member:
+                sizes[peer] = size - windows
+        self._known_connections = len(self._connections)
+        return sizes
+
+    def _limit_incomplete(self, sizes: Counter[str]) -> None:
+        """Disconnect the callers with the most bytes, until the others fit into the budget."""
+        while sizes.total() > self.limit:
+            totals: Counter[_Account] = Counter()
+            for peer, size in sizes.items():
+                totals[self._connections[peer].account] += size
+            [(account, size)] = totals.most_common(1)
+            peers = {peer for peer in sizes if self._connections[peer].account is account}
+            self._disconnect(peers, account, f"has sent {size >> 20} MiB of incomplete requests")
+            for peer in peers:
+                del sizes[peer]
+
+    def _disconnect(self, peers: set[str], account: _Account, reason: str) -> None:
+        self._logger.warning("closing connections of client %s: it %s", account.name, reason)
+        addresses = set(map(sockets.address_of, peers))
+        for address, found in sockets.connected_sockets():
+            if address in addresses:
+                with suppress(OSError):
+                    found.shutdown(socket.SHUT_RDWR)
+
+
+class ClientCall:
+    """The bytes of one call or stream. `ClientBudget.admit` creates it."""
+
+    __slots__ = ("_budget", "_connection", "_request", "_response", "account", "peer")
+
+    def __init__(
+        self, budget: ClientBudget, account: _Account, connection: _Connection, peer: str
+    ) -> None:
+        self._budget = budget
+        self._connection = connection
+        self.account = account
+        self.peer = peer
+        self._request = self._response = 0
+
+    @property
+    def has_room(self) -> bool:
+        """True if the caller may hold another message."""
+        return self.account.held < self._budget.limit - self._budget.held
+
+    @property
+    def is_far_above_share(self) -> bool:
+        return self.account.held > self._budget.limit * 3 // 4
+
+    def _accepts(self, size: int) -> bool:
+        return size <= SMALL_BYTES or self.has_room or self._budget.is_reserved(self, size)
+
+    def add(self, size: int) -> None:
+        """Count `size` bytes, also after the end of the call. A negative size releases them."""
+        self.account.held += size
+        self._budget.held += size
+        if size < 0:
+            self._budget.wake()
+
+    def refusal(self, *, has_effect: bool = False) -> RaftifyError:
+        reason = (
+            f"this node holds {self.account.held >> 20} MiB of this caller's requests and "
+            "responses (Config.max_client_bytes): use fewer concurrent calls"
+        )
+        if has_effect:
+            return OutcomeUnknown(f"the request was executed, but its result was dropped: {reason}")
+        return Overloaded(reason)
+
+    async def reserve(self) -> None:
+        """Wait for room for a short call, whose messages have an unknown size.
+
+        Raises:
+            Overloaded: there was none within `Config.proposal_timeout`.
+        """
+        budget = self._budget
+        if budget.must_wait(self.account):
+            try:
+                async with asyncio.timeout(budget.config.proposal_timeout):
+                    await budget.wait_and_reserve(self, _RESERVATION_SECONDS)
+            except TimeoutError:
+                raise self.refusal() from None
+        elif not self.account.is_member:
+            budget.reserve(self, _RESERVATION_SECONDS)
+
+    async def wait_for_room(self) -> None:
+        """Wait before a stream reads or builds its next message."""
+        if self._budget.must_wait(self.account):
+            # The short reservation keeps all waiting streams from continuing at the same time.
+            await self._budget.wait_and_reserve(self, _INTERVAL / 2)
+
+    async def read(self, read: Callable[[], Awaitable[T]]) -> T:
+        """Return the result of `read`: a message, or a value that is not bytes at the end."""
+        connection = self._connection
+        connection.reads += 1
+        try:
+            message = await read()
+        finally:
+            connection.reads -= 1
+        if isinstance(message, bytes):
+            connection.explained += len(message) + len(message) // 128 + _MESSAGE_FRAMES
+        return message
+
+    async def read_request(self, read: Callable[[], Awaitable[T]]) -> T:
+        """Also count the request until the next one, or the end of the call. Raises Overloaded."""
+        message = await self.read(read)
+        size = len(message) if isinstance(message, bytes) else 0
+        if not (self._accepts(size) or self.account.is_member):
+            self.account.estimate = max(self.account.estimate, size)
+            raise self.refusal()
+        if size:
+            previous, self._request = self._request, size
+            self.add(size - previous)
+        return message
+
+    def hold_response(self, size: int, *, has_effect: bool = False) -> None:
+        """Count a response until `sent`, or the end of the call. Raises `refusal`."""
+        if not self._accepts(size):
+            self.account.estimate = max(self.account.estimate, size)
+            raise self.refusal(has_effect=has_effect)
+        self.sending(size)
+
+    def sending(self, size: int) -> None:
+        """Like `hold_response`, but never refuse it."""
+        account = self.account
+        account.estimate = max(self._request + size, account.estimate * 3 // 4)
+        self._connection.explained += size // 1024 + _MESSAGE_FRAMES  # updates of the window
+        if size > SMALL_BYTES and not account.is_member:
+            self._budget.unread[self] = asyncio.get_running_loop().time()
+        self._response += size
+        self.add(size)
+
+    def sent(self) -> None:
+        self._budget.unread.pop(self, None)
+        size, self._response = self._response, 0
+        self.add(-size)
+        self._budget.release(self)
+
+    def end(self) -> None:
+        self._response += self._request
+        self.sent()

@@ -1,0 +1,61 @@
+"""The TCP connections of clients, found among the open files of the process.
+
+gRPC for Python can neither close a connection nor report the size of its buffers. It also keeps an
+unread response after `abort`. So the node uses the sockets directly; see decision 42.
+"""
+
+from __future__ import annotations
+
+import os
+import socket
+import stat
+import sys
+from collections.abc import Iterator
+from contextlib import suppress
+from typing import Final
+from urllib.parse import unquote
+
+#: The position of `tcpi_bytes_received` in Linux's `struct tcp_info`.
+_RECEIVED: Final = slice(128, 136)
+#: With this flag, Python does not change the blocking mode of a socket that it wraps.
+_TYPE: Final = socket.SOCK_STREAM | getattr(socket, "SOCK_NONBLOCK", 0)
+
+
+def address_of(peer: str) -> tuple[str, str]:
+    """Return the host and the port in gRPC's name of a peer, such as "ipv4:10.0.0.1:5000"."""
+    host, _, port = unquote(peer).partition(":")[2].rpartition(":")
+    return _plain(host.strip("[]")), port
+
+
+def _plain(host: str) -> str:
+    return host.removeprefix("::ffff:").partition("%")[0]
+
+
+def connected_sockets() -> Iterator[tuple[tuple[str, str], socket.socket]]:
+    """Yield each socket with the host and the port of its other end. Windows has none."""
+    names: list[str] = []
+    with suppress(OSError):
+        names = os.listdir("/dev/fd")  # noqa: PTH208 - the names are numbers
+    for number in map(int, names):
+        # Other threads close files, and reuse their numbers. A duplicate remains the same socket.
+        with suppress(OSError):
+            if stat.S_ISSOCK(os.fstat(number).st_mode):
+                with socket.fromfd(number, socket.AF_INET6, _TYPE) as found:
+                    if isinstance(peer := found.getpeername(), tuple):
+                        yield (_plain(str(peer[0])), str(peer[1])), found
+
+
+def received_bytes(connection: socket.socket) -> int:
+    """Return the bytes that have arrived since the connection was opened; 0 except on Linux."""
+    with suppress(OSError, AttributeError):
+        info = connection.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, _RECEIVED.stop)
+        return int.from_bytes(info[_RECEIVED], sys.byteorder)
+    return 0
+
+
+def resident_bytes() -> int:
+    """Return the memory of the process without mapped files; 0 except on Linux."""
+    with suppress(OSError), open("/proc/self/statm", "rb", buffering=0) as file:  # noqa: PTH123
+        _, resident, shared, *_ = file.read().split()
+        return (int(resident) - int(shared)) * os.sysconf("SC_PAGE_SIZE")
+    return 0

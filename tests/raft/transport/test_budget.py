@@ -1,0 +1,132 @@
+"""The limit for the bytes of clients' requests and responses. Each connection is a caller."""
+
+from __future__ import annotations
+
+import asyncio
+import gzip
+import sys
+from collections.abc import AsyncIterator, Callable
+
+import pytest
+
+from raftify.errors import OutcomeUnknown, Overloaded
+from raftify.raft.config import Config
+from raftify.raft.transport import connect
+from raftify.raft.transport.incoming import budget
+from raftify.raft.transport.interface import RemoteNode
+from raftify.raft.wire import raft_service_pb2 as pb
+from tests.raft.transport.fakes import PATIENCE, Machines, Running
+from tests.support.attacks.raw_http2 import DATA, END_STREAM, RawConnection, frame
+
+pytestmark = pytest.mark.real
+
+MIB = 1 << 20
+LIMIT = 8 * MIB
+CONFIG = Config(max_proposal_bytes=MIB, max_grpc_message_bytes=2 * MIB, max_client_bytes=LIMIT)
+
+
+@pytest.fixture
+async def one(machines: Machines) -> Running:
+    return await machines.start(1, config=CONFIG)
+
+
+@pytest.fixture
+async def remote(one: Running) -> AsyncIterator[RemoteNode]:
+    yield (connected := connect(one.address, CONFIG))
+    await connected.close()
+
+
+@pytest.fixture
+async def attacker(one: Running) -> AsyncIterator[RawConnection]:
+    """It never opens its window, so it receives only the first 64 KiB."""
+    yield (connection := await RawConnection.open(one.address))
+    await connection.close()
+
+
+def held(one: Running) -> int:
+    return one.transport._budget.held
+
+
+async def until(condition: Callable[[], object]) -> None:
+    async with asyncio.timeout(PATIENCE):
+        while not condition():  # noqa: ASYNC110 - the budget has no event
+            await asyncio.sleep(0.005)
+
+
+async def test_unread_responses_stop_only_their_caller_and_are_freed(
+    one: Running, remote: RemoteNode, attacker: RawConnection, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    one.node.answer = bytes(MIB)
+    for _ in range(50):
+        await attacker.send_message(attacker.call("Query"), b"")
+    await until(lambda: held(one) >= LIMIT // 4)
+    assert await remote.query(b"", timeout=PATIENCE) == one.node.answer
+    assert len(one.node.calls) <= 5
+    assert not attacker.is_closed
+    monkeypatch.setattr(budget, "_UNREAD_SECONDS", 0)
+    await until(lambda: attacker.is_closed and not held(one))
+
+
+async def test_many_large_calls_of_a_reading_client_succeed(
+    one: Running, remote: RemoteNode
+) -> None:
+    one.node.answer = data = bytes(MIB - 100)
+    queries = [remote.query(data, timeout=PATIENCE) for _ in range(20)]
+    assert await asyncio.gather(*queries) == [data] * 20
+    proposals = [remote.propose(data, timeout=PATIENCE) for _ in range(20)]
+    assert await asyncio.gather(*proposals) == [b"re:" + data] * 20
+    await until(lambda: not held(one))
+
+
+async def test_large_results_of_small_proposals_are_dropped(
+    one: Running, remote: RemoteNode
+) -> None:
+    one.node.on_propose = lambda _, future: future.set_result(bytes(MIB))
+    proposals = [remote.propose(b"", timeout=PATIENCE) for _ in range(20)]
+    results = await asyncio.gather(*proposals, return_exceptions=True)
+    assert [type(result) for result in results] == [bytes] * 4 + [OutcomeUnknown] * 16
+    assert "max_client_bytes" in str(results[-1])
+
+
+async def test_proposals_count_after_the_end_of_their_stream(one: Running) -> None:
+    pending: list[asyncio.Future[bytes]] = []
+    one.node.on_propose = lambda _, future: pending.append(future)
+    for count in range(1, 9):
+        remote = connect(one.address, CONFIG)
+        remote.propose(bytes(MIB), timeout=PATIENCE).add_done_callback(asyncio.Future.exception)
+        await until(lambda count=count: len(pending) == count)  # type: ignore[misc]
+        await remote.close()
+    remote = connect(one.address, CONFIG)
+    with pytest.raises(Overloaded, match="max_client_bytes"):
+        await remote.propose(bytes(MIB), timeout=PATIENCE)
+    one.node.on_propose = None
+    assert await remote.propose(b"small", timeout=PATIENCE) == b"re:small"
+    await remote.close()
+    for future in pending:
+        future.set_result(bytes(MIB))
+    await until(lambda: not held(one))
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="only Linux reports the received bytes")
+async def test_a_caller_with_incomplete_requests_is_disconnected(
+    one: Running, remote: RemoteNode, attacker: RawConnection, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(budget, "_GROWTH", -1)  # the process can have free memory from other tests
+    for _ in range(12):  # more than the limit, but complete
+        assert await remote.propose(bytes(MIB), timeout=PATIENCE)
+    pending: list[asyncio.Future[bytes]] = []
+    one.node.on_propose = lambda _, future: pending.append(future)
+    waiting = remote.propose(b"", timeout=PATIENCE)
+    for _ in range(12):
+        await attacker.send_message(attacker.call("ProposeStream"), bytes(MIB), missing=1)
+    await until(lambda: attacker.is_closed)
+    pending[0].set_result(b"still connected")
+    assert await waiting == b"still connected"
+
+
+async def test_a_compressed_request_is_not_expanded(one: Running, attacker: RawConnection) -> None:
+    data = gzip.compress(pb.QueryRequest(data=bytes(MIB)).SerializeToString())
+    stream = attacker.call("Query", (("grpc-encoding", "gzip"),))
+    attacker.send(frame(DATA, END_STREAM, stream, b"\1" + len(data).to_bytes(4) + data))
+    await until(lambda: attacker.has_ended(stream))
+    assert not one.node.calls
