@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Collection, Coroutine
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from random import Random
 from typing import Final, NamedTuple
 
@@ -18,6 +18,7 @@ from raftify.raft.config.tls import MACHINE_NAME
 from raftify.raft.node.shared.context import NodeContext
 from raftify.raft.peers import DiscoveryAnswer, Peer, Peers, fingerprint, reachable_address
 from raftify.raft.storage.log_state import BOOTSTRAP_INDEX
+from raftify.raft.transport.interface import RemoteNode
 from raftify.raft.transport.protocol.handshake import is_same_secret
 
 #: Seconds between two questions to the same address.
@@ -33,6 +34,8 @@ _DNS: Final = "the name server"
 _TIMEOUT: Final = 2.0
 #: Seconds after which answers and callers are forgotten.
 _EXPIRY: Final = 10.0
+#: Seconds for which questions share a connection. A new one follows, because a host name can move.
+_CONNECTION_SECONDS: Final = 30.0
 #: Maximum number of callers of other clusters that this node asks in return.
 _MAX_CALLERS: Final = 16
 #: Maximum number of addresses that this node asks because answers named them.
@@ -74,6 +77,18 @@ class _Received(NamedTuple):
     asked_at: float
 
 
+@dataclass(slots=True)
+class _Connections:
+    """The connections to one address. A TLS handshake for each question overloads a slow machine.
+
+    Attributes:
+        remotes: by the required name, and the id and the cluster that this node has sent.
+    """
+
+    close_at: float
+    remotes: dict[tuple[str, int, str], RemoteNode] = field(default_factory=dict)
+
+
 class Discovery:
     """Keeps the latest answer of each address."""
 
@@ -101,6 +116,7 @@ class Discovery:
         #: The store ids of new nodes, by fingerprint.
         self._store_ids: dict[str, str] = {}
         self._asking: dict[str, asyncio.Task[None]] = {}
+        self._connections: dict[str, _Connections] = {}
         #: The configured addresses. DNS names are replaced by their addresses if `initial_size` is
         #: set.
         self.addresses: tuple[str, ...] = settings.addresses
@@ -223,8 +239,14 @@ class Discovery:
         )
         if self._settings.initial_size is not None and needs_names and _DNS not in self._asking:
             self._start(_DNS, self._resolve())
-        for address in sorted(self._addresses_to_ask()):
-            if address not in self._asking:
+        wanted = self._addresses_to_ask()
+        for address in sorted({*wanted, *self._connections} - self._asking.keys()):
+            old = self._connections.get(address)
+            if old is not None and (address not in wanted or now >= old.close_at):
+                for remote in self._connections.pop(address).remotes.values():
+                    self._background.add(asyncio.create_task(remote.close()))
+            if address in wanted:
+                self._connections.setdefault(address, _Connections(now + _CONNECTION_SECONDS))
                 self._start(address, self._ask(address, now))
 
     def _addresses_to_ask(self) -> set[str]:
@@ -283,6 +305,7 @@ class Discovery:
             if self.is_listed(address):  # any program can cause a question to another address
                 self.rejections[address] = str(error)
             self._received.pop(address, None)
+            self._connections[address].close_at = now  # the next one can have a new certificate
         except RaftifyError:
             # The last answer expires.
             return
@@ -293,16 +316,15 @@ class Discovery:
 
     async def _call(self, address: str, name: str = "") -> DiscoveryAnswer:
         state, is_new = self._state, self.is_new()
-        remote = self._transport.connect(address, name=name)
-        try:
-            return await remote.discover(
-                state.address,
-                "" if is_new else state.cluster_uid,
-                store_id=state.identity.store_id if is_new and address in self.addresses else "",
-                timeout=_TIMEOUT,
-            )
-        finally:
-            await remote.close()
+        remotes, key = self._connections[address].remotes, (name, state.node_id, state.cluster_uid)
+        if key not in remotes:
+            remotes[key] = self._transport.connect(address, name=name)
+        return await remotes[key].discover(
+            state.address,
+            "" if is_new else state.cluster_uid,
+            store_id=state.identity.store_id if is_new and address in self.addresses else "",
+            timeout=_TIMEOUT,
+        )
 
     async def _call_machine(self, address: str, name: str) -> DiscoveryAnswer:
         """Ask again, and require the certificate of the machine `name`, which is not blocked.

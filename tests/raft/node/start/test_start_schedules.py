@@ -8,7 +8,9 @@ from __future__ import annotations
 
 import asyncio
 import logging
+from collections import Counter
 from collections.abc import Awaitable, Callable
+from typing import Any
 
 import pytest
 
@@ -18,6 +20,7 @@ from raftify.raft.node.start.discovery import ClusterSettings, Discovery
 from raftify.raft.peers import DiscoveryAnswer, Membership
 from raftify.raft.storage.interface import StoreIdentity
 from raftify.testing.simulation import LinkConditions, SimulatedCluster, simulate
+from raftify.testing.simulation.network.rpc import SimulatedRemote
 from tests.raft.node.start.lifecycle_run import run_seed
 from tests.support.lifecycle import (
     Client,
@@ -613,3 +616,28 @@ async def test_settings_that_prevent_a_new_cluster(cluster: Cluster, client: Cli
 def test_random_run(seed: int) -> None:
     """Random starts, crashes, lost disks and changed addresses; see `LifecycleRun`."""
     run_seed(seed)
+
+
+def test_questions_share_a_connection_until_the_node_has_a_leader(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    questions, closed = Counter[SimulatedRemote](), set[SimulatedRemote]()
+    discover = SimulatedRemote.discover
+
+    async def count(remote: SimulatedRemote, *args: Any, **kwargs: Any) -> DiscoveryAnswer:
+        questions[remote] += 1
+        return await discover(remote, *args, **kwargs)
+
+    async def close(remote: SimulatedRemote) -> None:
+        closed.add(remote)
+
+    @with_machines()
+    async def schedule(cluster: Cluster) -> None:
+        await start(*add_machines(cluster))
+        await asyncio.sleep(3)
+        assert questions.total() > 5 * len(questions)
+        assert closed >= questions.keys()
+
+    monkeypatch.setattr(SimulatedRemote, "discover", count)
+    monkeypatch.setattr(SimulatedRemote, "close", close)
+    schedule()
