@@ -15,7 +15,7 @@ from msgspec.structs import replace
 from raftify.cli.objects.rebuild import rebuilt_records
 from raftify.cli.options import open_client
 from raftify.cli.output import make_console, print_json, print_warning, rows_table
-from raftify.errors import ConfigError, QueryFailed
+from raftify.errors import ConfigError, MalformedMessage, QueryFailed
 from raftify.errors.text import printable
 from raftify.objects.store.pages import (
     MAX_PAGE_RECORDS,
@@ -84,6 +84,8 @@ async def _describe_tables(arguments: argparse.Namespace) -> None:
             page = await read(PageRequest(low=page.records[-1][0] + b"\0"))
             counts.update(page.records)
     shape = shape_of(page)
+    if not all(count.isdigit() and len(count) <= 20 for count in counts.values()):
+        raise MalformedMessage("cannot decode the numbers of the records")
     rows = [
         (name, show_type(field), int(counts.get(field_prefix(name), 0)) if field.key else None)
         for name, field in shape.fields.items()

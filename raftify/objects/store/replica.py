@@ -9,7 +9,7 @@ from pathlib import Path
 from threading import Lock
 from typing import BinaryIO, Final, Self
 
-from msgspec import msgpack
+from msgspec import MsgspecError, msgpack
 
 from raftify.errors import RejectEntry, StorageCorrupted
 from raftify.objects.store.directory import RecordDirectory
@@ -140,8 +140,11 @@ class Replica(PersistentStateMachine):
     def _use(self, records: LmdbRecords | MemoryRecords) -> None:
         """Replace the records. Open readers keep the old ones."""
         with closing(records.reader()) as reader:
-            head, shape = read_head(reader), reader.get(SHAPE)
-            self.has_used_jobs |= any(Jobs(reader).counts())
+            try:
+                head, shape = read_head(reader), reader.get(SHAPE)
+                self.has_used_jobs |= any(Jobs(reader).counts())
+            except (MsgspecError, ValueError, RecursionError) as error:
+                raise StorageCorrupted(f"a record of the framework is invalid: {error}") from None
         if isinstance(records, LmdbRecords):
             records.on_damage = self._on_damage
         previous, old = self.head, self.records

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import math
+from collections.abc import Iterator
 from datetime import date, datetime, time
 from typing import Any, Final
 from uuid import UUID
@@ -18,6 +19,8 @@ from raftify.objects.values.forms import ANY, Mismatch, TypeLayout, deeper, spli
 from raftify.objects.values.keys import FieldLayout, KeyCodec, KeyLayout
 from raftify.objects.values.scalars import Extension
 
+#: A class is shown at each of its uses, so a small shape could have a text of gigabytes.
+_MAX_SHOWN_TYPES: Final = 2000
 _PARSERS: Final[dict[str, Any]] = {
     "bytes": bytes.fromhex,
     "int": int,
@@ -29,7 +32,7 @@ _PARSERS: Final[dict[str, Any]] = {
 
 def show_type(field: FieldLayout) -> str:
     """Return the hint of a field, such as `Table[str, {balance: int}]`."""
-    value = _hint(field.value, 0, ())
+    value = _hint(field.value, 0, (), iter(range(_MAX_SHOWN_TYPES)))
     return f"Table[{_key_hint(field.key)}, {value}]" if field.key else value
 
 
@@ -71,11 +74,14 @@ def _key_hint(layout: KeyLayout) -> str:
     return f"{layout.kind}[{inner}]" if inner else layout.kind
 
 
-def _hint(layouts: list[TypeLayout], position: int, outer: tuple[int, ...]) -> str:
-    if position in outer or len(outer) > 5 or not 0 <= position < len(layouts):
+def _hint(
+    layouts: list[TypeLayout], index: int, outer: tuple[int, ...], left: Iterator[int]
+) -> str:
+    is_hidden = index in outer or len(outer) > 5 or next(left, None) is None
+    if is_hidden or not 0 <= index < len(layouts):
         return "..."
-    layout = layouts[position]
-    parts = {name: _hint(layouts, p, (*outer, position)) for name, p in layout.parts.items()}
+    layout = layouts[index]
+    parts = {name: _hint(layouts, p, (*outer, index), left) for name, p in layout.parts.items()}
     if layout.kind == "class":
         return "{" + ", ".join(f"{name}: {hint}" for name, hint in parts.items()) + "}"
     if layout.kind == "union":

@@ -182,8 +182,10 @@ def _part_of(declared: Any, place: str) -> _Part:
 def _stored_part(layout: KeyLayout) -> _Part:
     if layout.kind == "tuple":
         return _tuple_part(tuple, [_stored_part(part) for part in layout.parts])
-    if layout.kind == "enum":
+    if layout.kind == "enum" and len({*map(type, layout.members.values())}) <= 1:
         return _enum_part(str, layout.members, {name: name for name in layout.members})
+    if layout.kind not in _SIMPLE:
+        raise MalformedMessage(f"the stored shape has an unknown type of keys: {layout!r:.60}")
     return _SIMPLE[layout.kind]
 
 
@@ -195,7 +197,7 @@ class KeyCodec:
         place: names the table in errors, such as "Bank.accounts".
 
     Raises:
-        ConfigError: `hint` is not supported.
+        ConfigError: `hint` is not supported. For a `KeyLayout`, this is MalformedMessage.
     """
 
     def __init__(self, hint: Any, place: str) -> None:
