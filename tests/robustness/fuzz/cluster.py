@@ -8,12 +8,13 @@ from collections.abc import Awaitable, Callable
 from contextlib import aclosing, nullcontext, suppress
 from random import Random
 from typing import Any
-from unittest.mock import Mock
+from unittest.mock import Mock, patch
+from warnings import catch_warnings
 
 from google.protobuf.json_format import MessageToDict
 from msgspec import msgpack
 
-from raftify import errors
+from raftify import RaftServiceClient, errors
 from raftify.coordination.etcd.call import MAX_FIELDS
 from raftify.coordination.etcd.json_mapping import from_json, to_json
 from raftify.coordination.etcd.methods import METHODS, EtcdMethod
@@ -27,6 +28,8 @@ from raftify.objects.leader.shapes import accept_request
 from raftify.objects.store.pages import PAGE_PREFIX, PageRequest
 from raftify.objects.watch.history import POSITION_QUERY, WatchRequest
 from raftify.raft.peers import Peer
+from raftify.raft.transport.incoming.budget import ClientBudget
+from raftify.raft.transport.interface import VerifiedCaller
 from raftify.raft.transport.protocol import rpcs
 from raftify.raft.transport.services import ServiceRouter, StatusError
 from raftify.raft.wire import raft_service_pb2 as pb
@@ -45,6 +48,7 @@ from tests.robustness.fuzz.inputs import (
     text,
     value,
 )
+from tests.support.lifecycle import add_machines
 from tests.support.simulation import stop_all
 from tests.support.states import SimulatedMember, replica_of
 
@@ -63,14 +67,22 @@ class _Tracebacks(logging.Handler):
 
 
 def _simulate(
-    machine: Callable[[], Any], size: int, scenario: Callable[[Any], Awaitable[None]]
+    machine: Callable[[], Any],
+    size: int,
+    scenario: Callable[[Any], Awaitable[None]],
+    *,
+    may_fail: bool = False,
 ) -> None:
+    """Run `scenario`. With `may_fail`, a node can stop with any typed error."""
+    allowed = errors.RaftifyError if may_fail else errors.NodeRemoved
+
     async def run(cluster: SimulatedCluster[Any]) -> None:
-        await cluster.start(size, first_leader=1)
+        if size:
+            await cluster.start(size, first_leader=1)
         await scenario(cluster)
         await stop_all(cluster)
         for node in cluster.nodes.values():
-            if node.failure and not isinstance(node.failure, errors.NodeRemoved):
+            if node.failure and not isinstance(node.failure, allowed):
                 raise node.failure
 
     logger = logging.Logger("fuzz", logging.WARNING)  # noqa: LOG001 - it must not be kept
@@ -96,8 +108,62 @@ def administration(random: Random) -> None:
             serving = lambda _: rpc.serve(runtime.api, request, cluster.config, 0.2)  # noqa: B023, E731
             with suppress(errors.RaftifyError):
                 await node.call(serving)
+            if chance(random, 0.1) and node.running:  # it must accept what it has stored
+                await node.stop(handover=False)
+                with suppress(errors.NodeRemoved):
+                    node.start()
 
     _simulate(CoordinationMachine, random.choice((1, 2)), scenario)
+
+
+def answers(random: Random) -> None:
+    """A client and a starting node raise only typed errors after forged responses of RPCs."""
+    serve, forgeries = rpcs.Rpc.serve, steps(random, 10)
+
+    async def forge(rpc: rpcs.Rpc[Any, Any], *args: Any) -> Any:
+        response = await serve(rpc, *args)
+        if chance(random, 0.5) and next(forgeries, None) is not None:
+            if chance(random, 0.2):
+                raise errors.NotLeader(leader_id=number(random), leader_address=text(random))
+            for field in response.DESCRIPTOR.fields if chance(random, 0.3) else ():
+                if chance(random, 0.5):
+                    response.ClearField(field.name)
+            response.MergeFrom(message(random, rpc.response))
+        return response
+
+    async def scenario(cluster: SimulatedCluster[Any]) -> None:
+        with patch.object(rpcs.Rpc, "serve", forge):
+            if chance(random, 0.5):
+                await _start_machines(random, cluster)
+                return
+            await cluster.start(2, first_leader=1)
+            async with cluster.client(timeout=0.5) as client:
+                for _ in steps(random, 6):
+                    with suppress(errors.RaftifyError):
+                        await random.choice(_CLIENT_CALLS)(client)
+
+    _simulate(CoordinationMachine, 0, scenario, may_fail=True)
+
+
+_CLIENT_CALLS: list[Callable[[RaftServiceClient], Awaitable[object]]] = [
+    lambda client: client.get_peers(),
+    lambda client: client.read_index(),
+    lambda client: client.request_id("new:1"),
+    lambda client: client.transfer_leader(2),
+    lambda client: client.metrics(),
+    lambda client: client.add_learner(3, "new:1"),
+    lambda client: client.change_membership([1]),
+    lambda client: client.block_machines(["a"]),
+]
+
+
+async def _start_machines(random: Random, cluster: SimulatedCluster[Any]) -> None:
+    """Two machines create a cluster, or the second one joins."""
+    first, second = add_machines(cluster, "AB", known=random.choice(("AB", "A")))
+    first.start()
+    second.start()
+    with suppress(errors.RaftifyError):
+        await second.raft.ready(timeout=6)
 
 
 def _rpc_request(random: Random, rpc: rpcs.Rpc[Any, Any]) -> Any:
@@ -173,6 +239,9 @@ class _EtcdCall:
     def invocation_metadata(self) -> tuple[tuple[str, str], ...]:
         return (("hasleader", "true"),)
 
+    def peer(self) -> str:
+        return "ipv4:10.0.0.1:1"
+
     async def read(self) -> bytes | None:
         random, kind = self._random, self._method.request
         if next(self._steps, None) is None:
@@ -195,7 +264,9 @@ def etcd(random: Random) -> None:
                 await context.write(response)
 
     async def serve(raft: Any, cluster: SimulatedCluster[Any]) -> None:
-        router = ServiceRouter(Mock(), lambda _: nullcontext(), cluster.config, cluster.logger)
+        budget = ClientBudget(cluster.config, cluster.logger)
+        admit = lambda context: nullcontext(budget.admit(VerifiedCaller(), context.peer()))  # noqa: E731
+        router = ServiceRouter(Mock(), admit, cluster.config, cluster.logger)
         raft.services, node = lambda: router, MemberCaller(raft)
         async with run_member(node) as hub, serve_etcd(node, hub), asyncio.TaskGroup() as tasks:
             await node.call(Coordination.grant, 2.0, 1)
@@ -204,7 +275,11 @@ def etcd(random: Random) -> None:
                 method = random.choice([*METHODS, *METHODS[:6], *METHODS[:6]])
                 context = _EtcdCall(random, method, raft.state_machine().state)
                 calls.append(tasks.create_task(call(router, method, context)))
-                await asyncio.wait(calls[-1:], timeout=0.05)
+                if chance(random, 0.2):  # the primitives write the same keys
+                    with suppress(errors.Rejected, errors.OutcomeUnknown):
+                        await raft.propose(coordination.any_entry(random))
+                if chance(random, 0.8):
+                    await asyncio.wait(calls[-1:], timeout=0.05)
             await asyncio.wait(calls, timeout=random.choice((0.1, 0.1, 0.1, 6)))
             for task in calls:
                 task.cancel()
@@ -213,4 +288,5 @@ def etcd(random: Random) -> None:
         node = await cluster.leader()
         await node.call(lambda _: serve(node.facade, cluster))
 
-    _simulate(CoordinationMachine, 1, scenario)
+    with catch_warnings(action="ignore", category=FutureWarning):  # of protobuf's JSON parser
+        _simulate(CoordinationMachine, 1, scenario)

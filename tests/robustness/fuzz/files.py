@@ -19,6 +19,7 @@ from raftify.coordination.store.operations import DeleteRange, Put
 from raftify.core.types import Entry
 from raftify.objects.store.replica import Replica
 from raftify.raft import sessions
+from raftify.raft.config import secret
 from raftify.raft.storage.history import backup_file
 from raftify.raft.transport.connection import authority
 from raftify.raft.transport.incoming.snapshot_receiver import IncomingSnapshot
@@ -35,6 +36,8 @@ from tests.robustness.fuzz.inputs import (
     steps,
 )
 from tests.robustness.fuzz.objects import filled_shop
+
+_SECRETS = ",".join([secret._encode(bytes(32))] * 2).encode()
 
 
 def snapshots(random: Random) -> None:
@@ -118,12 +121,14 @@ def with_der(pem: bytes, change: Callable[[bytes], bytes]) -> bytes:
 
 
 def certificates(random: Random) -> None:
-    """A damaged certificate or revocation list raises only the errors that callers catch."""
+    """A damaged secret, certificate or revocation list raises only errors that callers catch."""
 
     def change(der: bytes) -> bytes:
         position = random.randrange(len(der))
         return damaged(random, der[:position] + random.randbytes(1) + der[position + 1 :], 0.1)
 
+    with suppress(errors.ConfigError):
+        secret.parse_secrets(damaged(random, _SECRETS, 1).decode(errors="surrogateescape"))
     files = certificate_files().copy()
     name = random.choice(("ca", "cert", "crl"))
     files[name] = damaged(random, with_der(files[name], change), 0.05)

@@ -117,8 +117,13 @@ def message(random: Random, kind: Any, known: Sequence[bytes] = ()) -> Any:
 
 def _fill(random: Random, wire: Any, known: Sequence[bytes], depth: int) -> None:
     fields = wire.DESCRIPTOR.fields
-    for position, field in enumerate(fields):
-        if not chance(random, 0.8 if position == 0 else min(2 / len(fields) + 0.1, 0.8)):
+    chosen = [random.choice([*oneof.fields]) for oneof in wire.DESCRIPTOR.oneofs]
+    for field in fields:
+        if field in chosen or field.name == "key":  # most requests are invalid without them
+            is_set = not chance(random, 0.03)
+        else:
+            is_set = not field.containing_oneof and chance(random, min(2 / len(fields), 0.7))
+        if not is_set:
             continue
         place = getattr(wire, field.name)
         for _ in range(random.randint(1, 3) if field.is_repeated else 1):

@@ -16,13 +16,14 @@ TARGETS = {
     "service": ("cluster", r"objects\.(member|jobs|store|watch|leader\.(pipeline|shapes))"),
     "etcd": ("cluster", r"coordination\.(etcd|store)"),
     "administration": ("cluster", r"\.membership\.|raft\.peers|node\.service|loop\.(conf|prop)"),
+    "answers": ("cluster", r"raft\.client|node\.start|raft\.peers|remote_node"),
     "protobuf": ("wire", r"raft\.wire|confchange_codec|raft\.peers"),
     "metadata": ("wire", r"protocol\.handshake|raft\.peers"),
     "core": ("wire", r"raftify\.core"),
     "results": ("responses", r"objects\.(watch|values\.(keys|display))|\.protocol|\.entries"),
     "command_line": ("responses", r"cli\.|wire\.report|cluster_status|values\.(keys|display)"),
     "snapshots": ("files", r"store\.(snapshot|replica)|raft\.sessions|backup_file|_receiver"),
-    "certificates": ("files", r"connection\.(authority|secret)"),
+    "certificates": ("files", r"connection\.authority|config\.secret"),
 }
 
 

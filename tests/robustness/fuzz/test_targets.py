@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from argparse import Namespace
+from contextlib import nullcontext
 from pathlib import Path
 from random import Random
 from typing import Any
@@ -10,18 +12,26 @@ import pytest
 from msgspec import msgpack
 
 from raftify import TlsConfig, errors
+from raftify.cli.objects import tables
+from raftify.objects.store.jobs import WAITING_COUNT
 from raftify.objects.store.pages import RecordPage
+from raftify.objects.store.records import HEAD, Changes
+from raftify.objects.store.replica import Replica
 from raftify.objects.values.codec import Codec
+from raftify.objects.values.display import show_key, show_type
+from raftify.objects.values.forms import TypeLayout
+from raftify.objects.values.keys import FieldLayout, KeyLayout
 from raftify.objects.values.methods import failure_message
 from raftify.objects.values.scalars import Extension
 from raftify.raft.transport.connection.trust import Revocations
 from tests.robustness.fuzz.files import certificate_files, with_der
 from tests.robustness.fuzz.inputs import Decisions
+from tests.robustness.fuzz.objects import SHOP
 from tests.robustness.fuzz.targets import TARGETS, load
 
 #: The number of inputs for the targets that are slow.
 _COUNTS = {"service": 3, "etcd": 4, "administration": 4, "executor": 10, "machines": 12}
-_COUNTS |= {"commands": 30, "core": 30, "command_line": 30}
+_COUNTS |= {"answers": 4, "commands": 30, "core": 30, "command_line": 30}
 
 
 @pytest.mark.parametrize("name", TARGETS)
@@ -48,6 +58,37 @@ def test_the_failure_in_a_response_can_be_invalid(data: bytes) -> None:
 def test_a_page_can_have_invalid_unicode() -> None:
     with pytest.raises(errors.QueryFailed):
         RecordPage.decode(b"\x82\xa5shape\xc0\xa7periods\x81\xa1a\x94\x00\x00\xa1\xff\x00")
+
+
+@pytest.mark.parametrize(
+    "layout", [KeyLayout("float"), KeyLayout("enum", members={"a": 1, "b": "b"})], ids=repr
+)
+def test_a_stored_shape_can_have_an_invalid_key(layout: KeyLayout) -> None:
+    with pytest.raises(errors.MalformedMessage):
+        show_key(layout, b"\x81\1")
+
+
+def test_the_text_of_a_stored_type_has_a_limit() -> None:
+    """Each of these classes has the next one in all fields, so the text would have 10**10 parts."""
+    layouts = [TypeLayout("class", {f"f{i}": n + 1 for i in range(50)}) for n in range(7)]
+    assert len(show_type(FieldLayout(None, layouts))) < 1 << 20
+
+
+async def test_a_page_can_have_an_invalid_count(monkeypatch: pytest.MonkeyPatch) -> None:
+    async def read(_: object) -> RecordPage:
+        return RecordPage(SHOP.shape.encode(), [(b"items\0", b"\x90")])
+
+    monkeypatch.setattr(tables, "open_source", lambda _: nullcontext(read))
+    with pytest.raises(errors.MalformedMessage):
+        await tables._describe_tables(Namespace(raw=True))
+
+
+@pytest.mark.parametrize("key", [HEAD, WAITING_COUNT])
+def test_a_snapshot_can_have_an_invalid_record_of_the_framework(key: bytes) -> None:
+    replica = Replica(None)
+    replica.records.write(Changes({key: b"x"}))
+    with pytest.raises(errors.StorageCorrupted):
+        Replica.decode(replica.snapshot())
 
 
 def revocations(directory: Path, **changed: bytes) -> Revocations:

@@ -14,7 +14,7 @@ from raftify.core.membership.confchange_codec import (
     decode_conf_change_v2,
     encode_conf_change_v2,
 )
-from raftify.core.raw_node import RawNode
+from raftify.core.raw_node import RawNode, SnapshotStatus
 from raftify.core.types import ConfState, Entry, EntryType, Message, MessageType
 from raftify.raft.peers import Address
 from raftify.raft.transport.interface import Handshake
@@ -29,6 +29,8 @@ from tests.support.core.memory_storage import MemoryStorage
 from tests.support.core.raw_nodes import initial_storage, new_raw_node
 
 _MAX = 2**64 - 1
+#: Responses are frequent, so that the node becomes a leader and replicates.
+_TYPES = [*MessageType, *[kind for kind in MessageType if kind.name.endswith("RESPONSE")] * 3]
 
 
 def _batch(data: bytes) -> None:
@@ -130,7 +132,9 @@ def core(random: Random) -> None:
     with suppress(errors.StoreIdMismatch, errors.CommittedLogConflict):
         for _ in steps(random):
             with suppress(errors.Rejected, errors.MalformedMessage):
-                if chance(random, 0.75):
+                if chance(random, 0.05):
+                    _compact(node, storage)
+                elif chance(random, 0.75):
                     node.step(_peer_message(random, node))
                 else:
                     _local_event(random, node)
@@ -150,7 +154,8 @@ def _peer_message(random: Random, node: RawNode) -> Message:
             entry.entry_type, entry.data = EntryType.CONF_CHANGE_V2, _change(random)
         entries.append(entry)
     wire = message(random, pb.RawMessage) if chance(random, 0.3) else pb.RawMessage()
-    wire.msg_type, wire.to, wire.term, wire.index = random.choice([*MessageType]), 1, term, index
+    wire.msg_type, wire.to, wire.term, wire.index = random.choice(_TYPES), 1, term, index
+    wire.reject = chance(random, 0.2)
     wire.log_term, wire.commit = near(node.term), near(node.committed)
     setattr(wire, "from", random.choice((2, 3, 4, 1)))
     wire.entries[:] = codec.encode_entries(entries)
@@ -166,10 +171,19 @@ def _change(random: Random) -> bytes:
     return data
 
 
+def _compact(node: RawNode, storage: MemoryStorage) -> None:
+    _handle_ready(node, storage)
+    if node.committed >= storage.first_index():
+        storage.commit_to_and_set_conf_states(node.committed, None)
+        storage.compact(node.committed)
+
+
 def _local_event(random: Random, node: RawNode) -> None:
-    match random.randrange(5):
+    match random.randrange(6):
         case 0:
             node.campaign()
+        case 4:
+            node.report_snapshot(2, random.choice([*SnapshotStatus]))
         case 1:
             node.propose(b"", b"data")
         case 2:
