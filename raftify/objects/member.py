@@ -118,7 +118,7 @@ class MemberService:
             return self._shapes.accept(data, caller)
         if data.startswith(OPERATE_PREFIX):
             return self._pipeline.submit(checked_step(data, caller))
-        return self._pipeline.request(data)
+        return self._pipeline.request(data, caller.owner)
 
     async def query(self, data: bytes) -> bytes:
         if data == POSITION_QUERY:

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 from collections.abc import AsyncIterator, Awaitable
+from functools import lru_cache
+from hashlib import blake2b
 from typing import NamedTuple, Protocol
 
 
@@ -17,6 +19,18 @@ class Caller(NamedTuple):
 
     name: str
     is_administrator: bool
+
+    @property
+    def owner(self) -> bytes:
+        """8 bytes that identify this caller as the owner of a session. Without TLS: zeros."""
+        return _owner_of(self)
+
+
+@lru_cache(maxsize=1024)
+def _owner_of(caller: Caller) -> bytes:
+    if caller == ("", True):
+        return bytes(8)
+    return blake2b(f"{caller.is_administrator} {caller.name}".encode(), digest_size=8).digest()
 
 
 class Service(Protocol):

@@ -1,14 +1,15 @@
 """The replicated clocks and client sessions (thesis section 6.3): their entries and their state.
 
 An entry that begins with `SESSION_PREFIX` has a header before the data for the state machine. The
-caller writes the session part of the header. The leader writes the time when it appends the entry.
-Decision 28 has the reasons.
+caller writes the session part of the header. The member that receives the entry from the caller
+writes the owner. The leader writes the time when it appends the entry. Decision 28 has the reasons.
 """
 
 from __future__ import annotations
 
 import io
 import zlib
+from collections import OrderedDict
 from dataclasses import dataclass, field
 from hashlib import blake2b
 from struct import Struct
@@ -36,10 +37,13 @@ SESSION_PREFIX: Final = b"\xc1raftify"
 #: previous stamp, in microseconds; a checksum of its cluster's UID. The numbers are 0 in all but
 #: the first entry of a batch.
 STAMP: Final = Struct("<8s?QQI")
-#: An empty stamp; the session id; the number of the request; the session's lowest pending number.
-REQUEST: Final = Struct("<8s21xQQQ")
-_HEADER: Final = Struct("<8x?QQIQQQ")
+#: An empty stamp and owner; the session id; the number of the request; the session's lowest pending
+#: number.
+REQUEST: Final = Struct("<8s29xQQQ")
+_HEADER: Final = Struct("<8x?QQI8sQQQ")
+_OWNER_END: Final = STAMP.size + 8
 _HEADER_BYTES: Final = _HEADER.size
+_read_header: Final = _HEADER.unpack_from
 #: Values of the session id for entries that belong to no session.
 _OPEN, _TICK, _LEADER = range(3)
 #: Creates a session. The result is its id.
@@ -56,8 +60,20 @@ RESERVE_HEADER: Final = REQUEST.pack(SESSION_PREFIX, _LEADER, 1, 0)
 SESSION_TTL: Final = 600
 #: Seconds between two searches for expired sessions.
 EXPIRY_INTERVAL: Final = 60
-_MAX_SESSIONS: Final = 65_536
+#: The highest distance between the number of a request and the session's lowest pending number.
 _MAX_PENDING: Final = 65_536
+#: A request takes one slot until it is confirmed. A slot has at most 320 bytes of memory, with a
+#: small result. So all slots have 80 MiB.
+_MAX_SLOTS: Final = 262_144
+_SESSION_SLOTS: Final = 4
+_SMALL_RESULT_BYTES: Final = 128
+#: Limits for the other results, of one session and of all. Each counts with the overhead.
+_MAX_SESSION_BYTES: Final = 8 << 20
+_MAX_TOTAL_BYTES: Final = 64 << 20
+_RESULT_OVERHEAD: Final = 256
+#: So many new sessions of an owner are removed only after its used ones. Otherwise concurrent
+#: registrations would remove each other before their first request.
+_NEW_SESSIONS: Final = 1024
 MICROSECONDS: Final = 1_000_000
 
 #: Begins a snapshot file with a `SessionTable`: the prefix, and the table's size and CRC-32.
@@ -93,37 +109,70 @@ _EXPIRED: Final = Rejection.of(
     )
 )
 _TOO_MANY: Final = Rejection.of(
-    Overloaded(f"the session has {_MAX_PENDING} pending requests already; retry more slowly")
+    Overloaded("the cluster stores too many sessions or unconfirmed results; retry more slowly")
 )
-#: For a request that the caller has given up, or that a persistent state machine applied earlier.
+#: For a request that the caller has given up, whose result was dropped, or that a persistent state
+#: machine applied earlier.
 NO_RESULT: Final = Rejection.of(OutcomeUnknown("the result of the request is no longer stored"))
 
 
-@dataclass(slots=True)
+def with_owner(entry: bytes, owner: bytes) -> bytes:
+    """Return a proposal with `owner` in its session header. Other proposals stay unchanged."""
+    if (
+        not entry.startswith(SESSION_PREFIX)
+        or entry.startswith(owner, STAMP.size)
+        or len(entry) < _HEADER_BYTES
+    ):
+        return entry
+    return b"".join((entry[: STAMP.size], owner, memoryview(entry)[_OWNER_END:]))
+
+
+@dataclass(slots=True, eq=False)
 class _Session:
+    owner: _Owner
     last_used: int
     lowest_pending: int = 0
     results: dict[int, bytes] = field(default_factory=dict)
+    large_bytes: int = 0
+
+
+@dataclass(slots=True)
+class _Owner:
+    """The sessions of one caller. Each `OrderedDict` begins with its oldest item."""
+
+    #: The sessions without a request, and the others.
+    new: OrderedDict[int, _Session] = field(default_factory=OrderedDict)
+    used: OrderedDict[int, _Session] = field(default_factory=OrderedDict)
+    slots: int = 0
+    #: The counted size of each large result, by its session and number.
+    large: OrderedDict[tuple[_Session, int], int] = field(default_factory=OrderedDict)
+    large_bytes: int = 0
 
 
 class SessionTable:
     """The part of the replicated state that the framework keeps for `machine`.
 
-    Invariant: whether a request is applied never depends on the content of a stored result.
+    An owner may use as many slots, and as many bytes for large results, as remain free (Choudhury
+    and Hahne, "Dynamic queue length thresholds", 1998). Above that it loses its oldest sessions or
+    results. So one owner takes at most half of a limit, and removes nothing of another owner.
+
+    Invariant: whether a request is applied never depends on the content or size of a result,
+    because results can differ between members. So the slots do not depend on them either.
     """
 
     def __init__(self, machine: AbstractStateMachine) -> None:
         self._machine = machine
         self._time = self._elapsed = self._cluster = self._recoveries = 0
-        self._sessions: dict[int, _Session] = {}
+        self._owners: dict[bytes, _Owner] = {}
+        self._count = self._slots = self._large_bytes = 0
         #: Where `finish` stores the result.
-        self._results: dict[int, bytes] | None = None
+        self._session: _Session | None = None
         self._number = 0
         #: The result of the entry for which `begin` returned None.
         self.result = b""
 
     def __len__(self) -> int:
-        return len(self._sessions)
+        return self._count
 
     def begin(self, entry: bytes) -> bytes | None:
         """Process the header of an entry with `SESSION_PREFIX`.
@@ -134,39 +183,47 @@ class SessionTable:
         if len(entry) < _HEADER_BYTES:
             self.result = _INVALID
             return None
-        by_leader, time, delta, cluster, session_id, number, lowest = _HEADER.unpack_from(entry)
+        by_leader, time, delta, cluster, name, session_id, number, lowest = _read_header(entry)
         if time:
             self._advance(time, delta, cluster)
-        session = self._sessions.get(session_id)
-        if session is None:
-            if session_id == _LEADER and by_leader:
-                self._results, self._machine.entry_is_from_leader = None, True
-                return entry[_HEADER_BYTES:]
-            self.result = self._without_session(session_id)
+        if session_id == _LEADER and by_leader:
+            self._session, self._machine.entry_is_from_leader = None, True
+            return entry[_HEADER_BYTES:]
+        owner = self._owners.get(name)
+        if owner is not None and session_id in owner.new:
+            owner.used[session_id] = owner.new.pop(session_id)
+        if owner is None or (session := owner.used.get(session_id)) is None:
+            self.result = self._without_session(name, session_id)
             return None
+        owner.used.move_to_end(session_id)
         session.last_used = self._elapsed
         if lowest > session.lowest_pending:
-            if lowest == session.lowest_pending + 1:
-                session.results.pop(session.lowest_pending, None)
-            else:
-                _remove_results(session, lowest)
-            session.lowest_pending = lowest
-        results = session.results
-        if number in results or number < session.lowest_pending:
-            self.result = results.get(number, NO_RESULT)
+            self._confirm(session, lowest)
+        if number in session.results or number < session.lowest_pending:
+            self.result = session.results.get(number, NO_RESULT)
             return None
-        if len(results) >= _MAX_PENDING:
+        if number - session.lowest_pending >= _MAX_PENDING or (
+            owner.slots + self._slots + 2 > _MAX_SLOTS and not self._free_slots(owner, 1, keep=1)
+        ):
             self.result = _TOO_MANY
             return None
-        self._results, self._number = results, number
+        self._session, self._number = session, number
         return entry[_HEADER_BYTES:]
 
     def finish(self, result: bytes) -> None:
         """Store the result of the entry for which `begin` returned data."""
-        if self._results is None:
+        if (session := self._session) is None:
             self._machine.entry_is_from_leader = False
+            return
+        session.owner.slots += 1
+        self._slots += 1
+        if len(result) <= _SMALL_RESULT_BYTES:
+            session.results[self._number] = result
+        elif self._free_bytes(session, len(result) + _RESULT_OVERHEAD):
+            session.results[self._number] = result
+            self._count_large(session, self._number)
         else:
-            self._results[self._number] = result
+            session.results[self._number] = NO_RESULT
 
     def omit(self, entry: bytes) -> bytes:
         """Process any entry that the state machine applied earlier. Return the caller's result."""
@@ -177,16 +234,19 @@ class SessionTable:
         self.finish(NO_RESULT)
         return NO_RESULT
 
-    def _without_session(self, session_id: int) -> bytes:
+    def _without_session(self, name: bytes, session_id: int) -> bytes:
         if session_id != _OPEN:
             return {_TICK: b"", _LEADER: _INVALID}.get(session_id, _EXPIRED)
-        if len(self._sessions) >= _MAX_SESSIONS:
-            by_age = sorted(self._sessions.items(), key=lambda item: item[1].last_used)
-            self._sessions = dict(by_age[_MAX_SESSIONS // 4 :])
+        owner = self._owners.get(name) or _Owner()
+        if not self._free_slots(owner, _SESSION_SLOTS, keep=0):
+            if not owner.slots:
+                self._owners.pop(name, None)
+            return _TOO_MANY
+        self._owners[name] = owner
         # The index alone is not unique: a recovered cluster uses the indexes of lost entries again.
         origin = f"{self._machine.entry_index} {self._time} {self._elapsed}"
         new_id = blake2b(origin.encode(), digest_size=8).digest()
-        self._sessions[int.from_bytes(new_id)] = _Session(self._elapsed)
+        owner.new[int.from_bytes(new_id)] = self._count_session(_Session(owner, self._elapsed))
         return new_id
 
     def _advance(self, time: int, delta: int, cluster: int) -> None:
@@ -197,13 +257,81 @@ class SessionTable:
         self._set_clocks(max(self._time, time), before + delta)
         if self._elapsed // interval > before // interval:
             oldest = self._elapsed - SESSION_TTL * MICROSECONDS
-            self._sessions = {i: s for i, s in self._sessions.items() if s.last_used >= oldest}
+            for owner in self._owners.values():
+                for sessions in (owner.new, owner.used):
+                    while sessions and next(iter(sessions.values())).last_used < oldest:
+                        self._remove_oldest(sessions)
+            self._owners = {name: owner for name, owner in self._owners.items() if owner.slots}
 
     def _set_clocks(self, time: int, elapsed: int) -> None:
         self._time, self._elapsed = time, elapsed
         self._machine.entry_time = time / MICROSECONDS
         self._machine.entry_elapsed = elapsed / MICROSECONDS
         self._machine.entry_recoveries = self._recoveries
+
+    # -- limits -----------------------------------------------------------------------------
+
+    def _count_session(self, session: _Session) -> _Session:
+        slots = _SESSION_SLOTS + len(session.results)
+        session.owner.slots += slots
+        self._slots += slots
+        self._count += 1
+        return session
+
+    def _free_slots(self, owner: _Owner, slots: int, *, keep: int) -> bool:
+        """Remove sessions of `owner`, except `keep` used ones. Return True if `slots` fit then."""
+        while owner.slots + self._slots + 2 * slots > _MAX_SLOTS:
+            if len(owner.used) > keep and len(owner.new) <= _NEW_SESSIONS:
+                self._remove_oldest(owner.used)
+            elif owner.new:
+                self._remove_oldest(owner.new)
+            else:
+                return False
+        return True
+
+    def _remove_oldest(self, sessions: OrderedDict[int, _Session]) -> None:
+        _, session = sessions.popitem(last=False)
+        self._confirm(session, session.lowest_pending + _MAX_PENDING)
+        session.owner.slots -= _SESSION_SLOTS
+        self._slots -= _SESSION_SLOTS
+        self._count -= 1
+
+    def _confirm(self, session: _Session, lowest: int) -> None:
+        """Remove the results below `lowest`. A client can send any value."""
+        results, first = session.results, session.lowest_pending
+        before, session.lowest_pending = len(results), lowest
+        few = lowest - first <= before
+        for number in range(first, lowest) if few else [n for n in results if n < lowest]:
+            if len(results.pop(number, b"")) > _SMALL_RESULT_BYTES:
+                self._uncount_large(session, number)
+        session.owner.slots -= before - len(results)
+        self._slots -= before - len(results)
+
+    def _free_bytes(self, session: _Session, size: int) -> bool:
+        """Drop the owner's oldest large results until `size` bytes fit. Else return False."""
+        owner = session.owner
+        share = (_MAX_TOTAL_BYTES - self._large_bytes + owner.large_bytes) // 2
+        if size > share or session.large_bytes + size > _MAX_SESSION_BYTES:
+            return False
+        while owner.large_bytes + size > share:
+            oldest, number = next(iter(owner.large))
+            oldest.results[number] = NO_RESULT
+            self._uncount_large(oldest, number)
+        return True
+
+    def _count_large(self, session: _Session, number: int) -> None:
+        size = session.owner.large[session, number] = (
+            len(session.results[number]) + _RESULT_OVERHEAD
+        )
+        session.large_bytes += size
+        session.owner.large_bytes += size
+        self._large_bytes += size
+
+    def _uncount_large(self, session: _Session, number: int) -> None:
+        size = session.owner.large.pop((session, number))
+        session.large_bytes -= size
+        session.owner.large_bytes -= size
+        self._large_bytes -= size
 
     # -- snapshots --------------------------------------------------------------------------
 
@@ -215,12 +343,23 @@ class SessionTable:
             cluster=self._cluster,
             recoveries=self._recoveries,
         )
-        for session_id, session in self._sessions.items():
-            results = wire.sessions.add(
-                id=session_id, last_used=session.last_used, lowest_pending=session.lowest_pending
-            ).results
-            for number, result in session.results.items():
-                results.add(number=number, data=bytes(result), is_error=type(result) is Rejection)
+        for name, owner in self._owners.items():
+            positions = {key: position for position, key in enumerate(owner.large, 1)}
+            for session_id, session in (owner.new | owner.used).items():
+                results = wire.sessions.add(
+                    id=session_id,
+                    last_used=session.last_used,
+                    lowest_pending=session.lowest_pending,
+                    owner=int.from_bytes(name),
+                    is_used=session_id in owner.used,
+                ).results
+                for number, result in session.results.items():
+                    results.add(
+                        number=number,
+                        data=bytes(result),
+                        is_error=type(result) is Rejection,
+                        position=positions.get((session, number), 0),
+                    )
         data = wire.SerializeToString(deterministic=True)
         return file_header(data) if data else b""
 
@@ -230,23 +369,21 @@ class SessionTable:
         self._cluster, self._recoveries = wire.cluster, wire.recoveries
         self._set_clocks(wire.time, wire.elapsed)
         self._machine.entry_is_from_leader = False
-        self._sessions = {
-            session.id: _Session(
-                session.last_used,
-                session.lowest_pending,
-                {r.number: Rejection(r.data) if r.is_error else r.data for r in session.results},
-            )
-            for session in wire.sessions
-        }
-
-
-def _remove_results(session: _Session, lowest: int) -> None:
-    """Remove the results below `lowest`. A client can send any value."""
-    if lowest - session.lowest_pending > len(session.results):
-        session.results = {n: result for n, result in session.results.items() if n >= lowest}
-    else:
-        for number in range(session.lowest_pending, lowest):
-            session.results.pop(number, None)
+        self._owners, self._count, self._slots, self._large_bytes = {}, 0, 0, 0
+        large: list[tuple[int, _Session, int]] = []
+        for one in wire.sessions:
+            name = one.owner.to_bytes(8)
+            owner = self._owners[name] = self._owners.get(name) or _Owner()
+            session = _Session(owner, one.last_used, one.lowest_pending)
+            for result in one.results:
+                value = session.results[result.number] = (
+                    Rejection(result.data) if result.is_error else result.data
+                )
+                if len(value) > _SMALL_RESULT_BYTES:
+                    large.append((result.position, session, result.number))
+            (owner.used if one.is_used else owner.new)[one.id] = self._count_session(session)
+        for _, session, number in sorted(large, key=lambda item: item[0]):
+            self._count_large(session, number)
 
 
 def without_header(entry: bytes) -> bytes | None:

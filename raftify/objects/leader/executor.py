@@ -53,6 +53,7 @@ class Request(Struct, array_like=True):
     Attributes:
         failure: if it is set, the command does not run, and fails with this message.
         is_step: `data` is a `JobStep` of the leader itself.
+        owner: `Caller.owner`. The owner in the header of `data` is not verified, and is ignored.
     """
 
     data: bytes
@@ -60,6 +61,7 @@ class Request(Struct, array_like=True):
     monotonic: float
     failure: str = ""
     is_step: bool = False
+    owner: bytes = bytes(8)
 
 
 class ExecutorJob(Struct, array_like=True):
@@ -258,8 +260,10 @@ class Executor:
             return Refusal.INVALID
         session_id, number, lowest_pending, call = parts
         if not session_id:
-            return draft.sessions.open(f"{draft.job.id} {self.position} {request.time}")
-        result = draft.sessions.earlier(session_id, number, lowest_pending)
+            origin = f"{draft.job.id} {self.position} {request.time}"
+            return draft.sessions.open(request.owner, origin)
+        name = request.owner + session_id.to_bytes(8)
+        result = draft.sessions.earlier(name, number, lowest_pending)
         if result is not None:
             draft.size += len(result) if isinstance(result, bytes) else 0
             return result
@@ -268,7 +272,7 @@ class Executor:
         elif (result := self._transact(draft, request, call)) is None:
             return Refusal.QUOTA
         draft.revision += 1
-        draft.sessions.record(session_id, number, result)
+        draft.sessions.record(name, number, result)
         return result
 
     def _transact(self, draft: _Draft, request: Request, call: bytes) -> bytes | None:

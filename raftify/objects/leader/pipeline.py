@@ -136,9 +136,9 @@ class Pipeline:
 
     # -- admit ------------------------------------------------------------------------------
 
-    def request(self, data: bytes) -> asyncio.Future[bytes]:
+    def request(self, data: bytes, owner: bytes) -> asyncio.Future[bytes]:
         """Queue the request of a `Session`. The Raft layer limits their number and their time."""
-        return self._admit(self._queue, Request(data, *self._clocks()))
+        return self._admit(self._queue, Request(data, *self._clocks(), owner=owner))
 
     def submit(self, step: JobStep) -> asyncio.Future[bytes]:
         """Like `request`, for a step of a job."""

@@ -75,6 +75,7 @@ from raftify.raft.peers import (
     check_node_id,
     reachable_address,
 )
+from raftify.raft.sessions import with_owner
 from raftify.raft.state_machine import AbstractLogEntry, Machine, Machine_co
 from raftify.raft.storage.interface import StableStorage
 from raftify.raft.storage.records.directory import set_aside_log
@@ -603,7 +604,11 @@ class Raft(MembershipChanges, ServiceCalls, Generic[Machine_co]):
 
     def session(self) -> Session:
         """Return a new `Session`, whose `propose` retries after failures without duplicates."""
-        return Session(self.propose, self._node.config.proposal_timeout)
+        owner = self._node.service.own_program.owner
+        return Session(
+            lambda entry, timeout: self.propose(with_owner(entry, owner), timeout=timeout),
+            self._node.config.proposal_timeout,
+        )
 
     async def query(
         self, data: bytes, *, stale: bool = False, timeout: float | None = None

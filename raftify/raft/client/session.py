@@ -18,12 +18,13 @@ from raftify.errors import (
 )
 from raftify.errors.arguments import seconds
 from raftify.raft.client.payloads import payload
-from raftify.raft.sessions import OPEN_ENTRY, REQUEST, SESSION_PREFIX
+from raftify.raft.sessions import NO_RESULT, OPEN_ENTRY, REQUEST, SESSION_PREFIX
 from raftify.raft.state_machine import AbstractLogEntry
 
 #: Seconds before the first repetition of a request, and before later ones at most.
 _FIRST_DELAY: Final = 0.01
 _MAX_DELAY: Final = 0.5
+_NO_RESULT: Final = str(NO_RESULT.error())
 
 
 class Session:
@@ -31,10 +32,11 @@ class Session:
 
     Keep one session, and use it for any number of concurrent calls. It registers at the cluster
     with its first call. It needs no `close`: the cluster forgets it after ten minutes without a
-    call, and the next call registers it again.
+    call, and the next call registers it again. With TLS, only callers with the same name in their
+    certificate can use it.
 
     A `Service` can keep its own sessions: its callers create `Session(raft.request, timeout)`, and
-    it reads their requests with `split`.
+    it reads their requests with `split`. It must check that a session belongs to `Caller.owner`.
 
     Args:
         propose: sends one attempt, and takes a `timeout`.
@@ -83,6 +85,7 @@ class Session:
         Raises:
             DeadlineExceeded: no result within `timeout`. The entry is applied once or never.
             SessionExpired: the same, and the session expired before the entry could be repeated.
+            OutcomeUnknown: also if a response was lost, and its result was too large to be stored.
             RaftifyError: as for `Raft.propose`. After `Rejected`, no attempt had an effect.
         """
         wanted = data if type(data) is bytes else payload(data)
@@ -133,6 +136,8 @@ class Session:
             except (RejectEntry, SessionExpired):
                 raise
             except (OutcomeUnknown, Rejected) as error:
+                if str(error) == _NO_RESULT:
+                    raise  # each further attempt would get this answer, too
                 last_error = error  # a rejection says nothing about the earlier attempts
                 attempts += isinstance(error, OutcomeUnknown)
             except TransportError as error:

@@ -172,25 +172,31 @@ class InternalCommand(_message.Message):
 class SessionTable(_message.Message):
     __slots__ = ("time", "elapsed", "sessions", "cluster", "recoveries")
     class Result(_message.Message):
-        __slots__ = ("number", "data", "is_error")
+        __slots__ = ("number", "data", "is_error", "position")
         NUMBER_FIELD_NUMBER: _ClassVar[int]
         DATA_FIELD_NUMBER: _ClassVar[int]
         IS_ERROR_FIELD_NUMBER: _ClassVar[int]
+        POSITION_FIELD_NUMBER: _ClassVar[int]
         number: int
         data: bytes
         is_error: bool
-        def __init__(self, number: _Optional[int] = ..., data: _Optional[bytes] = ..., is_error: bool = ...) -> None: ...
+        position: int
+        def __init__(self, number: _Optional[int] = ..., data: _Optional[bytes] = ..., is_error: bool = ..., position: _Optional[int] = ...) -> None: ...
     class Session(_message.Message):
-        __slots__ = ("id", "last_used", "lowest_pending", "results")
+        __slots__ = ("id", "last_used", "lowest_pending", "results", "owner", "is_used")
         ID_FIELD_NUMBER: _ClassVar[int]
         LAST_USED_FIELD_NUMBER: _ClassVar[int]
         LOWEST_PENDING_FIELD_NUMBER: _ClassVar[int]
         RESULTS_FIELD_NUMBER: _ClassVar[int]
+        OWNER_FIELD_NUMBER: _ClassVar[int]
+        IS_USED_FIELD_NUMBER: _ClassVar[int]
         id: int
         last_used: int
         lowest_pending: int
         results: _containers.RepeatedCompositeFieldContainer[SessionTable.Result]
-        def __init__(self, id: _Optional[int] = ..., last_used: _Optional[int] = ..., lowest_pending: _Optional[int] = ..., results: _Optional[_Iterable[_Union[SessionTable.Result, _Mapping]]] = ...) -> None: ...
+        owner: int
+        is_used: bool
+        def __init__(self, id: _Optional[int] = ..., last_used: _Optional[int] = ..., lowest_pending: _Optional[int] = ..., results: _Optional[_Iterable[_Union[SessionTable.Result, _Mapping]]] = ..., owner: _Optional[int] = ..., is_used: bool = ...) -> None: ...
     TIME_FIELD_NUMBER: _ClassVar[int]
     ELAPSED_FIELD_NUMBER: _ClassVar[int]
     SESSIONS_FIELD_NUMBER: _ClassVar[int]

@@ -10,6 +10,7 @@ from typing import Any
 
 import pytest
 
+from raftify import Session
 from raftify.concurrency.threads import Executors, ThreadWorker
 from raftify.errors import (
     DeadlineExceeded,
@@ -61,8 +62,27 @@ async def test_a_lost_response_leads_to_the_first_result(
     assert sorted(await calls) == [b"a:%d" % i for i in range(2, 7)]
     assert other.raft.metrics().last_index > index + 5  # the log has each request twice
     assert await other.call(lambda _: session.propose(b"a")) == b"a:7"
-    assert [len(s.results) for s in table(await cluster.leader())._sessions.values()] == [1]
+    assert table(await cluster.leader())._slots == sessions._SESSION_SLOTS + 1
     other.crash()  # the client runs in its process
+
+
+@simulated(1)
+async def test_the_repetitions_end_if_the_result_was_dropped(
+    cluster: SimulatedCluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(sessions, "_MAX_SESSION_BYTES", 0)
+    node, client = await cluster.leader(), cluster.client()
+    results = list[bytes]()
+
+    async def lose_the_response(entry: bytes, timeout: float | None) -> bytes:
+        results.append(await client.propose(entry, timeout=timeout))
+        if entry != OPEN_ENTRY:
+            raise OutcomeUnknown("lost")
+        return results[-1]
+
+    with pytest.raises(OutcomeUnknown, match=r"^the result of the request is no longer stored"):
+        await Session(lose_the_response, 60).propose(b"a" * 200)
+    assert (results[1:], tally(node).counts.total()) == ([b"a" * 200 + b":1"], 1)
 
 
 @simulated(snapshot_keep_entries=0)
@@ -117,7 +137,7 @@ async def test_only_a_request_that_was_not_sent_is_rejected(cluster: SimulatedCl
 async def test_limits_and_invalid_headers(
     cluster: SimulatedCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(sessions, "_MAX_SESSIONS", 8)
+    monkeypatch.setattr(sessions, "_MAX_SLOTS", 64)
     node = await cluster.leader()
     ids = [await node.raft.propose(OPEN_ENTRY) for _ in range(9)]
     with pytest.raises(SessionExpired):

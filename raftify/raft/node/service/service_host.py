@@ -57,7 +57,8 @@ class ServiceHost:
         self._service: Service | None = None
         has_certificate = config.tls is not None and config.tls.node_name
         name = context.state.name if has_certificate else ""
-        self._own_program = Caller(name, is_administrator=True)
+        #: The caller of this node's program.
+        self.own_program = Caller(name, is_administrator=True)
         self._is_starting = True
         self._first_tick: float | None = None
         #: The future, the deadline and the size of each request. Optimized: a finished request is
@@ -125,7 +126,7 @@ class ServiceHost:
         loop = self._state.loop or asyncio.get_running_loop()
         deadline = loop.time() + timeout
         try:
-            future = self._admit(len(data)).request(data, caller or self._own_program, deadline)
+            future = self._admit(len(data)).request(data, caller or self.own_program, deadline)
             if not isinstance(future, asyncio.Future) or isinstance(future, asyncio.Task):
                 future = self._future_of(future)
         except Exception as error:  # noqa: BLE001 - passed to the caller

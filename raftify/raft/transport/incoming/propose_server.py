@@ -10,11 +10,12 @@ from typing import Final
 from raftify.concurrency.tasks import settle
 from raftify.errors import NodeStopped, OutcomeUnknown, RaftifyError
 from raftify.raft.config import Config
+from raftify.raft.sessions import with_owner
 from raftify.raft.transport.connection.channel import max_payload_bytes
 from raftify.raft.transport.incoming.admission import decode_request
 from raftify.raft.transport.incoming.budget import SMALL_BYTES, ClientCall
 from raftify.raft.transport.interface import LeaderApi, NodeApi, VerifiedCaller
-from raftify.raft.transport.protocol.authorization import caller_of
+from raftify.raft.transport.protocol.authorization import caller_of, owner_for
 from raftify.raft.wire import raft_service_pb2 as pb
 from raftify.raft.wire.codec import error_to_wire
 
@@ -65,6 +66,7 @@ class ProposeSession:
         self._propose = (leader or node).propose
         self._request = (leader or node).request
         self._sender, self._is_member = caller.for_service(), bool(caller.node_id)
+        self._owner = owner_for(caller)
         self._default_timeout = config.proposal_timeout
         self._message_limit = max_payload_bytes(message_bytes)
         self._max_bytes = config.max_send_queue_bytes
@@ -153,7 +155,7 @@ class ProposeSession:
         self._call.add(proposals * _PENDING_BYTES + size)
 
     def _submit(self, items: Sequence[pb.ProposeItem]) -> None:
-        propose, default = self._propose, self._default_timeout
+        propose, default, owner = self._propose, self._default_timeout, self._owner
         if not (self._is_member or self._call.has_room or _is_small(items)):
             refusal = error_to_wire(self._call.refusal())
             self._count(len(items), 0)
@@ -169,7 +171,7 @@ class ProposeSession:
                     caller = caller_of(item, self._sender, is_member=self._is_member)
                     future = self._request(data, timeout=timeout, caller=caller)
                 else:
-                    future = propose(data, timeout=timeout)
+                    future = propose(with_owner(data, owner) if owner else data, timeout=timeout)
             except RaftifyError as error:
                 future = asyncio.get_running_loop().create_future()
                 future.set_exception(error)

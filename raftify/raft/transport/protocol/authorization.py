@@ -7,6 +7,7 @@ from typing import Any
 
 from raftify.errors import PermissionDenied
 from raftify.raft.service import Caller
+from raftify.raft.sessions import with_owner
 from raftify.raft.transport.interface import CallerRole, Handshake, PeerService, VerifiedCaller
 from raftify.raft.transport.protocol.handshake import (
     ReceivedMetadata,
@@ -15,6 +16,7 @@ from raftify.raft.transport.protocol.handshake import (
 )
 from raftify.raft.transport.protocol.rpcs import (
     CHANGE_CONFIG,
+    PROPOSE,
     REQUEST_ID,
     SEND_MESSAGE,
     SNAPSHOT_TURN,
@@ -76,11 +78,21 @@ def caller_of(item: pb.ProposeItem, sender: Caller, *, is_member: bool) -> Calle
     return sender
 
 
+def owner_for(sender: VerifiedCaller) -> bytes | None:
+    """Return the owner for the session headers of `sender`. None: a member has written it."""
+    return None if sender.node_id else sender.for_service().owner
+
+
 def check_request(
     service: PeerService, rpc: Rpc[Any, Any], request: Any, caller: VerifiedCaller
 ) -> None:
-    """Raise PermissionDenied if the caller makes a request in the name of another node."""
-    if rpc is CHANGE_CONFIG and caller.role is CallerRole.NON_MEMBER:
+    """Raise PermissionDenied if the caller makes a request in the name of another node.
+
+    In a proposal, replace the owner that the caller claims; see `owner_for`.
+    """
+    if rpc is PROPOSE and (owner := owner_for(caller)) is not None:
+        request.data = with_owner(request.data, owner)
+    elif rpc is CHANGE_CONFIG and caller.role is CallerRole.NON_MEMBER:
         if request.force:
             raise PermissionDenied("a machine that is not a member cannot use force=True")
         service.check_join(caller.machine_name, codec.conf_change_from_wire(request.change))

@@ -56,9 +56,9 @@ def id_is_term_and_position(patch: pytest.MonkeyPatch) -> None:
 
 
 def failures_are_not_stored(patch: pytest.MonkeyPatch) -> None:
-    def record(self: Sessions, session_id: int, number: int, result: bytes) -> None:
+    def record(self: Sessions, name: bytes, number: int, result: bytes) -> None:
         if not is_failure(result):
-            _record(self, session_id, number, result)
+            _record(self, name, number, result)
 
     patch.setattr(Sessions, "record", record)
 
