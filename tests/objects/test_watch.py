@@ -59,6 +59,10 @@ class Hall(State):
         self.notes[name] = text
 
     @command
+    def fill(self, count: int) -> None:
+        self.notes.update(dict.fromkeys(map(str, range(count)), ""))
+
+    @command
     def forget(self, start: str, stop: str) -> None:
         self.notes.delete_range(start, stop)
 
@@ -151,6 +155,16 @@ async def test_watches_decode_in_turns_and_only_entries_with_their_keys(
     monkeypatch.setattr(history, "_decode_transactions", record)
     await members.callers[node].run(watch)
     assert events == ["decode", "other work"] * 6
+
+
+@replicated(Hall, 1)
+async def test_watches_of_many_records_leave_time_for_other_work(members: Members) -> None:
+    (node,) = await members.roles()
+    await members.call(node, Hall.fill, 2000)
+    request, loop = msgpack.encode(history.WatchRequest(b"", b"\1")), asyncio.get_running_loop()
+    start = loop.time()
+    await asyncio.gather(*(node.runtime.api.read_stream("", request, timeout=9) for _ in range(10)))
+    assert loop.time() - start >= 10 * 2000 * history._RECORD_SECONDS
 
 
 @replicated(Hall, 1)

@@ -46,6 +46,9 @@ from raftify.raft.client.session import Session
 #: so that the caller learns the cause, and the commands behind it still succeed.
 DEFAULT_TIME_LIMIT: Final = 5.0
 _MAX_REQUESTS: Final = 512
+#: A job takes no further request above this size. It is copied to the child process, although the
+#: executor may run only its first request.
+_JOB_BYTES: Final = 1 << 20
 #: After requests of this size, those whose deadline has passed are removed from the whole queue.
 #: The Raft layer counts only the others. Each request needs `_CALL_BYTES` beside its data.
 _SWEEP_BYTES: Final = 4 << 20
@@ -180,8 +183,12 @@ class Pipeline:
 
     def _take(self) -> list[_Call]:
         """Return the requests and steps for the next batch."""
-        queue = self._queue
-        calls = [queue.popleft() for _ in range(min(len(queue), _MAX_REQUESTS))]
+        queue, size = self._queue, 0
+        calls: list[_Call] = []
+        for _ in range(min(len(queue), _MAX_REQUESTS)):
+            calls.append(call := queue.popleft())
+            if (size := size + len(call[1].data)) > _JOB_BYTES:
+                break
         if self._steps:
             self._are_steps_first = not self._are_steps_first
             calls = [*self._steps, *calls] if self._are_steps_first else [*calls, *self._steps]

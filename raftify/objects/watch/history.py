@@ -42,6 +42,10 @@ MAX_BYTES = 16 << 20
 _ENTRY_BYTES: Final = 128
 #: In its turn, a watch decodes entries up to this size, or a single larger one.
 _STEP_BYTES: Final = 64 << 10
+#: After a step with many records, all watches pause for about the time that the step has taken.
+#: Otherwise a few requests for old changes would keep the event loop busy for minutes.
+_MANY_RECORDS: Final = 1000
+_RECORD_SECONDS: Final = 1e-6
 #: Seconds after which a watch learns its position although no change has matched. Otherwise it
 #: could not continue on another member.
 _PROGRESS_SECONDS: Final = 0.5
@@ -185,9 +189,7 @@ class ChangeHistory:
         # Optimized: an entry without these bytes has no selected key, so it is not decoded.
         prefix = _common_prefix(request.low[:MAX_KEY_BYTES], request.high)
         while not self._has_ended:
-            async with self._turn:
-                head, pending = self._next_update(request, after, prefix)
-                await asyncio.sleep(0)
+            head, pending = await self._step(request, after, prefix)
             after = pending[0].revision
             if pending[0].transactions or (after > reported and self._loop.time() >= due):
                 yield pending.pop()
@@ -198,19 +200,23 @@ class ChangeHistory:
                 async with asyncio.timeout_at(due if after > reported else None):
                     await self._wait_for_change(head)
 
-    def _next_update(
+    async def _step(
         self, request: WatchRequest, after: int, prefix: bytes
     ) -> tuple[Head, list[WatchUpdate]]:
         """Return the last head, and the update in a list from which the caller can remove it."""
-        head, last, entries = self._read(after, request.cluster_uid)
-        transactions = [
-            selected
-            for entry in entries
-            if entry.has_ranges or prefix in entry.data
-            for transaction in _decode_transactions(entry.data)
-            if transaction.revision > after and (selected := _select(transaction, request))
-        ]
-        return head, [WatchUpdate(last, head.cluster_uid, transactions)]
+        async with self._turn:
+            head, last, entries = self._read(after, request.cluster_uid)
+            decoded = [
+                transaction
+                for entry in entries
+                if entry.has_ranges or prefix in entry.data
+                for transaction in _decode_transactions(entry.data)
+                if transaction.revision > after
+            ]
+            selected = [found for each in decoded if (found := _select(each, request))]
+            count = sum(len(each.changes.records) + len(each.changes.ranges) for each in decoded)
+            await asyncio.sleep(count * _RECORD_SECONDS if count >= _MANY_RECORDS else 0)
+        return head, [WatchUpdate(last, head.cluster_uid, selected)]
 
     async def _catch_up(self, revision: int) -> None:
         """Wait until this member has `revision`. Raise ChangesLost if the cluster lacks it."""

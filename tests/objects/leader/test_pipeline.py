@@ -21,7 +21,7 @@ from raftify.errors import (
     Rejected,
     UnsupportedCommand,
 )
-from raftify.objects.leader.executor import RECOVERY_STEP
+from raftify.objects.leader.executor import RECOVERY_STEP, Batch, Executor, ExecutorJob
 from raftify.objects.leader.pipeline import DEFAULT_TIME_LIMIT, WARNING_SECONDS
 from raftify.objects.leader.sessions import Sessions
 from raftify.raft.node.loop.clock import clock_entry_of
@@ -251,3 +251,20 @@ async def test_expired_requests_do_not_pile_up_behind_a_slow_command(members: Me
     assert not work.done()
     assert sys.getrefcount(data) - references <= 5
     assert (await deposit, await work) == (1001, None)
+
+
+@replicated(Ledger, 1)
+async def test_a_job_does_not_take_all_large_requests(
+    members: Members, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    (leader,) = await members.roles()
+    run, counts = Executor.run, list[int]()
+
+    def count(executor: Executor, job: ExecutorJob) -> Batch:
+        counts.append(sum(not request.is_step for request in job.requests))
+        return run(executor, job)
+
+    monkeypatch.setattr(Executor, "run", count)
+    requests = [leader.runtime.api.request(bytes(600_000), timeout=10) for _ in range(6)]
+    await asyncio.gather(*requests, return_exceptions=True)
+    assert max(counts) == 2
