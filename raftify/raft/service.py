@@ -38,7 +38,7 @@ class Service(Protocol):
 
     The methods run on the node's event loop, and must not block it. They receive any bytes that a
     client sends. The caller receives an exception of `raftify.errors` with its class. Any other
-    exception is logged, and fails only this call.
+    exception fails only this call. It is logged at most once in ten seconds for each class.
     """
 
     def request(self, data: bytes, caller: Caller, deadline: float, /) -> Awaitable[bytes]:

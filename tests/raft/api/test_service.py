@@ -80,6 +80,25 @@ async def test_another_exception_fails_only_its_call(cluster: SimulatedCluster) 
 
 
 @simulated(1, machine=Journal)
+async def test_a_failing_query_does_not_flood_the_log(
+    cluster: SimulatedCluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    node, logged = await cluster.leader(), list[str]()
+    monkeypatch.setattr(
+        node.runtime.service._context.logger,
+        "error",
+        lambda *_, exc_info: logged.append(str(exc_info)),
+    )
+    service = JournalService(node.raft)
+    service.errors = [OSError("a"), OSError("b"), ValueError("c"), OSError("d")]
+    for seconds in (0, 0, 0, 10):
+        await asyncio.sleep(seconds)
+        with pytest.raises(QueryFailed):
+            await node.raft.query(b"")
+    assert logged == ["a", "c", "d"]
+
+
+@simulated(1, machine=Journal)
 async def test_calls_wait_for_a_service_only_at_the_start(cluster: SimulatedCluster) -> None:
     node = await cluster.leader()
     await node.stop()

@@ -34,6 +34,8 @@ _START_SECONDS: Final = 1.0
 _IDLE_SECONDS: Final = 30.0
 #: For the messages of all streams that arrive while their clients do not read.
 _UNREAD_BYTES: Final = 16 << 20
+#: Seconds until the same failure of the service is logged again. A client can repeat it at will.
+_LOG_INTERVAL: Final = 10.0
 
 
 @dataclass(slots=True, eq=False)
@@ -68,6 +70,7 @@ class ServiceHost:
         #: The streams that wait for their client, the oldest first, and the others.
         self._idle: dict[str, _Stream] = {}
         self._reading: list[_Stream] = []
+        self._no_log_until: dict[tuple[str, type], float] = {}
 
     def serve(self, service: Service) -> None:
         if self._service is not None:
@@ -114,7 +117,10 @@ class ServiceHost:
         """Return the error for the caller. The text of other exceptions may be confidential."""
         if isinstance(error, RaftifyError):
             return error
-        self._context.logger.error("`%s` of the service failed", method, exc_info=error)
+        key, now = (method, type(error)), asyncio.get_running_loop().time()
+        if now >= self._no_log_until.get(key, now):
+            self._no_log_until[key] = now + _LOG_INTERVAL
+            self._context.logger.error("`%s` of the service failed", method, exc_info=error)
         return kind(f"`{method}` of the service failed: see the log of {self._state.label}")
 
     # -- requests ---------------------------------------------------------------------------
