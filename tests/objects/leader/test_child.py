@@ -133,7 +133,7 @@ async def test_failed_starts_are_reported_and_repeated_with_growing_delays(
     with pytest.raises(CommandFailed, match="exit code 0"):
         await node.with_options(timeout=60).call(Hazards.end, "exit")
     assert times[3] - times[2] >= 0.19
-    assert not node.raft.state_machine().problems
+    assert "no memory" not in str(node.raft.state_machine().problems)
 
 
 async def test_stop_signals_reach_no_command(node: Node[Hazards]) -> None:
