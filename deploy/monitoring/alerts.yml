@@ -65,6 +65,13 @@ groups:
         annotations:
           summary: Less than 256 MiB are left for new entries
           description: Free disk space or increase lmdb_map_size.
+      - alert: RaftifyDataQuota
+        expr: max by (job, cluster_id) (raftify_coordination_data_bytes / raftify_coordination_quota_bytes) > 0.8
+        for: 2m
+        labels: {severity: warning}
+        annotations:
+          summary: The data of the coordination service uses 80 % of its quota
+          description: Delete keys, or raise the quota with raftify-cli quota --set.
       - alert: RaftifySnapshotsFail
         expr: increase(raftify_snapshot_failures_total[10m]) > 2
         for: 5m

@@ -17,7 +17,7 @@ from raftify.cli.commands.describe import add_describe
 from raftify.cli.commands.jobs import add_jobs
 from raftify.cli.commands.recover import add_recover
 from raftify.cli.commands.replay import add_replay
-from raftify.cli.commands.serve import add_serve
+from raftify.cli.commands.serve import add_quota, add_serve
 from raftify.cli.commands.status import add_status, add_web_console
 from raftify.cli.format import Decoders, MachineDecoder
 from raftify.cli.options import EPILOG
@@ -111,6 +111,7 @@ def make_parser(prog: str = PROGRAM) -> argparse.ArgumentParser:
     add_member(commands)
     add_cluster(commands)
     add_jobs(commands)
+    add_quota(commands)
     add_recover(commands)
     add_backup(commands)
     add_secret(commands)

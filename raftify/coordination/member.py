@@ -9,6 +9,7 @@ from contextlib import AsyncExitStack, asynccontextmanager, suppress
 from functools import partial
 from typing import Any, Final
 
+from raftify.coordination.settings import SettingsService
 from raftify.coordination.store.callers import MemberCaller
 from raftify.coordination.store.key_values import KeyValueStore
 from raftify.coordination.store.machine import CoordinationMachine
@@ -56,7 +57,8 @@ class EmbeddedMember:
 
 @asynccontextmanager
 async def run_member(node: MemberCaller) -> AsyncIterator[WatchHub]:
-    """Serve watches, and end leases as the leader."""
+    """Serve watches. As the leader, end leases and change the settings."""
+    node.raft.serve(SettingsService(node.raft), queries=False)
     hub = WatchHub(node)
     expiry = node.raft.on_leader_change(partial(_expire_leases, node))
     watching = asyncio.create_task(hub.run(), name="raftify-watches")

@@ -133,6 +133,8 @@ class QuotaExceeded(ProposalDropped):
 
     Retry later: a snapshot may free space. Otherwise free disk space or increase
     `Config.lmdb_map_size`. Reads and membership changes continue.
+
+    The coordination service also raises it at its data quota: delete keys, or raise the quota.
     """
 
 

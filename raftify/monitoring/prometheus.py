@@ -47,6 +47,8 @@ METRICS: Final = {
     "jobs_late": "On the leader: jobs that have been due for 5 s and have not started, up to 1000.",
     "jobs_dead": "Dead letters: jobs that have failed, and wait for an operator.",
     "jobs_paused": "1 while the pause after a restore stops jobs or periodic commands.",
+    "coordination_data_bytes": "The coordination service: size of its keys and leases in memory.",
+    "coordination_quota_bytes": "The coordination service: the limit for that size.",
     "commit_duration_seconds": "On the leader: from appending a batch of entries to its commit.",
     "apply_duration_seconds": "Applying a batch of entries to the state machine.",
     "disk_sync_duration_seconds": "A synced write to the log, with the wait for its thread.",
@@ -147,6 +149,7 @@ def _samples(health: Health, m: NodeReport) -> Iterator[_Sample]:
         "snapshot_failures_total": m.snapshot_failures,
         "snapshot_size_bytes": m.snapshot_bytes,
         **{name: m.counts.get(name, 0) for name in METRICS if name.startswith("jobs_")},
+        **{n: m.counts[n] for n in m.counts.keys() & METRICS if n.startswith("coordination_")},
     }
     if m.log_bytes is not None and m.available_bytes is not None:
         values["log_size_bytes"], values["quota_available_bytes"] = m.log_bytes, m.available_bytes

@@ -46,6 +46,11 @@ PLOTS = [
     ("Log size", "bytes", "raftify_log_size_bytes{}"),
     ("Snapshot size", "bytes", "raftify_snapshot_size_bytes{}"),
     ("Space for entries", "bytes", "raftify_quota_available_bytes{}"),
+    (
+        "Used data quota",
+        "percentunit",
+        "raftify_coordination_data_bytes{} / raftify_coordination_quota_bytes{}",
+    ),
     ("Waiting jobs", "short", "raftify_jobs_waiting{}"),
     ("Late jobs", "short", "raftify_jobs_late{}"),
     ("Dead letters", "short", "raftify_jobs_dead{}"),

@@ -144,9 +144,9 @@ class FaultRun:
             leaders = [n for n in self.world.running() if n.leads and n is not self.isolated]
             if leaders and self.world.now > self.wild_until:
                 leader = max(leaders, key=lambda node: node.runtime.state.term)
-                for lease_id, lease in leader.machine.state.leases.items():
+                for lease in leader.machine.state.leases.values():
                     # A recovery also loses the last entries of the clock.
-                    ages[key := (lease_id, lease.deadline, self.lost_revision)] += 1
+                    ages[key := (lease.id, lease.deadline, self.lost_revision)] += 1
                     self.check("no lease ends late", ages[key] * step <= lease.ttl + 1)
 
     async def recover(self) -> None:

@@ -72,8 +72,8 @@ def _replay_service(log: StoredLog, index: int, *, raw: bool) -> None:
     origin = f"the snapshot at index {start}" if start else "the beginning"
     print(f"replayed the coordination service from {origin} to index {index}")
     print(f"revision {state.revision}")
-    for lease_id, lease in state.leases.items():
-        print(f"lease {lease_id:x} with a TTL of {lease.ttl:g} s")
+    for lease in state.leases.values():
+        print(f"lease {lease.id:x} with a TTL of {lease.ttl:g} s")
     for _, kv in sorted(state.values.items()):
         owner = f", lease {kv.lease:x}" if kv.lease else ""
         print(f"{preview(kv.key)} = {preview(kv.value)} (revision {kv.mod_revision}{owner})")
@@ -82,7 +82,7 @@ def _replay_service(log: StoredLog, index: int, *, raw: bool) -> None:
 def _as_json(state: Coordination) -> dict[str, object]:
     return {
         "revision": state.revision,
-        "leases": [{"id": lease_id, "ttl": lease.ttl} for lease_id, lease in state.leases.items()],
+        "leases": [{"id": lease.id, "ttl": lease.ttl} for lease in state.leases.values()],
         "keys": [
             kv._asdict() | {"key": bytes_content(kv.key), "value": bytes_content(kv.value)}
             for _, kv in sorted(state.values.items())

@@ -1,4 +1,7 @@
-"""`raftify-cli serve`: runs a node of the coordination service or of a `State` class."""
+"""`raftify-cli serve`: runs a node of the coordination service or of a `State` class.
+
+`raftify-cli quota` shows and changes the quota of the coordination service.
+"""
 
 from __future__ import annotations
 
@@ -14,7 +17,14 @@ from pathlib import Path
 from typing import Any
 
 from raftify.cli.format import Decoders, import_callable
-from raftify.cli.options import Commands, add_command, add_secret_file, secret_option
+from raftify.cli.options import (
+    Commands,
+    add_address,
+    add_command,
+    add_secret_file,
+    open_client,
+    secret_option,
+)
 from raftify.cli.output import print_result
 from raftify.concurrency.event_loop import new_event_loop
 from raftify.concurrency.files import private_opener, reject_links
@@ -175,3 +185,30 @@ async def _run_node(state: Any, config: Config, arguments: argparse.Namespace) -
             print_result(values, text, raw=arguments.raw)
             sys.stdout.flush()
         await node.raft.wait_until_stopped()
+
+
+def add_quota(commands: Commands) -> None:
+    quota = add_command(
+        commands,
+        "quota",
+        "show or change the quota for the data of the coordination service",
+        lambda arguments, _: asyncio.run(_quota(arguments)),
+        details="The quota applies to all members. Each member keeps the data in memory.",
+        changes=True,
+    )
+    quota.add_argument("--set", type=int, metavar="MIB", help="the new quota; for administrators")
+    add_address(quota, timeout=10.0)
+
+
+async def _quota(arguments: argparse.Namespace) -> None:
+    from raftify.coordination.store.callers import StoreCaller  # noqa: PLC0415 - delays the start
+    from raftify.coordination.store.state import Coordination  # noqa: PLC0415
+
+    if arguments.set is not None and not 0 < arguments.set <= 1 << 20:
+        raise ConfigError("--set needs a number of MiB from 1 to 1048576")
+    async with open_client(arguments) as client:
+        usage = await StoreCaller(client).read(Coordination.usage)
+        if arguments.set is not None:
+            usage = await StoreCaller(client).set_limit("data_bytes", arguments.set << 20)
+    values = {"data_bytes": usage.data_bytes, "quota_bytes": usage.limits.data_bytes}
+    print_result(values, str(usage), raw=arguments.raw)

@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager
+from collections.abc import AsyncIterator, Callable
+from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass
 from hashlib import sha256
 from typing import Any, Final
@@ -12,7 +12,7 @@ from typing import Any, Final
 from raftify import errors
 from raftify.coordination.etcd import etcd_pb2 as pb
 from raftify.coordination.store import operations
-from raftify.coordination.store.callers import MemberCaller
+from raftify.coordination.store.callers import MemberCaller, R
 from raftify.coordination.store.key_values import KeyValueStore
 from raftify.coordination.store.watches import WatchHub
 from raftify.raft.transport.services import ServiceCall, StatusCode, StatusError, decode_protobuf
@@ -28,6 +28,7 @@ _STATUSES: Final = (
     (operations.OutOfRange, StatusCode.OUT_OF_RANGE, ""),
     (operations.LeaseNotFound, StatusCode.NOT_FOUND, ""),
     (operations.LeaseExists, StatusCode.FAILED_PRECONDITION, ""),
+    (operations.ResultTooLarge, StatusCode.RESOURCE_EXHAUSTED, ""),
     (operations.StoreError, StatusCode.INVALID_ARGUMENT, ""),
     (errors.NoLeader, StatusCode.UNAVAILABLE, "no leader"),
     (errors.ProposalTooLarge, StatusCode.INVALID_ARGUMENT, "request is too large"),
@@ -37,6 +38,8 @@ _STATUSES: Final = (
     (errors.OutcomeUnknown, StatusCode.UNAVAILABLE, "request timed out"),
     (errors.LocalApplyPending, StatusCode.UNAVAILABLE, "request timed out"),
 )
+_SMALL_RESULT_BYTES: Final = 64 << 10
+_MAX_LARGE_READS: Final = 2
 #: Seconds between two checks whether a batch is complete, and the maximum number of checks.
 _INTERVAL: Final = 0.002
 _MAX_CHECKS: Final = 20
@@ -65,6 +68,22 @@ class EtcdMember:
         self.router = node.raft.services()
         self.config = self.router.config
         self.watch_count = 0
+        self._large_reads = asyncio.Semaphore(_MAX_LARGE_READS)
+        #: The gateway converts one large response at a time, which needs ten times its size.
+        self.conversion = asyncio.Lock()
+
+    async def read(self, query: Callable[[KeyValueStore, int], R], *, is_stale: bool = False) -> R:
+        """Return the result of `query(store, max_bytes)`, which can be as large as a response.
+
+        The state machine's thread finds results faster than the event loop encodes them. So only
+        a few large ones are built at a time.
+        """
+        limit = self.config.max_grpc_message_bytes
+        with suppress(operations.ResultTooLarge):
+            node = self.local if is_stale else self.node
+            return await node.read(query, min(limit, _SMALL_RESULT_BYTES))
+        async with self._large_reads:
+            return await self.local.read(query, limit)  # the state is not older than before
 
 
 @dataclass(slots=True)

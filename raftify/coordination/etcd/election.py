@@ -12,10 +12,12 @@ from typing import Final
 from raftify.coordination.etcd import etcd_pb2 as pb
 from raftify.coordination.etcd.call import EtcdCall
 from raftify.coordination.etcd.kv import key_value
+from raftify.coordination.store.callers import MemberCaller
 from raftify.coordination.store.key_values import KeyValueStore
 from raftify.coordination.store.operations import (
     Compare,
     DeleteRange,
+    InvalidRequest,
     OpResult,
     Put,
     Range,
@@ -30,6 +32,15 @@ from raftify.raft.transport.services import StatusCode, StatusError
 
 #: Seconds of the lease for a request without one, as in etcd.
 _DEFAULT_TTL: Final = 60.0
+#: A call that waits keeps several copies of its name and its value.
+_MAX_WAITING_BYTES: Final = 16 << 10
+
+
+def _check_size(name: bytes, value: bytes = b"") -> None:
+    if len(name) + len(value) > _MAX_WAITING_BYTES:
+        raise InvalidRequest(
+            f"the name and the value of a lock or an election exceed {_MAX_WAITING_BYTES} bytes"
+        )
 
 
 def _oldest(name: bytes) -> Range:
@@ -39,9 +50,11 @@ def _oldest(name: bytes) -> Range:
 async def _acquire(call: EtcdCall, name: bytes, lease: int, value: bytes) -> tuple[StoredKey, int]:
     """Return the caller's key and a revision at which it is the oldest. A failure deletes it."""
     node = call.writer()
+    _check_size(name, value)
     lease = lease or (await node.call(KeyValueStore.grant, _DEFAULT_TTL)).id
     key = b"%s/%x" % (name, lease)
-    steps = TxnOp(put=Put(key, value, lease)), TxnOp(range=Range(key)), TxnOp(range=_oldest(name))
+    reads = (TxnOp(each._replace(keys_only=True)) for each in (Range(key), _oldest(name)))
+    steps = TxnOp(put=Put(key, value, lease)), *reads
     adding = asyncio.create_task(node.call(KeyValueStore.txn, Txn(success=steps)))
     try:
         await asyncio.wait([adding])  # a cancellation must not lose the result
@@ -59,7 +72,9 @@ async def _acquire(call: EtcdCall, name: bytes, lease: int, value: bytes) -> tup
 
 
 async def _wait_for_turn(call: EtcdCall, name: bytes, own: StoredKey) -> int:
-    older = _oldest(name)._replace(descending=True, max_create_revision=own.create_revision - 1)
+    older = _oldest(name)._replace(
+        keys_only=True, descending=True, max_create_revision=own.create_revision - 1
+    )
     exists = Compare(own.key, "create_revision", "==", own.create_revision)
     question = Txn((exists,), (TxnOp(range=older),))
     while (result := await call.member.node.read(KeyValueStore.read_txn, question)).succeeded:
@@ -127,25 +142,27 @@ async def leader(call: EtcdCall, request: pb.LeaderRequest) -> pb.LeaderResponse
 
 async def observe(call: EtcdCall, request: pb.LeaderRequest) -> None:
     """Send each leader and value. After a compaction, continue with the current one."""
+    _check_size(request.name)
     member, oldest = call.member, _oldest(request.name)
     current: tuple[StoredKey, ...] = ()
 
-    async def report(result: OpResult, revision: int) -> None:
+    async def report(node: MemberCaller, revision: int) -> int:
         nonlocal current
-        if result.kvs and result.kvs != current:
-            kv = key_value(result.kvs[0])
-            await call.send(pb.LeaderResponse(header=call.header(revision), kv=kv))
-        current = result.kvs
+        await call.context.wait_for_room()
+        result = await node.read(KeyValueStore.range, oldest._replace(revision=revision))
+        is_new, current, revision = result.kvs != current, result.kvs, revision or result.revision
+        if current and is_new:
+            await call.send(
+                pb.LeaderResponse(header=call.header(revision), kv=key_value(current[0]))
+            )
+        return revision
 
     while True:
-        first = await member.node.read(KeyValueStore.range, oldest)
-        await report(first, first.revision)
-        watching = member.hub.watch(oldest.key, oldest.end, first.revision + 1)
+        watching = member.hub.watch(oldest.key, oldest.end, await report(member.node, 0) + 1)
         with suppress(RevisionCompacted), watching as watch:
             while True:
-                for kv, _ in await watch.next():
-                    if not current or kv.key == current[0].key:
-                        then = oldest._replace(revision=kv.mod_revision)
-                        await report(
-                            await member.local.read(KeyValueStore.range, then), then.revision
-                        )
+                await watch.wait()
+                await watch.fill()
+                for key, revision in ((kv.key, kv.mod_revision) for kv, _ in watch.drain()):
+                    if not current or key == current[0].key:
+                        await report(member.local, revision)

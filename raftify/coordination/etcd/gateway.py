@@ -33,8 +33,8 @@ _MAX_CHUNKS: Final = 4096
 class _HttpCall:
     """Implements `CallContext`. The body has the only request."""
 
-    def __init__(self, request: web.BaseRequest) -> None:
-        self.request = request
+    def __init__(self, request: web.BaseRequest, conversion: asyncio.Lock) -> None:
+        self.request, self._conversion = request, conversion
         self.stream = web.StreamResponse(headers={"Content-Type": "application/json"})
         self._was_read = False
         self._peer = request.get_extra_info("peername") or ("", 0)
@@ -88,11 +88,14 @@ class _HttpCall:
 
     async def to_json(self, message: bytes) -> bytes:
         convert = partial(to_json, _METHODS[self.request.path].response, message)
-        return convert() if len(message) <= _MAX_INLINE_BYTES else await asyncio.to_thread(convert)
+        if len(message) <= _MAX_INLINE_BYTES:
+            return convert()
+        async with self._conversion:
+            return await asyncio.to_thread(convert)
 
 
 async def handle_request(member: EtcdMember, request: web.BaseRequest) -> web.StreamResponse:
-    response = await _respond_or_reject(member, _HttpCall(request))
+    response = await _respond_or_reject(member, _HttpCall(request, member.conversion))
     if request.content_length is None and not request.content.is_eof():
         await response.prepare(request)
         await response.write_eof()

@@ -24,6 +24,7 @@ from raftify.coordination.store.operations import (
     StoredKey,
     Txn,
     TxnOp,
+    check_size,
 )
 
 # In the order of the enums.
@@ -132,8 +133,10 @@ def _op_response(op: TxnOp, result: OpResult) -> pb.ResponseOp:
 
 
 async def read_range(call: EtcdCall, request: pb.RangeRequest) -> pb.RangeResponse:
-    node = call.member.local if request.serializable else call.member.node
-    result = await node.read(KeyValueStore.range, _range(request))
+    wanted = _range(request)
+    result = await call.member.read(
+        lambda store, size: store.read_range(wanted, size), is_stale=request.serializable
+    )
     return _range_response(result, call.header(result.revision))
 
 
@@ -153,10 +156,12 @@ async def txn(call: EtcdCall, request: pb.TxnRequest) -> pb.TxnResponse:
     wanted = _txn(request)
     if wanted.is_read_only:
         flags = {op.request_range.serializable for op in (*request.success, *request.failure)}
-        node = call.member.local if flags == {True} else call.member.node
-        result = await node.read(KeyValueStore.read_txn, wanted)
+        result = await call.member.read(
+            lambda store, size: store.read_txn(wanted, size), is_stale=flags == {True}
+        )
     else:
         async with call.batched_writer() as node:
+            check_size(wanted)  # a much larger one exceeds the limit of the log's format
             result = await node.call(KeyValueStore.txn, wanted)
     return _txn_response(wanted, result, call.header(result.revision))
 
@@ -237,9 +242,10 @@ async def _renew(call: EtcdCall, lease_id: int) -> pb.LeaseKeepAliveResponse:
 async def time_to_live(
     call: EtcdCall, request: pb.LeaseTimeToLiveRequest
 ) -> pb.LeaseTimeToLiveResponse:
-    node = call.member.node
     try:
-        lease = await node.read(KeyValueStore.lease_info, request.ID, with_keys=request.keys)
+        lease = await call.member.read(
+            lambda store, size: store.lease_info(request.ID, size, with_keys=request.keys)
+        )
     except LeaseNotFound:
         return pb.LeaseTimeToLiveResponse(header=await call.local_header(), ID=request.ID, TTL=-1)
     # Time has passed since the last command. As in etcd, the result is below the granted TTL.
@@ -251,5 +257,5 @@ async def time_to_live(
 
 
 async def leases(call: EtcdCall, _: object) -> pb.LeaseLeasesResponse:
-    found = [pb.LeaseStatus(ID=i) for i in await call.member.node.read(KeyValueStore.lease_ids)]
-    return pb.LeaseLeasesResponse(header=await call.local_header(), leases=found)
+    header, ids = await call.local_header(), await call.member.read(KeyValueStore.lease_ids)
+    return pb.LeaseLeasesResponse(header=header, leases=(pb.LeaseStatus(ID=i) for i in ids))

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from contextlib import suppress
 from dataclasses import dataclass
 from typing import Any, Final
@@ -16,10 +16,10 @@ from raftify.coordination.store.operations import ALL, KeyEvent, RevisionCompact
 from raftify.coordination.store.watches import LocalWatch
 from raftify.errors import NoLeader, Overloaded, ProposalDropped, RaftifyError
 
-#: For these limits, a watch counts once more for each KiB of its request. Such large watches can
-#: fill only half of a node, so that a few requests cannot exclude the other clients.
+#: A watch needs 5 KiB. For these limits, it counts once more for each KiB of its request. Such
+#: large watches can fill only half of a node, so that a few requests cannot exclude other clients.
 _MAX_STREAM_WATCHES: Final = 20_000
-_MAX_NODE_WATCHES: Final = 100_000
+_MAX_NODE_WATCHES: Final = 40_000
 _FRAGMENT_BYTES: Final = 1 << 20
 #: Seconds between the responses for `progress_notify`.
 _NOTIFY_INTERVAL: Final = 5.0
@@ -40,22 +40,22 @@ async def watch(call: EtcdCall, _: object) -> None:
 
 @dataclass(slots=True)
 class _Watch:
-    """`waiting` is set while the task has no events to send."""
+    """`source` is set when the task has started."""
 
     request: pb.WatchCreateRequest
     task: asyncio.Task[None]
-    waiting: LocalWatch | None = None
+    source: LocalWatch | None = None
     #: The cluster had not reached the start revision, so the client did not resume from it.
     is_future: bool = False
 
     def is_at(self, revision: int) -> bool:
         """True if a client that resumes after the hub's `revision` misses and repeats nothing."""
         start = max(revision + 1, self.request.start_revision if self.is_future else 0)
-        return bool(self.waiting and self.waiting.is_idle and self.waiting.start <= start)
+        return bool(self.source and self.source.is_idle and self.source.start <= start)
 
 
 class _Stream:
-    """Each watch has a task. Only the holder of `_sending` encodes and sends responses.
+    """Each watch has a task. Only the holder of `_sending` takes events and sends responses.
 
     If the client does not read, the tasks wait, and later read their events from the history.
     """
@@ -147,14 +147,13 @@ class _Stream:
         reason, compacted = "", 0
         try:
             with hub.watch(request.key, request.range_end, request.start_revision) as source:
+                own.source = source
                 while not reason:
-                    own.waiting = source
-                    events = await source.next()
-                    own.waiting = None
+                    await source.wait()
                     async with self._sending:
+                        await source.fill()
                         await self._call.context.wait_for_room()
-                        reason = await self._send_events(request, events)
-                    del events
+                        reason = await self._send_page(request, source) if source.pages else ""
         except RevisionCompacted as error:
             compacted = error.revision
         async with self._sending:
@@ -163,15 +162,15 @@ class _Stream:
                 request.watch_id, 0, canceled=True, compact_revision=compacted, cancel_reason=reason
             )
 
-    async def _send_events(self, request: pb.WatchCreateRequest, events: list[KeyEvent]) -> str:
+    async def _send_page(self, request: pb.WatchCreateRequest, source: LocalWatch) -> str:
         """Return the reason if the watch cannot continue."""
         limit = self._member.config.max_grpc_message_bytes - 1024
-        revision, part, size = events[-1].current.mod_revision, list[pb.Event](), 0
-        for event in _selected(request, events):
+        revision, part, size = source.pages[0].events[-1].current.mod_revision, list[pb.Event](), 0
+        for event in _selected(request, source.drain()):
             event_size = event.ByteSize() + 5  # with its tag and length
             if request.fragment and part and size + event_size > _FRAGMENT_BYTES:
-                await self._send(request.watch_id, revision, events=part, fragment=True)
-                part, size = [], 0
+                await self._send(request.watch_id, revision, events=_emptied(part), fragment=True)
+                size = 0
             part.append(event)
             if (size := size + event_size) > limit:
                 return (
@@ -179,7 +178,7 @@ class _Stream:
                     "Config.max_grpc_message_bytes: create the watch with `fragment`"
                 )
         if part:
-            await self._send(request.watch_id, revision, events=part)
+            await self._send(request.watch_id, revision, events=_emptied(part))
         return ""
 
     async def _answer_progress(self) -> None:
@@ -219,7 +218,13 @@ class _Stream:
                         await self._send(watch_id, revision)
 
 
-def _selected(request: pb.WatchCreateRequest, events: list[KeyEvent]) -> Iterator[pb.Event]:
+def _emptied(events: list[pb.Event]) -> Iterator[pb.Event]:
+    """Yield the events, and then free them. The response has copies, and can wait for long."""
+    yield from events
+    events.clear()
+
+
+def _selected(request: pb.WatchCreateRequest, events: Iterable[KeyEvent]) -> Iterator[pb.Event]:
     omitted = set[int](request.filters)  # a filter has the number of its type of event
     for current, previous in events:
         kind = pb.Event.PUT if current.version else pb.Event.DELETE

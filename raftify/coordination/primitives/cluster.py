@@ -25,7 +25,7 @@ class Cluster:
 
     Raises:
         ConfigError: here and in all primitives, if an argument or a stored value is invalid.
-        Rejected: a call had no effect, for example with NoLeader.
+        Rejected: a call had no effect, for example with NoLeader or QuotaExceeded.
         OutcomeUnknown: a call had no result within the timeout. It takes effect once or never.
         NodeStopped: a call was made outside the block.
     """

@@ -12,6 +12,7 @@ from typing import Final
 
 from raftify.coordination.primitives.connection import Connection, call
 from raftify.coordination.store.operations import Range, StoredKey
+from raftify.coordination.store.protocol import MAX_VALUES
 from raftify.coordination.store.state import Coordination
 from raftify.errors import NodeStopped, RaftifyError
 
@@ -23,6 +24,8 @@ _CHECK_INTERVAL: Final = 0.25
 _MIN_SUSPEND: Final = 0.1
 #: A lock that is released within these seconds needs no watch.
 _WATCH_DELAY: Final = 0.05
+#: The leases of one write.
+_BATCH: Final = MAX_VALUES // 2
 
 
 def _suspended_seconds() -> float:
@@ -46,7 +49,7 @@ class LeaseValidity:
 
 
 class Renewal:
-    """Renews all leases of a connection that have one TTL, with one write. It ends with them."""
+    """Renews all leases of a connection that have one TTL, in batches. It ends with them."""
 
     def __init__(self, connection: Connection, ttl: float) -> None:
         self._connection, self._ttl = connection, ttl
@@ -64,11 +67,13 @@ class Renewal:
     async def _run(self) -> None:
         while self.leases:
             if min(lease._validity.remaining() for lease in self.leases) < self._ttl * 0.7:
-                await self._renew()
+                items = [*self.leases.items()]
+                batches = (items[i : i + _BATCH] for i in range(0, len(items), _BATCH))
+                await asyncio.gather(*(self._renew(dict(batch)) for batch in batches))
             await asyncio.sleep(self._ttl / 20)  # a new lease can be due before the others
 
-    async def _renew(self) -> None:
-        leases, validity = {**self.leases}, LeaseValidity(self._ttl)
+    async def _renew(self, leases: dict[Lease, int]) -> None:
+        validity = LeaseValidity(self._ttl)
         try:
             renewed = {*await call(self._caller, Coordination.renew_locks, [*leases.values()])}
         except NodeStopped:

@@ -11,7 +11,8 @@ from functools import partial
 from typing import Concatenate, Final, ParamSpec, Self, TypeVar
 
 from raftify.coordination.store.machine import CoordinationMachine
-from raftify.coordination.store.protocol import COMMANDS, QUERIES
+from raftify.coordination.store.protocol import COMMANDS, QUERIES, SETTINGS
+from raftify.coordination.store.quota import Usage
 from raftify.coordination.store.state import Coordination
 from raftify.errors import (
     CommandFailed,
@@ -29,6 +30,7 @@ P = ParamSpec("P")
 R = TypeVar("R")
 
 _COMMANDS: Final = {method.name: method for method in COMMANDS.values()}
+(_SET_LIMIT,) = SETTINGS.values()
 _QUERIES: Final = {method.name: method for method in QUERIES.values()}
 
 
@@ -69,6 +71,13 @@ class StoreCaller:
         response = await self._target.query(method.encode_request(args, kw), timeout=self._timeout)
         result: R = method.decode_result(response, QueryFailed)
         return result
+
+    async def set_limit(self, name: str, size: int) -> Usage:
+        """Change a field of `Limits`. Raises PermissionDenied except for an administrator."""
+        request = _SET_LIMIT.encode_request((name, size), {})
+        response = await self._target.request(request, timeout=self._timeout)
+        usage: Usage = _SET_LIMIT.decode_result(response, CommandFailed)
+        return usage
 
 
 class MemberCaller(StoreCaller):

@@ -4,17 +4,19 @@ from __future__ import annotations
 
 import heapq
 import itertools
+import math
 import operator
 import zlib
 from bisect import bisect_left, insort
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, field
 from functools import partial
 from hashlib import blake2b
-from typing import Any, Final, NamedTuple
+from typing import Any, Final, Literal, NamedTuple
 
 from msgspec import msgpack
 
+from raftify.coordination.store.lease_table import LeaseTable, StoredLease
 from raftify.coordination.store.operations import (
     ALL,
     Compare,
@@ -38,23 +40,36 @@ from raftify.coordination.store.operations import (
     validate_key,
     validate_put,
 )
+from raftify.coordination.store.quota import (
+    LEASE_BYTES,
+    REMEDY,
+    RESULT_BYTES,
+    Limits,
+    ResultSize,
+    Usage,
+    stored_size,
+)
+from raftify.errors import QuotaExceeded
 from raftify.raft.peers import Address
 
 # These limits are not settings, because they must be equal on all members.
 #: Above this size, the oldest quarter of the history is compacted. An event counts with its key,
-#: its previous value and `_EVENT_BYTES`, so at least 20,000 small events remain.
+#: its previous value and `_EVENT_BYTES`, so at least 20,000 small events remain. The history does
+#: not count for the quota, because a deletion moves its values there and would free nothing.
 _HISTORY_BYTES: Final = 64 << 20
 _EVENT_BYTES: Final = 2048
 #: `events` ends a page after the revision that exceeds one of these limits.
 _PAGE_EVENTS: Final = 2000
 _PAGE_BYTES: Final = 1 << 20
-#: The result of a transaction fits into a message of the default size. A key counts with its
-#: value and `_KEY_BYTES`.
-_RESULT_BYTES: Final = 7 << 20
-_KEY_BYTES: Final = 56
 #: A transaction can examine each key and each event twice, plus this number. No other request runs
 #: meanwhile, so leases could neither be renewed nor expire.
 _EXTRA_VISITS: Final = 250_000
+#: Each client can publish addresses. Beyond this number, the oldest one is removed.
+_MAX_GATEWAYS: Final = 1024
+#: A lease with more keys removes them from `sorted_keys` in one pass.
+_FEW_KEYS: Final = 100
+#: The size of a lease's id in a response.
+_ID_BYTES: Final = 16
 MAX_TTL: Final = 9e9
 #: A recovered cluster skips these revisions, because the lost members may have used them.
 _RECOVERY_STEP: Final = 10**9
@@ -78,22 +93,15 @@ class EntryClock(NamedTuple):
 
 
 @dataclass
-class StoredLease:
-    """`deadline` is a value of `EntryClock.elapsed`."""
-
-    ttl: float
-    deadline: float
-    keys: dict[bytes, None] = field(default_factory=dict)
-
-
-@dataclass
 class _TxnPlan:
     """The keys that the operations so far will write, and an upper bound of their results."""
 
     remaining_visits: int
+    result: ResultSize
     puts: list[StoredKey] = field(default_factory=list)
     deletes: list[slice] = field(default_factory=list)
-    result_bytes: int = 0
+    #: The bytes that the puts add to the data.
+    growth: int = 0
 
     def visit(self, count: int) -> None:
         self.remaining_visits -= count
@@ -102,22 +110,17 @@ class _TxnPlan:
                 "the txn examines too many keys, so it was not executed: use smaller ranges"
             )
 
-    def count(self, kvs: Iterable[StoredKey]) -> None:
-        self.result_bytes += sum(_KEY_BYTES + len(kv.key) + len(kv.value) for kv in kvs)
-        if self.result_bytes > _RESULT_BYTES:
-            raise InvalidRequest(
-                f"the result of the txn can exceed {_RESULT_BYTES} bytes, so it was not executed: "
-                "request fewer keys, or set a limit"
-            )
-
 
 @dataclass
 class KeyValueStore:
     """The replicated state of the coordination service. A request that raises has no effect.
 
+    A request that enlarges the data beyond `limits` raises QuotaExceeded. A request whose result
+    is too large raises ResultTooLarge. Only reads in the process of a member pass `max_bytes`.
+
     Attributes:
         sorted_keys: those of `values`.
-        data_bytes: the size of the current keys and values.
+        data_bytes: the size with which the keys and leases count for the quota.
         history: all events from the revision `history_start` on.
         compacted: the oldest revision for reads and new watches. It can be above `history_start`.
         deadlines: a heap with an entry for each lease, which is not later than its deadline.
@@ -130,11 +133,12 @@ class KeyValueStore:
     values: dict[bytes, StoredKey] = field(default_factory=dict)
     sorted_keys: list[bytes] = field(default_factory=list)
     data_bytes: int = 0
+    limits: Limits = field(default=Limits())
     history: list[KeyEvent] = field(default_factory=list)
     history_start: int = 0
     history_bytes: int = 0
     compacted: int = 0
-    leases: dict[int, StoredLease] = field(default_factory=dict)
+    leases: LeaseTable = field(default_factory=LeaseTable)
     deadlines: list[tuple[float, int]] = field(default_factory=list)
     recoveries: int = 0
     gateways: dict[int, str] = field(default_factory=dict)
@@ -145,43 +149,82 @@ class KeyValueStore:
         """Return a checksum of the state. Its duration does not depend on the keys and leases."""
         history = self.history_start, self.compacted, len(self.history), self.history_bytes
         leases = len(self.deadlines), self.deadlines[:1]
-        parts = self.revision, self.recoveries, self.checksum, history, leases, self.gateways
+        settings = self.limits, self.gateways
+        parts = self.revision, self.recoveries, self.checksum, history, leases, settings
         return blake2b(msgpack.encode(parts), digest_size=16).digest()
 
     def set_gateway(self, node_id: int, address: str) -> None:
         """Record the `host:port` of a member's gateway, or "" if it has none."""
         self.gateways[node_id] = address and str(Address.parse(address))
+        if len(self.gateways) > _MAX_GATEWAYS:
+            del self.gateways[next(iter(self.gateways))]
+
+    # -- quota ------------------------------------------------------------------------------
+
+    def usage(self) -> Usage:
+        return Usage(self.data_bytes, self.history_bytes, self.limits)
+
+    def set_limit(self, name: Literal["data_bytes"], size: int) -> Usage:
+        """Change a field of `limits`. The data stays if it exceeds the new value."""
+        if size <= 0:
+            raise InvalidRequest("a limit must be positive")
+        self.limits = self.limits._replace(**{name: size})
+        return self.usage()
+
+    def _check_space(self, growth: int, deletes: Sequence[slice] = ()) -> None:
+        """Raise QuotaExceeded unless `growth` bytes fit, after these spans are deleted."""
+        missing, start = growth - max(self.limits.data_bytes - self.data_bytes, 0), 0
+        if missing <= 0:
+            return
+        for span in sorted(deletes, key=operator.attrgetter("start")):
+            for kv in self._in_span(slice(max(start, span.start), span.stop)):
+                if (missing := missing - stored_size(kv)) <= 0:
+                    return
+            start = max(start, span.stop)
+        raise QuotaExceeded(f"{self.usage()}, so the write does not fit: {REMEDY}")
+
+    def _growth(self, put: Put) -> int:
+        old = self.values.get(put.key)
+        return stored_size(_written(put, old, 0)) - stored_size(old)
 
     # -- keys -------------------------------------------------------------------------------
 
     def range(self, request: Range) -> OpResult:
+        return self.read_range(request, RESULT_BYTES)
+
+    def read_range(self, request: Range, max_bytes: int) -> OpResult:
         validate_key(request.key)
         self._check_revision(request.revision)
-        return self._range(request)
+        return self._range(request, ResultSize(max_bytes))
 
     def put(self, request: Put) -> OpResult:
         validate_put(request)
         self._check_put(request)
+        self._check_space(self._growth(request))
         return self._put(request, self._next_revision())
 
     def delete(self, request: DeleteRange) -> OpResult:
         validate_key(request.key)
+        if request.prev_kv:
+            ResultSize(RESULT_BYTES).collect(self._in_span(self._span(request.key, request.end)))
         return self._delete(request, self._next_revision())
 
     def txn(self, request: Txn) -> OpResult:
         validate(request)
-        run = self._plan(request, self._new_plan())
+        run = self._plan(request, plan := self._new_plan(RESULT_BYTES))
+        self._check_space(plan.growth, plan.deletes)
         return run(self._next_revision())
 
-    def read_txn(self, request: Txn) -> OpResult:
+    def read_txn(self, request: Txn, max_bytes: int = RESULT_BYTES) -> OpResult:
         """Run a transaction that `is_read_only`, without a log entry."""
         validate(request)
         if not request.is_read_only:
             raise InvalidRequest("a transaction with writes is not a read")
-        return self._plan(request, self._new_plan())(self.revision)
+        return self._plan(request, self._new_plan(max_bytes))(self.revision)
 
-    def _new_plan(self) -> _TxnPlan:
-        return _TxnPlan(2 * (len(self.values) + len(self.history)) + _EXTRA_VISITS)
+    def _new_plan(self, max_bytes: int) -> _TxnPlan:
+        visits = 2 * (len(self.values) + len(self.history)) + _EXTRA_VISITS
+        return _TxnPlan(visits, ResultSize(max_bytes))
 
     def _plan(self, txn: Txn, plan: _TxnPlan) -> Callable[[int], OpResult]:
         """Check everything in the current state. Return a function of the new revision."""
@@ -200,14 +243,15 @@ class KeyValueStore:
         if put := op.put:
             self._check_put(put)
             old = self.values.get(put.key)
-            plan.puts.append(old if old and put.ignore_value else StoredKey(put.key, put.value))
+            plan.puts.append(_written(put, old, 0))
+            plan.growth += self._growth(put)
             if old and put.prev_kv:
-                plan.count([old])
+                plan.result.collect([old])
             return partial(self._put, put)
         if op.delete:
             plan.deletes.append(span := self._span(op.delete.key, op.delete.end))
             if op.delete.prev_kv:
-                plan.count(self.values[key] for key in self.sorted_keys[span])
+                plan.result.collect(self._in_span(span))
             return partial(self._delete, op.delete)
         return self._plan(op.txn or Txn(), plan)
 
@@ -220,19 +264,22 @@ class KeyValueStore:
             size = span.stop - span.start
             is_limited = request.limit > 0 and _is_plain(request)
             plan.visit(min(size, request.limit) if is_limited else size)
+            if request.sort_by == "value":  # the time of a comparison depends on the size
+                plan.visit(sum(len(kv.value) for kv in self._in_span(span)) >> 12)
         puts = [kv for kv in plan.puts if in_range(kv.key, request.key, request.end)]
         changes = len(puts) + sum(
             max(min(span.stop, each.stop) - max(span.start, each.start), 0) for each in plan.deletes
         )
         if request.revision > 0 or not changes:
-            result = self._range(request)  # now, because `_next_revision` can compact the history
-            plan.count(result.kvs)
+            # Now, because `_next_revision` can compact the history.
+            result = self._range(request, plan.result)
             return lambda _: result._replace(revision=self.revision)
         if not request.count_only:
             # Each change can move one more of the current keys into the limit.
             limit = request.limit + changes if request.limit > 0 else 0
-            plan.count([*puts, *self._range(request._replace(limit=limit)).kvs])
-        return lambda _: self._range(request)
+            plan.result.collect(puts)
+            self._range(request._replace(limit=limit), plan.result)
+        return lambda _: self._range(request, ResultSize(math.inf))  # it follows the first write
 
     def _holds(self, compare: Compare, plan: _TxnPlan) -> bool:
         found = [self.values[key] for key in self.sorted_keys[self._span(compare.key, compare.end)]]
@@ -252,32 +299,41 @@ class KeyValueStore:
             start, len(keys) if end == ALL else bisect_left(keys, end or key + b"\0", start)
         )
 
-    def _range(self, request: Range) -> OpResult:
-        span, limit = self._span(request.key, request.end), max(request.limit, 0)
-        old = self._old_values(request) if request.revision > 0 else {}
-        total = span.stop - span.start
-        total += sum((kv is not None) - (key in self.values) for key, kv in old.items())
+    def _in_span(self, span: slice) -> Iterator[StoredKey]:
+        keys = map(self.sorted_keys.__getitem__, range(span.start, span.stop))
+        return map(self.values.__getitem__, keys)
+
+    def _scan(self, request: Range) -> tuple[Iterator[StoredKey], int]:
+        """Return the keys of a range in their order, without filters, and their number."""
+        span = self._span(request.key, request.end)
+        found, total = self._in_span(span), span.stop - span.start
+        if request.revision > 0 and (old := self._old_values(request)):
+            total += sum((kv is not None) - (key in self.values) for key, kv in old.items())
+            unchanged = (kv for kv in found if kv.key not in old)
+            found = iter(heapq.merge(unchanged, sorted(filter(None, old.values()))))
+        return found, total
+
+    def _range(self, request: Range, size: ResultSize) -> OpResult:
+        found, total = self._scan(request)
         if request.count_only:
             return OpResult(self.revision, total=total)
-        min_mod, max_mod, min_create, max_create = request[-4:]
-        is_plain = _is_plain(request)
-        if limit and is_plain:
-            span = slice(span.start, min(span.stop, span.start + limit + 1 + len(old)))
-        found = [self.values[key] for key in self.sorted_keys[span] if key not in old]
-        if old:
-            found = sorted([*found, *filter(None, old.values())])
-        if not is_plain:
-            found = [
+        if any(bounds := request[-4:]):
+            min_mod, max_mod, min_create, max_create = bounds
+            found = (
                 kv
                 for kv in found
                 if min_mod <= kv.mod_revision <= (max_mod or self.revision)
                 and min_create <= kv.create_revision <= (max_create or self.revision)
-            ]
-            found.sort(key=operator.attrgetter(request.sort_by), reverse=request.descending)
-        kvs = found[: limit or None]
+            )
+        if request.sort_by != "key" or request.descending:
+            order = operator.attrgetter(request.sort_by)
+            found = iter(sorted(found, key=order, reverse=request.descending))
         if request.keys_only:
-            kvs = [kv._replace(value=b"") for kv in kvs]
-        return OpResult(self.revision, tuple(kvs), total, has_more=len(kvs) < len(found))
+            found = (kv._replace(value=b"") for kv in found)
+        kvs = size.collect(
+            itertools.islice(found, request.limit) if 0 < request.limit < total else found
+        )
+        return OpResult(self.revision, kvs, total, has_more=next(found, None) is not None)
 
     def _old_values(self, request: Range) -> dict[bytes, StoredKey | None]:
         """Return the keys in the range that have changed, at the revision of `request`."""
@@ -294,20 +350,12 @@ class KeyValueStore:
             self._lease(put.lease)
 
     def _put(self, put: Put, revision: int) -> OpResult:
-        key, value, lease, wants_previous, ignore_value, ignore_lease = put
-        old = self.values.get(key)
+        old = self.values.get(put.key)
         if old is None:
-            insort(self.sorted_keys, key)
-            new = StoredKey(key, value, revision, revision, 1, lease)
-        else:
-            value, lease = (
-                old.value if ignore_value else value,
-                old.lease if ignore_lease else lease,
-            )
-            new = StoredKey(old.key, value, old.create_revision, revision, old.version + 1, lease)
-        self.values[key] = new
+            insort(self.sorted_keys, put.key)
+        new = self.values[put.key] = _written(put, old, revision)
         self._record(new, old)
-        return OpResult(revision, (old,) if old and wants_previous else ())
+        return OpResult(revision, (old,) if old and put.prev_kv else ())
 
     def _delete(self, request: DeleteRange, revision: int) -> OpResult:
         span = self._span(request.key, request.end)
@@ -342,14 +390,14 @@ class KeyValueStore:
     def _index(self, new: StoredKey, old: StoredKey | None) -> None:
         """Update the data that follows from the keys."""
         if old and old.lease:
-            del self.leases[old.lease].keys[old.key]
+            self.leases[old.lease].detach(old.key)
         if new.lease:
             self.leases[new.lease].keys[new.key] = None
         if old:
-            self.data_bytes -= len(old.key) + len(old.value)
+            self.data_bytes -= stored_size(old)
             self.checksum -= _checksum(old)
         if new.version:
-            self.data_bytes += len(new.key) + len(new.value)
+            self.data_bytes += stored_size(new)
             self.checksum += _checksum(new)
 
     def _record(self, new: StoredKey, old: StoredKey | None) -> None:
@@ -398,14 +446,14 @@ class KeyValueStore:
             if current.mod_revision > last and (
                 position - first >= _PAGE_EVENTS or size > _PAGE_BYTES
             ):
-                return EventPage(found, last, has_more=True)
+                return EventPage(found, last, size, has_more=True)
             if in_range(current.key, key, end):
                 found.append(event)
                 size += (
                     len(current.key) + len(current.value) + (len(previous.value) if previous else 0)
                 )
             position, last = position + 1, current.mod_revision
-        return EventPage(found, self.revision, has_more=False)
+        return EventPage(found, self.revision, size, has_more=False)
 
     # -- leases -----------------------------------------------------------------------------
 
@@ -417,6 +465,10 @@ class KeyValueStore:
             raise OutOfRange("too large lease TTL")
         if lease_id in self.leases:
             raise LeaseExists("lease already exists")
+        self._check_space(LEASE_BYTES)
+        return self._grant(ttl, lease_id)
+
+    def _grant(self, ttl: float, lease_id: int) -> LeaseInfo:
         lease_id = lease_id or self._unused_lease_id()
         lease = self.add_lease(lease_id, ttl, self.clock.elapsed + ttl)
         heapq.heappush(self.deadlines, (lease.deadline, lease_id))
@@ -429,26 +481,42 @@ class KeyValueStore:
         return next(lease_id for lease_id in ids if lease_id and lease_id not in self.leases)
 
     def add_lease(self, lease_id: int, ttl: float, deadline: float) -> StoredLease:
-        lease = self.leases[lease_id] = StoredLease(ttl, deadline)
-        self.checksum += _lease_checksum(lease_id, lease)
+        self.leases.add(lease := StoredLease(lease_id, ttl, deadline))
+        self.data_bytes += LEASE_BYTES
+        self.checksum += _lease_checksum(lease)
         return lease
 
     def renew(self, lease_id: int) -> LeaseInfo:
         lease = self._lease(lease_id)
-        self.checksum -= _lease_checksum(lease_id, lease)
+        self.checksum -= _lease_checksum(lease)
         lease.deadline = self.clock.elapsed + lease.ttl
-        self.checksum += _lease_checksum(lease_id, lease)
+        self.checksum += _lease_checksum(lease)
         return LeaseInfo(self.revision, lease_id, lease.ttl, lease.ttl)
 
     def revoke(self, lease_id: int) -> int:
         """Delete a lease and its keys. Return the revision."""
         keys, revision = sorted(self._lease(lease_id).keys), self._next_revision()
-        for key in keys:
-            self._delete(DeleteRange(key), revision)
-        self.checksum -= _lease_checksum(lease_id, self.leases.pop(lease_id))
+        if len(keys) <= _FEW_KEYS:
+            for key in keys:
+                self._delete(DeleteRange(key), revision)
+        else:
+            self._delete_scattered(keys, revision)
+        self.checksum -= _lease_checksum(self.leases.pop(lease_id))
+        self.data_bytes -= LEASE_BYTES
         if len(self.deadlines) > 2 * len(self.leases):
-            self.deadlines = sorted((lease.deadline, i) for i, lease in self.leases.items())
+            self.deadlines = sorted((lease.deadline, lease.id) for lease in self.leases.values())
         return self.revision
+
+    def _delete_scattered(self, keys: list[bytes], revision: int) -> None:
+        """Delete sorted keys. A single deletion moves all later keys, and this moves them once."""
+        remaining, start = list[bytes](), 0
+        for key in keys:
+            position = bisect_left(self.sorted_keys, key, start)
+            remaining += self.sorted_keys[start:position]
+            start = position + 1
+            old = self.values.pop(key)
+            self._record(StoredKey(old.key, mod_revision=revision), old)
+        self.sorted_keys[:start] = remaining
 
     def expire(self) -> None:
         """Revoke the leases whose time has passed. The leader calls it while leases exist."""
@@ -465,30 +533,44 @@ class KeyValueStore:
         """Return when `expire` can next have an effect, or None if no time must be measured."""
         return self.deadlines[0][0] - self.clock.elapsed if self.deadlines else None
 
-    def lease_info(self, lease_id: int, *, with_keys: bool = False) -> LeaseInfo:
-        lease = self._lease(lease_id)
+    def lease_info(
+        self, lease_id: int, max_bytes: int = RESULT_BYTES, *, with_keys: bool = False
+    ) -> LeaseInfo:
+        lease, size = self._lease(lease_id), ResultSize(max_bytes)
+        for key in lease.keys if with_keys else ():
+            size.add(len(key))
         keys = tuple(sorted(lease.keys)) if with_keys else ()
         remaining = max(lease.deadline - self.clock.elapsed, 0)
         return LeaseInfo(self.revision, lease_id, lease.ttl, remaining, keys)
 
-    def lease_ids(self) -> list[int]:
+    def lease_ids(self, max_bytes: int = RESULT_BYTES) -> list[int]:
+        ResultSize(max_bytes).add(_ID_BYTES * len(self.leases))
         return [*self.leases]
 
     def current_revision(self) -> int:
         return self.revision
 
     def _lease(self, lease_id: int) -> StoredLease:
-        if lease_id not in self.leases:
+        if (lease := self.leases.get(lease_id)) is None:
             raise LeaseNotFound("requested lease not found")
-        return self.leases[lease_id]
+        return lease
+
+
+def _written(put: Put, old: StoredKey | None, revision: int) -> StoredKey:
+    """Return the key after `put`."""
+    key, value, lease, _, ignore_value, ignore_lease = put
+    if old is None:
+        return StoredKey(key, value, revision, revision, 1, lease)
+    value, lease = old.value if ignore_value else value, old.lease if ignore_lease else lease
+    return StoredKey(old.key, value, old.create_revision, revision, old.version + 1, lease)
 
 
 def _checksum(record: tuple[object, ...]) -> int:
     return zlib.crc32(msgpack.encode(record))
 
 
-def _lease_checksum(lease_id: int, lease: StoredLease) -> int:
-    return _checksum((lease_id, lease.ttl, lease.deadline))
+def _lease_checksum(lease: StoredLease) -> int:
+    return _checksum((lease.id, lease.ttl, lease.deadline))
 
 
 def _is_plain(request: Range) -> bool:

@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable
-from typing import BinaryIO
+from collections.abc import Callable, Mapping, Sequence
+from typing import Any, BinaryIO
 
 from raftify.coordination.store import protocol, snapshot
 from raftify.coordination.store.key_values import EntryClock
+from raftify.coordination.store.quota import REMEDY
 from raftify.coordination.store.state import Coordination
-from raftify.errors import CommandFailed, ConfigError
+from raftify.errors import CommandFailed, ConfigError, RejectEntry
 from raftify.raft.state_machine import BinaryWriter, StreamingStateMachine
 
 
@@ -31,14 +32,35 @@ class CoordinationMachine(StreamingStateMachine):
         self.local_reads: dict[bytes, Callable[[Coordination], None]] = {}
         self._failed_commands: set[str] = set()
 
-    def apply(self, data: bytes) -> bytes:
-        if self.entry_is_from_leader:
+    # The node reads these two on another thread. Properties cost nothing for each command.
+    @property
+    def problems(self) -> Mapping[str, str]:  # type: ignore[override]
+        usage = self.state.usage()
+        text = f"{usage}. At the quota, writes that enlarge it fail: {REMEDY}"
+        return {"warning: data quota": text} if usage.is_high else {}
+
+    @property
+    def reported_counts(self) -> Mapping[str, int]:  # type: ignore[override]
+        usage = self.state.usage()
+        return {
+            "coordination_data_bytes": usage.data_bytes,
+            "coordination_quota_bytes": usage.limits.data_bytes,
+        }
+
+    def _decode(self, data: bytes) -> tuple[str, Sequence[Any]]:
+        if not self.entry_is_from_leader:
+            return protocol.decode_request(data, protocol.COMMANDS)
+        try:
+            return protocol.decode_request(data, protocol.SETTINGS)
+        except RejectEntry:
             # A later release changes the version with such an entry. A client cannot propose one.
             raise ConfigError(
                 f"the entry does not belong to version {protocol.VERSION} of the coordination "
                 "service: install the release of the other members, or check the data directory"
-            )
-        name, arguments = protocol.decode_request(data, protocol.COMMANDS)
+            ) from None
+
+    def apply(self, data: bytes) -> bytes:
+        name, arguments = self._decode(data)
         try:
             result = protocol.encode(getattr(self._with_clock(), name)(*arguments))
         except protocol.ERRORS as error:

@@ -34,6 +34,10 @@ class InvalidRequest(StoreError):
     pass
 
 
+class ResultTooLarge(InvalidRequest):
+    pass
+
+
 class OutOfRange(StoreError):
     pass
 
@@ -73,10 +77,14 @@ class KeyEvent(NamedTuple):
 
 
 class EventPage(NamedTuple):
-    """All requested events up to `revision`. With `has_more`, the store has a later revision."""
+    """All requested events up to `revision`. With `has_more`, the store has a later revision.
+
+    `size` counts the bytes of their keys and values.
+    """
 
     events: list[KeyEvent]
     revision: int
+    size: int
     has_more: bool
 
 
@@ -196,10 +204,14 @@ def _size(txn: Txn) -> int:
     return max(len(txn.compare), *branches)
 
 
-def validate(txn: Txn) -> tuple[set[bytes], list[DeleteRange]]:
-    """Raise InvalidRequest if `txn` is invalid in any state. Return what it can put and delete."""
+def check_size(txn: Txn) -> None:
     if _size(txn) > _MAX_OPERATIONS:
         raise InvalidRequest("too many operations in txn request")
+
+
+def validate(txn: Txn) -> tuple[set[bytes], list[DeleteRange]]:
+    """Raise InvalidRequest if `txn` is invalid in any state. Return what it can put and delete."""
+    check_size(txn)
     for compare in txn.compare:
         validate_key(compare.key)
         if isinstance(compare.operand, bytes) != (compare.target == "value"):

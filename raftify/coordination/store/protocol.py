@@ -27,12 +27,28 @@ _FAILURE: Final = b"\xc1"
 ERRORS: Final = (
     errors.CommandFailed,
     errors.ConfigError,
+    errors.QuotaExceeded,
     operations.InvalidRequest,
     operations.LeaseExists,
     operations.LeaseNotFound,
     operations.OutOfRange,
+    operations.ResultTooLarge,
     RevisionCompacted,
 )
+#: The MessagePack values of a request, at all levels. One byte can become an object of 100 bytes.
+#: The largest valid transaction has about 5,500.
+MAX_VALUES: Final = 8192
+#: By the first byte of a value: the size of the length that precedes its bytes, or their number.
+_LENGTH_SIZES: Final = {0xC4: 1, 0xC5: 2, 0xC6: 4, 0xD9: 1, 0xDA: 2, 0xDB: 4}
+_FIXED_SIZES: Final = {
+    **{0xA0 + size: size for size in range(32)},
+    **dict(zip(range(0xCA, 0xD4), (4, 8, 1, 2, 4, 8, 1, 2, 4, 8), strict=True)),
+    0xDC: 2,
+    0xDD: 4,
+    0xDE: 2,
+    0xDF: 4,
+}
+_EXTENSIONS: Final = frozenset([*range(0xC7, 0xCA), *range(0xD4, 0xD9)])
 _skip: Final = msgpack.Decoder(Raw).decode
 _ERROR: Final = msgpack.Decoder(tuple[str, str, int])
 
@@ -44,6 +60,22 @@ def decode(decoder: msgpack.Decoder[Any], data: bytes) -> Any:
         return decoder.decode(data)
     except (MsgspecError, ValueError, OverflowError, RecursionError) as error:
         raise errors.MalformedMessage(str(error)) from None
+
+
+def _has_few_values(data: bytes) -> bool:
+    """Return False if `data` has more than `MAX_VALUES`. It creates no object for them."""
+    if len(data) <= MAX_VALUES:
+        return True
+    position = 0
+    for _ in range(MAX_VALUES):
+        if (first := data[position]) in _EXTENSIONS:  # no request has one
+            return False
+        position += 1 + _FIXED_SIZES.get(first, 0)
+        if size := _LENGTH_SIZES.get(first):
+            position += size + int.from_bytes(data[position : position + size])
+        if position >= len(data):
+            return True
+    return False
 
 
 def _base_value(value: object) -> object:
@@ -88,6 +120,8 @@ class StoreMethod:
         The reason is omitted, because it can differ between members: a deep transaction causes a
         RecursionError on one, and only exceeds `MAX_TXN_DEPTH` on another.
         """
+        if not _has_few_values(data):
+            return None
         try:
             arguments: tuple[Any, ...] = decode(self._arguments, data)
         except errors.MalformedMessage:
@@ -119,7 +153,9 @@ COMMANDS: Final = _by_key(
     "request_lock renew_locks release_lock write_item enqueue take finish"
 )
 #: The etcd API runs in the process of a member, so its reads need no encoding.
-QUERIES: Final = _by_key("range current_revision lock_position contenders page")
+QUERIES: Final = _by_key("range current_revision lock_position contenders page usage")
+#: The commands of administrators. Only the leader can append them; see `SettingsService`.
+SETTINGS: Final = _by_key("set_limit")
 
 
 def decode_request(data: bytes, methods: Mapping[bytes, StoreMethod]) -> tuple[str, Sequence[Any]]:
@@ -131,7 +167,9 @@ def decode_request(data: bytes, methods: Mapping[bytes, StoreMethod]) -> tuple[s
             "addresses, and upgrade the members before their clients"
         )
     if (arguments := method.decode_arguments(encoded)) is None:
-        raise errors.RejectEntry(f"the arguments of {method.name} are invalid or too deep")
+        raise errors.RejectEntry(
+            f"the arguments of {method.name} are invalid, too deep or too many"
+        )
     return method.name, arguments
 
 
@@ -143,7 +181,7 @@ def encode_error(error: errors.RaftifyError) -> bytes:
 def entry_text(data: bytes) -> str | None:
     """Return a command as text, or None if it is invalid."""
     try:
-        name, arguments = decode_request(data, COMMANDS)
+        name, arguments = decode_request(data, COMMANDS | SETTINGS)
     except errors.RejectEntry:
         return None
     return f"{name}({', '.join(map(repr, arguments))})"

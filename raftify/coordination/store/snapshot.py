@@ -16,6 +16,7 @@ from msgspec import Struct, msgpack
 
 from raftify.coordination.store.operations import KeyEvent, StoredKey
 from raftify.coordination.store.protocol import VERSION, decode, encode
+from raftify.coordination.store.quota import Limits
 from raftify.coordination.store.state import Coordination
 from raftify.errors import (
     ConfigError,
@@ -42,6 +43,7 @@ class _Header(_Record):
     history_start: int
     compacted: int
     recoveries: int
+    limits: Limits
     digest: bytes
 
 
@@ -62,9 +64,14 @@ class _Undo(_Record):
 def write_snapshot(state: Coordination, file: BinaryWriter) -> Callable[[], None]:
     """Copy the references to the data. Return a function that writes it while `state` changes."""
     header = _Header(
-        state.revision, state.history_start, state.compacted, state.recoveries, state.digest()
+        state.revision,
+        state.history_start,
+        state.compacted,
+        state.recoveries,
+        state.limits,
+        state.digest(),
     )
-    leases = [(lease_id, lease.ttl, lease.deadline) for lease_id, lease in state.leases.items()]
+    leases = [(lease.id, lease.ttl, lease.deadline) for lease in state.leases.values()]
     gateways, deadlines = [*state.gateways.items()], state.deadlines.copy()
     keys, values, history = state.sorted_keys.copy(), state.values.copy(), state.history.copy()
 
@@ -147,7 +154,7 @@ def _read_state(file: BinaryIO) -> Coordination:
     header, state = headers[0], Coordination()
     state.revision, state.recoveries = header.revision, header.recoveries
     state.history_start, state.compacted = header.history_start, header.compacted
-    state.gateways = dict(read(tuple[int, str]))
+    state.limits, state.gateways = header.limits, dict(read(tuple[int, str]))
     for lease in read(_Lease):
         state.add_lease(lease.id, lease.ttl, lease.deadline)
     state.deadlines = [*read(tuple[float, int])]
@@ -156,13 +163,18 @@ def _read_state(file: BinaryIO) -> Coordination:
         if not is_sorted or not kv.version or (kv.lease and kv.lease not in state.leases):
             raise MalformedMessage("a key is out of order, or lacks its version or its lease")
         state.append_key(kv)
-    events, earlier = list[KeyEvent](), dict[bytes, StoredKey | None]()
-    for undo in read(_Undo):
-        current = earlier.get(undo.key, state.values.get(undo.key))
-        deletion = StoredKey(undo.key, mod_revision=undo.revision)
-        events.append(KeyEvent(current or deletion, undo.previous))
-        earlier[undo.key] = undo.previous
-    state.set_history(events[::-1])
+    state.set_history(_events(state, read(_Undo)))
     if file.read(1) or state.digest() != header.digest:
         raise MalformedMessage("its records do not match its digest")
     return state
+
+
+def _events(state: Coordination, undos: Iterable[_Undo]) -> list[KeyEvent]:
+    """Return the history. All versions of a key share its bytes, as they did in the writer."""
+    events, earlier = list[KeyEvent](), dict[bytes, StoredKey | None]()
+    for undo in undos:
+        current = earlier.get(undo.key, state.values.get(undo.key))
+        current = current or StoredKey(undo.key, mod_revision=undo.revision)
+        previous = earlier[current.key] = undo.previous and undo.previous._replace(key=current.key)
+        events.append(KeyEvent(current, previous))
+    return events[::-1]

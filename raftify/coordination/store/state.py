@@ -28,8 +28,10 @@ from raftify.coordination.store.operations import (
     Range,
     StoredKey,
     prefix_end,
+    validate_key,
     validate_put,
 )
+from raftify.coordination.store.quota import LEASE_BYTES, RESULT_BYTES, ResultSize, stored_size
 
 #: The first parts of the keys that do not belong to locks.
 RESERVED_NAMES: Final = ("maps", "queues", "queue-timers")
@@ -103,9 +105,8 @@ class Coordination(KeyValueStore):
             insort(self.locks.setdefault(lock, []), (new.create_revision, new.key))
 
     def _grant_own(self, ttl: float) -> int:
-        _check_seconds(ttl, _MICROSECOND)
         lease_id = _LEASE_IDS[self._next_revision()]
-        return self.grant(ttl, 0 if lease_id in self.leases else lease_id).id
+        return self._grant(ttl, 0 if lease_id in self.leases else lease_id).id
 
     def _first(self, prefix: bytes) -> StoredKey | None:
         span = self._span(prefix, prefix_end(prefix))
@@ -115,11 +116,13 @@ class Coordination(KeyValueStore):
 
     def request_lock(self, name: str, ttl: float, count: int, value: bytes) -> LockPosition:
         """Add a contender with a new lease."""
-        validate_put(Put(lock_key(name, _LEASE_IDS.start), value))
+        validate_put(Put(key := lock_key(name, _LEASE_IDS.start), value))
+        _check_seconds(ttl, _MICROSECOND)
+        self._check_space(LEASE_BYTES + stored_size(StoredKey(key, value, lease=_LEASE_IDS.start)))
         lease_id = self._grant_own(ttl)
         key = lock_key(name, lease_id)
         self.delete(DeleteRange(key))  # an existing key would have an old token
-        self.put(Put(key, value, lease_id))
+        self._put(Put(key, value, lease_id), self._next_revision())
         return self._position_of(name, self.values[key], count)
 
     def lock_position(self, name: str, token: int, count: int) -> LockPosition | None:
@@ -142,7 +145,8 @@ class Coordination(KeyValueStore):
 
     def contenders(self, name: str, limit: int | None = None) -> KeyPage:
         """Return the holders and the waiters in their order."""
-        return KeyPage(self.revision, [self.values[key] for _, key in self._order_of(name)[:limit]])
+        kvs = (self.values[key] for _, key in self._order_of(name)[:limit])
+        return KeyPage(self.revision, [*ResultSize(RESULT_BYTES).collect(kvs)])
 
     def renew_locks(self, lease_ids: list[int]) -> list[int]:
         """Renew the leases that still exist, and return their ids."""
@@ -169,21 +173,35 @@ class Coordination(KeyValueStore):
         if value is None:
             self.delete(DeleteRange(key))
         else:
-            lease_id = old.lease if ttl == "keep" else self._grant_own(ttl) if ttl else 0
-            self.put(Put(key, value, lease_id))
+            self._set_item(old, value, ttl)
         if old.lease in _LEASE_IDS and not self.leases[old.lease].keys:
             self.revoke(old.lease)
         return self.revision
 
+    def _set_item(self, old: StoredKey, value: bytes, ttl: float | Literal["keep"]) -> None:
+        growth, lease_id = 0, old.lease
+        if ttl != "keep":
+            _check_seconds(ttl, _MICROSECOND if ttl else 0)
+            ends_lease = old.lease in _LEASE_IDS and len(self.leases[old.lease].keys) == 1
+            growth = LEASE_BYTES * (bool(ttl) - ends_lease)
+            lease_id = _LEASE_IDS.start if ttl else 0  # the size does not depend on the id
+        self._check_space(growth + self._growth(Put(old.key, value, lease_id)))
+        if ttl and ttl != "keep":
+            lease_id = self._grant_own(ttl)
+        self._put(Put(old.key, value, lease_id), self._next_revision())
+
     def page(self, key: bytes, end: bytes, revision: int) -> KeyPage:
         """Return the beginning of a range. Unlike with `range`, the work and size are limited."""
-        span, revision, size = self._span(key, end), revision or self.revision, 0
+        validate_key(key)
+        self._check_revision(revision)
+        revision, kvs, size = revision or self.revision, list[StoredKey](), 0
+        span = self._span(key, end)
         stop = span.start + _PAGE_KEYS
         next_key = self.sorted_keys[stop] if stop < span.stop else b""
-        kvs = [*self.range(Range(key, next_key or end, revision=revision)).kvs]
-        for count, kv in enumerate(kvs):
-            if size > _PAGE_BYTES or count == _PAGE_KEYS:
-                return KeyPage(revision, kvs[:count], kv.key)
+        for kv in self._scan(Range(key, next_key or end, revision=revision))[0]:
+            if size > _PAGE_BYTES or len(kvs) == _PAGE_KEYS:
+                return KeyPage(revision, kvs, kv.key)
+            kvs.append(kv)
             size += len(kv.key) + len(kv.value)
         return KeyPage(revision, kvs, next_key)
 
@@ -197,17 +215,24 @@ class Coordination(KeyValueStore):
         _check_seconds(delay)
         if key and marker in self.values:
             return False
-        revision = self._next_revision()
-        item_id = b"%019d/%s" % (revision, key.encode())
-        if key:
-            self._put(Put(marker), revision)
-        self._put(Put(queue + b"items/" + item_id, value), revision)
-        ready = _delayed(queue + b"ready/" + item_id, delay, self.clock.elapsed)
-        self._put(Put(ready, b"0"), revision)
+
+        def puts(revision: int) -> list[Put]:
+            item_id = b"%019d/%s" % (revision, key.encode())
+            ready = _delayed(queue + b"ready/" + item_id, delay, self.clock.elapsed)
+            item = [Put(queue + b"items/" + item_id, value), Put(ready, b"0")]
+            return [Put(marker), *item] if key else item
+
+        self._check_space(sum(stored_size(StoredKey(put.key, put.value)) for put in puts(0)))
+        for put in puts(revision := self._next_revision()):
+            self._put(put, revision)
         return True
 
     def take(self, name: str, ttl: float, max_attempts: int) -> Delivery:
-        """Hide the oldest ready item for `ttl` seconds, and return it."""
+        """Hide the oldest ready item for `ttl` seconds, and return it.
+
+        This and the end of a delivery ignore the quota, because workers must be able to empty a
+        queue. They only rename keys, and a timer's key is about 50 bytes longer.
+        """
         _check_seconds(ttl, _MICROSECOND)
         self._run_timers()
         queue = prefix_of("queues", name)

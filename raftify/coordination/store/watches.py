@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Iterator
 from contextlib import AbstractContextManager, contextmanager
-from typing import Final, Protocol
+from typing import Final, NamedTuple, Protocol
 
 from raftify.coordination.store.callers import MemberCaller
 from raftify.coordination.store.key_values import KeyValueStore
@@ -20,7 +20,15 @@ from raftify.coordination.store.range_tree import (
 from raftify.errors import DeadlineExceeded, NodeStopped, NoLeader, Overloaded
 
 #: A watch with more waiting pages of events reads the following ones from the history.
+#: A page ends with the revision that exceeds 1 MiB.
 _MAX_PAGES: Final = 8
+#: The limit for the pages of all watches. An event counts as a reference while the history has
+#: it, and afterwards with its key, its values and its objects.
+_MAX_BUFFER_BYTES: Final = 64 << 20
+_REFERENCE_BYTES: Final = 8
+_EVENT_BYTES: Final = 500
+#: Seconds between two checks whether the history still has the events in the pages.
+_CHECK_INTERVAL: Final = 0.1
 #: Limits for one iteration of the event loop: events passed to watches, and reads of the history.
 _MAX_DELIVERIES: Final = 500
 _MAX_READS: Final = 8
@@ -45,11 +53,24 @@ class EventSource(Protocol):
         ...
 
 
+class _Page(NamedTuple):
+    """Events of complete revisions. Their keys and values have at most `size` bytes."""
+
+    events: list[KeyEvent]
+    size: int
+
+    def memory(self, history_start: int) -> int:
+        if self.events[0].current.mod_revision >= history_start:
+            return _REFERENCE_BYTES * len(self.events)
+        return _EVENT_BYTES * len(self.events) + self.size
+
+
 class WatchHub:
     """Implements `EventSource`. A write costs nothing for watches of other keys.
 
     `run` reads all events once, and finds their watches in an interval tree. A watch that
-    is behind reads the history itself.
+    is behind reads the history itself. Beyond `_MAX_BUFFER_BYTES`, the watches with the largest
+    buffers lose them, and are behind.
     """
 
     def __init__(self, node: MemberCaller) -> None:
@@ -64,6 +85,11 @@ class WatchHub:
         self._tree: RangeTree | None = None
         self.history_reads = asyncio.Semaphore(_MAX_READS)
         self._has_watches = asyncio.Event()
+        #: The bytes of each watch that has pages, and their sum. They assume `_history_start`.
+        self._buffers: dict[LocalWatch, int] = {}
+        self.buffer_bytes = 0
+        self._history_start = 0
+        self._check: asyncio.TimerHandle | None = None
 
     @contextmanager
     def watch(self, key: bytes, end: bytes, start: int) -> Iterator[LocalWatch]:
@@ -71,7 +97,7 @@ class WatchHub:
         try:
             yield watch
         finally:
-            self._remove(watch)
+            self._evict(watch)
 
     async def run(self) -> None:
         """Pass events on until cancelled, or until the node stops."""
@@ -91,6 +117,8 @@ class WatchHub:
             return
         finally:
             self.is_closed = True
+            if self._check is not None:
+                self._check.cancel()
             self._remove_all()
 
     async def read(
@@ -130,14 +158,52 @@ class WatchHub:
         for key_range, span in matches(self._tree, sorted(keys)):
             events: list[KeyEvent] = []
             for watch in [*self._current.get(key_range, ())]:
+                if not watch.is_current:  # it was removed during this loop
+                    continue
                 events = events or [page.events[i] for i in sorted(positions[span])]
-                watch.deliver(events)
+                watch.deliver(_Page(events, page.size))
                 if len(watch.pages) >= _MAX_PAGES:
                     self._remove(watch)
                 if (deliveries := deliveries + len(events)) >= _MAX_DELIVERIES:
                     deliveries = 0
                     await asyncio.sleep(0)
         self.revision = max(self.revision, page.revision)
+
+    def count(self, watch: LocalWatch) -> None:
+        """Update the size of a buffer. Only other watches lose theirs, so this one advances."""
+        size = sum(page.memory(self._history_start) for page in watch.pages)
+        self.buffer_bytes += size - self._buffers.pop(watch, 0)
+        if not size:
+            return
+        if self.buffer_bytes > _MAX_BUFFER_BYTES:
+            self._shrink()
+        self._buffers[watch] = size
+        if self._check is None and not self.is_closed:
+            loop = asyncio.get_running_loop()
+            self._check = loop.call_later(_CHECK_INTERVAL, self._check_history)
+
+    def _check_history(self) -> None:
+        # An old value of this number is harmless, so it needs no call on the machine's thread.
+        start = self._node.raft.state_machine().state.history_start
+        if start != self._history_start:
+            self._history_start = start
+            self._buffers = {w: sum(p.memory(start) for p in w.pages) for w in self._buffers}
+            self.buffer_bytes = sum(self._buffers.values())
+        if self.buffer_bytes > _MAX_BUFFER_BYTES:
+            self._shrink()
+        later = asyncio.get_running_loop().call_later
+        self._check = later(_CHECK_INTERVAL, self._check_history) if self._buffers else None
+
+    def _shrink(self) -> None:
+        """Free half of the limit, so that the next sort is not due at once."""
+        largest_last = sorted(self._buffers, key=self._buffers.__getitem__)
+        while largest_last and self.buffer_bytes > _MAX_BUFFER_BYTES // 2:
+            self._evict(largest_last.pop())
+
+    def _evict(self, watch: LocalWatch) -> None:
+        self._remove(watch)
+        watch.forget_pages()
+        self.buffer_bytes -= self._buffers.pop(watch, 0)
 
     def _remove(self, watch: LocalWatch) -> None:
         if not watch.is_current:
@@ -166,7 +232,9 @@ class LocalWatch:
         self.keys = (key, end)
         self.start = start
         self.is_current = False
-        self.pages: list[list[KeyEvent]] = []
+        self.pages: list[_Page] = []
+        #: `drain` has returned a part of the first page.
+        self._is_draining = False
         self.changed = asyncio.Event()
 
     @property
@@ -174,27 +242,66 @@ class LocalWatch:
         """True if `next` has returned all events up to `WatchHub.revision`."""
         return self.is_current and not self.pages
 
-    def deliver(self, events: list[KeyEvent]) -> None:
+    def deliver(self, page: _Page) -> None:
         """Add the next events of the range. Other watches share the list."""
-        if events[0].current.mod_revision < self.start:
-            events = [event for event in events if event.current.mod_revision >= self.start]
-        if events:
-            self.pages.append(events)
-            self.start = events[-1].current.mod_revision + 1
+        if page.events[0].current.mod_revision < self.start:
+            events = [event for event in page.events if event.current.mod_revision >= self.start]
+            page = _Page(events, page.size)
+        if page.events:
+            self.pages.append(page)
+            self.start = page.events[-1].current.mod_revision + 1
             self.changed.set()
+            self._hub.count(self)
+
+    def forget_pages(self) -> None:
+        """Free the buffer of a watch that is not current. It reads these events again."""
+        if self.pages and not self._is_draining:
+            self.start = self.pages[0].events[0].current.mod_revision
+        self.pages = []
 
     async def next(self) -> list[KeyEvent]:
         while not self.pages:
-            if self.is_current:
-                self.changed.clear()
-                await self.changed.wait()
-                continue
-            async with self._hub.history_reads:
-                await asyncio.sleep(0)  # a local read need not yield
-                page, _ = await self._hub.read(*self.keys, self.start, is_new=self._is_new)
-            self._is_new, self.start = False, max(self.start, page.revision + 1)
-            if page.events:
-                self.pages.append(page.events)
-            if not page.has_more:
-                self._hub.add(self, page.revision)
-        return self.pages.pop(0).copy()
+            await self.wait()
+            await self.fill()
+        return [*self.drain()]
+
+    # A reader that can wait for a client uses the steps of `next`. So it holds no events itself.
+
+    async def wait(self) -> None:
+        """Wait until the watch has a page or is behind."""
+        while self.is_idle:
+            self.changed.clear()
+            await self.changed.wait()
+
+    async def fill(self) -> None:
+        """If the watch is behind and has no page, read a part of the history."""
+        if self.pages or self.is_current:
+            return
+        async with self._hub.history_reads:
+            await asyncio.sleep(0)  # a local read need not yield
+            page, _ = await self._hub.read(*self.keys, self.start, is_new=self._is_new)
+        if page.events:
+            self.deliver(_Page(page.events, page.size))
+        self._is_new, self.start = False, max(self.start, page.revision + 1)
+        if not page.has_more:
+            self._hub.add(self, page.revision)
+
+    def drain(self) -> Iterator[KeyEvent]:
+        """Iterate over the first page, if there is one, and remove it.
+
+        Raises:
+            RevisionCompacted: the watch has lost its buffer meanwhile. It cannot continue, because
+                it would repeat a part of a revision.
+        """
+        if not self.pages:
+            return
+        self._is_draining = True
+        for position in range(len(self.pages[0].events)):
+            if not self.pages:
+                raise RevisionCompacted(self.start)
+            yield self.pages[0].events[position]
+        if not self.pages:
+            raise RevisionCompacted(self.start)
+        self._is_draining = False
+        del self.pages[0]
+        self._hub.count(self)

@@ -83,11 +83,14 @@ class ServiceCalls:
 
     _node: RaftNode[Any]
 
-    def serve(self, service: Service) -> None:
+    def serve(self, service: Service, *, queries: bool = True) -> None:
         """Let `service` answer `request`, `query` and the streams of clients on this node.
 
         Call it on each member, before or directly after its start. Calls that arrive in the first
         second after the start wait for the service.
+
+        Args:
+            queries: False lets the state machine continue to answer `query`.
 
         Raises:
             ConfigError: `service` lacks a method, or this node has a service already.
@@ -97,8 +100,9 @@ class ServiceCalls:
                 f"service must have the methods request, query and stream: {short_repr(service)}"
             )
         node = self._node
-        node.service.serve(service)
-        node.reads.answer_with(node.service.query)
+        node.service.serve(service, queries=check_bool("queries", queries))
+        if queries:
+            node.reads.answer_with(node.service.query)
 
     async def request(self, data: bytes, *, timeout: float | None = None) -> bytes:
         """Send `data` to the leader's `Service`; return its result. `data` is not appended.

@@ -20,6 +20,7 @@ import pytest
 from grpc import StatusCode as Code
 
 from raftify import Config, TlsConfig
+from raftify.cli.main import main
 from raftify.coordination.etcd import etcd_pb2 as pb
 from raftify.coordination.etcd import kv, watch
 from raftify.coordination.etcd.methods import METHODS
@@ -27,6 +28,7 @@ from raftify.coordination.etcd.server import serve_etcd
 from raftify.coordination.member import EmbeddedMember, run_member
 from raftify.coordination.store.key_values import KeyValueStore as Store
 from raftify.coordination.store.operations import DeleteRange, LeaseInfo, Put
+from raftify.coordination.store.quota import Limits
 from raftify.errors import AddressInUse
 from raftify.raft.transport.connection.authority import Authority
 from raftify.raft.transport.connection.tls import channel_credentials
@@ -383,3 +385,37 @@ async def test_only_a_backlog_of_renewals_drops_repetitions(leases: int, respons
     await kv.keep_alive(call, None)
     assert [each.args[0].ID for each in call.send.await_args_list] == ids * responses
     assert call.member.batcher.throttle.called == (responses == 1)
+
+
+async def test_only_an_administrator_can_change_the_quota(server: Server) -> None:
+    authority = await server.start_with_tls()
+
+    async def quota(role: Any, *options: str) -> int:
+        certs = str(authority.issue(role, role))
+        return await asyncio.to_thread(main, ["quota", server.address, "--certs", certs, *options])
+
+    assert [await quota("client"), await quota("client", "--set", "2")] == [0, 1]
+    assert (await server.node.read(Store.usage)).limits == Limits()
+    assert await quota("admin", "--set", "2") == 0
+    assert (await server.node.read(Store.usage)).limits == Limits(2 * MIB)
+
+
+async def test_clients_of_etcd_get_its_error_at_the_quota(server: Server) -> None:
+    await server.start()
+    await server.put_large(1)
+    await server.node.set_limit("data_bytes", MIB)
+    no_space = "etcdserver: mvcc: database space exceeded"
+    for name, request in (
+        ("Put", pb.PutRequest(key=b"a")),
+        ("Txn", pb.TxnRequest(success=[op_put(b"a")])),
+        ("LeaseGrant", pb.LeaseGrantRequest(TTL=5)),
+        ("Lock", pb.LockRequest(name=b"a")),
+    ):
+        with fails(Code.RESOURCE_EXHAUSTED, no_space):
+            await server.call(name, request)
+    assert (await server.post("kv/put", '{"key": "YQ=="}'))[1]["error"] == no_space
+    await server.call("DeleteRange", pb.DeleteRangeRequest(key=b"00"))
+    await server.call("Put", pb.PutRequest(key=b"a"))
+    for name in ("Lock", "Campaign", "Observe"):
+        long_name = (pb.LockRequest if name == "Lock" else pb.LeaderRequest)(name=bytes(20_000))
+        assert await server.call(name, long_name).code() is Code.INVALID_ARGUMENT

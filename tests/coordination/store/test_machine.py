@@ -7,6 +7,7 @@ import sys
 from collections import Counter
 from contextlib import suppress
 from copy import deepcopy
+from dataclasses import replace
 from functools import cache
 from random import Random
 from typing import Any
@@ -28,11 +29,13 @@ from raftify.coordination.store.operations import (
     Txn,
     TxnOp,
 )
+from raftify.coordination.store.quota import LEASE_BYTES, Limits, stored_size
 from raftify.coordination.store.state import Coordination, Delivery, lock_key
 from raftify.testing import StateMachineSuite
 from tests.support.coordination import ServiceMembers, simulated_service
 
 METHODS = {m.name: m for m in (*protocol.COMMANDS.values(), *protocol.QUERIES.values())}
+(SET_LIMIT,) = protocol.SETTINGS.values()
 NAMES = ("a", "a/b")
 
 
@@ -48,7 +51,7 @@ class Replicas:
         self.machines = [CoordinationMachine(), CoordinationMachine()]
         self.state = self.machines[0].state
         self.index, self.elapsed, self.recoveries = 0, 0.0, 0
-        self.jobs = [Delivery(0)]
+        self.jobs, self.refused = [Delivery(0)], set[str]()
         self.succeeded, self.requests = set[str](), list[bytes]()
 
     def run(self, name: str, *args: object) -> Any:
@@ -101,17 +104,25 @@ class Replicas:
             "lock_position": (name, number, 1),
             "contenders": (name, pick([None, number])),
             "page": (key, end, number),
+            "usage": (),
         }
 
     def step(self) -> None:
         self.elapsed += self.random.choice([0, 0, 0.1])
         name, args = self.random.choice([*self.arguments().items()])
         before, digest = {*self.state.values}, self.state.digest()
+        size, quota = self.state.data_bytes, self.state.limits.data_bytes
         try:
             result = self.run(name, *args)
-        except (StoreError, errors.ConfigError):
+        except (StoreError, errors.ConfigError, errors.QuotaExceeded) as error:
             assert self.state.digest() == digest
+            if isinstance(error, errors.QuotaExceeded):
+                self.refused.add(name)
+                unlimited = replace(deepcopy(self.state), limits=Limits())
+                getattr(unlimited, name)(*args)
+                assert unlimited.data_bytes > max(size, quota)
             return
+        assert self.state.data_bytes <= max(size, quota) or name in ("take", "finish", "expire")
         assert METHODS[name].key in protocol.COMMANDS or self.state.digest() == digest
         if name == "take" and result.timer:
             self.jobs.append(result)
@@ -132,6 +143,8 @@ class Replicas:
 
 def check_keys(state: Coordination) -> None:
     assert state.sorted_keys == sorted(state.values)
+    keys_bytes = sum(map(stored_size, state.values.values()))
+    assert state.data_bytes == keys_bytes + LEASE_BYTES * len(state.leases)
     for name in NAMES:
         tokens = [kv.create_revision for kv in state.contenders(name).kvs]
         found = [kv for kv in state.values.values() if kv.key == lock_key(name, kv.lease)]
@@ -143,7 +156,7 @@ def check_keys(state: Coordination) -> None:
         reads = Txn(success=tuple(TxnOp(Range(key)) for key in info.keys))
         assert all(found.kvs[0].lease == lease_id for found in state.read_txn(reads).results)
         assert 0 <= info.remaining <= info.ttl + 1e-5
-    attached = {(i, key) for i, lease in state.leases.items() for key in lease.keys}
+    attached = {(lease.id, key) for lease in state.leases.values() for key in lease.keys}
     assert attached == {(kv.lease, kv.key) for kv in state.values.values() if kv.lease}
     # The history, which the watches read, is ordered and leads to the current values.
     replayed: dict[bytes, StoredKey | None] = {}
@@ -170,11 +183,13 @@ def test_generated_calls_keep_the_invariants_and_survive_snapshots(
     replicas = Replicas(seed, is_hostile=seed % 2 == 1)
     first, second = replicas.machines
     for number in range(1, 1500):
-        valid = {i for i, lease in first.state.leases.items() if lease.deadline > replicas.elapsed}
+        valid = {
+            lease.id for lease in first.state.leases.values() if lease.deadline > replicas.elapsed
+        }
         if number % 100 == 0:
             replicas.recoveries += number == 700
             replicas.run("expire")
-            assert valid == first.state.leases.keys()
+            assert valid == {*first.state.leases}
         replicas.step()
         check_keys(first.state)
         if not replicas.is_hostile:
@@ -184,6 +199,33 @@ def test_generated_calls_keep_the_invariants_and_survive_snapshots(
             second.restore(second.snapshot())
             assert (second.state, second.digest()) == (first.state, first.digest())
     assert replicas.succeeded == METHODS.keys()
+
+
+def test_the_quota_refuses_exactly_the_calls_that_exceed_it(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr(key_values, "_HISTORY_BYTES", 5000)
+    replicas = Replicas(1, is_hostile=True)
+    for _ in range(60):
+        quota = min(max(replicas.state.data_bytes + replicas.random.randrange(-999, 1999), 1), 9999)
+        for machine in replicas.machines:
+            machine.entry_is_from_leader = True
+            machine.apply(SET_LIMIT.encode_request(("data_bytes", quota), {}))
+            machine.entry_is_from_leader = False
+        replicas.machines[1].restore(replicas.machines[1].snapshot())
+        check_keys(replicas.steps(25).state)
+    assert replicas.refused == {"put", "txn", "grant", "request_lock", "write_item", "enqueue"}
+
+
+def test_a_request_with_many_values_is_not_decoded() -> None:
+    machine, count = CoordinationMachine(), 1_000_000
+    operations = b"\x91\x92\x90\xdd" + count.to_bytes(4) + b"\x90" * count
+    for data in (b"coordination/1/txn " + operations, request("renew_locks", [1] * 10_000)):
+        with pytest.raises(errors.RejectEntry, match="too many"):
+            machine.apply(data)
+    reads = (TxnOp(Range(b"k" * 300, b"l" * 20, 1 << 40, -1, "create_revision")),) * 128
+    largest = Txn((Compare(b"k", "version", "==", 0),) * 128, reads, reads)
+    assert METHODS["txn"].decode_result(machine.apply(request("txn", largest)), errors.Rejected)
 
 
 @pytest.mark.long
@@ -260,7 +302,8 @@ INVALID = [
 @simulated_service()
 async def test_an_invalid_request_fails_alone(members: ServiceMembers) -> None:
     async with members.cluster.client() as client:
-        for data in [b"", b"coordination/2/expire \x90", request("current_revision")]:
+        setting = SET_LIMIT.encode_request(("data_bytes", 1), {})
+        for data in [b"", b"coordination/2/expire \x90", request("current_revision"), setting]:
             with pytest.raises(errors.RejectEntry, match="has no request"):
                 await client.session().propose(data)
         with pytest.raises(errors.QueryFailed, match="has no request"):

@@ -62,13 +62,14 @@ async def test_a_lease_ends_within_a_second_after_its_ttl(
     assert node.machine.last_index <= index
 
 
-@pytest.mark.parametrize("seed", range(3))
+@pytest.mark.parametrize("seed", range(4))
 @simulated_service(1)
 async def test_fast_slow_and_late_watches_get_all_their_events(
     members: ServiceMembers, seed: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(store, "_PAGE_EVENTS", 5)
     monkeypatch.setattr(watches, "_MAX_DELIVERIES", 1 + 20 * seed)
+    monkeypatch.setattr(watches, "_MAX_BUFFER_BYTES", 200 if seed % 2 else 1 << 20)
     (node,), random = await members.roles(), members.cluster.random
     hub, keys = await members.start_service(node), [b"a", b"ab", b"abc", b"b", b"\xff"]
     seen: dict[tuple[bytes, bytes, int], list[Any]] = {
@@ -104,7 +105,7 @@ async def test_fast_slow_and_late_watches_get_all_their_events(
         )
     assert following.cancel()
     await asyncio.sleep(1)
-    assert not hub._current
+    assert (hub._current, hub._buffers, hub.buffer_bytes) == ({}, {}, 0)
 
 
 def test_the_history_is_bounded_and_a_missing_part_is_reported(
@@ -208,7 +209,7 @@ def test_the_work_of_a_txn_is_limited(part: Any, monkeypatch: pytest.MonkeyPatch
         state.read_txn(repeated(part, 5))
 
 
-def test_old_ranges_and_the_size_follow_all_writes() -> None:
+def test_old_ranges_follow_all_writes() -> None:
     state, random, past = KeyValueStore(), Random(0), {}
     for size in range(100):
         state.put(Put(b"%d" % random.randrange(40), bytes(size)))
@@ -216,4 +217,3 @@ def test_old_ranges_and_the_size_follow_all_writes() -> None:
         request = Range(b"1", b"7", size % 5, descending=size % 7 == 0)
         past[request._replace(revision=state.revision)] = state.range(request)[1:]
     assert {request: state.range(request)[1:] for request in past} == past
-    assert state.data_bytes == sum(len(kv.key + kv.value) for kv in state.values.values())
