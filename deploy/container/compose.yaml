@@ -1,4 +1,4 @@
-# Three nodes on one machine, without TLS, for development. See docs/operations/deployment.md.
+# Three nodes on one machine, for development. See docs/operations/deployment.md.
 name: raftify
 
 x-node: &node
@@ -10,7 +10,9 @@ x-node: &node
   read_only: true
   tmpfs: [/tmp]
   cap_drop: [ALL]
+  secrets: [raftify]
   environment:
+    RAFTIFY_SECRET_FILE: /run/secrets/raftify
     RAFTIFY_ADDRESS: node1:7171,node2:7171,node3:7171 # for `docker compose exec`
   healthcheck:
     test: [CMD, python, -c, "import urllib.request as r; r.urlopen('http://127.0.0.1:7180/readyz')"]
@@ -41,6 +43,9 @@ services:
       --listen-address 0.0.0.0:7171 --http 0.0.0.0:7180 --console --data-dir /var/lib/raftify/data
     ports: ["127.0.0.1:7173:7171", "127.0.0.1:7183:7180"]
     volumes: ["node3:/var/lib/raftify"]
+
+secrets:
+  raftify: {file: private/secret}
 
 volumes:
   node1:

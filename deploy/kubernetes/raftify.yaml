@@ -1,4 +1,4 @@
-# Three nodes with TLS. docs/operations/deployment.md describes the image and the secrets.
+# Three nodes. docs/operations/deployment.md describes the image and the secret.
 apiVersion: v1
 kind: Service
 metadata:
@@ -30,6 +30,28 @@ spec:
   maxUnavailable: 1
   selector:
     matchLabels: {app: raftify}
+---
+# The probes of the kubelet need no rule.
+apiVersion: networking.k8s.io/v1
+kind: NetworkPolicy
+metadata:
+  name: raftify
+spec:
+  podSelector:
+    matchLabels: {app: raftify}
+  policyTypes: [Ingress]
+  ingress:
+    - ports: [{port: 7171}]
+      from:
+        - podSelector:
+            matchLabels: {app: raftify}
+        - podSelector:
+            matchLabels: {raftify-client: "true"}
+    # The HTTP port has no authentication.
+    - ports: [{port: 7180}]
+      from:
+        - namespaceSelector:
+            matchLabels: {kubernetes.io/metadata.name: monitoring}
 ---
 apiVersion: apps/v1
 kind: StatefulSet
@@ -76,8 +98,8 @@ spec:
             # `kubectl exec ... raftify-cli` also uses these two.
             - name: RAFTIFY_ADDRESS
               value: $(POD).$(MEMBERS)
-            - name: RAFTIFY_TLS__DIRECTORY
-              value: /etc/raftify/$(POD)
+            - name: RAFTIFY_SECRET_FILE
+              value: /etc/raftify/secret
           args:
             - serve
             - --name=$(POD)
@@ -110,7 +132,9 @@ spec:
             timeoutSeconds: 2
           # No CPU limit: a throttled leader causes elections.
           resources:
-            requests: {cpu: 500m, memory: 512Mi}
+            requests: {cpu: 500m, memory: 2Gi}
+            # The largest memory use with the default limits; see docs/operations/deployment.md.
+            limits: {memory: 2Gi}
           securityContext:
             allowPrivilegeEscalation: false
             readOnlyRootFilesystem: true
@@ -118,15 +142,11 @@ spec:
           volumeMounts:
             - {name: data, mountPath: /var/lib/raftify}
             - {name: tmp, mountPath: /tmp}
-            - {name: certs-0, mountPath: /etc/raftify/raftify-0}
-            - {name: certs-1, mountPath: /etc/raftify/raftify-1}
-            - {name: certs-2, mountPath: /etc/raftify/raftify-2}
+            - {name: secret, mountPath: /etc/raftify}
       volumes:
         - {name: tmp, emptyDir: {}}
         # 288 is mode 0440. The group is fsGroup.
-        - {name: certs-0, secret: {secretName: raftify-0, defaultMode: 288}}
-        - {name: certs-1, secret: {secretName: raftify-1, defaultMode: 288}}
-        - {name: certs-2, secret: {secretName: raftify-2, defaultMode: 288}}
+        - {name: secret, secret: {secretName: raftify, defaultMode: 288}}
   volumeClaimTemplates:
     - metadata:
         name: data

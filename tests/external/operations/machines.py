@@ -152,9 +152,9 @@ class Site:
         wait_until(lambda: self.acknowledged.stat().st_size > size + 100, "writes succeed")
 
     @contextmanager
-    def writing(self, addresses: Sequence[str], certs: str = "") -> Iterator[None]:
+    def writing(self, addresses: Sequence[str], access: str) -> Iterator[None]:
         """Write before, during and after the block. Then check all acknowledged writes."""
-        command = [sys.executable, "-m", "tests.external.operations.writer", certs, *addresses]
+        command = [sys.executable, "-m", "tests.external.operations.writer", access, *addresses]
         with subprocess.Popen(
             [*self.operator.enter(), *command], env=self.operator.environment, stdin=subprocess.PIPE
         ) as writer:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import shlex
+import shutil
 import signal
 import subprocess
 import sys
@@ -40,8 +41,9 @@ def start() -> None:
         if not file.startswith("-") or Path(file[1:]).exists():
             lines += Path(file.lstrip("-")).read_text().splitlines()
     variables = defaultdict(str, dict(line.split("=", 1) for line in lines))
-    for command in unit["ExecStartPre"]:
-        subprocess.run(shlex.split(command.lstrip("+")), check=True)
+    variables["CREDENTIALS_DIRECTORY"] = "/etc/systemd"
+    for name, _, file in (each.partition(":") for each in unit["LoadCredential"]):
+        shutil.copy(file, f"/etc/systemd/{name}")
     command = Template(unit["ExecStart"][0]).substitute(variables)
     for host in ("0.0.0.0", "127.0.0.1"):
         command = command.replace(host, (machine / "ip").read_text())

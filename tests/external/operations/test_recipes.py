@@ -18,7 +18,6 @@ from pathlib import Path
 import pytest
 import yaml
 
-from raftify.raft.transport.connection.authority import Authority
 from tests.external.operations.machines import DEPLOY, ROOT, Machine, Site, wait_until
 
 pytestmark = [pytest.mark.real, pytest.mark.timeout(400)]
@@ -29,6 +28,7 @@ INSTRUCTIONS = re.findall(
     (DEPLOY / "container/Containerfile").read_text().replace("\\\n", ""),
     re.MULTILINE,
 )
+GUIDE = (ROOT / "docs/operations/deployment.md").read_text()
 IMAGE = dict(INSTRUCTIONS)
 STOP = signal.Signals[IMAGE["STOPSIGNAL"]]
 PATH = f"{Path(sys.executable).parent}:{os.environ['PATH']}"
@@ -88,18 +88,26 @@ def empty_volume(machine: Machine, path: str) -> None:
 def test_the_unit_is_valid(tmp_path: Path, installed: Path) -> None:
     text = (DEPLOY / "systemd/raftify.service").read_text()
     (tmp_path / "raftify.service").write_text(text.replace("/opt/raftify", str(installed)))
+    assert not re.search(r"^Exec\w+=[-@:]*[+!]", text, re.MULTILINE), "a command runs as root"
     # An unknown setting is only a warning.
     assert "raftify" not in run("systemd-analyze", "verify", tmp_path / "raftify.service")
 
 
 def test_the_manifests_match_their_schemas() -> None:
     run("check-jsonschema", "--builtin-schema", "vendor.compose-spec", COMPOSE)
-    assert run("kubernetes-validate", "--strict", KUBERNETES).count("passed") == 4
+    assert run("kubernetes-validate", "--strict", KUBERNETES).count("passed") == 5
 
 
 def test_compose(site: Site) -> None:
-    services = yaml.safe_load(COMPOSE.read_text())["services"]
+    compose = yaml.safe_load(COMPOSE.read_text())
+    services, secret = compose["services"], compose["secrets"]["raftify"]["file"]
     machines = {name: site.add(name) for name in services}
+    site.operator.run(re.findall(r"mkdir .* raftify-cli secret .*", GUIDE)[0])
+    for service in services.values():  # these machines share /run
+        assert service["secrets"] == ["raftify"]
+        for name, value in service["environment"].items():
+            if value == "/run/secrets/raftify":
+                service["environment"][name] = str(site.operator.root / secret)
 
     def up() -> None:
         for name, service in services.items():
@@ -112,7 +120,7 @@ def test_compose(site: Site) -> None:
 
     up()
     before = voters(machines["node1"])
-    with site.writing([f"{name}:7171" for name in services]):
+    with site.writing([f"{name}:7171" for name in services], secret):
         for name, service in services.items():
             assert machines[name].stop(STOP, int(service["stop_grace_period"][:-1])) == 0
         empty_volume(machines["node2"], services["node2"]["volumes"][0].split(":")[1])
@@ -127,7 +135,7 @@ class StatefulSet:
         documents = yaml.safe_load_all(KUBERNETES.read_text())
         specs = {(d["kind"], d["metadata"]["name"]): d["spec"] for d in documents}
         self.site, self.spec = site, specs["StatefulSet", "raftify"]
-        for selector in (spec["selector"] for spec in specs.values()):
+        for selector in (spec.get("selector") or spec["podSelector"] for spec in specs.values()):
             labels = selector.get("matchLabels", selector)
             assert labels == self.spec["template"]["metadata"]["labels"]
         self.service = specs["Service", self.spec["serviceName"]]
@@ -137,12 +145,13 @@ class StatefulSet:
         (self.container,) = self.template["containers"]
         self.mounts = {m["name"]: m["mountPath"] for m in self.container["volumeMounts"]}
         self.pods = [site.add(f"raftify-{i}") for i in range(self.spec["replicas"])]
-        authority = Authority.create(site.operator.root / "certs")
-        authority.issue("shop", "client")
-        for volume in (v for v in self.template["volumes"] if "secret" in v):
-            secret = authority.issue(volume["secret"]["secretName"], "member")
-            for pod in self.pods:
-                shutil.copytree(secret, pod.root / self.mounts[volume["name"]].lstrip("/"))
+        site.operator.run("raftify-cli secret --output secret")
+        site.operator.run("raftify-cli certs issue shop --role client --secret-file secret")
+        (volume,) = (v for v in self.template["volumes"] if "secret" in v)
+        assert f"generic {volume['secret']['secretName']} --from-file secret\n" in GUIDE
+        for pod in self.pods:
+            (folder := pod.root / self.mounts[volume["name"]].lstrip("/")).mkdir()
+            shutil.copy(site.operator.root / "secret", folder)
 
     def start(self, *pods: Machine) -> None:
         for pod in pods:

@@ -1,6 +1,6 @@
-"""Installs five machines with TLS as the guide says, causes faults, and executes the runbooks.
+"""Installs five machines as the guide says, causes faults, and executes the runbooks.
 
-Only ssh and systemctl are replaced. The tests share the cluster, and each leaves it healthy.
+Only ssh, runuser and systemctl are replaced. The tests share the cluster, and each leaves it healthy.
 """
 
 from __future__ import annotations
@@ -11,7 +11,6 @@ import shutil
 import subprocess
 import sys
 import sysconfig
-import time
 from collections.abc import Iterator
 from contextlib import AbstractContextManager, closing
 from datetime import timedelta
@@ -20,6 +19,7 @@ from pathlib import Path
 import pytest
 
 import raftify
+from raftify.raft.config.secret import parse_secrets
 from raftify.raft.transport.connection import authority
 from tests.external.operations.machines import DEPLOY, ROOT, Site, wait_until
 
@@ -31,6 +31,7 @@ shift
 exec env -i PATH="$PATH" MACHINE="$PWD" PIP_NO_INDEX=1 PIP_COMPILE=0 \\
   nsenter -t "$(cat pid)" -m -p sh -c "$*"
 """
+_RUNUSER = '[ "$1 $2 $3" = "-u raftify --" ] && shift 3 && exec "$@"'
 _NEW_DISK = "mount -t tmpfs -o size=200m disk /var/lib/raftify"
 _STATE = "ls -i /var/lib/raftify; cat /etc/raftify/*.env; ls -L /proc/$(cat /etc/*.pid)/exe"
 _STOPPED = "STOPPED: the runbook is not complete\n"
@@ -58,7 +59,7 @@ class Cluster:
         programs, libraries = site.root / "bin", site.root / "libraries"
         programs.mkdir()
         systemctl = f'exec "{sys.executable}" -IS "{Path(__file__).parent}/systemctl.py" "$@"'
-        for name, text in {"ssh": _SSH, "systemctl": systemctl}.items():
+        for name, text in {"ssh": _SSH, "systemctl": systemctl, "runuser": _RUNUSER}.items():
             (programs / name).write_text(f"#!/bin/sh\n{text}")
             (programs / name).chmod(0o755)
         # The machines have the dependencies already, so pip needs no network.
@@ -127,8 +128,8 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
         cluster = Cluster(site)
         cluster.build_wheel("Install the machines")
         shutil.copy(DEPLOY / "systemd/raftify.service", cluster.home)
-        cluster.shell(re.findall(r"raftify-cli certs init.*", SECTIONS["systemd"])[0])
-        cluster.shell("raftify-cli certs issue shop --role client")
+        cluster.shell(re.findall(r"raftify-cli secret.*", SECTIONS["systemd"])[0])
+        cluster.shell(script("Expired certificate"))
         cluster.shell(script("Install the machines"))
         cluster.shell(script("Create the cluster"))
         yield cluster
@@ -136,7 +137,7 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
 
 def test_each_runbook_is_short_and_has_a_test() -> None:
     _, *runbooks = sections("runbooks.md").items()
-    assert len(runbooks) == 10
+    assert len(runbooks) == 11
     for title, text in runbooks:
         assert len(text.splitlines()) <= 15, title
         # These need no machines: tests/tools/cli/test_jobs.py runs their single commands.
@@ -167,7 +168,8 @@ def test_stopped_shows_the_failed_command_in_an_interactive_shell() -> None:
 
 def test_connect_a_program(cluster: Cluster) -> None:
     (program,) = re.findall(r"```python\n(.*?)```", SECTIONS["Connect a program"], re.DOTALL)
-    cluster.shell(f"{script('Connect a program')}python << 'END'\n{program}END")
+    (variable,) = re.findall(r"`(RAFTIFY_\w+=\w+)`", SECTIONS["Connect a program"])
+    cluster.site.operator.run(f"{variable} python << 'END'\n{program}END")
 
 
 def test_change_settings(cluster: Cluster) -> None:
@@ -205,30 +207,30 @@ def test_full_disk(cluster: Cluster) -> None:
     assert cluster.voters() == before
 
 
-def test_expired_certificate(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
-    with cluster.writing():
-        monkeypatch.setattr(authority, "timedelta", lambda days: timedelta(seconds=5))
-        for name in (*cluster.nodes, "admin"):
-            role = "admin" if name == "admin" else "member"
-            authority.Authority(cluster.home / "certs").issue(name, role)
-        expiry = time.time() + 6
-        # The connections of `status` make the nodes load the files.
-        cluster.shell("for h in $NODES; do send_certs $h; done; raftify-cli status || true")
-        wait_until(lambda: time.time() > expiry, "the certificates expire")
-        cluster.shell("for h in node1 node2 node3; do ssh $h systemctl restart raftify; done")
-        output = cluster.shell("! raftify-cli status --certs certs/shop")
-        assert re.search("is not valid for ca_cert .*: certificate has expired", output)
-        output = cluster.shell("! raftify-cli status")
-        assert re.search("tls: the verification of cert .* failed: certificate has expired", output)
-        cluster.refuses("Lost majority", "A majority has its data", "exec <<< yes")
-        nodes = " ".join(["offline", *cluster.nodes])
-        assert "Skipped: offline." in cluster.shell(script("Expired certificate", NODES=nodes), 1)
-        cluster.shell("healthy")
+def test_change_the_secret(cluster: Cluster) -> None:
+    cluster.shell("cp secret secret.old")
+    steps = re.findall(r"^\d\. .*`(.*)`", SECTIONS["Change the secret"], re.MULTILINE)
+    for step in steps:
+        with cluster.writing():
+            cluster.shell(f"{step}\n{script('Change the secret')}")
         cluster.shell(script("Expired certificate"))
+    cluster.shell("raftify-cli status --secret-file secret.old", code=3)
+    assert cluster.shell("ssh node1 stat -c %a /etc/raftify/secret") == "600\n"
+
+
+def test_expired_certificate(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(authority, "timedelta", lambda days: timedelta(seconds=-1))
+    secrets = parse_secrets((cluster.home / "secret").read_text())
+    authority.issue_from_secret(secrets, cluster.home / "certs", "shop", "client")
+    assert "has expired" in cluster.shell("! raftify-cli status --certs certs/shop")
+    cluster.shell(script("Expired certificate") + "raftify-cli status --certs certs/shop --wait 60")
 
 
 def test_lost_majority(cluster: Cluster) -> None:
     before = cluster.voters()
+    cluster.shell("for h in node1 node2 node3; do ssh $h systemctl stop raftify; done")
+    cluster.refuses("Lost majority", "A majority has its data", "exec <<< yes")
+    cluster.shell(script("Full disk", 1))
     with cluster.writing():
         # With only three nodes, each acknowledged write is on node1. The log of node2 is older.
         cluster.shell("for h in node2 node3; do ssh $h systemctl stop raftify; done")
