@@ -21,6 +21,8 @@ _CERTIFICATE_WARNING_DAYS: Final = 14
 #: Typical limit of the time between the failure of a leader and the next election.
 _ELECTION_SECONDS: Final = 10.0
 _MAX_EVENTS: Final = 50
+#: The values of `NodeReport.security`, the weakest first.
+_SECURITY: Final = ("insecure", "loopback", "secret", "tls")
 _NO_RESPONSE: Final = PeerUnreachable("no response yet")
 
 
@@ -81,7 +83,10 @@ class JobsStatus:
 
 @dataclass(slots=True)
 class ClusterStatus:
-    """The state of a cluster. `leader_id` is 0 and `jobs` is None unless a leader answers."""
+    """The state of a cluster. `leader_id` is 0 and `jobs` is None unless a leader answers.
+
+    `security` is the weakest `NodeReport.security` of the members that answer.
+    """
 
     healthy: bool
     cluster_id: str
@@ -89,6 +94,7 @@ class ClusterStatus:
     problems: list[ClusterProblem]
     members: list[MemberStatus]
     jobs: JobsStatus | None = None
+    security: str | None = None
 
 
 @dataclass(slots=True)
@@ -233,7 +239,12 @@ class Observations:
             problems=problems,
             members=members,
             jobs=JobsStatus.of(leader),
+            security=self._security(),
         )
+
+    def _security(self) -> str | None:
+        found = {report.security for report in self.reports().values()}
+        return next((name for name in _SECURITY if name in found), None)
 
     def _member(
         self,
@@ -284,6 +295,13 @@ class Observations:
                 yield ClusterProblem("no answer", row.node_id, text, row.last_contact_seconds)
         for _, report in sorted(reports.items()):
             yield from _own_problems(report, reports, self._label(report.node_id))
+        if self._security() == "insecure":
+            text = (
+                "the cluster is insecure: anyone who reaches a port can read, write and administer "
+                "it. Run `raftify-cli secret`, and restart all nodes and clients with the result "
+                "in RAFTIFY_SECRET and without `insecure`; see docs/operations/security.md"
+            )
+            yield ClusterProblem("insecure", None, text, is_warning=True)
         changes = [time for time, kind, _ in self.events() if kind == "membership"]
         changed = now - changes[-1] if changes else None
         peers = leader.membership.peers.values() if leader else ()

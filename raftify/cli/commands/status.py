@@ -47,6 +47,12 @@ _COLUMNS: Final = (
     "id", "address", "role", "term", "contact", "log", "applied", "lag", "data", "snapshot",
     "version", "cert",
 )  # fmt: skip
+#: An insecure cluster has a warning instead.
+_SECURITY_TEXTS: Final = {
+    "loopback": "no secret; only programs on the same machine can connect",
+    "secret": "encrypted, with a secret",
+    "tls": "encrypted, with certificates",
+}
 
 
 def add_status(commands: Commands) -> None:
@@ -159,6 +165,8 @@ def show_status(console: Console, status: ClusterStatus) -> None:
     for problem in status.problems:
         label = ("warning", "bold yellow") if problem.is_warning else ("problem", "bold red")
         console.print(Text.assemble(label, f": {problem.text}{_since(problem)}"), soft_wrap=True)
+    if status.security in _SECURITY_TEXTS:
+        console.print(f"security: {_SECURITY_TEXTS[status.security]}", soft_wrap=True)
     if (jobs := status.jobs) and (jobs.waiting or jobs.dead or jobs.is_paused):
         counts = f"{jobs.waiting:,} waiting, {jobs.late:,} late, {jobs.dead:,} dead"
         console.print(f"jobs: {counts}{', paused' if jobs.is_paused else ''}", soft_wrap=True)

@@ -4,6 +4,12 @@ const HISTORY_SECONDS = 300;
 const SILENCE_MS = 900;
 const RECONNECT_MS = 1000;
 const INDEXES = ["compacted_index", "applied", "committed", "last_index"];
+// An insecure cluster has a warning instead.
+const SECURITY = {
+  loopback: "No secret. Only programs on the same machine can connect.",
+  secret: "Encrypted, with a secret.",
+  tls: "Encrypted, with certificates.",
+};
 const SYMBOLS = { healthy: "✓", problem: "!", offline: "?", paused: "‖" };
 
 const $ = (id) => document.getElementById(id);
@@ -162,6 +168,8 @@ function onMessage({ data }) {
   if (paused) return;
   setText($("cluster"), status.cluster_id && `cluster ${status.cluster_id}`);
   showStatus(status, time);
+  setText($("security"), SECURITY[status.security] ?? "");
+  $("security").hidden = !SECURITY[status.security];
   showJobs(status.jobs);
   showMembers(status.members);
   showList("events", events.reverse().map(([at, kind, text]) => ({ kind, text: capitalize(text), time: clock(at) })));

@@ -68,6 +68,7 @@ class GrpcTransport(Transport):
         self._config = config
         self._logger = line_logger(logger)
         self._source = source if source is not None else random.Random()
+        self.listen_addresses = tuple(filter(None, (listen_address, peer_listen_address)))
         self._listeners = [_Listener(listen_address, config, logger)]
         if peer_listen_address:
             limited = replace(config, max_connections=PEER_PORT_CONNECTIONS)

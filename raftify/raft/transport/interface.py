@@ -404,6 +404,9 @@ class PeerService(Protocol):
 class Transport(ABC):
     """Delivers messages between nodes. All methods are called on the event loop's thread."""
 
+    #: `host:port` of its sockets. `status` warns if other machines can use one without a secret.
+    listen_addresses: Sequence[str] = ()
+
     @abstractmethod
     async def start(self, service: PeerService) -> None:
         """Listen for calls and pass them to `service`. The node cancels the call when it stops.

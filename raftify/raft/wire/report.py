@@ -184,6 +184,8 @@ class NodeReport(Metrics):
     Attributes:
         cluster_fingerprint: differs between clusters with the same `cluster_id`.
         version: of raftify.
+        security: what protects its port: "secret", "tls", "loopback" (only programs of its machine
+            reach it), or "insecure" (nothing). Empty if its transport has no port.
         state_machine: the name of its class.
         waiting_for: what a node without a leader waits for.
         election_elapsed: ticks since the last message of a leader. The node campaigns after
@@ -204,6 +206,7 @@ class NodeReport(Metrics):
 
     cluster_fingerprint: str = ""
     version: str = ""
+    security: str = ""
     address: str = ""
     state_machine: str = ""
     waiting_for: str = ""

@@ -15,6 +15,7 @@ from typing import Final, TypeAlias, cast
 from raftify.core.types import ConfState, Entry
 from raftify.errors import Compacted, ConfigError, RaftifyError, Unavailable
 from raftify.errors.text import printable
+from raftify.raft.config.protection import security_of
 from raftify.raft.node.apply.applier import state_machine_payload
 from raftify.raft.node.loop.conf_applier import ConfChangeApplier
 from raftify.raft.node.loop.proposals import RequestQueue
@@ -62,10 +63,12 @@ def node_report(
     now = state.loop.time() if state.loop else 0.0
     snapshot = context.storage.latest_snapshot()
     log_bytes, available_bytes = quota.usage() if quota.is_enabled else (None, None)
+    ports = context.transport.listen_addresses
     return NodeReport(
         **metrics_fields(replace(metrics, membership=metrics.membership.redacted())),
         cluster_fingerprint=fingerprint(state.cluster_uid),
         version=VERSION,
+        security=security_of(context.config, [state.address, *ports]) if ports else "",
         address=state.address,
         state_machine=type(state.state_machine).__name__,
         waiting_for=state.waiting_for,
