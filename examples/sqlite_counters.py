@@ -3,7 +3,8 @@
     python -m examples.sqlite_counters data 127.0.0.1:7171
 
 The program increments a counter at each start, and prints the table. For a cluster, start it on
-each machine with its own address first, and then the addresses of the others.
+each machine with its own address first, and then the addresses of the others. All machines need
+the same RAFTIFY_SECRET, which `raftify-cli secret` generates.
 """
 
 from __future__ import annotations

@@ -15,7 +15,7 @@ from raftify.errors import ConfigError
 from raftify.errors.arguments import check_bool
 from raftify.raft.config.config import Config
 from raftify.raft.config.load import parse_text
-from raftify.raft.config.secret import Secret, Secrets, choose_secrets
+from raftify.raft.config.secret import Secret, Secrets, SecretTls, choose_secrets
 from raftify.raft.peers import Address
 
 __all__ = ["SECRET_VARIABLES", "Secrets", "check_protected", "with_arguments", "with_environment"]
@@ -73,14 +73,21 @@ def secrets_of_environment() -> tuple[Secret, ...] | None:
     return choose_secrets(secret, str(file), SECRET_VARIABLES)
 
 
+def security_of(config: Config, addresses: Iterable[str]) -> str:
+    """Return what protects a node at `addresses`: "secret", "tls", "loopback" or "insecure"."""
+    if config.tls is not None and config.tls.require_client_cert:
+        return "secret" if isinstance(config.tls, SecretTls) else "tls"
+    return "loopback" if all(is_loopback(Address(each).host) for each in addresses) else "insecure"
+
+
 def check_protected(config: Config, addresses: Iterable[str]) -> str:
     """Check that a node may use `addresses`. Return a warning if only `insecure` allows it.
 
     Raises:
         ConfigError: callers from other machines would need neither a secret nor a certificate.
     """
-    exposed = next((each for each in addresses if not is_loopback(Address(each).host)), None)
-    if exposed is None or (config.tls is not None and config.tls.require_client_cert):
+    exposed = next((each for each in addresses if security_of(config, [each]) == "insecure"), None)
+    if exposed is None:
         return ""
     cause = "without a secret" if config.tls is None else "with require_client_cert off"
     risk = f"{cause}, anyone who reaches {exposed} can read, write and administer the cluster"

@@ -73,6 +73,7 @@ async def test_content_keyboard_and_accessibility(tmp_path: Path) -> None:
         page.on("console", lambda message: errors.append(message.text))
         page.on("request", lambda request: requests.append(request.url))
         await page.goto(url)
+        await expect(page.locator("#security")).to_contain_text("No secret")
         async with Client(Bank, cluster=servers.addresses) as client:
             for plot in ("#throughput", "#latency"):
                 while not re.search("[1-9]", await page.inner_text(f"{plot} strong")):

@@ -1,6 +1,6 @@
 """Installs five machines as the guide says, causes faults, and executes the runbooks.
 
-Only ssh, runuser and systemctl are replaced. The tests share the cluster, and each leaves it healthy.
+Only ssh, runuser and systemctl are replaced. The tests share the cluster, and leave it healthy.
 """
 
 from __future__ import annotations
@@ -221,7 +221,7 @@ def test_change_the_secret(cluster: Cluster) -> None:
 def test_expired_certificate(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(authority, "timedelta", lambda days: timedelta(seconds=-1))
     secrets = parse_secrets((cluster.home / "secret").read_text())
-    authority.issue_from_secret(secrets, cluster.home / "certs", "shop", "client")
+    authority.issue_from_secret(secrets, cluster.home / "certs", "shop", "client", days=1)
     assert "has expired" in cluster.shell("! raftify-cli status --certs certs/shop")
     cluster.shell(script("Expired certificate") + "raftify-cli status --certs certs/shop --wait 60")
 

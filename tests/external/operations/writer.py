@@ -15,7 +15,9 @@ from raftify.errors import RaftifyError
 def main(access: str, *addresses: str) -> None:
     """`access` is the directory of a certificate, or the file of the secret."""
     path = Path(access)
-    config = Config(tls=TlsConfig(directory=path)) if path.is_dir() else Config(secret=path.read_text())
+    config = (
+        Config(tls=TlsConfig(directory=path)) if path.is_dir() else Config(secret=path.read_text())
+    )
     path = Path("acknowledged")
     with blocking.connect(addresses, config=config) as cluster, path.open("a") as file:
         keys = cluster.map("keys", str)

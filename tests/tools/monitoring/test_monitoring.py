@@ -43,6 +43,7 @@ from raftify.errors import (
 from raftify.monitoring.poller import ClusterPoller
 from raftify.monitoring.prometheus import METRICS
 from raftify.raft.api.monitor import NodeMonitor
+from raftify.raft.config.secret import generate_secret
 from raftify.raft.transport.connection.authority import Authority
 from raftify.raft.transport.connection.tls import channel_credentials
 from tests.support import certificates
@@ -168,6 +169,7 @@ async def test_the_console_uses_the_certificate_of_its_node(tmp_path: Path) -> N
     http, authority = free_address(), Authority.create(tmp_path / "certs")
     tls = TlsConfig(directory=authority.issue("a", "member", hosts=["127.0.0.1"]))
     async with single(tls=tls) as raft, aiohttp.ClientSession() as session:
+        assert raft.inspect().security == "tls"
         async with serve_http(raft, http, console=True):
             page = await session.ws_connect(f"http://{http}/live")
             while (
@@ -195,6 +197,27 @@ async def test_other_web_sites_cannot_read_the_http_port() -> None:
                 request = f"GET {path} HTTP/1.0\r\n{header}\r\n\r\n".encode()
                 status = (await read_until_closed(http, request)).split()[1]
                 assert status in ((b"200", b"503") if is_allowed else (b"403",)), (path, header)
+
+
+@pytest.mark.parametrize(
+    ("host", "settings", "expected"),
+    [
+        ("127.0.0.1", {"insecure": True}, "loopback"),
+        ("0.0.0.0", {"insecure": True}, "insecure"),
+        ("0.0.0.0", {"secret": generate_secret()}, "secret"),
+    ],
+)
+async def test_a_node_reports_its_protection(
+    host: str, settings: dict[str, Any], expected: str, caplog: pytest.LogCaptureFixture
+) -> None:
+    address, config = free_address(), Config(**settings)
+    listen = address.replace("127.0.0.1", host)
+    async with (
+        Raft.bootstrap(1, address, MemStorage(), Counter(), config, listen_address=listen),
+        ClusterPoller([address], config, timeout=10) as poller,
+    ):
+        assert (await poller.status()).security == expected
+    assert caplog.text.count("insecure: ") == (expected == "insecure")
 
 
 def test_the_guide_has_all_metrics_and_alerts() -> None:

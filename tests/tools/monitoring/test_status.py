@@ -68,6 +68,23 @@ def test_warnings_are_healthy() -> None:
     assert all("node 2 at n:2" in problem.text for problem in status.problems)
 
 
+@pytest.mark.parametrize(
+    ("first", "second", "shown"),
+    [
+        ("secret", "secret", "security: encrypted, with a secret"),
+        ("tls", "tls", "security: encrypted, with certificates"),
+        ("loopback", "loopback", "security: no secret"),
+        ("loopback", "insecure", "warning: the cluster is insecure"),
+    ],
+)
+def test_the_weakest_protection_is_shown(first: str, second: str, shown: str) -> None:
+    status = observe(report(1, security=first), report(2, security=second)).status(0)
+    show_status(Console(file=(output := io.StringIO())), status)
+    assert (status.healthy, status.security) == (True, second)
+    assert output.getvalue().splitlines()[1].startswith(shown)
+    assert ("`raftify-cli secret`" in output.getvalue()) == (second == "insecure")
+
+
 def test_a_slow_seed_can_belong_to_another_cluster() -> None:
     observed = observe()
     assert observed.is_complete(0)
