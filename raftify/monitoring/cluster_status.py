@@ -227,7 +227,7 @@ class Observations:
             start = None if earlier is None else earlier.get(key)
             if start is None and problem.seconds is not None:
                 start = now - problem.seconds
-            elif earlier is not None and key not in earlier:
+            elif earlier is not None and key not in earlier and problem.kind != "insecure":
                 start = now
             self._starts[key] = start
             problem.seconds = None if start is None else now - start
