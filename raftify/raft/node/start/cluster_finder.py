@@ -347,10 +347,9 @@ class ClusterFinder:
                 None,
                 f"unique machine names: two nodes have the same `name` or certificate: {names}",
             )
-        if settings.initial_peers is not None:
-            unknown = [p for p in peers.values() if p.node_id not in settings.initial_peers]
-            if unknown or len(peers) < len(settings.initial_peers):
-                return None, "nodes with the ids and addresses in Config.initial_peers"
+        ids = sorted(peer.node_id for peer in peers.values())
+        if settings.initial_peers is not None and ids != [*settings.initial_peers]:
+            return None, "nodes with the ids and addresses in Config.initial_peers"
         hidden = [peer.address for peer in peers.values() if peer.store_id == store_of(peer)]
         if hidden:
             return None, f"a call of {', '.join(hidden)}; perhaps their lists of nodes differ"
