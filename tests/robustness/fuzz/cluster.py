@@ -6,6 +6,7 @@ import asyncio
 import logging
 from collections.abc import Awaitable, Callable
 from contextlib import aclosing, nullcontext, suppress
+from dataclasses import replace
 from random import Random
 from typing import Any
 from unittest.mock import Mock, patch
@@ -34,10 +35,11 @@ from raftify.raft.transport.protocol import rpcs
 from raftify.raft.transport.services import ServiceRouter, StatusError
 from raftify.raft.wire import raft_service_pb2 as pb
 from raftify.raft.wire.records import encode_peers
-from raftify.testing.simulation import SimulatedCluster, simulate
+from raftify.testing.simulation import SimulatedCluster, SimulatedNode, simulate
 from tests.robustness.fuzz import coordination, objects
 from tests.robustness.fuzz.inputs import (
     chance,
+    change_message,
     changed_json,
     changed_msgpack,
     damaged,
@@ -48,7 +50,7 @@ from tests.robustness.fuzz.inputs import (
     text,
     value,
 )
-from tests.support.lifecycle import add_machines
+from tests.support.lifecycle import add_machines, set_known
 from tests.support.simulation import stop_all
 from tests.support.states import SimulatedMember, replica_of
 
@@ -117,32 +119,26 @@ def administration(random: Random) -> None:
 
 
 def answers(random: Random) -> None:
-    """A client and a starting node raise only typed errors after forged responses of RPCs."""
-    serve, forgeries = rpcs.Rpc.serve, steps(random, 10)
+    """Forged responses of RPCs cause only typed errors. Those of a stranger stop no member."""
+    serve, forgeries = rpcs.Rpc.serve, steps(random, 16)
+    use = random.choice((_call_as_client, _start_machines, _start_machines, _meet_a_stranger))
 
-    async def forge(rpc: rpcs.Rpc[Any, Any], *args: Any) -> Any:
-        response = await serve(rpc, *args)
-        if chance(random, 0.5) and next(forgeries, None) is not None:
-            if chance(random, 0.2):
+    async def forge(rpc: rpcs.Rpc[Any, Any], api: Any, *args: Any) -> Any:
+        response = await serve(rpc, api, *args)
+        if any(api is node.runtime.api for node in liars if node.running) and chance(random, 0.6):
+            if next(forgeries, None) is None:
+                liars.clear()
+            elif chance(random, 0.1):
                 raise errors.NotLeader(leader_id=number(random), leader_address=text(random))
-            for field in response.DESCRIPTOR.fields if chance(random, 0.3) else ():
-                if chance(random, 0.5):
-                    response.ClearField(field.name)
-            response.MergeFrom(message(random, rpc.response))
+            for _ in steps(random, 4):
+                change_message(random, response)
         return response
 
-    async def scenario(cluster: SimulatedCluster[Any]) -> None:
-        with patch.object(rpcs.Rpc, "serve", forge):
-            if chance(random, 0.5):
-                await _start_machines(random, cluster)
-                return
-            await cluster.start(2, first_leader=1)
-            async with cluster.client(timeout=0.5) as client:
-                for _ in steps(random, 6):
-                    with suppress(errors.RaftifyError):
-                        await random.choice(_CLIENT_CALLS)(client)
-
-    _simulate(CoordinationMachine, 0, scenario, may_fail=True)
+    liars: list[SimulatedNode[Any]] = []
+    with patch.object(rpcs.Rpc, "serve", forge):
+        _simulate(
+            CoordinationMachine, 0, lambda cluster: use(random, cluster, liars), may_fail=True
+        )
 
 
 _CLIENT_CALLS: list[Callable[[RaftServiceClient], Awaitable[object]]] = [
@@ -157,13 +153,38 @@ _CLIENT_CALLS: list[Callable[[RaftServiceClient], Awaitable[object]]] = [
 ]
 
 
-async def _start_machines(random: Random, cluster: SimulatedCluster[Any]) -> None:
+async def _call_as_client(random: Random, cluster: SimulatedCluster[Any], liars: list[Any]) -> None:
+    liars += await cluster.start(2, first_leader=1)
+    async with cluster.client(timeout=0.5) as client:
+        for _ in steps(random, 6):
+            with suppress(errors.RaftifyError):
+                await random.choice(_CLIENT_CALLS)(client)
+
+
+async def _start_machines(random: Random, cluster: SimulatedCluster[Any], liars: list[Any]) -> None:
     """Two machines create a cluster, or the second one joins."""
-    first, second = add_machines(cluster, "AB", known=random.choice(("AB", "A")))
-    first.start()
-    second.start()
+    if chance(random, 0.3):
+        cluster.config = replace(cluster.config, initial_peers=cluster.add_machines(2))
+    else:
+        add_machines(cluster, "AB", known=random.choice(("AB", "A")))
+    liars += (machines := [*cluster.nodes.values()])
+    for machine in machines:
+        machine.start()
     with suppress(errors.RaftifyError):
-        await second.raft.ready(timeout=6)
+        await machines[1].raft.ready(timeout=6)
+
+
+async def _meet_a_stranger(_: Random, cluster: SimulatedCluster[Any], liars: list[Any]) -> None:
+    """Any caller can make a member ask an address."""
+    [member], stranger = await cluster.start(1, first_leader=1), cluster.new_machine()
+    set_known([stranger], [stranger])
+    stranger.start()
+    liars.append(stranger)
+    await member.call(lambda _: member.runtime.api.discover(stranger.address, "uid", timeout=1))
+    await asyncio.sleep(5)
+    await member.raft.read_index()
+    if stranger.running:
+        await stranger.stop()
 
 
 def _rpc_request(random: Random, rpc: rpcs.Rpc[Any, Any]) -> Any:

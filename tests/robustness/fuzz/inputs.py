@@ -135,6 +135,26 @@ def _fill(random: Random, wire: Any, known: Sequence[bytes], depth: int) -> None
                 setattr(wire, field.name, _scalar(random, field, known))
 
 
+def change_message(random: Random, wire: Any) -> None:
+    """Replace or remove one field of a protobuf message, at any depth."""
+    if not (fields := wire.DESCRIPTOR.fields):
+        return
+    field = random.choice([*fields])
+    place = getattr(wire, field.name)
+    if chance(random, 0.15):
+        wire.ClearField(field.name)
+    elif field.message_type and field.is_repeated:
+        if not place or chance(random, 0.2):
+            _fill(random, place.add(), (), 0)
+        change_message(random, random.choice([*place]))
+    elif field.message_type:
+        change_message(random, place)
+    elif field.is_repeated:
+        place.append(_scalar(random, field, ()))
+    else:
+        setattr(wire, field.name, _scalar(random, field, ()))
+
+
 def _scalar(random: Random, field: Any, known: Sequence[bytes]) -> object:
     match field.cpp_type:
         case FieldDescriptor.CPPTYPE_STRING:

@@ -4,9 +4,11 @@ from __future__ import annotations
 
 from argparse import Namespace
 from contextlib import nullcontext
+from dataclasses import replace
 from pathlib import Path
 from random import Random
 from typing import Any
+from unittest.mock import patch
 
 import pytest
 from msgspec import msgpack
@@ -23,11 +25,15 @@ from raftify.objects.values.forms import TypeLayout
 from raftify.objects.values.keys import FieldLayout, KeyLayout
 from raftify.objects.values.methods import failure_message
 from raftify.objects.values.scalars import Extension
+from raftify.raft.node.start.discovery import Discovery
+from raftify.raft.peers import DiscoveryAnswer
 from raftify.raft.transport.connection.trust import Revocations
+from raftify.testing.simulation import SimulatedCluster
 from tests.robustness.fuzz.files import certificate_files, with_der
 from tests.robustness.fuzz.inputs import Decisions
 from tests.robustness.fuzz.objects import SHOP
 from tests.robustness.fuzz.targets import TARGETS, load
+from tests.support.simulation import simulated
 
 #: The number of inputs for the targets that are slow.
 _COUNTS = {"service": 3, "etcd": 4, "administration": 4, "executor": 10, "machines": 12}
@@ -89,6 +95,21 @@ def test_a_snapshot_can_have_an_invalid_record_of_the_framework(key: bytes) -> N
     replica.records.write(Changes({key: b"x"}))
     with pytest.raises(errors.StorageCorrupted):
         Replica.decode(replica.snapshot())
+
+
+@simulated(0)
+async def test_two_new_nodes_can_answer_with_the_same_id(cluster: SimulatedCluster) -> None:
+    answer = Discovery.answer
+
+    def as_node_1(*args: Any) -> DiscoveryAnswer:
+        return replace(real := answer(*args), node=replace(real.node, node_id=1))
+
+    cluster.config = replace(cluster.config, initial_peers=cluster.add_machines(2))
+    with patch.object(Discovery, "answer", as_node_1):
+        for node in cluster.nodes.values():
+            node.start()
+        with pytest.raises(errors.DeadlineExceeded, match="nodes with the ids and addresses"):
+            await cluster.nodes[1].raft.ready(timeout=2)
 
 
 def revocations(directory: Path, **changed: bytes) -> Revocations:
