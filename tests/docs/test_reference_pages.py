@@ -128,7 +128,7 @@ def test_install_commands_use_the_checkout_and_existing_extras() -> None:
     project = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]
     extras = set(project["optional-dependencies"])
     listed = re.findall(r"(?m)^\| `(\w+)`", (ROOT / "docs/installation.md").read_text())
-    assert set(listed) == extras - {"bench", "dev", "docs"}
+    assert set(listed) == extras - {"bench", "dev", "docs", "fuzz"}
     for page in PAGES:
         text = page.read_text()
         assert not re.findall(r"pip install ['\"]?raftify.*", text), page
