@@ -299,6 +299,10 @@ def etcd(random: Random) -> None:
                 if chance(random, 0.2):  # the primitives write the same keys
                     with suppress(errors.Rejected, errors.OutcomeUnknown):
                         await raft.propose(coordination.any_entry(random))
+                elif chance(random, 0.05):
+                    setting = random.choice(coordination.SETTINGS)
+                    with suppress(errors.Rejected):
+                        await raft.request(coordination.request(random, setting, Coordination()))
                 if chance(random, 0.8):
                     await asyncio.wait(calls[-1:], timeout=0.05)
             await asyncio.wait(calls, timeout=random.choice((0.1, 0.1, 0.1, 6)))

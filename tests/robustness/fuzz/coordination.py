@@ -7,15 +7,17 @@ from functools import cache
 from io import BytesIO
 from random import Random
 from typing import Any, get_type_hints
+from unittest.mock import patch
 
 from raftify import errors
-from raftify.coordination.store import protocol
+from raftify.coordination.store import key_values, protocol
 from raftify.coordination.store.machine import CoordinationMachine
 from raftify.coordination.store.state import Coordination
 from raftify.raft import sessions
 from tests.robustness.fuzz.inputs import chance, changed_msgpack, damaged, number, steps, value
 
 _METHODS = [*protocol.COMMANDS.values(), *protocol.QUERIES.values()]
+SETTINGS = [*protocol.SETTINGS.values()]
 #: A client of etcd can write the keys of the primitives.
 _KEYS = [
     *(b"queues/a/" + rest for rest in (b"ready/x", b"items/x", b"keys/a", b"dead/x")),
@@ -67,9 +69,15 @@ class Member:
         return self.table.encode() + self.machine.snapshot()
 
 
+@patch.object(key_values, "RESULT_BYTES", 1000)
+@patch.object(key_values, "_HISTORY_BYTES", 20_000)
+@patch.object(key_values, "_FEW_KEYS", 1)
 def commands(random: Random) -> None:
     """No entry raises, a failed one has no effect, and a restored member stays equal."""
     member, restored, session_id = Member(), Member(), 0
+    if chance(random, 0.3):
+        for each in (member, restored):
+            each.machine.state.set_limit("data_bytes", 3000)
     for index in steps(random):
         method, state = random.choice(_METHODS), member.machine.state
         entry, before = request(random, method, state), state.digest()
@@ -93,6 +101,41 @@ def commands(random: Random) -> None:
             restored = Member(restored.snapshot())
     assert Member(member.snapshot()).machine.state == member.machine.state
     assert member.snapshot() == restored.snapshot()
+
+
+@patch.multiple(
+    sessions,
+    _MAX_PENDING=5,
+    _MAX_SLOTS=32,
+    _MAX_SESSION_BYTES=2000,
+    _MAX_TOTAL_BYTES=4000,
+    _NEW_SESSIONS=1,
+)
+def session_table(random: Random) -> None:
+    """At the limits, no header raises, no request runs twice, and a restored table stays equal."""
+    members, opened, applied = [Member(), Member()], [(bytes(8), 0)], set[object]()
+    for index in steps(random, 80):
+        owner, session_id = random.choice(opened[-4:])
+        if chance(random, 0.3):
+            owner, session_id = bytes([random.randrange(3)] * 8), 0
+        request = session_id, number(random)
+        lowest = number(random) if chance(random, 0.2) else 0
+        entry = sessions.REQUEST.pack(sessions.SESSION_PREFIX, *request, lowest)
+        entry = sessions.with_owner(entry, owner)
+        entry = _stamped(random, entry) if chance(random, 0.1) else entry
+        result = bytes(random.choice((0, 128, 129, 700, 1500)))
+        for member in members:
+            member.machine.entry_index = index
+            if is_applied := member.table.begin(entry) is not None:
+                member.table.finish(result)
+        if is_applied:
+            assert request not in applied
+            applied.add(request)
+        elif not session_id and len(member.table.result) == 8:
+            opened.append((owner, int.from_bytes(member.table.result)))
+        assert members[0].table.encode() == members[1].table.encode()
+        if chance(random, 0.2):
+            members[1] = Member(members[1].snapshot())
 
 
 def _header(random: Random, session_id: int) -> bytes:
@@ -120,7 +163,7 @@ def _is_failure(method: protocol.StoreMethod, result: bytes) -> bool:
 
 def any_entry(random: Random) -> bytes:
     """Return a request as a client sends it, possibly with a header that has a stamp."""
-    entry = request(random, random.choice(_METHODS), Coordination())
+    entry = request(random, random.choice([*_METHODS, *SETTINGS]), Coordination())
     if chance(random, 0.5):
         numbers = number(random), number(random), 1
         stamp = sessions.STAMP.pack(sessions.SESSION_PREFIX, chance(random, 0.5), *numbers)

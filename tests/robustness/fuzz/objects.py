@@ -11,6 +11,7 @@ from pathlib import Path
 from random import Random
 from tempfile import TemporaryDirectory
 from typing import Annotated, Any
+from unittest.mock import patch
 from uuid import UUID
 
 from msgspec import Meta, msgpack
@@ -19,6 +20,7 @@ from raftify import EffectFailure, State, Table, command, context, effect, error
 from raftify.cli.objects.entries import EntryTexts
 from raftify.objects.jobs.idempotency import KEY_PREFIX
 from raftify.objects.jobs.steps import Claim, EndEffect, Operate, RunTimer
+from raftify.objects.leader import sessions
 from raftify.objects.leader.executor import Executor, ExecutorJob, Request
 from raftify.objects.state.definition import definition_of
 from raftify.objects.store.jobs import Jobs, decode_job
@@ -195,6 +197,9 @@ def _replica(*, on_disk: bool) -> Iterator[Replica]:
             replica.close(None)
 
 
+@patch.multiple(
+    sessions, MAX_SESSIONS=6, MAX_SESSION_BYTES=1000, MAX_TOTAL_BYTES=2000, MAX_STORED_BYTES=4000
+)
 def executor(random: Random) -> None:
     """No request makes the executor or `apply` raise, and all members get the same records."""
     with _replica(on_disk=chance(random, 0.3)) as leader, _replica(on_disk=False) as follower:
@@ -210,18 +215,22 @@ def executor(random: Random) -> None:
             return batch.results
 
         run(1, [])
-        opening = Request(OPENING, _NOW.timestamp(), 0)
-        session_id = int.from_bytes(run(2, [opening])[0])
+        opened = [(bytes(8), int.from_bytes(run(2, [Request(OPENING, _NOW.timestamp(), 0)])[0]))]
         for count in steps(random, 12):
             now += random.choice((0, 1, 2, 100, 86_500)) if chance(random, 0.5) else 0
             requests = []
             for position in steps(random, 3):
-                if is_step := chance(random, 0.4):
+                owner, session_id = random.choice(opened[-3:])
+                if is_step := chance(random, 0.3):
                     data = _step(random, leader)
+                elif chance(random, 0.2):
+                    owner, data = random.choice((bytes(8), b"\xff" * 8)), OPENING
                 else:
                     data = in_session(random, session_id, 3 * count + position, call(random)[1])
-                requests.append(Request(data, _NOW.timestamp() + now, now, is_step=is_step))
-            run(count + 3, requests)
+                requests.append(Request(data, _NOW.timestamp() + now, now, "", is_step, owner))
+            for request, result in zip(requests, run(count + 3, requests), strict=True):
+                if request.data == OPENING and isinstance(result, bytes):
+                    opened.append((request.owner, int.from_bytes(result)))
         assert Replica.decode(leader.snapshot()).snapshot() == follower.snapshot()
 
 

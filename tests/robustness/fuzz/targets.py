@@ -10,6 +10,7 @@ from random import Random
 #: branches guide the fuzzer. Instrumented code is slow, and others would hide the progress.
 TARGETS = {
     "commands": ("coordination", r"coordination\.store|raft\.sessions"),
+    "session_table": ("coordination", r"raft\.sessions"),
     "executor": ("objects", r"objects\.(leader\.(executor|sessions)|jobs|state|store|values)"),
     "machines": ("examples", r"^examples\.(?!support)"),
     "values": ("objects", r"objects\.values"),
