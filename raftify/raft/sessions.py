@@ -10,6 +10,7 @@ from __future__ import annotations
 import io
 import zlib
 from collections import OrderedDict
+from collections.abc import Iterable
 from dataclasses import dataclass, field
 from hashlib import blake2b
 from struct import Struct
@@ -299,13 +300,20 @@ class SessionTable:
     def _confirm(self, session: _Session, lowest: int) -> None:
         """Remove the results below `lowest`. A client can send any value."""
         results, first = session.results, session.lowest_pending
-        before, session.lowest_pending = len(results), lowest
-        few = lowest - first <= before
-        for number in range(first, lowest) if few else [n for n in results if n < lowest]:
-            if len(results.pop(number, b"")) > _SMALL_RESULT_BYTES:
-                self._uncount_large(session, number)
-        session.owner.slots -= before - len(results)
-        self._slots -= before - len(results)
+        session.lowest_pending = lowest
+        numbers: Iterable[int]
+        if lowest == first + 1:
+            numbers = (first,)  # faster than `range`
+        elif lowest - first <= len(results):
+            numbers = range(first, lowest)
+        else:
+            numbers = filter(lowest.__gt__, [*results])
+        for number in numbers:
+            if (result := results.pop(number, None)) is not None:
+                session.owner.slots -= 1
+                self._slots -= 1
+                if len(result) > _SMALL_RESULT_BYTES:
+                    self._uncount_large(session, number)
 
     def _free_bytes(self, session: _Session, size: int) -> bool:
         """Drop the owner's oldest large results until `size` bytes fit. Else return False."""
