@@ -70,6 +70,7 @@ class Shop(State):
         context().schedule(timedelta(minutes=15), Shop.expire, "a1").named("a1")
         context().schedule(None, pay_for_seat, seat).named("p").then(Shop.paid, name="a1")
         context().schedule(context().now, announce_seat, "a1").then(Shop.announced)
+        context().schedule(None, pay_for_seat, seat).then(Shop.only_paid)
         assert_type(announce_seat("a1"), None)
 
     @command
@@ -100,7 +101,6 @@ class Shop(State):
         schedule(None, Shop.report).then(Shop.announced)  # type: ignore[attr-defined]
         job = schedule(None, pay_for_seat, seat)
         job.then(Shop.announced)  # type: ignore[arg-type]
-        job.then(Shop.only_paid)  # type: ignore[arg-type]
         job.then(Shop.paid)  # type: ignore[call-arg]
         job.then(Shop.paid, 5)  # type: ignore[arg-type]
 

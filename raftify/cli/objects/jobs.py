@@ -27,8 +27,6 @@ from raftify.raft.client import RaftServiceClient
 #: The jobs of one page. `--all` sends their requests together, so that they share log entries.
 _PAGE_JOBS: Final = 128
 _DONE: Final = {"retry": "will run again", "drop": "is dropped"}
-#: The first argument of a `then` until its effect has ended, without and with the tag of a union.
-_NO_OUTCOME: Final = ({"error": "", "key": ""}, {"EffectFailure": {"error": "", "key": ""}})
 
 
 async def list_jobs(arguments: argparse.Namespace) -> None:
@@ -71,8 +69,6 @@ def _described(job: JobRecord) -> dict[str, Any]:
         show_value(bytes(split_call(call)[1])) if call else None
         for call in (job.call, job.effect_call)
     )
-    if job.effect and isinstance(arguments, dict):
-        arguments = {name: value for name, value in arguments.items() if value not in _NO_OUTCOME}
     return {
         "name": job.name,
         "state": "waiting" if job.state is JobState.DELAYED else job.state.name.lower(),

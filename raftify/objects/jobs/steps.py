@@ -323,9 +323,10 @@ class StepTransaction:
         error, unfinished = short_line(error), job.unfinished + (is_unfinished and not job.effect)
         limit = limits_of(job.effect).attempts if job.effect else TIMER_ATTEMPTS
         is_last = job.attempts >= limit or unfinished >= MAX_UNFINISHED
-        if is_last and job.effect and (method := self._definition.commands.get(job.command)):
+        method, failure = self._definition.commands.get(job.command), EffectFailure(error, job.key)
+        if is_last and job.effect and method is not None and method.accepts_first(failure):
             try:
-                call = method.with_first(job.call, EffectFailure(error, job.key))
+                call = method.with_first(job.call, failure)
                 self._outcome.job_failure = self._outcome.job_failure or (
                     f"the job {job.name!r} of `{job.effect}` has failed in its last attempt, so "
                     f"`{job.command}` gets an EffectFailure: {error}"
@@ -356,6 +357,8 @@ class StepTransaction:
             self._jobs.records[PAUSED] = None
         elif (job := self._jobs.get(step.name)) is None or job.state is not JobState.DEAD:
             problem = f"there is no dead letter with the name {step.name!r:.220}"
+            if job is not None:
+                problem += f": this job has not failed finally, after {job.attempts} attempts"
             self._outcome.result = encode_failure(Rejected(problem))
         elif step.action == "drop":
             self._jobs.replace(job, None)

@@ -142,7 +142,7 @@ def effect(
 
     Args:
         attempts: their delay begins with 1 s, and doubles up to 10 min. After the last one, the
-            command of `then` gets an `EffectFailure`. Without one, the job becomes a dead letter.
+            job is a dead letter, unless the command of `then` accepts an `EffectFailure`.
         timeout: seconds for one attempt. A coroutine is then cancelled, as at the end of the
             leadership. A thread cannot be cancelled, and counts for `concurrency` until it ends.
         concurrency: the number of jobs of this effect that run at a time.

@@ -23,7 +23,7 @@ from msgspec import structs
 
 from raftify.errors import ConfigError
 from raftify.errors.arguments import text
-from raftify.objects.state.effects import EffectFailure, EffectFunction, method_for_job
+from raftify.objects.state.effects import EffectFunction, method_for_job
 from raftify.objects.store.jobs import MAX_NAME_BYTES, PERIODIC_PREFIX, JobRecord, Jobs, JobState
 from raftify.objects.values.methods import Method
 
@@ -118,15 +118,18 @@ class ScheduledEffect(Scheduled, Generic[R]):
 
     def then(
         self,
-        command: Callable[Concatenate[AnyState, R | EffectFailure, P], object],
+        command: Callable[Concatenate[AnyState, R, P], object],
         /,
         *args: P.args,
         **kwargs: P.kwargs,
     ) -> Self:
-        """Pass the result or the final failure to `command`, which takes effect once, like a timer.
+        """Pass the result to `command`, which takes effect once, like a timer.
 
             @command
             def paid(self, outcome: Receipt | EffectFailure, order_id: UUID) -> None: ...
+
+        If the hint includes `EffectFailure`, the command also gets the final failure. Otherwise the
+        failed effect becomes a dead letter, which an operator can repeat with the same key.
 
         Args:
             command: gets the outcome as its first argument, before `args`.
@@ -137,12 +140,7 @@ class ScheduledEffect(Scheduled, Generic[R]):
         if self._job.command:
             raise ConfigError("an effect has only one `then`: schedule more jobs in its command")
         method = self._owner.command_of(command)
-        if not method.accepts_first(placeholder := EffectFailure("", "")):
-            raise ConfigError(
-                f"{method.label} gets the result or the failure of the effect {self._job.effect} "
-                "as its first argument: give that one a hint such as `Receipt | EffectFailure`"
-            )
-        call = check_call_size(method.encode_call((placeholder, *args), kwargs), method.label)
+        call = check_call_size(method.encode_without_first(args, kwargs), method.label)
         self._change(command=method.name, call=call)
         return self
 

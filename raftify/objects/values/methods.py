@@ -19,7 +19,7 @@ from raftify import errors
 from raftify.errors import ConfigError, RaftifyError, UnsupportedCommand
 from raftify.errors.text import short_line
 from raftify.objects.values.budget import BUDGET, FREE_BYTES, ArgumentBudget, OverBudget
-from raftify.objects.values.classes import MISSING, FieldsForm, Purpose, without_defaults
+from raftify.objects.values.classes import MISSING, Attribute, FieldsForm, Purpose, without_defaults
 from raftify.objects.values.codec import Codec, unpack, write_bytes
 from raftify.objects.values.forms import ANY, Form, Mismatch, Violation, layouts_of, pack
 from raftify.objects.values.hints import Declaration, FormBuilder, hints_of
@@ -176,6 +176,16 @@ class Method:
         except Mismatch as error:
             raise ConfigError(self._invalid(error)) from None
 
+    def encode_without_first(self, args: Sequence[object], kwargs: Mapping[str, object]) -> bytes:
+        """Like `encode_call`, for a call whose first argument `with_first` adds later."""
+        if not self._positional:
+            raise ConfigError(f"{self.label} needs a first parameter for the result of the effect")
+        values = self._defaults | self._bind((None, *args), kwargs)
+        others = (each for each in self._arguments.attributes[1:] if each.name in values)
+        return self._header + msgpack.encode(
+            {each.stored_name: self._encode_argument(each, values[each.name]) for each in others}
+        )
+
     def accepts_first(self, value: object) -> bool:
         """Return True if `value` can be the first positional argument."""
         with suppress(ConfigError):
@@ -187,11 +197,14 @@ class Method:
         if not self._positional:
             raise ConfigError(f"{self.label} has no positional parameter")
         first, arguments = self._arguments.attributes[0], _split_arguments(split_call(call)[1])
-        try:
-            arguments[first.stored_name] = Raw(write_bytes(first.form, value))
-        except Mismatch as error:
-            raise ConfigError(self._invalid(error.inside(f".{first.name}"))) from None
+        arguments[first.stored_name] = self._encode_argument(first, value)
         return self._header + msgpack.encode(arguments)
+
+    def _encode_argument(self, parameter: Attribute, value: object) -> Raw:
+        try:
+            return Raw(write_bytes(parameter.form, value))
+        except Mismatch as error:
+            raise ConfigError(self._invalid(error.inside(f".{parameter.name}"))) from None
 
     def _bind(self, args: Sequence[object], kwargs: Mapping[str, object]) -> dict[str, Any]:
         try:
@@ -219,8 +232,9 @@ class Method:
         except Mismatch as error:
             if is_job:
                 advice = (
-                    "An earlier release has stored this job: let this one accept it, for example "
-                    "with a default or `StoredAs`. Then `raftify-cli jobs retry` runs a dead letter"
+                    "Another release has stored this job. If it is newer, finish its deployment. "
+                    "Otherwise let this one accept the job, for example with a default or "
+                    "`StoredAs`. Then `raftify-cli jobs retry` runs a dead letter"
                 )
             elif isinstance(error, Violation):
                 advice = (

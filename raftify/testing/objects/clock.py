@@ -194,15 +194,15 @@ class RecordedEffect:
         self._clock.advance(0)
 
     def fail(self, error: BaseException) -> None:
-        """Like `succeed`, as if all attempts had raised `error`. `then` gets an `EffectFailure`.
+        """Like `succeed`, as if all attempts had raised `error`.
 
         Raises:
-            Exception: `error`, if the effect has no `then` and so becomes a dead letter.
+            Exception: `error`, if the effect becomes a dead letter: no `then` takes the failure.
         """
         self._end(None, error)
         self._clock.advance(0)
-        if self._then is None and self._driver.stored(self._job) is not None:
-            error.add_note(f"{self!r:.200} has no `then`, so it has become a dead letter")
+        if (stored := self._driver.stored(self._job)) is not None and stored.effect:
+            error.add_note(f"{self!r:.200} has become a dead letter: no `then` takes the failure")
             raise error
 
     def call(self) -> Any:
@@ -221,8 +221,8 @@ class RecordedEffect:
         if job.key in self._driver.ended:
             raise ConfigError(f"{self!r:.200} has an outcome already")
         step = EndEffect(job.name, job.key, job.attempts)
-        if then is not None:
-            outcome = result if error is None else EffectFailure(describe_error(error), self.key)
+        outcome = result if error is None else EffectFailure(describe_error(error), self.key)
+        if then is not None and (error is None or then.accepts_first(outcome)):
             step.call = check_call_size(then.with_first(job.call, outcome), then.label)
         elif error is not None:
             step.error, step.is_fatal = describe_error(error), True

@@ -17,7 +17,7 @@ from raftify.concurrency.tasks import BackgroundTasks
 from raftify.concurrency.threads import ThreadWorker
 from raftify.errors import ConfigError
 from raftify.objects.jobs.effect_runs import EffectRuns
-from raftify.objects.jobs.steps import EndEffect
+from raftify.objects.jobs.steps import EndEffect, Operate
 from raftify.objects.state.definition import definition_of
 from raftify.objects.store.jobs import JobRecord, JobState
 from tests.objects.jobs.stepper import Notes, Stepper
@@ -42,11 +42,12 @@ class Model(BaseModel):
     amount: int
 
 
-def release(hint: Any) -> Any:
+def release(hint: Any, *, takes_failure: bool = True) -> Any:
     def done(self: Notes, outcome: Any, label: str) -> None:
         self.note(f"{label} {outcome!r}")
 
-    done.__annotations__ = {"outcome": hint | EffectFailure, "label": str}
+    hint = hint | EffectFailure if takes_failure else hint
+    done.__annotations__ = {"outcome": hint, "label": str}
     return type("Release", (Notes,), {"done": command(done)})
 
 
@@ -115,6 +116,26 @@ async def test_without_then_a_result_is_dropped_and_a_failure_is_a_dead_letter()
     assert (leader.jobs.counts(), leader.job("a").error) == ((0, 1), "OSError")
 
 
+@pytest.mark.parametrize(
+    ("hint", "result"),
+    [(str, "sent"), (None, None), (Lookalike, Lookalike("a", "b")), (Any, {"a": 1})],
+)
+async def test_if_then_takes_no_failure_an_operator_can_repeat_the_effect(
+    hint: Any, result: object
+) -> None:
+    leader, job = started(release(hint, takes_failure=False))
+    leader.step(await attempt(leader, job, OSError()))
+    assert b"has not failed finally, after 1 attempts" in leader.step(Operate("retry", "a"))
+    leader.step(await attempt(leader, leader.wait(1).jobs[0], OSError()))
+    assert (leader.wait(600).jobs, leader.notes) == ([], [])
+    assert (leader.jobs.counts(), leader.job("a").error) == ((0, 1), "OSError")
+    leader.step(Operate("retry", "a"))
+    (again,) = leader.wait().jobs
+    leader.step(await attempt(leader, again, result))
+    leader.wait()
+    assert (again.key, leader.notes, leader.stored(b"\0")) == (job.key, [f"got {result!r}"], {})
+
+
 async def test_of_overlapping_attempts_only_the_first_result_counts() -> None:
     leader, first = started(release(str))
     (second,) = leader.wait(1).jobs
@@ -148,10 +169,10 @@ async def test_the_result_reaches_the_next_release_and_its_failure_repeats_no_ef
     assert leader.notes == ["got 5 kg"]
 
 
-async def test_an_effect_with_outdated_arguments_blames_the_earlier_release() -> None:
+async def test_an_effect_with_outdated_arguments_blames_another_release() -> None:
     leader, job = started(Notes, has_then=False)
     job = structs.replace(job, effect_call=msgpack.encode(["take_result", {"removed": 1}]))
-    assert "An earlier release has stored this job" in (await attempt(leader, job, 5)).error
+    assert "Another release has stored this job" in (await attempt(leader, job, 5)).error
 
 
 def generator() -> Iterator[int]:

@@ -233,7 +233,7 @@ def test_a_waiting_timer_gets_the_aliases_and_defaults_of_the_next_release() -> 
     leader.kind = Incompatible
     leader.wait()
     assert "invalid argument" in leader.job("a").error
-    assert "An earlier release has stored this job" in leader.job("a").error
+    assert "Another release has stored this job" in leader.job("a").error
     assert leader.job("a").error.endswith("jobs retry` runs a dead letter")
     leader.kind = Renamed
     leader.wait(1)
@@ -273,8 +273,7 @@ def use_after_cancel() -> None:
         (lambda: later(1, Timers.fail).named("periodic:a"), "belong to periodic commands"),
         (lambda: later(1, Timers.fail).named("a").named("b"), "has the name 'a' already"),
         (lambda: context().cancel("\ud800"), "not valid Unicode"),
-        (lambda: later(1, ring_bell).then(Timers.invite), "a hint such as"),
-        (lambda: later(1, ring_bell).then(Timers.fail), "as its first argument"),
+        (lambda: later(1, ring_bell).then(Timers.fail), "needs a first parameter"),
         (lambda: later(1, ring_bell).then(ring_bell), "needs a method of this class"),
         (lambda: later(1, ring_bell).then(Timers.rung).then(Timers.rung), "only one `then`"),
         (use_after_cancel, "was replaced or cancelled"),

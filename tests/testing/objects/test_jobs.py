@@ -168,6 +168,32 @@ def test_effects_wait_for_the_outcome_that_the_test_chooses(subject: Subject) ->
     assert [subject.call(Depot.cancel, each.key) for each in (label, other)] == [False, True]
 
 
+def test_a_periodic_command_can_continue_itself_and_leave_failures_to_an_operator() -> None:
+    class Labels(State):
+        left: int = 2
+
+        @command(every=timedelta(days=1))
+        def print_next(self) -> None:
+            if self.left:
+                self.left -= 1
+                context().schedule(None, print_label).then(Labels.printed)
+                context().schedule(None, Labels.print_next)
+
+        @command
+        def printed(self, label: str) -> None:
+            calls.append(label)
+
+    calls.clear()
+    clock = Clock(Labels())
+    clock.advance(timedelta(days=1))
+    first, second = clock.effects
+    with pytest.raises(OSError, match="has become a dead letter"):
+        first.fail(OSError())
+    second.succeed("second")
+    clock.advance(timedelta(days=1))
+    assert (calls, clock.effects) == (["second"], [])
+
+
 def test_a_timer_cannot_stop_the_clock_forever(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("raftify.testing.objects.clock._MAX_CLAIMS", 5)
     clock = Clock(depot := Depot())
