@@ -9,7 +9,7 @@ from typing import Final
 
 from msgspec import Struct, msgpack
 
-from raftify.errors import CommandFailed, ConfigError, KeyReused, UnsupportedCommand
+from raftify.errors import CommandFailed, ConfigError, KeyReused, OutcomeUnknown, UnsupportedCommand
 from raftify.errors.arguments import text
 from raftify.objects.state.context import Context
 from raftify.objects.state.definition import Definition
@@ -23,14 +23,27 @@ KEY_PREFIX: Final = b"\xc1"
 #: Seconds of elapsed time for which a key is stored.
 KEY_SECONDS: Final = 24 * 3600.0
 _MAX_KEY_BYTES: Final = 255
+#: A program cannot delete keys, so the results above this size have a limit in total.
+_SMALL_RESULT_BYTES: Final = 16 << 10
+_MAX_LARGE_BYTES: Final = 256 << 20
 #: Expired keys are deleted in steps of this size, and this number of seconds late, to save entries.
 _EXPIRY_STEP: Final = 128
 _EXPIRY_DELAY: Final = 60.0
 
 #: Followed by the key: `_Answer`.
 _ANSWERS: Final = FRAMEWORK + b"ka"
-#: Followed by the time of the expiry and the key. It has no value.
+#: Followed by the time of the expiry and the key: the size of a large result, or no value.
 _EXPIRIES: Final = FRAMEWORK + b"ke"
+#: The sum of these sizes.
+_LARGE_BYTES: Final = FRAMEWORK + b"kl"
+
+_DROPPED: Final = encode_failure(
+    OutcomeUnknown(
+        "the call with this key has run, and does not run again. Its result was not stored, "
+        f"because the large results of all keys exceeded {_MAX_LARGE_BYTES >> 20} MiB: read the "
+        "state, and return less data from commands with a key"
+    )
+)
 
 
 class _Answer(Struct, array_like=True):
@@ -72,13 +85,17 @@ def run_with_key(
         earlier = _decode_answer(stored)
         if earlier.expires > context.elapsed:
             return _without_changes(earlier.result if earlier.digest == digest else _reuse(earlier))
-        records[_EXPIRIES + TIME.pack(earlier.expires) + key] = None
+        records[place := _EXPIRIES + TIME.pack(earlier.expires) + key] = None
+        _count_large(view, records, -int(view.get(place) or 0))
     outcome = run_command(definition, view, call, context)
     if not outcome.is_final:
         return outcome
     answer = _Answer(outcome.command, digest, outcome.result, context.elapsed + KEY_SECONDS)
+    large = len(answer.result) if len(answer.result) > _SMALL_RESULT_BYTES else 0
+    if not _count_large(view, records, large):
+        answer.result, large = _DROPPED, 0
     records[_ANSWERS + key] = msgpack.encode(answer)
-    records[_EXPIRIES + TIME.pack(answer.expires) + key] = b""
+    records[_EXPIRIES + TIME.pack(answer.expires) + key] = b"%d" % large if large else b""
     size = outcome.add_records(records)
     outcome.growth += size
     if outcome.size > MAX_TRANSACTION_BYTES:
@@ -88,6 +105,16 @@ def run_with_key(
         )
         return _without_changes(encode_failure(problem))
     return outcome
+
+
+def _count_large(view: Reader, records: dict[bytes, bytes | None], change: int) -> bool:
+    """Add `change` to the bytes of the large results. Return False if they would be too many."""
+    if change:
+        total = change + int(records.get(_LARGE_BYTES, view.get(_LARGE_BYTES)) or 0)
+        if change > 0 and total > _MAX_LARGE_BYTES:
+            return False
+        records[_LARGE_BYTES] = b"%d" % total if total else None
+    return True
 
 
 def _without_changes(result: bytes) -> CommandOutcome:
@@ -107,11 +134,12 @@ def _reuse(earlier: _Answer) -> bytes:
 def expire_keys(view: Reader, elapsed: float) -> tuple[Changes, float]:
     """Return the deletions of some expired keys, and the elapsed time for the next call."""
     changes = Changes()
-    for place, _ in islice(view.scan(_EXPIRIES, after_prefix(_EXPIRIES)), _EXPIRY_STEP):
+    for place, large in islice(view.scan(_EXPIRIES, after_prefix(_EXPIRIES)), _EXPIRY_STEP):
         expires = TIME.unpack_from(place, len(_EXPIRIES))[0]
         due = round(expires + _EXPIRY_DELAY, 6)  # `elapsed` has whole microseconds
         if (expires if changes.records else due) > elapsed:
             return changes, due
         changes.records[place] = None
         changes.records[_ANSWERS + place[len(_EXPIRIES) + TIME.size :]] = None
+        _count_large(view, changes.records, -int(large or 0))
     return changes, elapsed if changes.records else math.inf

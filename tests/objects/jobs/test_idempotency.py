@@ -11,7 +11,7 @@ from typing import Annotated, Any
 import pytest
 
 from raftify import Client, StoredAs, command
-from raftify.errors import CommandFailed, ConfigError, KeyReused, UnsupportedCommand
+from raftify.errors import CommandFailed, ConfigError, KeyReused, OutcomeUnknown, UnsupportedCommand
 from raftify.objects.jobs.idempotency import KEY_SECONDS, key_header
 from raftify.objects.leader.executor import Executor, ExecutorJob, Request
 from raftify.objects.leader.sessions import Refusal
@@ -43,9 +43,9 @@ class Orders(Notes):
         return float(self.notes[position] / (len(self.notes) - 1))
 
     @command
-    def large(self) -> bytes:
+    def large(self, size: int = 1_200_000) -> bytes:
         self.note("large")
-        return bytes(1_200_000)
+        return bytes(size)
 
 
 class NextOrders(Notes):
@@ -92,6 +92,25 @@ def test_only_a_declared_exception_is_stored() -> None:
     assert leader.call(Orders.divide, 0, key="k") == 4
     with pytest.raises(IndexError):
         leader.call(Orders.divide, 0, key="declared")
+
+
+def test_above_the_limit_a_key_keeps_no_large_result_and_still_prevents_a_second_run(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr("raftify.objects.jobs.idempotency._MAX_LARGE_BYTES", 50_000)
+    leader, sizes = Stepper(Orders), {"a": 20_000, "b": 20_000, "dropped": 20_000, "small": 9_000}
+    for day in 1, 2:  # the second one replaces expired keys that are not deleted yet
+        for key, size in sizes.items():
+            assert len(leader.call(Orders.large, size, key=key)) == size
+        for key in "a", "b", "small":
+            assert len(leader.call(Orders.large, sizes[key], key=key)) == sizes[key]
+        with pytest.raises(OutcomeUnknown, match="has run, and does not run again"):
+            leader.call(Orders.large, 20_000, key="dropped")
+        assert len(leader.notes) == 4 * day
+        assert sum(map(len, leader.stored(b"\0").values())) < 51_000
+        leader.elapsed += KEY_SECONDS
+    leader.wait(60)
+    assert not leader.stored(b"\0")
 
 
 def test_a_timeout_and_a_full_quota_are_not_stored() -> None:
