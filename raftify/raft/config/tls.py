@@ -8,6 +8,7 @@ import ssl
 import time
 from collections.abc import Iterable
 from dataclasses import dataclass
+from fnmatch import fnmatchcase
 from functools import lru_cache
 from hashlib import sha256
 from pathlib import Path
@@ -138,9 +139,21 @@ class TlsConfig:
             problem = "without node_name, every certificate can join and administer the cluster"
         elif not (self.admin_names or self.client_names):
             problem = "without admin_names, client certificates can administer the cluster"
-        else:
+        elif not (problem := self._overlap()):
             return ""
         return f"the settings do not separate roles: {problem}. See docs/operations/security.md"
+
+    def _overlap(self) -> str:
+        """Return how the names of a role also match a role with more rights; else ""."""
+        for setting in _ROLE_SETTINGS:
+            for pattern in getattr(self, setting):
+                name = pattern.lower().replace("*", "x")
+                if self.machines_in([name]):
+                    return f"{pattern!r} in {setting} matches node_name, so it can join the cluster"
+                is_admin = any(fnmatchcase(name, admin.lower()) for admin in self.admin_names)
+                if is_admin and setting != "admin_names":
+                    return f"{pattern!r} in {setting} matches admin_names, so it can administer"
+        return ""
 
     def problems(self) -> list[str]:
         """Return descriptions of all problems of the settings and the files."""

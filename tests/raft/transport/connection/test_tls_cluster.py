@@ -5,10 +5,11 @@ from __future__ import annotations
 import json
 from dataclasses import replace
 from pathlib import Path
+from typing import Any
 
 import pytest
 
-from raftify import Config, Raft, TlsConfig, create_client
+from raftify import Config, MemStorage, Raft, TlsConfig, create_client
 from raftify.cli.main import EXIT_FAILED, EXIT_OK, EXIT_USAGE
 from raftify.errors import (
     CertificateRejected,
@@ -18,6 +19,7 @@ from raftify.errors import (
 from tests.raft.tls_cluster import TlsCluster
 from tests.support.certificates import Authority
 from tests.support.cli_process import CliProcess
+from tests.support.machines import Tally
 from tests.support.ports import free_address
 
 pytestmark = pytest.mark.real
@@ -152,3 +154,23 @@ async def test_a_member_with_the_certificate_of_another_node_is_rejected(
             await third.raft.propose(b"by the third", timeout=2)
         await cluster.nodes[2].raft.read_index()
         assert not first_node.machine.counts["by the third"]
+
+
+@pytest.mark.parametrize(
+    ("settings", "warning"),
+    [
+        ({"require_client_cert": False, "node_name": ""}, "require_client_cert is off"),
+        ({"node_name": ""}, "without node_name"),
+        ({"read_only_names": ("*.viewer",)}, "without admin_names"),
+        ({"client_names": ("*.client.raft",)}, "'*.client.raft' in client_names matches node_name"),
+        ({"admin_names": ("*.org",), "client_names": ("*.shop.org",)}, "matches admin_names"),
+        ({"admin_names": ("ann.org",), "client_names": ("*.org",)}, ""),
+    ],
+)
+async def test_a_node_warns_if_its_settings_do_not_separate_roles(
+    authority: Authority, caplog: pytest.LogCaptureFixture, settings: dict[str, Any], warning: str
+) -> None:
+    tls = authority.tls("a", "a.raft", **{"node_name": "{name}.raft", **settings})
+    async with Raft.bootstrap(1, free_address(), MemStorage(), Tally(), Config(tls=tls)):
+        assert ("do not separate roles" in caplog.text) == bool(warning)
+        assert warning in caplog.text
