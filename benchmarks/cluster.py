@@ -136,6 +136,16 @@ async def exporter(run: Run, cluster: Cluster) -> None:
         run.results.add_target(f"exporter on / off, {count:,} in flight", ratio, 0.97)
 
 
+async def start(run: Run) -> None:
+    table = run.results.table("Start", "Each time includes the start of Python.")
+    began = perf_counter()
+    async with run.cluster() as cluster:
+        table.record("three nodes, until a leader", {"ms": 1000 * (perf_counter() - began)})
+        began = perf_counter()
+        await cluster.load(await cluster.client(), "write", 1, 0.001)
+        table.record("a client, until its first write", {"ms": 1000 * (perf_counter() - began)})
+
+
 PARTS: dict[str, Callable[[Run, Cluster], Awaitable[None]]] = {
     "local": partial(writes, "local"),
     "client": partial(writes, "client"),
@@ -152,6 +162,10 @@ async def measure(run: Run) -> None:
             async with run.cluster() as cluster:
                 for part in parts * run.rounds:
                     await part(run, cluster)
+    if "start" in run.arguments.only:
+        with run.part("start"):
+            for _ in range(run.rounds):
+                await start(run)
     if "lease" in run.arguments.only:
         await other_reads(run, "leader with lease", lease_reads=True)
     if "coroutine" in run.arguments.only:
@@ -181,7 +195,7 @@ async def profile(run: Run) -> None:
 
 def main() -> int:
     parser = create_parser(
-        "cluster", __doc__, [*PARTS, "lease", "coroutine", "exporter"], seconds=1.2
+        "cluster", __doc__, [*PARTS, "lease", "coroutine", "exporter", "start"], seconds=1.2
     )
     parser.set_defaults(only=[*PARTS, "lease", "coroutine"])  # the exporter needs more rounds
     parser.add_argument(

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import argparse
 import asyncio
+import os
 from collections.abc import Callable, Collection, Coroutine, Iterator
 from contextlib import AbstractAsyncContextManager, contextmanager
 from pathlib import Path
@@ -11,6 +12,7 @@ from pathlib import Path
 from benchmarks.driver import Cluster, InvalidRun, Program
 from benchmarks.results import Results
 from examples.support.children import TOP, ChildFailed
+from raftify.raft.config.secret import generate_secret
 
 _METHOD = (
     "All processes run on one machine and use the loopback interface. Unless noted otherwise, a "
@@ -38,6 +40,7 @@ def create_parser(
     add("--rounds", type=int, default=3, help="number of rounds (default: %(default)s)")
     add("--seconds", type=float, default=seconds, help=f"for each measurement (default: {seconds})")
     add("--quick", action="store_true", help="one very short round, to test the program")
+    add("--secret", action="store_true", help="protect the clusters of raftify with a secret")
     # The default temporary directory is not used for the data, because it may be in memory.
     add(
         "--results", type=Path, default=TOP / "bench-results", metavar="DIR",
@@ -59,7 +62,11 @@ class Run:
         self.seconds: float = 0.02 if arguments.quick else arguments.seconds
         self.directory: Path = arguments.results.resolve()
         self._options = {"storage": arguments.storage} if "storage" in arguments else {}
-        self.results = Results(rounds=self.rounds, seconds=self.seconds, **self._options)
+        # All nodes and clients inherit the variable.
+        os.environ["RAFTIFY_SECRET"] = generate_secret() if arguments.secret else ""
+        os.environ.pop("RAFTIFY_SECRET_FILE", None)
+        shown = self._options | ({"protection": "secret"} if arguments.secret else {})
+        self.results = Results(rounds=self.rounds, seconds=self.seconds, **shown)
         self.results.notes.append(_METHOD)
 
     def cluster(self, size: int = 3, **options: object) -> AbstractAsyncContextManager[Cluster]:
