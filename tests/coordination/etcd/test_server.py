@@ -30,7 +30,8 @@ from raftify.coordination.store.key_values import KeyValueStore as Store
 from raftify.coordination.store.operations import DeleteRange, LeaseInfo, Put
 from raftify.coordination.store.quota import Limits
 from raftify.errors import AddressInUse
-from raftify.raft.transport.connection.authority import Authority
+from raftify.raft.config.secret import generate_secret
+from raftify.raft.transport.connection.authority import Authority, issue_from_secret
 from raftify.raft.transport.connection.tls import channel_credentials
 from tests.coordination.etcd.blocking_client import fails, op_get, op_put, stub
 from tests.support.http import CHUNKED, read_until_closed
@@ -111,6 +112,18 @@ async def server(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> AsyncItera
     async with AsyncExitStack() as stack:
         yield Server(stack, tmp_path / "data")
     assert not [each for each in caplog.get_records("call") if each.levelno >= logging.ERROR]
+
+
+async def test_clients_of_etcd_use_a_certificate_from_the_secret(server: Server) -> None:
+    """Both clients check the host of the node, as `etcdctl` does."""
+    secret = generate_secret()
+    await server.start(secret=secret)
+    directory = server.path.with_name("certs")
+    await server.use_certificate(issue_from_secret([secret], directory, "a", "read-only", days=1))
+    assert await server.call("Range", pb.RangeRequest(key=b"a")).code() is Code.OK
+    assert await server.call("Put", pb.PutRequest(key=b"a")).code() is Code.PERMISSION_DENIED
+    assert (await server.post("kv/range", '{"key": "YQ=="}'))[0] == 200
+    assert (await server.post("kv/put", '{"key": "YQ=="}'))[0] == 403
 
 
 async def test_a_read_only_client_of_etcd_cannot_write(server: Server) -> None:

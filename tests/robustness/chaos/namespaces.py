@@ -18,7 +18,8 @@ import sys
 
 from tests.support.network.interface import Network
 
-_ENTERED = "RAFTIFY_CHAOS_ENTERED"
+#: Without the prefix RAFTIFY_, because `Config.load` would read it as a setting.
+_ENTERED = "CHAOS_ENTERED"
 _BRIDGE = "chaos0"
 _PORT = 7000
 #: A hardware address that no machine has.

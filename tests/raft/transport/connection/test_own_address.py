@@ -114,6 +114,13 @@ async def test_nodes_behind_published_ports(tmp_path: Path) -> None:
 
 
 @pytest.mark.real
+async def test_the_transport_refuses_an_open_port_at_the_resolved_address() -> None:
+    transport = GrpcTransport(f"0:{free_port()}", Config(), LOGGER)
+    with pytest.raises(ConfigError, match=r"anyone who reaches 0\.0\.0\.0"):
+        await transport.start(FakeNode(1))
+    await transport.stop(grace=0)
+
+
 async def test_the_advertised_name_need_not_be_known_locally() -> None:
     raft = Raft.bootstrap(
         1, "unknown.invalid:7171", MemStorage(), Tally(), make_config(insecure=True),
