@@ -52,7 +52,7 @@
     |   +-- PeerRejected                the handshake failed: cluster or node id do not match
     |   |   +-- NodeRemoved             this node was removed from the cluster
     |   |   +-- StoreIdMismatch         the node id is known with another store
-    |   |   +-- CertificateRejected     a TLS certificate is missing or invalid
+    |   |   +-- CertificateRejected     a secret or certificate is missing or wrong
     |   |   +-- CallNotImplemented      the release of the node does not have this call
     |   +-- MalformedMessage            received bytes cannot be decoded
     +-- NodeStopped                     the node is not running
@@ -369,7 +369,7 @@ class StoreIdMismatch(PeerRejected):
 
 
 class CertificateRejected(PeerRejected):
-    """One side does not trust the certificate of the other, or only one side uses TLS."""
+    """One side does not trust the certificate of the other, or has another secret or none."""
 
     #: True if the caller has found that the certificate of the node has expired.
     has_expired = False

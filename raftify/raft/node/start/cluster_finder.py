@@ -239,7 +239,8 @@ class ClusterFinder:
         answers = self.discovery.answers(max_age=_LISTEN).values()
         callers = self._callers_with_data()
         if plan is None:
-            self._wait_for(missing)
+            is_rejected = any(map(self.discovery.rejections.get, self.discovery.addresses))
+            self._wait_for(missing, needs_operator=is_rejected)
         elif callers:
             self._wait_for(f"the cluster of {', '.join(callers)}, which called this node")
         elif self._has_found_cluster and settings.addresses == (state.address,):

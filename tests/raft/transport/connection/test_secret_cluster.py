@@ -117,8 +117,14 @@ async def test_the_coordination_service_takes_the_secret(tmp_path: Path) -> None
     ids=["another", "none", "only the caller"],
 )
 async def test_a_caller_with_the_wrong_secret_learns_why(
-    tmp_path: Path, of_cluster: str | None, own: str | None, reason: str
+    tmp_path: Path,
+    of_cluster: str | None,
+    own: str | None,
+    reason: str,
+    caplog: pytest.LogCaptureFixture,
+    monkeypatch: pytest.MonkeyPatch,
 ) -> None:
+    monkeypatch.setattr("raftify.raft.node.start.cluster_finder._LOG_DELAY", 0)
     first = free_address()
     async with Raft.bootstrap(1, first, MemStorage(), Tally(), secret=of_cluster):
         async with create_client(first, secret=own, timeout=3600) as client:
@@ -129,6 +135,7 @@ async def test_a_caller_with_the_wrong_secret_learns_why(
         async with Raft.open(Tally(), **options) as raft:
             await waits_because(raft, reason)
             assert not raft.get_peers()
+    assert any(reason in each.message for each in caplog.records if each.levelname == "WARNING")
 
 
 async def waits_because(raft: Raft[Tally], reason: str) -> None:

@@ -20,7 +20,7 @@ from raftify.errors import (
 )
 from raftify.raft.config import Config, TlsConfig
 from raftify.raft.transport import connect
-from raftify.raft.transport.connection.tls import files_of
+from raftify.raft.transport.connection.tls import CertificateFiles, files_of
 from raftify.raft.transport.interface import Handshake
 from tests.raft.transport.fakes import (
     LOGGER,
@@ -214,6 +214,7 @@ def replace_files(authority: Authority, name: str, *names: str, **how: Any) -> N
 def load_without_check(tls: TlsConfig) -> None:
     """Let running nodes load the files of `tls` without checking their validity."""
     files = files_of(tls)
+    assert isinstance(files, CertificateFiles)
     files._pem = files._read(files.current().version + 1)
 
 
