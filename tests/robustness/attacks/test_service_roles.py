@@ -126,9 +126,9 @@ async def test_a_session_belongs_to_the_name_in_the_certificate(tmp_path: Path, 
         first, later = (REQUEST.pack(SESSION_PREFIX, session, n, n) + call for n in (0, 5))
         result = await ann[1](first)
         claimed = Caller("ann.client.raftify", is_administrator=False).owner
-        for send, entry in itertools.product(eve, (first, later)):
+        for send, entry, owner in itertools.product(eve, (first, later), (claimed, bytes(8))):
             with pytest.raises(SessionExpired):
-                await send(with_owner(entry, claimed))
+                await send(with_owner(entry, owner))
         assert {await send(first) for send in ann} == {result}
 
         # The session of a node stays valid whether the node leads or not.
