@@ -121,6 +121,7 @@ async def test_the_transport_refuses_an_open_port_at_the_resolved_address() -> N
     await transport.stop(grace=0)
 
 
+@pytest.mark.real
 async def test_the_advertised_name_need_not_be_known_locally() -> None:
     raft = Raft.bootstrap(
         1, "unknown.invalid:7171", MemStorage(), Tally(), make_config(insecure=True),
