@@ -19,6 +19,7 @@ from msgspec import msgpack
 from raftify.coordination.store.lease_table import LeaseTable, StoredLease
 from raftify.coordination.store.operations import (
     ALL,
+    MAX_REQUEST_BYTES,
     Compare,
     DeleteRange,
     EventPage,
@@ -70,6 +71,8 @@ _MAX_GATEWAYS: Final = 1024
 _FEW_KEYS: Final = 100
 #: The size of a lease's id in a response.
 _ID_BYTES: Final = 16
+#: A key counts at most twice, and with less than 1 KiB more.
+_MAX_PUT_BYTES: Final = 2 * MAX_REQUEST_BYTES + 1024
 MAX_TTL: Final = 9e9
 #: A recovered cluster skips these revisions, because the lost members may have used them.
 _RECOVERY_STEP: Final = 10**9
@@ -200,7 +203,9 @@ class KeyValueStore:
     def put(self, request: Put) -> OpResult:
         validate_put(request)
         self._check_put(request)
-        self._check_space(self._growth(request))
+        # Optimized: far from the quota, an upper bound of the growth is sufficient.
+        if self.data_bytes + _MAX_PUT_BYTES > self.limits.data_bytes:
+            self._check_space(self._growth(request))
         return self._put(request, self._next_revision())
 
     def delete(self, request: DeleteRange) -> OpResult:
