@@ -132,9 +132,9 @@ spec:
             timeoutSeconds: 2
           # No CPU limit: a throttled leader causes elections.
           resources:
-            requests: {cpu: 500m, memory: 2Gi}
-            # The largest memory use with the default limits; see docs/operations/deployment.md.
-            limits: {memory: 2Gi}
+            requests: {cpu: 500m, memory: 1Gi}
+            # The largest memory use with the default limits; see docs/operations/memory.md.
+            limits: {memory: 2560Mi}
           securityContext:
             allowPrivilegeEscalation: false
             readOnlyRootFilesystem: true
