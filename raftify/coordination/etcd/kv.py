@@ -37,6 +37,8 @@ _MIN_TTL: Final = 2
 _MAX_RENEWALS: Final = 512
 _MAX_WAITING: Final = 10_000
 _BACKLOG: Final = 16
+#: Memory of a waiting request. The request of a running renewal needs more, but they are fewer.
+_WAITING_BYTES: Final = 2048
 #: Seconds without a request after which a backlog is complete, and the longest wait for that.
 _PAUSE: Final = 0.01
 _MAX_READ_TIME: Final = 0.5
@@ -208,6 +210,7 @@ async def keep_alive(call: EtcdCall, _: object) -> None:
                 if not waiting[response.ID]:
                     del waiting[response.ID]
                 requests.task_done()
+                call.context.keep(-_WAITING_BYTES)
 
     async with asyncio.TaskGroup() as tasks:
         responding = tasks.create_task(respond())
@@ -215,7 +218,10 @@ async def keep_alive(call: EtcdCall, _: object) -> None:
             received.set()
             if request.ID not in waiting or len(waiting) < _BACKLOG:
                 waiting[request.ID] += 1
+                call.context.keep(_WAITING_BYTES)
                 await requests.put(request.ID)
+                if requests.qsize() > _BACKLOG:
+                    await call.context.wait_for_room()
             else:
                 call.member.batcher.throttle()
         await requests.join()

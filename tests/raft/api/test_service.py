@@ -275,7 +275,7 @@ async def test_a_stream_ends_before_the_transport_stops(cluster: SimulatedCluste
         await reading
 
 
-@simulated(1, machine=Journal, max_client_calls=4)
+@simulated(1, machine=Journal, max_client_calls=2)
 async def test_streams_have_limits(cluster: SimulatedCluster) -> None:
     service = JournalService((await cluster.leader()).raft)
     async with cluster.client() as client:

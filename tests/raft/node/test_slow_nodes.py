@@ -195,6 +195,14 @@ async def test_the_log_of_an_isolated_leader_is_bounded(cluster: SimulatedCluste
     assert set(await propose_many(await cluster.leader(), 50, size=900)) == {"bytes"}
 
 
+@simulated(raft_config=SMALL_LIMITS)
+async def test_large_proposals_leave_room_for_small_ones(cluster: SimulatedCluster) -> None:
+    leader = await cluster.leader()
+    cluster.network.isolate(leader.name)
+    assert Overloaded.__name__ in await propose_many(leader, 30, size=4990, timeout=0.5)
+    assert list(await propose_many(leader, 1, size=900, timeout=0.5)) == [DeadlineExceeded.__name__]
+
+
 @simulated(max_proposal_bytes=3 << 20, max_grpc_message_bytes=4 << 20)
 async def test_entries_of_the_maximum_size(cluster: SimulatedCluster) -> None:
     """Bug 45: the entry is larger than max_size_per_msg. One more byte is rejected."""

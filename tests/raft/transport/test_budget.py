@@ -12,7 +12,7 @@ import pytest
 from raftify.errors import OutcomeUnknown, Overloaded
 from raftify.raft.config import Config
 from raftify.raft.transport import connect
-from raftify.raft.transport.incoming import budget
+from raftify.raft.transport.incoming import budget, propose_server
 from raftify.raft.transport.interface import RemoteNode
 from raftify.raft.wire import raft_service_pb2 as pb
 from tests.raft.transport.fakes import PATIENCE, Machines, Running
@@ -122,6 +122,34 @@ async def test_a_caller_with_incomplete_requests_is_disconnected(
     await until(lambda: attacker.is_closed)
     pending[0].set_result(b"still connected")
     assert await waiting == b"still connected"
+
+
+async def test_the_streams_of_a_caller_share_the_limit_for_proposals(
+    one: Running, remote: RemoteNode, attacker: RawConnection, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(propose_server, "MAX_PENDING", 2)
+    pending: list[asyncio.Future[bytes]] = []
+    one.node.on_propose = lambda data, future: (
+        future.set_result(data) if data else pending.append(future)
+    )
+    batch = pb.ProposeBatch(items=[pb.ProposeItem(request_id=1)] * 2).SerializeToString()
+    for _ in range(3):
+        await attacker.send_message(attacker.call("ProposeStream"), batch)
+    for count in (2, 4, 6):
+        await until(lambda count=count: len(pending) >= count)  # type: ignore[misc]
+        assert await remote.propose(b"other", timeout=PATIENCE) == b"other"
+        assert len(pending) == count
+        for future in pending[-2:]:
+            future.set_result(b"")
+
+
+async def test_the_streams_of_one_caller_leave_room_for_others(machines: Machines) -> None:
+    one = await machines.start(1, config=Config(max_client_calls=4))
+    greedy, other = await RawConnection.open(one.address), connect(one.address, CONFIG)
+    streams = [greedy.call("ReadStream") for _ in range(4)]
+    await until(lambda: sum(map(greedy.has_ended, streams)) == 2)
+    assert (await other.read_stream("", b"x", timeout=PATIENCE)).message == b"x"
+    await asyncio.gather(greedy.close(), other.close())
 
 
 async def test_a_compressed_request_is_not_expanded(one: Running, attacker: RawConnection) -> None:

@@ -99,13 +99,15 @@ class RawConnection:
 
     async def send_message(self, stream: int, message: bytes, *, missing: int = 0) -> None:
         """Send a gRPC message within the server's windows, and announce `missing` more bytes."""
-        data = memoryview(b"\0" + (len(message) + missing).to_bytes(4) + message)
-        while data and not self.has_ended(stream):
-            size = min(len(data), _FRAME_BYTES, *(_WINDOW + self._windows[s] for s in (0, stream)))
-            if size > 0:
-                self.send(frame(DATA, 0, stream, bytes(data[:size])))
-                self._windows.subtract({0: size, stream: size})
-                data = data[size:]
+        prefix, data = b"\0" + (len(message) + missing).to_bytes(4), memoryview(message)
+        while (prefix or data) and not self.has_ended(stream):
+            room = min(_FRAME_BYTES, *(_WINDOW + self._windows[s] for s in (0, stream)))
+            if room > len(prefix):
+                payload = prefix + data[: room - len(prefix)]
+                self.send(frame(DATA, 0, stream, payload))
+                self._windows.subtract({0: len(payload), stream: len(payload)})
+                prefix, data = b"", data[len(payload) - len(prefix) :]
+                await asyncio.sleep(0)  # to notice a closed connection
             else:
                 self._changed.clear()
                 await self._changed.wait()
@@ -136,6 +138,7 @@ class RawConnection:
                     self.ended.add(int.from_bytes(frame_header[5:]))
                 if kind == WINDOW_UPDATE:
                     self._windows[int.from_bytes(frame_header[5:])] += int.from_bytes(payload)
-                self._changed.set()
+                if kind in (WINDOW_UPDATE, RST_STREAM, HEADERS):
+                    self._changed.set()
                 if kind in (SETTINGS, PING) and not flags & ACK and self._has_sent:
                     self.send(frame(kind, ACK, 0, payload if kind == PING else b""))

@@ -36,6 +36,9 @@ T = TypeVar("T")
 
 #: Maximum number of proposals in one iteration of RaftLoop, so that heartbeats are not delayed.
 _MAX_PROPOSALS_PER_ITERATION: Final = 4096
+#: Larger proposals leave a sixteenth of `max_uncommitted_size` free, so that a flood of them does
+#: not keep small ones out, such as the renewals of leases.
+_SMALL_BYTES: Final = 4096
 
 
 class RequestQueue:
@@ -151,6 +154,8 @@ class RequestQueue:
         # A batch that needs the reserve is split. Only this node's program can set a term.
         use_reserve = len(terms) == 1 and terms[0] > 0 and payloads[0].startswith(RESERVE_HEADER)
         try:
+            if size > _SMALL_BYTES:
+                self._check_uncommitted(size)
             self._quota.check(size, len(proposals), use_reserve=use_reserve)
             term, index = self._propose_entries(self._clock.stamp(payloads, terms), futures)
         except (Overloaded, QuotaExceeded) as error:
@@ -169,6 +174,14 @@ class RequestQueue:
         self._clock.on_appended()
         self._broadcaster.on_sent()
         self.proposals.add_all(term, index, futures, deadlines)
+
+    def _check_uncommitted(self, size: int) -> None:
+        uncommitted = self._raw.uncommitted_size
+        if uncommitted and uncommitted + size > self._max_uncommitted_bytes * 15 // 16:
+            raise Overloaded(
+                f"{uncommitted} bytes of proposals are uncommitted, and max_uncommitted_size "
+                "allows only small ones now; retry later"
+            )
 
     def _propose_entries(
         self, payloads: Sequence[bytes], futures: Sequence[asyncio.Future[bytes]]

@@ -253,12 +253,11 @@ class ServiceHost:
     def _open(self, data: bytes) -> _Stream:
         if self._service is None:
             raise self._no_service()
-        # Each stream keeps a call waiting, and other calls need capacity, too.
-        limit = max(self._config.max_client_calls // 2, 1)
+        limit = self._config.max_client_calls  # the transport gives one caller at most half
         if len(self._reading) >= limit:
             raise Overloaded(
-                f"{self._state.label} has {limit} streams already, half of "
-                "Config.max_client_calls: share one stream in each process"
+                f"{self._state.label} has {limit} streams already (Config.max_client_calls): "
+                "share one stream in each process"
             )
         if len(self._reading) + len(self._idle) >= limit:
             _close(self._idle.pop(next(iter(self._idle))))

@@ -13,7 +13,7 @@ from collections import Counter, deque
 from collections.abc import Awaitable, Callable, Hashable
 from contextlib import suppress
 from dataclasses import dataclass, field
-from typing import Final, TypeVar
+from typing import Final, Literal, TypeVar
 
 from raftify.errors import OutcomeUnknown, Overloaded, RaftifyError
 from raftify.raft.config import Config
@@ -22,6 +22,8 @@ from raftify.raft.transport.incoming import sockets
 from raftify.raft.transport.interface import VerifiedCaller
 
 T = TypeVar("T")
+#: A "stream" is a call that waits for a message of `Service.stream`. A "probe" is a health check.
+CallKind = Literal["call", "stream", "probe"]
 
 #: A call can always hold a message of this size, so that small calls succeed during an overload.
 SMALL_BYTES: Final = 16 << 10
@@ -49,6 +51,9 @@ class _Account:
     calls: int = 0
     held: int = 0
     reserved: int = 0
+    #: The proposals of all its streams that have no result yet, and an event for a decrease.
+    proposals: int = 0
+    progress: asyncio.Event = field(default_factory=asyncio.Event)
     waiting: deque[tuple[asyncio.Future[None], ClientCall, float]] = field(default_factory=deque)
 
 
@@ -91,10 +96,10 @@ class ClientBudget:
         self._resident = sockets.resident_bytes()
         self._known_connections = 0
 
-    def admit(self, caller: VerifiedCaller, peer: str, *, is_probe: bool = False) -> ClientCall:
+    def admit(self, caller: VerifiedCaller, peer: str, kind: CallKind = "call") -> ClientCall:
         """Count a call until the current task ends, which includes the sending of its response.
 
-        Each role has its own capacity for calls, and so have health checks.
+        Each role has its own capacity for calls, and within a role each `kind`.
 
         Raises:
             Overloaded: too many calls are running.
@@ -112,8 +117,9 @@ class ClientBudget:
             connection = self._connections[peer] = _Connection(account, loop.time())
         connection.account = account
         connection.explained += _CALL_FRAMES
-        own, role = (account, is_probe), (caller.role, is_probe)
-        if not account.is_member and calls[own] >= 2 * self.config.max_client_calls - calls[role]:
+        own, role = (account, kind), (caller.role, kind)
+        capacity = self.config.max_client_calls * (2 if kind == "call" else 1)
+        if not account.is_member and calls[own] >= capacity - calls[role]:
             raise Overloaded(
                 f"this node already serves {calls[role]} client calls, {calls[own]} of them for "
                 "this caller (Config.max_client_calls): retry later, or use fewer concurrent calls"
@@ -258,7 +264,7 @@ class ClientBudget:
 class ClientCall:
     """The bytes of one call or stream. `ClientBudget.admit` creates it."""
 
-    __slots__ = ("_budget", "_connection", "_request", "_response", "account", "peer")
+    __slots__ = ("_budget", "_connection", "_kept", "_request", "_response", "account", "peer")
 
     def __init__(
         self, budget: ClientBudget, account: _Account, connection: _Connection, peer: str
@@ -267,7 +273,7 @@ class ClientCall:
         self._connection = connection
         self.account = account
         self.peer = peer
-        self._request = self._response = 0
+        self._request = self._response = self._kept = 0
 
     @property
     def has_room(self) -> bool:
@@ -287,6 +293,11 @@ class ClientCall:
         self._budget.held += size
         if size < 0:
             self._budget.wake()
+
+    def keep(self, size: int) -> None:
+        """Like `add`, but the end of the call releases the bytes."""
+        self._kept += size
+        self.add(size)
 
     def refusal(self, *, has_effect: bool = False) -> RaftifyError:
         reason = (
@@ -367,5 +378,5 @@ class ClientCall:
         self._budget.release(self)
 
     def end(self) -> None:
-        self._response += self._request
+        self._response += self._request + self._kept
         self.sent()

@@ -20,7 +20,8 @@ from raftify.raft.wire import raft_service_pb2 as pb
 from raftify.raft.wire.codec import error_to_wire
 
 #: Maximum number of proposals without a delivered result. The server stops reading the stream until
-#: there are fewer, and gRPC's flow control then slows the client down.
+#: there are fewer, and gRPC's flow control then slows the client down. The same limit
+#: applies to the unfinished proposals of all streams of a caller, because others wait behind them.
 MAX_PENDING: Final = 4096
 #: Size of the results in one message, unless a single one is larger.
 _RESULT_BYTES: Final = 1 << 20
@@ -125,17 +126,22 @@ class ProposeSession:
         self._results_ready.set()
 
     async def _read_batch(self, read: Callable[[], Awaitable[object]]) -> bool:
-        call = self._call
+        call, account = self._call, self._call.account
         if not isinstance(data := await call.read(read), bytes):
             return False
         items = decode_request(pb.ProposeBatch.FromString, "ProposeStream", data).items
-        size = len(data) + len(items) * _PARSED_BYTES if len(items) > MAX_PENDING else 0
+        size = len(data) + len(items) * _PARSED_BYTES
         del data
+        if len(items) <= MAX_PENDING > account.proposals:
+            size = 0  # the batch does not wait
         call.add(size)
         try:
             for begin in range(0, len(items), MAX_PENDING):
                 if begin:
                     await self._wait_for_capacity()
+                while account.proposals >= MAX_PENDING and call.has_room and not self._is_member:
+                    account.progress.clear()
+                    await account.progress.wait()
                 if call.is_far_above_share and not self._is_member:
                     raise call.refusal()  # even the refusals of its proposals need memory
                 self._submit(items[begin : begin + MAX_PENDING])
@@ -178,6 +184,7 @@ class ProposeSession:
             requests.append((item.request_id, len(data), future))
             size += len(data)
         self._count(len(requests), size)
+        self._call.account.proposals += len(requests)
         # The entries of a batch are usually applied together.
         timer = future.get_loop().call_later(_BATCH_WAIT, self._end_batch, future)
         self._batches[future] = (requests, timer)
@@ -193,7 +200,7 @@ class ProposeSession:
 
     def _collect(self, requests: list[_Request], _done: object = None) -> None:
         """Take the available results, and wait for each other one."""
-        change = 0
+        change, before = 0, len(self._results)
         for request in requests:
             request_id, size, future = request
             result: bytes | BaseException
@@ -217,6 +224,8 @@ class ProposeSession:
                 (request_id, result if isinstance(result, bytes) else error_to_wire(result))
             )
         self._count(0, change)
+        self._call.account.proposals -= len(self._results) - before
+        self._call.account.progress.set()
         self._results_ready.set()
         if self._has_ended:
             self._drop_results()

@@ -20,7 +20,7 @@ from raftify.raft.transport.connection.channel import max_reassembled_bytes
 from raftify.raft.transport.connection.rpc_errors import RpcContext, abort
 from raftify.raft.transport.connection.trust import identify
 from raftify.raft.transport.incoming.admission import INSTALL_SNAPSHOT, MESSAGES, PeerStreamLimiter
-from raftify.raft.transport.incoming.budget import ClientBudget, ClientCall
+from raftify.raft.transport.incoming.budget import CallKind, ClientBudget, ClientCall
 from raftify.raft.transport.incoming.health_service import health_methods
 from raftify.raft.transport.incoming.propose_server import ProposeSession
 from raftify.raft.transport.incoming.services import CallContext, ServiceRouter
@@ -46,7 +46,7 @@ from raftify.raft.transport.protocol.handshake import (
     read_handshake,
     wants_forwarding,
 )
-from raftify.raft.transport.protocol.rpcs import PROPOSE, QUERY, RPCS, A, Q, Rpc
+from raftify.raft.transport.protocol.rpcs import PROPOSE, QUERY, READ_STREAM, RPCS, A, Q, Rpc
 from raftify.raft.wire import raft_service_pb2 as pb
 from raftify.raft.wire.framing import Reassembler, unpack_batch
 from raftify.raft.wire.raft_service_pb2_grpc import RaftServiceServicer
@@ -98,7 +98,7 @@ class RaftServicer(RaftServiceServicer):
         self._closing = False
         self.services = ServiceRouter(self, self._admit_reader, config, logger)
         # Health checks have their own limit: a probe must not fail because the node is busy.
-        admit_probe = partial(self._admit_reader, is_probe=True)
+        admit_probe = partial(self._admit_reader, kind="probe")
         self.health = ServiceRouter(self, admit_probe, config, logger, health_methods(service))
 
     def admission(self, name: str, context: RpcContext) -> ClientCall:
@@ -108,16 +108,17 @@ class RaftServicer(RaftServiceServicer):
             Overloaded: too many calls are running.
             PeerRejected, PermissionDenied: see `authorize`.
         """
-        return self._budget.admit(self._authorize(RPCS[name], context), context.peer())
+        caller = self._authorize(rpc := RPCS[name], context)
+        return self._budget.admit(
+            caller, context.peer(), "stream" if rpc is READ_STREAM else "call"
+        )
 
     @contextmanager
-    def _admit_reader(
-        self, context: CallContext, *, is_probe: bool = False
-    ) -> Iterator[ClientCall]:
+    def _admit_reader(self, context: CallContext, kind: CallKind = "call") -> Iterator[ClientCall]:
         """Check and count a call of `services`. End it when its caller may no longer read."""
         caller = self._authorize(QUERY, context)
         with self._until_revoked(context, QUERY):
-            yield self._budget.admit(caller, context.peer(), is_probe=is_probe)
+            yield self._budget.admit(caller, context.peer(), kind)
 
     def check_writer(self, context: CallContext) -> None:
         """Raise PermissionDenied unless the caller may propose."""

@@ -59,6 +59,8 @@ class ServiceCall:
         self.invocation_metadata = context.invocation_metadata
         self.peer = context.peer
         self.wait_for_room = call.wait_for_room
+        #: Counts further memory of the call in bytes. A negative size releases it.
+        self.keep = call.keep
         #: The method has called `ServiceRouter.check_writer`.
         self.is_write = False
 
