@@ -1,0 +1,30 @@
+"""The formula in docs/operations/memory.md. For longer runs see `memory.py`."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import pytest
+
+from raftify import Config
+from tests.robustness.attacks.memory import attack_service, documented_terms
+
+MIB = 1 << 20
+
+
+def test_the_formula_has_the_default_settings() -> None:
+    (terms, total), config = documented_terms(), Config()
+    log = config.entry_cache_bytes + config.raft_config.max_uncommitted_size
+    assert terms["Log"] * MIB == log + 2 * config.max_send_queue_bytes + 64 * MIB
+    assert terms["Messages"] * MIB == 4 * config.max_client_bytes
+    assert terms["Calls"] == round((2 * config.max_client_calls + 3_000) * 96 / 1024)
+    assert sum(terms.values()) == total
+
+
+@pytest.mark.real
+@pytest.mark.long
+@pytest.mark.timeout(400)
+@pytest.mark.skipif(not Path("/proc/self/fd").exists(), reason="measures by /proc")
+async def test_a_client_cannot_exceed_the_documented_memory(tmp_path: Path) -> None:
+    outcome = await attack_service(tmp_path, seconds=30)
+    assert max(outcome.peaks.values()) < documented_terms()[1], outcome.peaks
