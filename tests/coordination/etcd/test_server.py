@@ -33,8 +33,9 @@ from raftify.errors import AddressInUse
 from raftify.raft.config.secret import generate_secret
 from raftify.raft.transport.connection.authority import Authority, issue_from_secret
 from raftify.raft.transport.connection.tls import channel_credentials
-from tests.coordination.etcd.blocking_client import fails, op_get, op_put, stub
+from tests.coordination.etcd.blocking_client import fails, op_get, op_put
 from tests.support.http import CHUNKED, read_until_closed
+from tests.support.network.etcd_stub import stub
 from tests.support.ports import free_address
 from tests.support.quick_start import quick_start  # noqa: F401 - a fixture
 
@@ -395,6 +396,7 @@ async def test_only_a_backlog_of_renewals_drops_repetitions(leases: int, respons
     receive = AsyncMock(side_effect=[*(pb.LeaseKeepAliveRequest(ID=i) for i in ids * 3), None])
     call = Mock(receive=receive, send=AsyncMock(), header=lambda _: None)
     call.writer().call = AsyncMock(return_value=LeaseInfo(1, 1, 10, 10))
+    call.context.wait_for_room = AsyncMock()
     await kv.keep_alive(call, None)
     assert [each.args[0].ID for each in call.send.await_args_list] == ids * responses
     assert call.member.batcher.throttle.called == (responses == 1)

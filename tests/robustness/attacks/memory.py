@@ -24,10 +24,10 @@ from raftify.coordination.start import connect
 from raftify.errors import QuotaExceeded
 from raftify.raft.transport.connection.authority import Authority
 from raftify.raft.transport.connection.tls import channel_credentials
-from tests.coordination.etcd.blocking_client import stub
 from tests.robustness.attacks import memory_attacks
 from tests.robustness.process_metrics import memory_of
 from tests.support.arguments import positive
+from tests.support.network.etcd_stub import stub
 from tests.support.ports import free_address
 from tests.support.programs import TOP, end, program
 

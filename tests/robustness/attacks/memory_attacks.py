@@ -28,9 +28,9 @@ from raftify.coordination.store.operations import Range, Txn, TxnOp
 from raftify.raft.sessions import REQUEST, SESSION_PREFIX
 from raftify.raft.transport.connection.tls import channel_credentials
 from raftify.raft.wire import raft_service_pb2 as pb
-from tests.coordination.etcd.blocking_client import stub
 from tests.support.attacks.fuzz_data import field
 from tests.support.attacks.raw_http2 import DATA, RawConnection, frame
+from tests.support.network.etcd_stub import stub
 
 MIB = 1 << 20
 #: The runner stores a value of this size under each key. A range of all has 6 MB.
