@@ -17,7 +17,7 @@ from types import NoneType, UnionType
 from typing import Any, Literal, Union, get_args, get_origin, get_type_hints
 
 from google.protobuf.descriptor import FieldDescriptor
-from msgspec import Raw, msgpack
+from msgspec import MsgspecError, Raw, msgpack
 
 from tests.support.attacks.fuzz_data import corrupted, some_bytes, some_number
 
@@ -212,7 +212,7 @@ def _changed(random: Random, plain: Any, *, is_json: bool) -> Any:
         data = data[: random.randrange(len(data) + 1)] + text(random).encode()
         return msgpack.Ext(plain.code, data if chance(random, 0.3) else _like(random, plain.data))
     if isinstance(plain, bytes) and chance(random, 0.8):
-        with suppress(ValueError, TypeError, RecursionError):  # it can contain MessagePack, too
+        with suppress(MsgspecError, ValueError, TypeError, RecursionError):  # if it is no value
             msgpack.decode(plain, type=Raw)
             return msgpack.encode(_changed(random, msgpack.decode(plain), is_json=False))
     if type(plain) in (int, float, str, bytes) and chance(random, 0.5):
