@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import json
 import math
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
 from functools import cache
 from io import BytesIO
@@ -98,14 +98,15 @@ def value(random: Random, hint: Any, known: Sequence[bytes] = (), depth: int = 0
             names = [random.choice([*hints])]
             hints = {name: get_args(hints[name])[0] for name in names}
         return kind(**{name: value(random, hints[name], known, depth + 1) for name in names})
-    return {
+    scalars: dict[object, Callable[[], object]] = {
         NoneType: lambda: None,
         bool: lambda: chance(random, 0.5),
         int: lambda: -(number(random) >> 1) if chance(random, 0.05) else number(random),
         float: lambda: random.choice(_FLOATS if chance(random, 0.3) else _FLOATS[:4]),
         str: lambda: text(random),
         bytes: lambda: key(random, known),
-    }[kind]()
+    }
+    return scalars[kind]()
 
 
 def message(random: Random, kind: Any, known: Sequence[bytes] = ()) -> Any:

@@ -144,18 +144,17 @@ _TIMES = (
 def call(random: Random) -> tuple[Method, bytes]:
     """Return a method of `Shop` and a call, which can be invalid."""
     name = random.choice(("a", "b", "x" * 199, "\0" * 250, "x" * 505, text(random)))
-    method_name, *args = random.choice(
-        [
-            ("put", name, {"a": [1, (2.0, {b""})], 1: _NOW}),
-            ("take", name),
-            ("book", _NOW, 1 << random.choice((0, 70, 1100)), b""),
-            ("drop", name, random.choice((None, "b", "y" * 600))),
-            ("later", random.choice(_TIMES), name),
-            ("send", 1.0),
-            ("cancel", name),
-            ("get", name),
-        ]
-    )
+    calls: list[tuple[Any, ...]] = [
+        ("put", name, {"a": [1, (2.0, {b""})], 1: _NOW}),
+        ("take", name),
+        ("book", _NOW, 1 << random.choice((0, 70, 1100)), b""),
+        ("drop", name, random.choice((None, "b", "y" * 600))),
+        ("later", random.choice(_TIMES), name),
+        ("send", 1.0),
+        ("cancel", name),
+        ("get", name),
+    ]
+    method_name, *args = random.choice(calls)
     method = (SHOP.commands | SHOP.queries)[method_name]
     data = changed_msgpack(random, method.encode_call(args, {}), 0.3)
     if chance(random, 0.3):
@@ -250,7 +249,7 @@ def filled_shop() -> tuple[Replica, list[bytes]]:
 
     run()
     session_id = int.from_bytes(run(OPENING)[0])
-    calls = [
+    calls: list[tuple[Any, ...]] = [
         *(("put", name, [1, _NOW]) for name in "abc"),
         *(("drop", "b", "c"), ("take", "c"), ("book", _NOW, 1, b""), ("send", 1.0)),
         ("later", _NOW, "a"),

@@ -109,7 +109,7 @@ def metadata(random: Random) -> None:
     pairs = [*handshake.peer_metadata(own), (handshake.LIMIT_KEY, "1")]
     for _ in steps(random, 4):
         name, old = pairs.pop(random.randrange(len(pairs)))
-        forged = damaged(random, f"{old}".encode(), 1).decode(errors="replace")
+        forged = damaged(random, str(old).encode(), 1).decode(errors="replace")
         if chance(random, 0.9):
             pairs.append((name, random.choice((text(random), forged, f"{number(random)}", b""))))
     handshake.wants_forwarding(pairs)
