@@ -119,9 +119,9 @@ def administration(random: Random) -> None:
 
 
 def answers(random: Random) -> None:
-    """Forged responses of RPCs cause only typed errors. Those of a stranger stop no member."""
+    """Forged responses of RPCs cause only typed errors. Those of a non-member stop no member."""
     serve, forgeries = rpcs.Rpc.serve, steps(random, 16)
-    use = random.choice((_call_as_client, _start_machines, _start_machines, _meet_a_stranger))
+    use = random.choice((_call_as_client, _start_machines, _start_machines, _ask_a_non_member))
 
     async def forge(rpc: rpcs.Rpc[Any, Any], api: Any, *args: Any) -> Any:
         response = await serve(rpc, api, *args)
@@ -174,17 +174,17 @@ async def _start_machines(random: Random, cluster: SimulatedCluster[Any], liars:
         await machines[1].raft.ready(timeout=6)
 
 
-async def _meet_a_stranger(_: Random, cluster: SimulatedCluster[Any], liars: list[Any]) -> None:
+async def _ask_a_non_member(_: Random, cluster: SimulatedCluster[Any], liars: list[Any]) -> None:
     """Any caller can make a member ask an address."""
-    [member], stranger = await cluster.start(1, first_leader=1), cluster.new_machine()
-    set_known([stranger], [stranger])
-    stranger.start()
-    liars.append(stranger)
-    await member.call(lambda _: member.runtime.api.discover(stranger.address, "uid", timeout=1))
+    [member], other = await cluster.start(1, first_leader=1), cluster.new_machine()
+    set_known([other], [other])
+    other.start()
+    liars.append(other)
+    await member.call(lambda _: member.runtime.api.discover(other.address, "uid", timeout=1))
     await asyncio.sleep(5)
     await member.raft.read_index()
-    if stranger.running:
-        await stranger.stop()
+    if other.running:
+        await other.stop()
 
 
 def _rpc_request(random: Random, rpc: rpcs.Rpc[Any, Any]) -> Any:
