@@ -169,6 +169,8 @@ class AttackedService(AsyncExitStack):
                         return None
                     if error.code() not in _REPEATED:
                         raise
+                    if self._phase not in ("start", "restart"):
+                        self._report(f"repeating a call after {error.details()}")
                 await asyncio.sleep(0.1)
 
         return await self._timed(repeat(), patience)

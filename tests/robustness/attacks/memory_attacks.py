@@ -37,6 +37,8 @@ MIB = 1 << 20
 LARGE_KEYS = (b"large/0", b"large/1", b"large/2", b"large/3")
 VALUE = os.urandom(1_500_000)
 _RANGE = etcd.RangeRequest(key=b"large/", range_end=b"large0")
+#: The data must have reached its quota after this time.
+_FILL_SECONDS = 180
 _WATCH = "/etcdserverpb.Watch/Watch"
 #: A field that the decoders keep, although they do not know it.
 _PADDING = field(99, VALUE)
@@ -218,6 +220,22 @@ async def gateway_requests(member: Member) -> None:
             writer.transport.abort()
 
 
+async def fill_quota(member: Member) -> None:
+    """Put new keys until the service refuses even an empty value."""
+
+    async def put(value: bytes) -> None:
+        while True:
+            try:
+                await stub(channel, "Put")(etcd.PutRequest(key=os.urandom(8), value=value))
+            except grpc.aio.AioRpcError as error:
+                if "database space exceeded" in (error.details() or ""):
+                    return
+
+    async with grpc.aio.secure_channel(member.address, channel_credentials(member.tls)) as channel:
+        for size in (len(VALUE), 30_000, 500, 0):
+            await asyncio.gather(*(put(VALUE[:size]) for _ in range(8)))
+
+
 Attack = Callable[[Member], Awaitable[None]]
 ATTACKS: tuple[Attack, ...] = (
     endless_puts,
@@ -247,7 +265,10 @@ async def _run(attack: Attack, member: Member, seconds: float) -> None:
 
 
 async def attack_all(members: list[Member], seconds: float, only: str) -> None:
-    """Attack all members for `seconds`: with each attack alone, then with three at a time."""
+    """Fill the data. Then attack all members for `seconds`: each attack alone, then in threes."""
+    if not only:
+        print(fill_quota.__name__, flush=True)  # noqa: T201
+        await asyncio.wait_for(fill_quota(members[0]), _FILL_SECONDS)
     attacks = [attack for attack in ATTACKS if only in attack.__name__]
     alone = ([attack] for attack in attacks)
     mixed = (random.choices(attacks, k=3) for _ in itertools.count())
