@@ -27,8 +27,8 @@ from tests.coordination.etcd.blocking_client import (
     op_delete,
     op_get,
     op_put,
-    stub,
 )
+from tests.support.network.etcd_stub import stub
 from tests.support.ports import free_address
 
 pytestmark = [pytest.mark.long, pytest.mark.real]

@@ -29,9 +29,9 @@ from tests.robustness.process_metrics import memory_of
 from tests.support.arguments import positive
 from tests.support.network.etcd_stub import stub
 from tests.support.ports import free_address
-from tests.support.programs import TOP, end, program
+from tests.support.programs import end, program
 
-GUIDE = TOP / "docs" / "operations" / "memory.md"
+GUIDE = Path(__file__).parents[3] / "docs" / "operations" / "memory.md"
 #: Seconds for a call of the regular client. The attacker can cause an election on a busy machine.
 _PATIENCE = 30.0
 #: MiB above which a member is killed, to protect the machine.

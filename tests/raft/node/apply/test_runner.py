@@ -227,7 +227,7 @@ class Large(Tally):
 
 
 class PlainLarge(PlainTally):
-    def apply(self, data: bytes) -> bytes:
+    def apply(self, data: bytes) -> bytes:  # type: ignore[override]  # plain, as in its base
         return bytes(600_000)
 
 
