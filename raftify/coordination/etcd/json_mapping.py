@@ -20,6 +20,8 @@ def from_json(kind: type[Message], text: bytes, max_fields: int) -> bytes:
         raise MalformedMessage("a request with too many fields")
     try:
         values = {**json.loads(text or b"{}")}
+        # JSON can have an unpaired surrogate, for which the C code of protobuf raises SystemError.
+        json.dumps(values, ensure_ascii=False).encode()
         message = json_format.ParseDict(values, kind(), ignore_unknown_fields=True)
         _check_base64(kind.DESCRIPTOR, values)
         return message.SerializeToString()

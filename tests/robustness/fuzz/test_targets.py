@@ -15,6 +15,8 @@ from msgspec import msgpack
 
 from raftify import TlsConfig, errors
 from raftify.cli.objects import tables
+from raftify.coordination.etcd.etcd_pb2 import RangeRequest
+from raftify.coordination.etcd.json_mapping import from_json
 from raftify.objects.store.jobs import WAITING_COUNT
 from raftify.objects.store.pages import RecordPage
 from raftify.objects.store.records import HEAD, Changes
@@ -110,6 +112,12 @@ async def test_two_new_nodes_can_answer_with_the_same_id(cluster: SimulatedClust
             node.start()
         with pytest.raises(errors.DeadlineExceeded, match="nodes with the ids and addresses"):
             await cluster.nodes[1].raft.ready(timeout=2)
+
+
+@pytest.mark.parametrize("body", [rb'{"\ud800": 1}', rb'{"sort_order": "\ud800"}'])
+def test_a_request_of_the_gateway_can_have_invalid_unicode(body: bytes) -> None:
+    with pytest.raises(errors.MalformedMessage):
+        from_json(RangeRequest, body, 10)
 
 
 def revocations(directory: Path, **changed: bytes) -> Revocations:
