@@ -68,22 +68,9 @@ class EtcdMember:
         self.router = node.raft.services()
         self.config = self.router.config
         self.watch_count = 0
-        self._large_reads = asyncio.Semaphore(_MAX_LARGE_READS)
+        self.large_reads = asyncio.Semaphore(_MAX_LARGE_READS)
         #: The gateway converts one large response at a time, which needs ten times its size.
         self.conversion = asyncio.Lock()
-
-    async def read(self, query: Callable[[KeyValueStore, int], R], *, is_stale: bool = False) -> R:
-        """Return the result of `query(store, max_bytes)`, which can be as large as a response.
-
-        The state machine's thread finds results faster than the event loop encodes them. So only
-        a few large ones are built at a time.
-        """
-        limit = self.config.max_grpc_message_bytes
-        with suppress(operations.ResultTooLarge):
-            node = self.local if is_stale else self.node
-            return await node.read(query, min(limit, _SMALL_RESULT_BYTES))
-        async with self._large_reads:
-            return await self.local.read(query, limit)  # the state is not older than before
 
 
 @dataclass(slots=True)
@@ -103,6 +90,20 @@ class EtcdCall:
         node = self.writer()
         async with self.member.batcher:
             yield node
+
+    async def read(self, query: Callable[[KeyValueStore, int], R], *, is_stale: bool = False) -> R:
+        """Return the result of `query(store, max_bytes)`, which can be as large as a response.
+
+        The state machine's thread finds results faster than the event loop encodes them. So only
+        a few large ones are built at a time, and the callers take turns.
+        """
+        member = self.member
+        limit = member.config.max_grpc_message_bytes
+        with suppress(operations.ResultTooLarge):
+            node = member.local if is_stale else member.node
+            return await node.read(query, min(limit, _SMALL_RESULT_BYTES))
+        async with self.context.turn, member.large_reads:
+            return await member.local.read(query, limit)  # the state is not older than before
 
     def has_metadata(self, pair: tuple[str, str]) -> bool:
         return pair in tuple(self.context.invocation_metadata() or ())

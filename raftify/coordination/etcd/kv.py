@@ -136,7 +136,7 @@ def _op_response(op: TxnOp, result: OpResult) -> pb.ResponseOp:
 
 async def read_range(call: EtcdCall, request: pb.RangeRequest) -> pb.RangeResponse:
     wanted = _range(request)
-    result = await call.member.read(
+    result = await call.read(
         lambda store, size: store.read_range(wanted, size), is_stale=request.serializable
     )
     return _range_response(result, call.header(result.revision))
@@ -158,7 +158,7 @@ async def txn(call: EtcdCall, request: pb.TxnRequest) -> pb.TxnResponse:
     wanted = _txn(request)
     if wanted.is_read_only:
         flags = {op.request_range.serializable for op in (*request.success, *request.failure)}
-        result = await call.member.read(
+        result = await call.read(
             lambda store, size: store.read_txn(wanted, size), is_stale=flags == {True}
         )
     else:
@@ -249,7 +249,7 @@ async def time_to_live(
     call: EtcdCall, request: pb.LeaseTimeToLiveRequest
 ) -> pb.LeaseTimeToLiveResponse:
     try:
-        lease = await call.member.read(
+        lease = await call.read(
             lambda store, size: store.lease_info(request.ID, size, with_keys=request.keys)
         )
     except LeaseNotFound:
@@ -263,5 +263,5 @@ async def time_to_live(
 
 
 async def leases(call: EtcdCall, _: object) -> pb.LeaseLeasesResponse:
-    header, ids = await call.local_header(), await call.member.read(KeyValueStore.lease_ids)
+    header, ids = await call.local_header(), await call.read(KeyValueStore.lease_ids)
     return pb.LeaseLeasesResponse(header=header, leases=(pb.LeaseStatus(ID=i) for i in ids))

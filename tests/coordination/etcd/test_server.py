@@ -23,11 +23,12 @@ from raftify import Config, TlsConfig
 from raftify.cli.main import main
 from raftify.coordination.etcd import etcd_pb2 as pb
 from raftify.coordination.etcd import kv, watch
+from raftify.coordination.etcd.call import EtcdCall, EtcdMember
 from raftify.coordination.etcd.methods import METHODS
 from raftify.coordination.etcd.server import serve_etcd
 from raftify.coordination.member import EmbeddedMember, run_member
 from raftify.coordination.store.key_values import KeyValueStore as Store
-from raftify.coordination.store.operations import DeleteRange, LeaseInfo, Put
+from raftify.coordination.store.operations import DeleteRange, LeaseInfo, Put, ResultTooLarge
 from raftify.coordination.store.quota import Limits
 from raftify.errors import AddressInUse
 from raftify.raft.config.secret import generate_secret
@@ -275,6 +276,21 @@ async def test_large_responses_fail_unless_they_are_fragments(server: Server) ->
     await server.node.call(Store.delete, DeleteRange(b"0", b"\0"))
     assert "`fragment`" in (await whole.read()).cancel_reason
     assert [(await split.read()).fragment for _ in range(9)] == [True] * 8 + [False]
+
+
+async def test_a_large_read_does_not_wait_for_all_those_of_another_caller() -> None:
+    order = list[object]()
+
+    async def read(query: object, _limit: int) -> None:
+        order.append(query)
+        await asyncio.sleep(0)
+
+    node = Mock(read=AsyncMock(side_effect=ResultTooLarge("")), stale=lambda: Mock(read=read))
+    node.raft.services().config = Config()
+    member = EtcdMember(node, Mock())
+    flood, other = (EtcdCall(member, Mock(turn=asyncio.Lock()), None) for _ in range(2))
+    await asyncio.gather(*(flood.read(Mock()) for _ in range(50)), other.read(regular := Mock()))
+    assert order.index(regular) == 1
 
 
 async def test_progress_follows_all_events(server: Server, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -21,11 +21,12 @@ from typing import Any
 
 import grpc
 
-from raftify import TlsConfig
+from raftify import Config, RaftServiceClient, TlsConfig
 from raftify.coordination.etcd import etcd_pb2 as etcd
 from raftify.coordination.store import protocol
 from raftify.coordination.store.operations import Range, Txn, TxnOp
-from raftify.raft.sessions import REQUEST, SESSION_PREFIX
+from raftify.errors import RaftifyError
+from raftify.raft.sessions import OPEN_ENTRY, REQUEST, SESSION_PREFIX
 from raftify.raft.transport.connection.tls import channel_credentials
 from raftify.raft.wire import raft_service_pb2 as pb
 from tests.support.attacks.fuzz_data import field
@@ -107,7 +108,8 @@ class Member:
 async def unconfirmed_results(member: Member) -> None:
     """Send small transactions with results of 6 MB, in sessions that confirm none."""
     txn = _request(protocol.COMMANDS, "txn", Txn((), (TxnOp(Range(LARGE_KEYS[0])),) * 4))
-    session = random.getrandbits(63)
+    async with RaftServiceClient(member.address, config=Config(tls=member.tls)) as client:
+        session = int.from_bytes(await client.propose(OPEN_ENTRY, timeout=60))
     entries = [REQUEST.pack(SESSION_PREFIX, session, n, 1) + txn for n in range(1, 101)]
     await member.send("ProposeStream", _batch(*entries), calls=1)
 
@@ -260,7 +262,7 @@ async def _run(attack: Attack, member: Member, seconds: float) -> None:
     with suppress(TimeoutError):
         async with asyncio.timeout(seconds):
             while True:
-                with suppress(ConnectionError, ssl.SSLError):  # the node has closed the connection
+                with suppress(ConnectionError, ssl.SSLError, RaftifyError):  # the node resists
                     await attack(member)
 
 

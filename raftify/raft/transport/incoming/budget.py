@@ -55,6 +55,7 @@ class _Account:
     proposals: int = 0
     progress: asyncio.Event = field(default_factory=asyncio.Event)
     waiting: deque[tuple[asyncio.Future[None], ClientCall, float]] = field(default_factory=deque)
+    turn: asyncio.Lock = field(default_factory=asyncio.Lock)
 
 
 @dataclass(slots=True, eq=False)

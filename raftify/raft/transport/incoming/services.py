@@ -61,6 +61,8 @@ class ServiceCall:
         self.wait_for_room = call.wait_for_room
         #: Counts further memory of the call in bytes. A negative size releases it.
         self.keep = call.keep
+        #: The calls of one caller share it. Hold it while waiting for a resource of all callers.
+        self.turn = call.account.turn
         #: The method has called `ServiceRouter.check_writer`.
         self.is_write = False
 
