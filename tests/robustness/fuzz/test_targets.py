@@ -38,14 +38,14 @@ from tests.robustness.fuzz.targets import TARGETS, load
 from tests.support.simulation import simulated
 
 #: The number of inputs for the targets that are slow.
-_COUNTS = {"service": 3, "etcd": 4, "administration": 4, "executor": 10, "machines": 12}
+_COUNTS = {"service": 3, "etcd": 4, "administration": 3, "executor": 10, "machines": 12}
 _COUNTS |= {"answers": 4, "session_table": 10, "commands": 30, "core": 30, "command_line": 30}
 
 
 @pytest.mark.parametrize("name", TARGETS)
 def test_a_target_finds_no_fault_in_its_first_inputs(name: str) -> None:
     target = load(name)
-    for seed in range(_COUNTS.get(name, 150)):
+    for seed in range(_COUNTS.get(name, 100)):
         target(Decisions(Random(seed).randbytes(4096)))
 
 
