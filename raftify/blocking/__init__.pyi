@@ -26,7 +26,7 @@ from raftify.raft.api.monitor import NodeMonitor
 from raftify.raft.api.service_calls import Leadership
 from raftify.raft.client.endpoints import Connect, EndpointTracker
 from raftify.raft.client.membership import Members
-from raftify.raft.config import Config
+from raftify.raft.config import Config, TlsConfig
 from raftify.raft.config.protection import Secrets
 from raftify.raft.node.node import RaftNode
 from raftify.raft.node.shared.state import RuntimeConfig
@@ -316,7 +316,7 @@ class RaftServiceClient:
         timeout: float,
         attempt_timeout: float,
         source: random.Random,
-        has_secret: bool = False,
+        tls: TlsConfig | None = None,
     ) -> None: ...
     def add_learner(
         self,

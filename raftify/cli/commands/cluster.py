@@ -14,7 +14,6 @@ from raftify.cli.options import (
     add_address,
     add_command,
     add_group,
-    client_config,
     node_id,
     open_client,
     open_poller,
@@ -299,8 +298,7 @@ async def _remove(client: RaftServiceClient, arguments: argparse.Namespace) -> M
             )
         print_warning(f"node {missing} is not a member")
     if arguments.block:
-        config = client_config(arguments)
-        has_tls = config.tls is not None and config.secret is None
+        has_tls = (await client.inspect()).security == "tls"
         for unnamed in (i for i in ids if has_tls and not membership.peers[i].name):
             raise ConfChangeRejected(
                 f"node {unnamed} has not reported the name in its certificate: use `member block "

@@ -102,7 +102,7 @@ class Raft(MembershipChanges, ServiceCalls, Generic[Machine_co]):
 
     def __init__(self, node: RaftNode[Machine_co]) -> None:
         self._node: RaftNode[Machine_co] = node
-        self._has_secret = node.config.secret is not None
+        self._tls = node.config.tls
         self._monitor = NodeMonitor(str(node.state.address), node.config, node)
         self._task: asyncio.Task[None] | None = None
         self._block: InterruptedBlock | None = None

@@ -35,7 +35,7 @@ from raftify.raft.client.membership import MembershipChanges, first_members
 from raftify.raft.client.payloads import message as checked_message
 from raftify.raft.client.payloads import payload, payloads
 from raftify.raft.client.session import Session
-from raftify.raft.config import Config
+from raftify.raft.config import Config, TlsConfig
 from raftify.raft.config.protection import Secrets, with_arguments, with_environment
 from raftify.raft.peers import (
     Address,
@@ -113,7 +113,7 @@ def create_client(
         timeout=checked_seconds(timeout, 10.0),
         attempt_timeout=settings.request_timeout,
         source=source if source is not None else random.Random(),
-        has_secret=settings.secret is not None,
+        tls=settings.tls,
     )
 
 
@@ -147,9 +147,9 @@ class RaftServiceClient(MembershipChanges):
         timeout: float,
         attempt_timeout: float,
         source: random.Random,
-        has_secret: bool = False,
+        tls: TlsConfig | None = None,
     ) -> None:
-        self._has_secret = has_secret
+        self._tls = tls
         self._endpoints = endpoints
         self._timeout = timeout
         self._attempt_timeout = attempt_timeout

@@ -18,6 +18,7 @@ from raftify.core.types import (
 )
 from raftify.errors import ConfigError, LocalApplyPending, NotLeader
 from raftify.errors.arguments import as_list, check_bool
+from raftify.raft.config import TlsConfig
 from raftify.raft.config.secret import BLOCK_WARNING
 from raftify.raft.peers import (
     InitialRole,
@@ -28,6 +29,7 @@ from raftify.raft.peers import (
     check_node_id,
     check_peer,
 )
+from raftify.raft.transport.connection.tls import is_from_secret
 from raftify.raft.transport.interface import NodeApi
 from raftify.raft.wire.records import decode_peers, encode_peers
 
@@ -193,8 +195,8 @@ class MembershipChanges(ABC):
         OutcomeUnknown (DeadlineExceeded, LeadershipLost): the change may or may not take effect.
     """
 
-    #: True if the caller has the secret of the cluster.
-    _has_secret = False
+    #: The certificates of the caller.
+    _tls: TlsConfig | None = None
 
     @abstractmethod
     async def _ask_leader(
@@ -447,7 +449,7 @@ class MembershipChanges(ABC):
         member keeps its rights until it is removed. Block it first, so that it cannot join again in
         between. If the call is cancelled, the change may still take effect.
 
-        With a secret it logs a warning, because a holder can choose another name.
+        In a cluster with a secret it logs a warning, because a holder can choose another name.
 
         Args:
             names: see `Peer.machine_name`.
@@ -464,7 +466,7 @@ class MembershipChanges(ABC):
         for name in wanted:
             check_machine_name(name)
         check_bool("unblock", unblock)
-        if self._has_secret and not unblock:
+        if not unblock and is_from_secret(self._tls):
             logging.getLogger("raftify").warning(BLOCK_WARNING)
         return await self._ask_leader(
             lambda leader, left: leader.block_machines(wanted, unblock=unblock, timeout=left),

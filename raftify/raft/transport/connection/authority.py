@@ -42,6 +42,8 @@ _MAX_NAME_LENGTH: Final = 64
 _PRIVATE: Final = "authority"
 #: The validity of certificates that need no clock. RFC 5280 defines this end as "no expiry".
 _ALWAYS: Final = (datetime(1970, 1, 1, tzinfo=UTC), datetime(9999, 12, 31, 23, 59, 59, tzinfo=UTC))
+#: The name of a derived authority begins with this text.
+_SECRET_AUTHORITY: Final = "raftify secret "  # noqa: S105 - a name
 #: The order of the group of P-256.
 _ORDER: Final = 0xFFFFFFFF00000000FFFFFFFFFFFFFFFFBCE6FAADA7179E84F3B9CAC2FC632551
 
@@ -165,7 +167,7 @@ def _derive(secret: Secret) -> _Signer:
     )
     # TLS finds an issuer by its name, so the authorities of a list need different ones.
     key_id = x509.SubjectKeyIdentifier.from_public_key(key.public_key()).digest
-    name = _common_name(f"raftify secret {key_id[:8].hex()}")
+    name = _common_name(_SECRET_AUTHORITY + key_id[:8].hex())
     builder = _builder(name, key, 1, _ALWAYS, is_ca=True).issuer_name(name)
     return _Signer(builder.sign(key, hashes.SHA256()), key)
 
@@ -218,6 +220,14 @@ def issue_from_secret(
     directory.mkdir(mode=0o700, parents=True, exist_ok=True)
     # `TlsConfig.directory` requires a revocation list.
     return _write_all(directory / name, authorities, signer.revocation_list(()), key, certificate)
+
+
+def has_secret_authority(ca_pem: bytes) -> bool:
+    """Return True if an authority in `ca_pem` is derived from a secret."""
+    with suppress(*UNREADABLE):
+        names = (each.subject.rfc4514_string() for each in x509.load_pem_x509_certificates(ca_pem))
+        return any(name.startswith(f"CN={_SECRET_AUTHORITY}") for name in names)
+    return False
 
 
 def has_authority(directory: Path) -> bool:

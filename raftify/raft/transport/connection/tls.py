@@ -150,6 +150,15 @@ def files_of(tls: TlsConfig) -> CertificateFiles | SecretCertificates:
     return SecretCertificates(tls) if isinstance(tls, SecretTls) else CertificateFiles(tls)
 
 
+def is_from_secret(tls: TlsConfig | None) -> bool:
+    """Return True if `tls` has a secret, or a certificate that was issued from one."""
+    if tls is None:
+        return False
+    from raftify.raft.transport.connection.authority import has_secret_authority  # noqa: PLC0415 - loads cryptography
+
+    return has_secret_authority(files_of(tls).current().ca_cert)
+
+
 def version_of(tls: TlsConfig | None) -> int:
     """Return the version of the certificates that a new channel would use."""
     return 0 if tls is None else files_of(tls).current().version

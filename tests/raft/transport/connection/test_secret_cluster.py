@@ -202,3 +202,15 @@ async def test_certificates_from_the_secret_have_only_their_role(tmp_path: Path)
             store_id = follower.raft._node.state.identity.store_id
             with pytest.raises(PermissionDenied, match="does not have the secret"):
                 await client.send_message(message, store_id=store_id)
+
+
+async def test_an_administrator_with_a_certificate_learns_that_a_block_excludes_no_holder(
+    tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    directory = issue_from_secret([OLD], tmp_path, "alice", "admin", days=1)
+    async with LocalCluster(tmp_path, secret=OLD) as cluster:
+        await cluster.static(2)
+        leader, follower = await cluster.leader_and_follower()
+        remove = ["member", "remove", leader.address, str(follower.id), "--block"]
+        assert await asyncio.to_thread(main, [*remove, f"--certs={directory}"]) == EXIT_OK
+    assert "only a new secret excludes" in caplog.text
