@@ -65,7 +65,7 @@ async def serve_etcd(
 
             handle = partial(handle_request, member)
             await stack.enter_async_context(serve_gateway(handle, address, member.config))
-        await stack.enter_async_context(member.router.serve(methods))
+        await stack.enter_async_context(member.router.serve(methods, gateway=address))
         stack.push_async_callback(settle, asyncio.create_task(_publish(member.node, address)))
         yield
 

@@ -68,7 +68,7 @@ class GrpcTransport(Transport):
         self._config = config
         self._logger = line_logger(logger)
         self._source = source if source is not None else random.Random()
-        self.listen_addresses = tuple(filter(None, (listen_address, peer_listen_address)))
+        self._addresses = tuple(filter(None, (listen_address, peer_listen_address)))
         self._listeners = [_Listener(listen_address, config, logger)]
         if peer_listen_address:
             limited = replace(config, max_connections=PEER_PORT_CONNECTIONS)
@@ -90,6 +90,11 @@ class GrpcTransport(Transport):
     def port(self) -> int:
         """The port of `listen_address`; 0 before `start`."""
         return self._listeners[0].port
+
+    @property
+    def listen_addresses(self) -> Sequence[str]:
+        gateway = self.services.gateway if self.services else None
+        return (*self._addresses, gateway) if gateway else self._addresses
 
     @property
     def services(self) -> ServiceRouter | None:

@@ -404,8 +404,10 @@ class PeerService(Protocol):
 class Transport(ABC):
     """Delivers messages between nodes. All methods are called on the event loop's thread."""
 
-    #: `host:port` of its sockets. `status` warns if other machines can use one without a secret.
-    listen_addresses: Sequence[str] = ()
+    @property
+    def listen_addresses(self) -> Sequence[str]:
+        """`host:port` of its sockets. `status` warns if one is open to other machines."""
+        return ()
 
     @abstractmethod
     async def start(self, service: PeerService) -> None:

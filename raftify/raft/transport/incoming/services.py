@@ -13,6 +13,7 @@ import grpc
 
 from raftify.errors import ConfigError, NodeStopped, RaftifyError
 from raftify.raft.config import Config
+from raftify.raft.config.protection import check_protected
 from raftify.raft.transport.connection.rpc_errors import RpcContext, abort
 from raftify.raft.transport.incoming.admission import drop_references, read_single
 from raftify.raft.transport.incoming.budget import ClientCall
@@ -110,6 +111,8 @@ class ServiceRouter(grpc.GenericRpcHandler):
         methods: Mapping[str, ServiceMethod] | None = None,
     ) -> None:
         self.config = config
+        #: The further port of the running `serve`.
+        self.gateway: str | None = None
         self._servicer = servicer
         self._admit = admit
         self._logger = logger
@@ -124,18 +127,23 @@ class ServiceRouter(grpc.GenericRpcHandler):
         call.is_write = True
 
     @asynccontextmanager
-    async def serve(self, methods: Mapping[str, ServiceMethod]) -> AsyncIterator[None]:
+    async def serve(
+        self, methods: Mapping[str, ServiceMethod], *, gateway: str | None = None
+    ) -> AsyncIterator[None]:
         """Serve `methods` inside the block. Its end cancels their calls.
 
         Args:
             methods: by "/package.Service/Method", or by "/package.Service" for its other methods.
+            gateway: the address of `serve_gateway`. The log and `status` warn if it is insecure.
 
         Raises:
-            ConfigError: another such block is running.
+            ConfigError: another such block is running, or `gateway` needs a protection.
         """
         if self._methods:
             raise ConfigError("this node has further services already: add them only once")
-        self._methods = methods
+        if gateway and (warning := check_protected(self.config, [gateway])):
+            self._logger.warning("%s", warning)
+        self._methods, self.gateway = methods, gateway
         try:
             yield
         finally:
@@ -143,7 +151,7 @@ class ServiceRouter(grpc.GenericRpcHandler):
 
     async def close(self) -> None:
         """End all calls with UNAVAILABLE."""
-        self._methods = {}
+        self._methods, self.gateway = {}, None
         while self._calls:
             self._idle.clear()
             for task in self._calls:

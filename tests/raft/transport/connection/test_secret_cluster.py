@@ -29,7 +29,7 @@ from raftify.raft.config.secret import generate_secret
 from raftify.raft.transport.connection.authority import issue_from_secret
 from tests.support.local_cluster import LocalCluster, make_config
 from tests.support.machines import Tally
-from tests.support.ports import free_address
+from tests.support.ports import free_address, free_port
 from tests.support.quick_start import quick_start  # noqa: F401 - a fixture
 
 pytestmark = pytest.mark.real
@@ -214,3 +214,13 @@ async def test_an_administrator_with_a_certificate_learns_that_a_block_excludes_
         remove = ["member", "remove", leader.address, str(follower.id), "--block"]
         assert await asyncio.to_thread(main, [*remove, f"--certs={directory}"]) == EXIT_OK
     assert "only a new secret excludes" in caplog.text
+
+
+async def test_an_open_gateway_makes_a_node_on_loopback_insecure(
+    tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    gateway = f"0.0.0.0:{free_port()}"
+    options = single(tmp_path, gateway=gateway, insecure=True)
+    async with serve(**options), create_client(options["cluster"]) as client:
+        assert (await client.inspect()).security == "insecure"
+    assert f"anyone who reaches {gateway}" in caplog.text
