@@ -147,7 +147,7 @@ class Raft(MembershipChanges, ServiceCalls, Generic[Machine_co]):
                 "0.0.0.0:7171" behind NAT or in a container with a published port.
             peer_address: a separate port for the members; see `open`.
             secret, insecure: see `open`.
-            transport: gRPC by default.
+            transport: gRPC by default. Another one must protect its connections itself.
             random: source of the random election timeouts. Use a seeded one to repeat a run.
 
         Raises:
@@ -163,9 +163,9 @@ class Raft(MembershipChanges, ServiceCalls, Generic[Machine_co]):
         if transport is None:
             config = node_config(config, [address, listen_address])
             transport = create_transport(address, listen_address, peer_address, config, logger)
-        elif listen_address is not None or peer_address is not None:
+        elif (listen_address, peer_address, secret) != (None, None, None):
             raise ConfigError(
-                "peer_address or listen_address has no effect with transport: give only one"
+                "secret, peer_address or listen_address has no effect with transport: give only one"
             )
         settings = bootstrap_settings(node_id, config)
         settings = replace(settings, name=machine_name("", config), peer_address=peer_address or "")

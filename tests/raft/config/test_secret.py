@@ -211,6 +211,12 @@ def test_bootstrap_refuses_an_open_port_or_warns(caplog: pytest.LogCaptureFixtur
     assert f"insecure: without a secret, anyone who reaches {OUTSIDE}" in caplog.text
 
 
+def test_bootstrap_refuses_a_secret_that_its_transport_would_ignore() -> None:
+    transport = MemoryNetwork().transport(LOCAL)
+    with pytest.raises(ConfigError, match=r"secret.* has no effect with transport"):
+        Raft.bootstrap(1, LOCAL, MemStorage(), Tally(), secret=OLD, transport=transport)
+
+
 def test_a_renewal_keeps_the_hosts(tls: TlsConfig) -> None:
     def issue(*options: str) -> list[str]:
         assert main(["certs", "issue", "alpha", *options]) == EXIT_OK
