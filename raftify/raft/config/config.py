@@ -332,7 +332,7 @@ class Config:
         if isinstance(tls, TlsConfig):
             problems += [f"tls: {problem}" for problem in tls.problems()]
         elif tls is not None:
-            problems.append(f"tls must be a TlsConfig, not {tls!r}")
+            problems.append(f"tls must be a TlsConfig, not {type(tls).__name__}")
         if not problems:
             problems += self._raft_config_problems()
         if not problems and self.max_grpc_message_bytes < self.max_proposal_bytes + MIB:

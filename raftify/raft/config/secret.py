@@ -12,7 +12,7 @@ from pathlib import Path
 from typing import Final, TypeAlias
 
 from raftify.errors import ConfigError
-from raftify.raft.config.tls import DOMAIN, ROLE_DOMAINS, TlsConfig
+from raftify.raft.config.tls import CONFIDENTIAL, DOMAIN, ROLE_DOMAINS, SECRET_PREFIX, TlsConfig
 
 #: One secret, or several while it is being changed.
 Secrets: TypeAlias = str | Sequence[str]
@@ -23,12 +23,9 @@ BLOCK_WARNING: Final = (
     "a blocked machine keeps all rights while it has the secret: only a new secret excludes it. "
     "See docs/operations/security.md"
 )
-_PREFIX: Final = "raftify_secret_"
 _RANDOM_BYTES: Final = 32
 _CHECKSUM_BYTES: Final = 3
 _BASE32: Final = re.compile(r"[a-z2-7]{56}")
-#: A secret in the place of a path. Error messages show paths.
-_MISPLACED: Final = re.compile(_PREFIX + r"\w{32}")
 #: A longer file is not a list of secrets, and a device may have no end.
 _MAX_FILE_BYTES: Final = 1 << 16
 
@@ -49,7 +46,7 @@ def generate_secret() -> Secret:
 
 def _encode(random: bytes) -> Secret:
     checksum = sha256(random).digest()[:_CHECKSUM_BYTES]
-    return Secret(_PREFIX + base64.b32encode(random + checksum).decode().lower())
+    return Secret(SECRET_PREFIX + base64.b32encode(random + checksum).decode().lower())
 
 
 def parse_secrets(given: object, source: str = "secret") -> tuple[Secret, ...]:
@@ -72,13 +69,13 @@ def parse_secrets(given: object, source: str = "secret") -> tuple[Secret, ...]:
 
 
 def _problem(secret: Secret) -> str:
-    if not secret.startswith(_PREFIX):
+    if not secret.startswith(SECRET_PREFIX):
         return (
-            f"does not start with {_PREFIX!r}: create it with `raftify-cli secret`. A password is "
-            "not accepted, because an attacker could guess it offline"
+            f"does not start with {SECRET_PREFIX!r}: create it with `raftify-cli secret`. A "
+            "password is not accepted, because an attacker could guess it offline"
         )
-    if not _BASE32.fullmatch(secret, len(_PREFIX)) or secret != _encode(
-        base64.b32decode(secret[len(_PREFIX) :].upper())[:_RANDOM_BYTES]
+    if not _BASE32.fullmatch(secret, len(SECRET_PREFIX)) or secret != _encode(
+        base64.b32decode(secret[len(SECRET_PREFIX) :].upper())[:_RANDOM_BYTES]
     ):
         return "is incomplete or has a typing error: copy it again"
     return ""
@@ -86,7 +83,7 @@ def _problem(secret: Secret) -> str:
 
 def read_secret_file(path: object, source: str) -> tuple[Secret, ...]:
     """Return the secrets in a file. Raises ConfigError if it is unreadable or invalid."""
-    if not isinstance(path, str | Path) or not path or _MISPLACED.search(str(path)):
+    if not isinstance(path, str | Path) or not path or CONFIDENTIAL.search(str(path)):
         raise ConfigError(f"{source} must be the path of a file that contains the secret")
     try:
         with Path(path).open(encoding="utf-8-sig", errors="replace") as file:

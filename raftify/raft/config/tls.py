@@ -22,8 +22,11 @@ _ENCRYPTED: Final = ("BEGIN ENCRYPTED PRIVATE KEY", "Proc-Type: 4,ENCRYPTED")
 _NAME: Final = "{name}"
 _FILES: Final = {"ca_cert": "ca.pem", "cert": "cert.pem", "key": "key.pem", "crl": "crl.pem"}
 _ROLE_SETTINGS: Final = ("admin_names", "client_names", "read_only_names")
-#: The content of a PEM file, also in base64 or without its first line.
-_PEM_TEXT: Final = re.compile(r"-----BEGIN|LS0tLS1CRUdJT|\n.|\AM[HI][A-Za-z0-9+/=]{100}")
+SECRET_PREFIX: Final = "raftify_secret_"  # noqa: S105 - only the prefix
+#: A secret, or the content of a PEM file, also in base64 or without its first line.
+CONFIDENTIAL: Final = re.compile(
+    SECRET_PREFIX + r"\w{32}|-----BEGIN|LS0tLS1CRUdJT|\n.|\AM[HI][A-Za-z0-9+/=]{100}"
+)
 #: Replaces such a value, because `repr` and error messages show paths.
 _HIDDEN: Final = "<not a path>"
 #: `raftify-cli certs` writes the name NAME.DOMAIN into a certificate, with the domain of its role.
@@ -93,7 +96,7 @@ class TlsConfig:
     def __post_init__(self) -> None:
         for name in ("directory", *_FILES):
             path: object = getattr(self, name)
-            if isinstance(path, bytes | bytearray) or _PEM_TEXT.search(str(path)):
+            if isinstance(path, bytes | bytearray) or CONFIDENTIAL.search(str(path)):
                 object.__setattr__(self, name, _HIDDEN)
             elif isinstance(path, str | Path) and str(path).strip() not in ("", _HIDDEN):
                 object.__setattr__(self, name, absolute_path(path))

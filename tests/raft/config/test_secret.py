@@ -71,6 +71,11 @@ def test_the_secret_appears_in_no_text() -> None:
         with pytest.raises(ConfigError) as caught:
             Config.load(path, environment=environment)
         texts.append(str(caught.value))
+    misplaced: Any
+    for misplaced in (OLD, TlsConfig(directory=OLD), TlsConfig(ca_cert=OLD)):
+        with pytest.raises(ConfigError) as caught:
+            Config(tls=misplaced)
+        texts.append(str(caught.value))
     assert not [text for text in texts if OLD[15:30] in text or "PRIVATE" in text]
 
 

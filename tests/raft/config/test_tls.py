@@ -168,7 +168,7 @@ def test_invalid_settings(authority: Authority, settings: dict[str, Any], proble
 
 
 def test_tls_of_another_type() -> None:
-    with pytest.raises(ConfigError, match="tls must be a TlsConfig, not True"):
+    with pytest.raises(ConfigError, match="tls must be a TlsConfig, not bool"):
         Config(tls=True)  # type: ignore[arg-type]  # invalid on purpose
 
 
