@@ -7,6 +7,7 @@ import os
 from pathlib import Path
 from typing import Any
 
+import grpc
 import pytest
 
 from raftify import (
@@ -25,7 +26,7 @@ from raftify import (
 from raftify.cli.main import EXIT_OK, main
 from raftify.core.types import Message, MessageType
 from raftify.errors import CertificateRejected, DeadlineExceeded, PeerUnreachable, PermissionDenied
-from raftify.raft.config.secret import generate_secret
+from raftify.raft.config.secret import HOLDER_NAME, generate_secret
 from raftify.raft.transport.connection.authority import issue_from_secret
 from tests.support.local_cluster import LocalCluster, make_config
 from tests.support.machines import Tally
@@ -224,3 +225,26 @@ async def test_an_open_gateway_makes_a_node_on_loopback_insecure(
     async with serve(**options), create_client(options["cluster"]) as client:
         assert (await client.inspect()).security == "insecure"
     assert f"anyone who reaches {gateway}" in caplog.text
+
+
+@pytest.mark.parametrize("name", ["member.raftify", HOLDER_NAME, "alice.admin.raftify"])
+async def test_no_name_makes_a_client_a_server_or_an_administrator(
+    tmp_path: Path, name: str
+) -> None:
+    directory = issue_from_secret([OLD], tmp_path, name, "client", days=1)
+    key, cert = ((directory / file).read_bytes() for file in ("key.pem", "cert.pem"))
+    real, false, server = free_address(), free_address(), grpc.aio.server()
+    server.add_secure_port(false, grpc.ssl_server_credentials([(key, cert)]))
+    await server.start()
+    try:
+        async with create_client(false, secret=OLD) as client:
+            with pytest.raises(CertificateRejected):
+                await client.inspect()
+    finally:
+        await server.stop(None)
+    async with (
+        Raft.bootstrap(1, real, MemStorage(), Tally(), secret=OLD),
+        create_client(real, config=Config(tls=TlsConfig(directory=directory))) as client,
+    ):
+        with pytest.raises(PermissionDenied, match="has the role client"):
+            await client.read_state()
