@@ -469,8 +469,7 @@ class VerifiedCaller:
     Attributes:
         machine_name: the name in a member certificate; empty for other callers.
         node_id: the id of a member; 0 for other callers.
-        client_name: the first DNS name in a client's certificate. It is not compared, because the
-            clients of one role share their limits.
+        client_name: the first DNS name in a client's certificate. Sessions and limits belong to it.
         lacks_secret: the cluster has a secret, and the caller has only a certificate from it.
     """
 
