@@ -245,6 +245,7 @@ class _Listener:
             self._bind(server, addresses)
         except RuntimeError as error:
             raise _in_use(self._listen_address) from error
+        budget.ports.add(self.port)
         before = asyncio.all_tasks()
         # `stop` must also stop a server whose start was cancelled.
         self._server = server

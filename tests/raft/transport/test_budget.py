@@ -4,15 +4,19 @@ from __future__ import annotations
 
 import asyncio
 import gzip
+import os
+import socket
 import sys
 from collections.abc import AsyncIterator, Callable
+from contextlib import ExitStack
+from functools import partial
 
 import pytest
 
 from raftify.errors import OutcomeUnknown, Overloaded
 from raftify.raft.config import Config
 from raftify.raft.transport import connect
-from raftify.raft.transport.incoming import budget, propose_server
+from raftify.raft.transport.incoming import budget, propose_server, sockets
 from raftify.raft.transport.interface import RemoteNode
 from raftify.raft.wire import raft_service_pb2 as pb
 from tests.raft.transport.fakes import PATIENCE, Machines, Running
@@ -150,6 +154,31 @@ async def test_the_streams_of_one_caller_leave_room_for_others(machines: Machine
     await until(lambda: sum(map(greedy.has_ended, streams)) == 2)
     assert (await other.read_stream("", b"x", timeout=PATIENCE)).message == b"x"
     await asyncio.gather(greedy.close(), other.close())
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="two connections share a port")
+def test_the_sockets_of_the_program_are_neither_found_nor_changed(
+    monkeypatch: pytest.MonkeyPatch, request: pytest.FixtureRequest
+) -> None:
+    with ExitStack() as stack:
+        enter, source = stack.enter_context, ("127.0.0.1", 0)
+        accepted: list[socket.socket] = []
+        for _ in range(3):
+            server, client = enter(socket.create_server(("127.0.0.1", 0))), enter(socket.socket())
+            client.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+            client.bind(source)
+            client.connect(server.getsockname())
+            source = client.getsockname()
+            accepted.append(enter(server.accept()[0]))
+        own, other, blocking = accepted
+        own.setblocking(False)
+        other.setblocking(False)
+        monkeypatch.setattr(sockets, "_TYPE", socket.SOCK_STREAM)  # as on macOS
+        request.addfinalizer(partial(socket.setdefaulttimeout, socket.getdefaulttimeout()))
+        socket.setdefaulttimeout(PATIENCE)
+        found = sockets.connected_sockets({own.getsockname()[1]})
+        assert [each.getsockname() for _, each in found] == [own.getsockname()]
+        assert os.get_blocking(blocking.fileno())
 
 
 async def test_a_compressed_request_is_not_expanded(one: Running, attacker: RawConnection) -> None:

@@ -80,6 +80,8 @@ class ClientBudget:
         self.config = config
         self.limit = max(config.max_client_bytes, 4 * config.max_grpc_message_bytes)
         self.held = 0
+        #: The ports at which callers connect. All other sockets belong to the embedding program.
+        self.ports: set[int] = set()
         self._logger = logger
         self._reserved = 0
         self._accounts: dict[Hashable, _Account] = {}
@@ -223,7 +225,7 @@ class ClientBudget:
     def _incomplete_bytes(self, now: float) -> Counter[str]:
         """Estimate the bytes of each connection's incomplete requests. Forget closed ones."""
         received: Counter[tuple[str, str]] = Counter()
-        for address, found in sockets.connected_sockets():
+        for address, found in sockets.connected_sockets(self.ports):
             received[address] += sockets.received_bytes(found)
         sizes: Counter[str] = Counter()
         for peer, connection in list(self._connections.items()):
@@ -256,7 +258,7 @@ class ClientBudget:
     def _disconnect(self, peers: set[str], account: _Account, reason: str) -> None:
         self._logger.warning("closing connections of client %s: it %s", account.name, reason)
         addresses = set(map(sockets.address_of, peers))
-        for address, found in sockets.connected_sockets():
+        for address, found in sockets.connected_sockets(self.ports):
             if address in addresses:
                 with suppress(OSError):
                     found.shutdown(socket.SHUT_RDWR)

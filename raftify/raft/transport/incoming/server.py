@@ -80,6 +80,7 @@ class RaftServicer(RaftServiceServicer):
         self._is_peer_port = is_peer_port
         self._service = service
         self._budget = budget
+        self.ports = budget.ports
         self._config = config = budget.config
         self._logger = logger
         self._on_contact = on_contact

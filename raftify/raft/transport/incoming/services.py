@@ -14,6 +14,7 @@ import grpc
 from raftify.errors import ConfigError, NodeStopped, RaftifyError
 from raftify.raft.config import Config
 from raftify.raft.config.protection import check_protected
+from raftify.raft.peers import Address
 from raftify.raft.transport.connection.rpc_errors import RpcContext, abort
 from raftify.raft.transport.incoming.admission import drop_references, read_single
 from raftify.raft.transport.incoming.budget import ClientCall
@@ -90,6 +91,8 @@ class ServiceMethod(NamedTuple):
 
 
 class _Servicer(Protocol):
+    ports: set[int]
+
     def check_writer(self, context: CallContext) -> None: ...
     async def send_accepted(self, context: RpcContext) -> None: ...
 
@@ -143,6 +146,8 @@ class ServiceRouter(grpc.GenericRpcHandler):
             raise ConfigError("this node has further services already: add them only once")
         if gateway and (warning := check_protected(self.config, [gateway])):
             self._logger.warning("%s", warning)
+        if gateway:  # so that the node can close its connections that do not read
+            self._servicer.ports.add(Address.parse(gateway).port)
         self._methods, self.gateway = methods, gateway
         try:
             yield

@@ -10,7 +10,7 @@ import os
 import socket
 import stat
 import sys
-from collections.abc import Iterator
+from collections.abc import Container, Iterator
 from contextlib import suppress
 from typing import Final
 from urllib.parse import unquote
@@ -31,17 +31,22 @@ def _plain(host: str) -> str:
     return host.removeprefix("::ffff:").partition("%")[0]
 
 
-def connected_sockets() -> Iterator[tuple[tuple[str, str], socket.socket]]:
-    """Yield each socket with the host and the port of its other end. Windows has none."""
+def connected_sockets(ports: Container[int]) -> Iterator[tuple[tuple[str, str], socket.socket]]:
+    """Yield each socket at the local `ports`, with the address of its other end. Windows has none.
+
+    The other end is not sufficient, because a host can use one port for several connections.
+    """
     names: list[str] = []
     with suppress(OSError):
         names = os.listdir("/dev/fd")  # noqa: PTH208 - the names are numbers
     for number in map(int, names):
         # Other threads close files, and reuse their numbers. A duplicate remains the same socket.
         with suppress(OSError):
-            if stat.S_ISSOCK(os.fstat(number).st_mode):
+            # The node has no blocking sockets. Except on Linux, `fromfd` could change their mode.
+            if stat.S_ISSOCK(os.fstat(number).st_mode) and not os.get_blocking(number):
                 with socket.fromfd(number, socket.AF_INET6, _TYPE) as found:
-                    if isinstance(peer := found.getpeername(), tuple):
+                    peer = found.getpeername()
+                    if isinstance(peer, tuple) and found.getsockname()[1] in ports:
                         yield (_plain(str(peer[0])), str(peer[1])), found
 
 
