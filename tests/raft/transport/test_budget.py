@@ -17,7 +17,7 @@ from raftify.errors import OutcomeUnknown, Overloaded
 from raftify.raft.config import Config
 from raftify.raft.transport import connect
 from raftify.raft.transport.incoming import budget, propose_server, sockets
-from raftify.raft.transport.interface import RemoteNode
+from raftify.raft.transport.interface import RemoteNode, VerifiedCaller
 from raftify.raft.wire import raft_service_pb2 as pb
 from tests.raft.transport.fakes import PATIENCE, Machines, Running
 from tests.support.attacks.raw_http2 import DATA, END_STREAM, RawConnection, frame
@@ -112,10 +112,18 @@ async def test_proposals_count_after_the_end_of_their_stream(one: Running) -> No
 
 
 @pytest.mark.skipif(sys.platform != "linux", reason="only Linux reports the received bytes")
+@pytest.mark.parametrize("name", ["", "shared"])
 async def test_a_caller_with_incomplete_requests_is_disconnected(
-    one: Running, remote: RemoteNode, attacker: RawConnection, monkeypatch: pytest.MonkeyPatch
+    one: Running,
+    remote: RemoteNode,
+    attacker: RawConnection,
+    monkeypatch: pytest.MonkeyPatch,
+    name: str,
 ) -> None:
+    monkeypatch.setattr(one.node, "identify", lambda *_: VerifiedCaller(client_name=name))
     monkeypatch.setattr(budget, "_GROWTH", -1)  # the process can have free memory from other tests
+    slow = await RawConnection.open(one.address)
+    await slow.send_message(slow.call("ProposeStream"), bytes(MIB), missing=1)
     for _ in range(12):  # more than the limit, but complete
         assert await remote.propose(bytes(MIB), timeout=PATIENCE)
     pending: list[asyncio.Future[bytes]] = []
@@ -126,6 +134,8 @@ async def test_a_caller_with_incomplete_requests_is_disconnected(
     await until(lambda: attacker.is_closed)
     pending[0].set_result(b"still connected")
     assert await waiting == b"still connected"
+    assert not slow.is_closed
+    await slow.close()
 
 
 async def test_the_streams_of_a_caller_share_the_limit_for_proposals(

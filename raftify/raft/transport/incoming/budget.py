@@ -244,16 +244,22 @@ class ClientBudget:
         return sizes
 
     def _limit_incomplete(self, sizes: Counter[str]) -> None:
-        """Disconnect the callers with the most bytes, until the others fit into the budget."""
-        while sizes.total() > self.limit:
-            totals: Counter[_Account] = Counter()
-            for peer, size in sizes.items():
-                totals[self._connections[peer].account] += size
+        """Close the largest connections of the largest callers, until the others fit.
+
+        The other connections of a caller stay, because all holders of a secret are one caller.
+        """
+        totals: Counter[_Account] = Counter()
+        largest_last: dict[_Account, list[str]] = {}
+        for peer, size in reversed(sizes.most_common()):
+            totals[account := self._connections[peer].account] += size
+            largest_last.setdefault(account, []).append(peer)
+        while (excess := totals.total() - self.limit) > 0:
             [(account, size)] = totals.most_common(1)
-            peers = {peer for peer in sizes if self._connections[peer].account is account}
+            peers = set[str]()
+            while totals[account] > max(size - excess, 0):
+                peers.add(peer := largest_last[account].pop())
+                totals[account] -= sizes[peer]
             self._disconnect(peers, account, f"has sent {size >> 20} MiB of incomplete requests")
-            for peer in peers:
-                del sizes[peer]
 
     def _disconnect(self, peers: set[str], account: _Account, reason: str) -> None:
         self._logger.warning("closing connections of client %s: it %s", account.name, reason)
