@@ -191,6 +191,18 @@ def test_the_sockets_of_the_program_are_neither_found_nor_changed(
         assert os.get_blocking(blocking.fileno())
 
 
+async def test_a_result_is_kept_if_its_proposal_was_larger(
+    one: Running, remote: RemoteNode
+) -> None:
+    pending: list[asyncio.Future[bytes]] = []
+    one.node.on_propose = lambda _, future: pending.append(future)
+    proposal = remote.propose(bytes(MIB), timeout=PATIENCE)
+    await until(lambda: pending)
+    one.transport._budget.held += LIMIT  # by other callers
+    pending[0].set_result(bytes(MIB))
+    assert await proposal == bytes(MIB)
+
+
 async def test_a_compressed_request_is_not_expanded(one: Running, attacker: RawConnection) -> None:
     data = gzip.compress(pb.QueryRequest(data=bytes(MIB)).SerializeToString())
     stream = attacker.call("Query", (("grpc-encoding", "gzip"),))

@@ -213,7 +213,7 @@ class ProposeSession:
                 result = error
             elif len(result := future.result()) > self._message_limit:
                 result = _too_large(result)
-            elif len(result) <= _PENDING_BYTES:
+            elif len(result) <= _PENDING_BYTES + size:
                 change += len(result)  # from now on, it occupies memory instead of the proposal
             elif self._call.has_room:
                 self._count(0, len(result))
