@@ -203,6 +203,19 @@ async def test_a_result_is_kept_if_its_proposal_was_larger(
     assert await proposal == bytes(MIB)
 
 
+async def test_slow_queries_do_not_delay_the_proposals_of_their_caller(
+    one: Running, remote: RemoteNode, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(budget, "_RESERVATION_SECONDS", 2 * PATIENCE)
+    one.node.block("query")
+    queries = asyncio.gather(*(remote.query(b"", timeout=PATIENCE) for _ in range(200)))
+    await until(lambda: sum(len(each.waiting) for each in one.transport._budget._waiting) > 190)
+    for _ in range(2):
+        assert await remote.propose(b"renewal", timeout=PATIENCE / 4) == b"re:renewal"
+    queries.cancel()
+    await asyncio.gather(queries, return_exceptions=True)
+
+
 async def test_a_compressed_request_is_not_expanded(one: Running, attacker: RawConnection) -> None:
     data = gzip.compress(pb.QueryRequest(data=bytes(MIB)).SerializeToString())
     stream = attacker.call("Query", (("grpc-encoding", "gzip"),))

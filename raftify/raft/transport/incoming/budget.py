@@ -152,9 +152,12 @@ class ClientBudget:
     # -- reservations -----------------------------------------------------------------------
 
     def _has_room(self, account: _Account) -> bool:
-        """Calls wait long before their messages are refused, at a quarter of the budget."""
         used = account.reserved + account.held
-        return used < self.limit - self._reserved and account.held < self.limit // 4
+        return used < self.limit - self._reserved and not self.holds_much(account)
+
+    def holds_much(self, account: _Account) -> bool:
+        """Calls wait long before their messages are refused, at a quarter of the budget."""
+        return account.held >= self.limit // 4
 
     def is_reserved(self, call: ClientCall, size: int) -> bool:
         """Return True if a message of `size` can use the reservation of `call`."""
@@ -334,8 +337,11 @@ class ClientCall:
             budget.reserve(self, _RESERVATION_SECONDS)
 
     async def wait_for_room(self) -> None:
-        """Wait before a stream reads or builds its next message."""
-        if self._budget.must_wait(self.account):
+        """Wait before a stream reads or builds its next message.
+
+        Reservations alone do not stop it, so that slow queries delay no renewal and no watch.
+        """
+        if self._budget.holds_much(self.account) and not self.account.is_member:
             # The short reservation keeps all waiting streams from continuing at the same time.
             await self._budget.wait_and_reserve(self, _INTERVAL / 2)
 
