@@ -7,6 +7,7 @@ import io
 import json
 import logging
 import ssl
+import sys
 import tracemalloc
 from collections.abc import AsyncIterator
 from contextlib import AsyncExitStack
@@ -34,6 +35,7 @@ from raftify.errors import AddressInUse
 from raftify.raft.config.secret import generate_secret
 from raftify.raft.transport.connection.authority import Authority, issue_from_secret
 from raftify.raft.transport.connection.tls import channel_credentials
+from raftify.raft.transport.incoming import budget
 from tests.coordination.etcd.blocking_client import fails, op_get, op_put
 from tests.support.http import CHUNKED, read_until_closed
 from tests.support.network.etcd_stub import stub
@@ -381,6 +383,23 @@ async def test_a_future_watch_does_not_stop_progress(server: Server) -> None:
 
 
 @pytest.mark.long
+@pytest.mark.skipif(sys.platform == "win32", reason="the node cannot find its sockets")
+async def test_the_gateway_closes_a_connection_that_does_not_read(
+    server: Server, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    await server.start()
+    await server.put_large(16)  # more than the buffers of the kernel
+    counted = server.node.raft.services()._servicer._budget  # type: ignore[attr-defined]
+    request = {"create_request": {"range_end": "AA==", "start_revision": 1}}
+    async with server.http.post("/v3/watch", json=request) as response:
+        monkeypatch.setattr(budget, "_UNREAD_SECONDS", 0)
+        async with asyncio.timeout(10):
+            while any(each.calls for each in counted._accounts.values()):  # noqa: ASYNC110
+                await asyncio.sleep(0.01)
+        with pytest.raises(aiohttp.ClientError):
+            await response.read()
+
+
 async def test_the_gateway_asks_for_an_announced_body(server: Server) -> None:
     await server.start()
     assert (await asyncio.wait_for(server.post("kv/txn", "{}", expect100=True), 10))[0] == 200
