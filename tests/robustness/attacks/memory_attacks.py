@@ -21,7 +21,7 @@ from typing import Any
 
 import grpc
 
-from raftify import Config, RaftServiceClient, TlsConfig
+from raftify import Config, TlsConfig, create_client
 from raftify.coordination.etcd import etcd_pb2 as etcd
 from raftify.coordination.store import protocol
 from raftify.coordination.store.operations import Range, Txn, TxnOp
@@ -108,7 +108,7 @@ class Member:
 async def unconfirmed_results(member: Member) -> None:
     """Send small transactions with results of 6 MB, in sessions that confirm none."""
     txn = _request(protocol.COMMANDS, "txn", Txn((), (TxnOp(Range(LARGE_KEYS[0])),) * 4))
-    async with RaftServiceClient(member.address, config=Config(tls=member.tls)) as client:
+    async with create_client(member.address, config=Config(tls=member.tls)) as client:
         session = int.from_bytes(await client.propose(OPEN_ENTRY, timeout=60))
     entries = [REQUEST.pack(SESSION_PREFIX, session, n, 1) + txn for n in range(1, 101)]
     await member.send("ProposeStream", _batch(*entries), calls=1)
