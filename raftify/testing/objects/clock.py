@@ -187,6 +187,8 @@ class RecordedEffect:
     def succeed(self, result: object = None) -> None:
         """Pass `result` to the command of `then`. Run it and other due timers like `advance(0)`.
 
+        For a dead letter, this is the outcome of the attempt after an operator's `jobs retry`.
+
         Raises:
             ConfigError: the command does not accept `result`, or the effect has an outcome already.
         """
@@ -201,7 +203,7 @@ class RecordedEffect:
         """
         self._end(None, error)
         self._clock.advance(0)
-        if (stored := self._driver.stored(self._job)) is not None and stored.effect:
+        if self._stored_effect() is not None:
             error.add_note(f"{self!r:.200} has become a dead letter: no `then` takes the failure")
             raise error
 
@@ -215,10 +217,16 @@ class RecordedEffect:
         result = copy_context().run(call_function, self.function, self._job, context)
         return _await_in(context, result) if inspect.iscoroutine(result) else result
 
+    def _stored_effect(self) -> JobRecord | None:
+        """Return the job while the effect waits or is a dead letter."""
+        stored = self._driver.stored(self._job)
+        return stored if stored is not None and stored.effect else None
+
     def _end(self, result: object, error: BaseException | None) -> None:
         """After a cancellation, the outcome is dropped as in a cluster."""
-        job, then = self._job, self._then
-        if job.key in self._driver.ended:
+        stored = self._stored_effect()
+        job, then = stored or self._job, self._then
+        if stored is None and job.key in self._driver.ended:
             raise ConfigError(f"{self!r:.200} has an outcome already")
         step = EndEffect(job.name, job.key, job.attempts)
         outcome = result if error is None else EffectFailure(describe_error(error), self.key)

@@ -73,8 +73,9 @@ class JobDriver(ABC):
     def stored(self, job: JobRecord) -> JobRecord | None:
         """Return the current record of `job`, or None if it has ended or was replaced."""
         with self.records() as view:
-            found = Jobs(view).get(job.name)
-        return found if found is not None and found.key == job.key else None
+            # A dead letter gets its key as its name when a new job takes the name.
+            found = [Jobs(view).get(name) for name in (job.name, job.key)]
+        return next((each for each in found if each is not None and each.key == job.key), None)
 
     def due_effects(self, now: float) -> list[JobRecord]:
         """Return the effects whose time has come, in the order of their creation."""

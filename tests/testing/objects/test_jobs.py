@@ -194,6 +194,33 @@ def test_a_periodic_command_can_continue_itself_and_leave_failures_to_an_operato
     assert (calls, clock.effects) == (["second"], [])
 
 
+@pytest.mark.parametrize("is_renamed", [False, True])
+def test_a_dead_letter_takes_the_outcome_of_a_retry(is_renamed: bool) -> None:
+    class Labels(State):
+        count: int = 0
+
+        @command
+        def order(self) -> None:
+            context().schedule(None, print_label).then(Labels.printed).named("label")
+
+        @command
+        def printed(self, label: str) -> None:
+            self.count += 1
+
+    clock = Clock(labels := Labels())
+    labels.order()
+    (label,) = clock.effects
+    for _ in range(2):
+        with pytest.raises(OSError, match="has become a dead letter"):
+            label.fail(OSError())
+        if is_renamed:
+            labels.order()
+    label.succeed("done")
+    assert (labels.count, len(clock.effects)) == (1, is_renamed)
+    with pytest.raises(ConfigError, match="has an outcome already"):
+        label.succeed("again")
+
+
 def test_a_timer_cannot_stop_the_clock_forever(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("raftify.testing.objects.clock._MAX_CLAIMS", 5)
     clock = Clock(depot := Depot())
