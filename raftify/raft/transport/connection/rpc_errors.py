@@ -276,6 +276,8 @@ def classify_connection_error(
     if verify := _VERIFY.search(details):
         # Old versions of gRPC do not give a reason.
         reason = verify[1].strip() or "it has expired, or another authority signed it"
+        if "local issuer" in reason:
+            reason += ". After a change of the secret or the CA, repeat `raftify-cli certs issue`"
         error = CertificateRejected(
             f"the certificate of {where} is not valid for ca_cert {tls.ca_cert}: {reason}"
         )
@@ -320,7 +322,7 @@ def is_tls_failure(failure: TransportError) -> bool:
 def _certificate_hint(tls: TlsConfig) -> str:
     """Return the probable reason why a server closed the connection during the TLS handshake."""
     if isinstance(tls, SecretTls):
-        return "the node may not have the first secret of this program in its list"
+        return "the node is stopping, or may not have the first secret of this program in its list"
     if not tls.cert:
         return "the node may require a client certificate, and this program has none"
     faults = files_of(tls).faults()

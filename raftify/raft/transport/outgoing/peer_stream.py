@@ -13,7 +13,13 @@ import grpc
 
 from raftify.concurrency.tasks import settle
 from raftify.core.types import Message
-from raftify.errors import PeerRejected, PermissionDenied, RaftifyError, TransportError
+from raftify.errors import (
+    CertificateRejected,
+    PeerRejected,
+    PermissionDenied,
+    RaftifyError,
+    TransportError,
+)
 from raftify.raft.config import Config
 from raftify.raft.transport.connection.channel import (
     Dialer,
@@ -156,6 +162,7 @@ class PeerStream:
         self._max_bytes = config.max_grpc_message_bytes
         self._closing = False
         self._was_connected = False
+        self._last_attempt_failed_in_tls = False
         self._lost_since: float | None = None
         self._reported_at = -_REPORT_INTERVAL
         #: The last reported rejection or TLS failure, and the time after which an equal one is
@@ -226,11 +233,14 @@ class PeerStream:
 
     async def _connect_and_send(self) -> tuple[float, float]:
         """Connect, and run one stream; return the range of the delay before the next one."""
+        is_repeated, self._last_attempt_failed_in_tls = self._last_attempt_failed_in_tls, False
         try:
             await self._dialer.renew_certificates()
             stub = await self._dialer.stub(timeout=self._config.request_timeout)
         except TransportError as error:
-            if is_tls_failure(error):
+            self._last_attempt_failed_in_tls = is_tls_failure(error)
+            # A node that stops also closes a connection during the handshake, but only once.
+            if isinstance(error, CertificateRejected) or (is_repeated and is_tls_failure(error)):
                 self._on_untrusted(error)
                 return _RETRY_REJECTED
             return self._on_connection_lost(str(error))

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import itertools
 import logging
 import os
 from collections.abc import Callable
@@ -20,6 +21,8 @@ from raftify.errors import (
 )
 from raftify.raft.config import Config, TlsConfig
 from raftify.raft.transport import connect
+from raftify.raft.transport.connection.channel import Dialer
+from raftify.raft.transport.connection.rpc_errors import classify_connection_error
 from raftify.raft.transport.connection.tls import CertificateFiles, files_of
 from raftify.raft.transport.interface import Handshake
 from tests.raft.transport.fakes import (
@@ -112,10 +115,31 @@ class TestPeers:
             2, config=Config(tls=untrusted.tls("node", ca_cert=combined_authorities))
         )
         with caplog.at_level(logging.WARNING, LOGGER.name):
-            await wait_until_unreachable(two, one)
+            await wait_until_unreachable(two, one, times=2)
         assert "TLS connection to node 1" in caplog.text
         assert "the node may have rejected the certificate" in caplog.text
         assert one.node.received == []
+
+    async def test_a_reset_is_a_warning_only_if_it_repeats(
+        self,
+        one: Running,
+        machines: Machines,
+        authority: Authority,
+        caplog: pytest.LogCaptureFixture,
+        monkeypatch: pytest.MonkeyPatch,
+    ) -> None:
+        """A node that stops resets one connection, and refuses the next one."""
+        tls, warned = authority.tls("node"), asyncio.Queue[bool]()
+        causes = itertools.chain(["reset", "refused"], itertools.repeat("reset"))
+
+        async def fail(*_: object, **__: object) -> None:
+            warned.put_nowait("TLS connection" in caplog.text)
+            raise classify_connection_error(f"Connection {next(causes)}", "there", tls)
+
+        two = await machines.start(2, config=Config(tls=tls))
+        monkeypatch.setattr(Dialer, "stub", fail)
+        await wait_until_unreachable(two, one)
+        assert [await warned.get() for _ in range(5)] == [False] * 4 + [True]
 
 
 async def wait_until_unreachable(sender: Running, receiver: Running, *, times: int = 1) -> None:

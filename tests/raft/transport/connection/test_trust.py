@@ -39,7 +39,7 @@ TLS = TlsConfig(ca_cert="/ca.pem", require_client_cert=False)
         (
             f"{_NEW}CERTIFICATE_VERIFY_FAILED: unable to get local issuer certificate: OK",
             CertificateRejected,
-            "for ca_cert /ca.pem: unable to get local issuer certificate",
+            "for ca_cert /ca.pem: unable to get local issuer certificate. After a change of the se",
         ),
         (
             f"{_OLD}CERTIFICATE_VERIFY_FAILED",
