@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import logging
+import re
 from typing import Any, Final, cast
 
 #: An error is sent in gRPC's trailing metadata, which is limited to 8 KiB by default, and again in
@@ -52,3 +53,15 @@ def line_logger(logger: logging.Logger) -> logging.Logger:
     return (
         logger if isinstance(adapter, _LineLogger) else cast("logging.Logger", _LineLogger(logger))
     )
+
+
+def group_addresses(texts: dict[str, str]) -> list[tuple[str, str]]:
+    """Return pairs of addresses and their text. Texts that differ only in the address are one."""
+    groups: dict[str, list[str]] = {}
+    for address, text in texts.items():
+        shared = re.sub(rf"(?<![\w.-]){re.escape(address)}(?!\d)", "each address", text)
+        groups.setdefault(shared, []).append(address)
+    return [
+        (", ".join(group), shared if len(group) > 1 else texts[group[0]])
+        for shared, group in groups.items()
+    ]

@@ -41,6 +41,7 @@ from raftify.errors import (
     StorageCorrupted,
     Unavailable,
 )
+from raftify.errors.text import group_addresses
 from raftify.raft.node.start.open_store import open_backend
 from raftify.raft.node.start.restore import restore_backup
 from raftify.raft.peers import Address, reachable_address
@@ -261,7 +262,7 @@ def _skip_on_error(path: Path) -> Iterator[None]:
 async def _download_from_any(
     arguments: argparse.Namespace, file: BinaryIO, progress: ProgressReport
 ) -> None:
-    config, errors = client_config(arguments), []
+    config, errors = client_config(arguments), dict[str, str]()
     for address in arguments.addresses:
         node = GrpcRemoteNode(address, config, cluster_id=arguments.cluster_id)
         progress.step(f"waiting for {address}")
@@ -270,14 +271,17 @@ async def _download_from_any(
                 with suppress(Compacted, SnapshotOutOfDate, Unavailable):
                     await _download(node, arguments, file, progress)
                     return
-            errors.append(f"{address} compacts its log too fast: raise Config.snapshot_keep_bytes")
+            errors[address] = (
+                f"{address} compacts its log too fast: raise Config.snapshot_keep_bytes"
+            )
         except ConfigError:
             raise
         except RaftifyError as error:
-            errors.append(str(error) if address in str(error) else f"{address}: {error}")
+            errors[address] = str(error)
         finally:
             await node.close()
-    raise Rejected("; ".join(errors))
+    groups = group_addresses(errors)
+    raise Rejected("; ".join(text if at in text else f"{at}: {text}" for at, text in groups))
 
 
 async def _download(

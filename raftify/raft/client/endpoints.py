@@ -18,6 +18,7 @@ from raftify.errors import (
     RaftifyError,
     TransportError,
 )
+from raftify.errors.text import group_addresses
 from raftify.raft.config import Config
 from raftify.raft.peers import Address, ClusterView, Membership
 from raftify.raft.transport.interface import Handshake, RemoteNode
@@ -231,9 +232,8 @@ class EndpointTracker:
 
     def describe_answers(self, since: float) -> str:
         """Describe the last answer of each address since `since`, a time of the event loop."""
-        return "; ".join(
-            f"{address} ({self._text_since(address, since)})" for address in self.addresses()
-        )
+        texts = {address: self._text_since(address, since) for address in self.addresses()}
+        return "; ".join(f"{where} ({text})" for where, text in group_addresses(texts))
 
     def _text_since(self, address: str, since: float) -> str:
         answer = self._answers.get(address)

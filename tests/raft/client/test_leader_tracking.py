@@ -186,8 +186,7 @@ async def test_without_a_leader_the_error_lists_all_responses() -> None:
         with pytest.raises(NoLeader) as caught:
             await client.propose(b"x")
     text = str(caught.value)
-    assert f"{address_of(1)} (knows of no leader)" in text
-    assert f"{address_of(2)} (knows of no leader)" in text
+    assert f"{address_of(1)}, {address_of(2)} (knows of no leader)" in text
     assert f"{address_of(3)} (PeerUnreachable: connection to {address_of(3)} refused)" in text
     assert now() == pytest.approx(2.0, abs=0.01)
 
