@@ -25,7 +25,7 @@ from raftify.cli.options import (
     open_client,
     secret_option,
 )
-from raftify.cli.output import print_result
+from raftify.cli.output import print_result, print_warning
 from raftify.concurrency.event_loop import new_event_loop
 from raftify.concurrency.files import private_opener, reject_links
 from raftify.errors import (
@@ -34,7 +34,9 @@ from raftify.errors import (
     ConfigError,
     DeadlineExceeded,
     PeerRejected,
+    QueryFailed,
     StorageError,
+    UnsupportedCommand,
 )
 from raftify.raft.config import Config
 from raftify.raft.config.protection import SECRET_VARIABLES, with_arguments
@@ -202,13 +204,22 @@ def add_quota(commands: Commands) -> None:
 
 async def _quota(arguments: argparse.Namespace) -> None:
     from raftify.coordination.store.callers import StoreCaller  # noqa: PLC0415 - delays the start
+    from raftify.coordination.store.quota import REMEDY  # noqa: PLC0415
     from raftify.coordination.store.state import Coordination  # noqa: PLC0415
 
     if arguments.set is not None and not 0 < arguments.set <= 1 << 20:
         raise ConfigError("--set needs a number of MiB from 1 to 1048576")
     async with open_client(arguments) as client:
-        usage = await StoreCaller(client).read(Coordination.usage)
+        try:
+            usage = await StoreCaller(client).read(Coordination.usage)
+        except (QueryFailed, UnsupportedCommand) as error:
+            raise QueryFailed(
+                "this command needs a cluster of the coordination service, but this cluster runs "
+                "another state machine. `raftify-cli status` shows the size of its data"
+            ) from error
         if arguments.set is not None:
             usage = await StoreCaller(client).set_limit("data_bytes", arguments.set << 20)
     values = {"data_bytes": usage.data_bytes, "quota_bytes": usage.limits.data_bytes}
     print_result(values, str(usage), raw=arguments.raw)
+    if usage.data_bytes > usage.limits.data_bytes:
+        print_warning(f"writes that enlarge the data and new locks now fail: {REMEDY}")

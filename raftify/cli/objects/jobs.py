@@ -11,7 +11,13 @@ from typing import Any, Final
 
 from msgspec import MsgspecError
 
-from raftify.cli.objects.tables import ReadPage, open_source, query_pages, shape_of
+from raftify.cli.objects.tables import (
+    ReadPage,
+    needs_state_class,
+    open_source,
+    query_pages,
+    shape_of,
+)
 from raftify.cli.options import open_client
 from raftify.cli.output import print_json, print_result, print_warning
 from raftify.errors import ConfigError, MalformedMessage, Rejected
@@ -151,6 +157,7 @@ async def operate(arguments: argparse.Namespace) -> None:
 
 
 async def _send(client: RaftServiceClient, step: Operate) -> None:
-    response = await client.request(operate_request(step))
+    with needs_state_class():
+        response = await client.request(operate_request(step))
     if is_failure(response):
         raise Rejected(failure_message(response))

@@ -5,8 +5,8 @@ from __future__ import annotations
 import argparse
 import asyncio
 import json
-from collections.abc import AsyncIterator, Awaitable, Callable
-from contextlib import asynccontextmanager
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
+from contextlib import asynccontextmanager, contextmanager
 from pathlib import Path
 from typing import TypeAlias
 
@@ -15,7 +15,13 @@ from msgspec.structs import replace
 from raftify.cli.objects.rebuild import rebuilt_records
 from raftify.cli.options import open_client
 from raftify.cli.output import make_console, print_json, print_warning, rows_table
-from raftify.errors import ConfigError, MalformedMessage, QueryFailed
+from raftify.errors import (
+    ConfigError,
+    MalformedMessage,
+    QueryFailed,
+    RejectEntry,
+    UnsupportedCommand,
+)
 from raftify.errors.text import printable
 from raftify.objects.store.pages import (
     MAX_PAGE_RECORDS,
@@ -62,12 +68,22 @@ async def open_source(arguments: argparse.Namespace) -> AsyncIterator[ReadPage]:
 
 def query_pages(client: RaftServiceClient, *, stale: bool) -> ReadPage:
     async def read(request: PageRequest) -> RecordPage:
-        try:
+        with needs_state_class():
             return RecordPage.decode(await client.query(request.encode(), stale=stale))
-        except QueryFailed as error:
-            raise QueryFailed(f"{error}. Does the cluster run a State class?") from error
 
     return read
+
+
+@contextmanager
+def needs_state_class() -> Iterator[None]:
+    """Explain the error with which another state machine answers a request for a State class."""
+    need = "this command needs a cluster of a State class"
+    try:
+        yield
+    except (QueryFailed, RejectEntry, UnsupportedCommand) as error:
+        if "the coordination service" in str(error):
+            raise type(error)(f"{need}, but this cluster runs the coordination service") from error
+        raise type(error)(f"{error} ({need})") from error
 
 
 def shape_of(page: RecordPage) -> Shape:

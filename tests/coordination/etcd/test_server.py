@@ -450,6 +450,16 @@ async def test_only_an_administrator_can_change_the_quota(server: Server) -> Non
     assert (await server.node.read(Store.usage)).limits == Limits(2 * MIB)
 
 
+async def test_a_quota_below_the_use_causes_a_warning(
+    server: Server, capsys: pytest.CaptureFixture[str]
+) -> None:
+    await server.start()
+    await server.put_large(1)
+    for mib in ("2", "1"):
+        assert await asyncio.to_thread(main, ["quota", server.address, "--set", mib]) == 0
+        assert ("new locks now fail" in capsys.readouterr().err) == (mib == "1")
+
+
 async def test_clients_of_etcd_get_its_error_at_the_quota(server: Server) -> None:
     await server.start()
     await server.put_large(1)

@@ -22,6 +22,7 @@ from raftify import (
     context,
     effect,
     export_metrics,
+    serve,
 )
 from raftify.cli.main import EXIT_FAILED, EXIT_OK, EXIT_USAGE
 from raftify.objects.store.jobs import Jobs
@@ -162,3 +163,18 @@ async def test_each_client_can_list_jobs_and_only_an_administrator_can_change_th
         await cli.run_rejected("jobs", "drop", address, "mail-0", reader)
         assert "only an administrator" in await cli.run_rejected("jobs", "resume", address, client)
         assert (await cli.run_json("jobs", "drop", address, "mail-0", admin))["name"] == "mail-0"
+
+
+async def test_a_command_names_the_kind_of_cluster_that_it_needs(
+    tmp_path: Path, cli: CliProcess
+) -> None:
+    first, second, config = free_address(), free_address(), Config(tick_interval=0.01)
+    async with (
+        mailer(first, tmp_path / "class"),
+        serve(address=second, cluster=second, data_dir=tmp_path / "service", config=config),
+    ):
+        error = await cli.run_rejected("quota", first)
+        assert error.startswith("this command needs a cluster of the coordination service")
+        for action in ("list", "resume"):
+            error = await cli.run_rejected("jobs", action, second)
+            assert error.startswith("this command needs a cluster of a State class, but")
