@@ -5,6 +5,7 @@ from __future__ import annotations
 import argparse
 import os
 import re
+import sys
 from pathlib import Path
 from typing import Any, Final
 
@@ -46,7 +47,14 @@ class ProfileParser(argparse.ArgumentParser):
     With `nargs="?"`, argparse would read the 3 in `member remove 3 4` as the address.
     """
 
+    def __init__(self, **options: Any) -> None:
+        super().__init__(allow_abbrev=False, **options)
+
     def parse_known_args(self, args: Any = None, namespace: Any = None) -> Any:
+        args = sys.argv[1:] if args is None else args
+        # The error of argparse for an unknown option would print its value.
+        if any(each.partition("=")[0] == "--secret" for each in args):
+            self.error("no option takes the secret, because `ps` would show it: use --secret-file")
         single = self.get_default("single_address")
         if single is None or {"-h", "--help"} & set(args):
             return super().parse_known_args(args, namespace)
@@ -103,7 +111,7 @@ class ProfileParser(argparse.ArgumentParser):
         while at < len(args) and args[at].startswith("-"):
             if args[at] == "--":
                 return at + 1
-            has_value = any(n.startswith(args[at]) and o.nargs != 0 for n, o in options.items())
+            has_value = args[at] in options and options[args[at]].nargs != 0
             if has_value and at + 1 == len(args):
                 self.error(f"argument {args[at]}: expected one argument")
             at += 2 if has_value else 1

@@ -116,7 +116,10 @@ def _issue(arguments: argparse.Namespace, _decoders: Decoders) -> None:
 
 
 def _revoke(arguments: argparse.Namespace, _decoders: Decoders) -> None:
-    if _default_secrets(arguments.dir):
+    from raftify.raft.transport.connection.authority import is_from_secret  # noqa: PLC0415 - loads cryptography
+
+    issued = [arguments.dir / name for name in arguments.names]
+    if any(map(is_from_secret, issued)) or _default_secrets(arguments.dir):
         raise ConfigError(
             "a certificate from a secret cannot be revoked, because the nodes have no revocation "
             "list: change the secret; see docs/operations/security.md"

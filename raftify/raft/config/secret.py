@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import base64
+import os
 import re
 import secrets
 from collections.abc import Sequence
@@ -70,6 +71,8 @@ def parse_secrets(given: object, source: str = "secret") -> tuple[Secret, ...]:
 
 def _problem(secret: Secret) -> str:
     if not secret.startswith(SECRET_PREFIX):
+        if os.path.isfile(secret):  # noqa: PTH113 - pathlib raises for a long name, and shows it
+            return "is the path of a file: pass its content, or set RAFTIFY_SECRET_FILE to the path"
         return (
             f"does not start with {SECRET_PREFIX!r}: create it with `raftify-cli secret`. A "
             "password is not accepted, because an attacker could guess it offline"

@@ -241,3 +241,50 @@ def test_the_secret_issues_no_member_and_revokes_nothing(
     errors = capsys.readouterr().err
     assert "add --role client" in errors
     assert "change the secret" in errors
+
+
+def test_an_authority_leaves_a_certificate_from_the_secret_alone(
+    monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    issue = ["certs", "issue", "shop", "--role=client"]
+    assert main([*issue, "--secret-file=old"]) == main([*issue, "--secret-file=both"]) == EXIT_OK
+    before = {file: file.read_bytes() for file in Path("certs/shop").iterdir()}
+    assert main(["certs", "revoke", "shop"]) == EXIT_USAGE
+    assert "change the secret" in capsys.readouterr().err
+    for command in ("init", "issue alpha", "revoke alpha"):
+        assert main(["certs", *command.split()]) == EXIT_OK
+    monkeypatch.setenv("RAFTIFY_SECRET_FILE", "old")
+    assert main(issue) == EXIT_USAGE
+    assert "has a certificate from a secret" in capsys.readouterr().err
+    assert {file: file.read_bytes() for file in before} == before
+
+
+@pytest.mark.usefixtures("tls")
+def test_the_secret_does_not_replace_a_certificate_of_an_authority(
+    capsys: pytest.CaptureFixture[str],
+) -> None:
+    Path("certs/authority").rename("offline")
+    assert main(["certs", "issue", "alpha", "--role=client", "--secret-file=old"]) == EXIT_USAGE
+    assert "has a certificate of an authority" in capsys.readouterr().err
+
+
+def test_a_path_in_the_place_of_the_secret_gets_a_hint() -> None:
+    with pytest.raises(ConfigError, match=r"is the path of a file.*RAFTIFY_SECRET_FILE") as caught:
+        Config(secret="both")
+    assert "both" not in str(caught.value)
+
+
+@pytest.mark.parametrize(
+    "command",
+    [
+        "status a:1 --secret hunter2",
+        "--secret hunter2 status",
+        "certs issue a --secret=hunter2",
+        "secret --out new",
+    ],
+)
+def test_options_have_no_abbreviations_and_a_password_is_not_printed(
+    command: str, capsys: pytest.CaptureFixture[str]
+) -> None:
+    assert main(command.split()) == EXIT_USAGE
+    assert "hunter2" not in capsys.readouterr().err

@@ -28,7 +28,7 @@ def profile(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
         ("status --json c:1", {"addresses": ["c:1"]}),
         ("status typo", {"addresses": ["typo"]}),
         ("member remove 3 4", {"ids": [3, 4]}),
-        ("member remove --time 9 --force 3", {"ids": [3], "timeout": 9}),
+        ("member remove --timeout 9 --force 3", {"ids": [3], "timeout": 9}),
         ("member remove [::1]:1 --force 3", {"addresses": ["[::1]:1"], "ids": [3]}),
         ("member remove node1 --timeout 9", {"ids": ["node1"]}),
         ("member add 4=d:1 5=e:1", {}),

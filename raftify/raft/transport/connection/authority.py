@@ -205,7 +205,7 @@ def issue_from_secret(
     """Create a certificate for a cluster with a secret, like `Authority.issue`.
 
     Raises:
-        ConfigError: an argument is invalid.
+        ConfigError: an argument is invalid, or `name` has a certificate of an authority.
     """
     if role == "member":
         raise ConfigError(
@@ -213,6 +213,11 @@ def issue_from_secret(
             "client, read-only or admin. For a cluster without a secret, run `certs init` first"
         )
     _check_request(name, role, days, hosts)
+    if _issuer_in(directory / name) and not is_from_secret(directory / name):
+        raise ConfigError(
+            f"{directory / name} has a certificate of an authority, not from a secret: delete "
+            "that directory to replace it, or use another --dir"
+        )
     signer, authorities = _authorities(secrets)
     names = [x509.DNSName(f"{name}.{ROLE_DOMAINS[role]}")]
     serial = x509.random_serial_number()
@@ -233,6 +238,19 @@ def has_secret_authority(ca_pem: bytes) -> bool:
 def has_authority(directory: Path) -> bool:
     """Return True if `Authority.create` was called for `directory`."""
     return (directory / _PRIVATE).exists()
+
+
+def is_from_secret(issued: Path) -> bool:
+    """Return True if a secret has signed the certificate in the directory `issued`."""
+    return _issuer_in(issued).startswith(f"CN={_SECRET_AUTHORITY}")
+
+
+def _issuer_in(issued: Path) -> str:
+    """Return the issuer of the certificate in a directory; empty if it is missing or damaged."""
+    try:
+        return _load(issued / "cert.pem").issuer.rfc4514_string()
+    except (OSError, *UNREADABLE):
+        return ""
 
 
 class Authority:
@@ -288,9 +306,16 @@ class Authority:
                 those of the newest certificate.
 
         Raises:
-            ConfigError: an argument is invalid, or `name` has a valid certificate of another role.
+            ConfigError: an argument is invalid, or `name` has a valid certificate of another role,
+                or one from a secret.
         """
         _check_request(name, role, days, hosts)
+        if is_from_secret(self._directory / name):
+            raise ConfigError(
+                f"{self._directory / name} has a certificate from a secret, but {self._directory} "
+                "has an authority now: renew it with another --dir, or delete its directory to "
+                "get a certificate of the authority"
+            )
         dns_name, serial = f"{name}.{ROLE_DOMAINS[role]}", x509.random_serial_number()
         revoked = {entry.serial_number for entry in self._list()}
         issued = self._issued(name)
@@ -339,10 +364,11 @@ class Authority:
         return x509.load_pem_x509_crl((self._private / "crl.pem").read_bytes())
 
     def _write_list(self, entries: Iterable[x509.RevokedCertificate]) -> None:
-        """Write the list, also to the issued directories that are still here."""
+        """Write the list, also to the issued directories, except those of another issuer."""
         pem = _Signer(self._certificate, self._key).revocation_list(entries)
         for file in (self._private / "crl.pem", *self._directory.glob("*/crl.pem")):
-            _write(file, pem)
+            if _issuer_in(file.parent) in ("", self._certificate.subject.rfc4514_string()):
+                _write(file, pem)
 
 
 def _builder(

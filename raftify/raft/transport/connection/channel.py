@@ -374,7 +374,8 @@ class Dialer:
         if tls is None and was_closed(details) and await uses_tls(address):
             return CertificateRejected(
                 f"{address} requires a secret or a certificate, and this program has none: set "
-                "RAFTIFY_SECRET or RAFTIFY_SECRET_FILE, or pass secret= or Config.tls"
+                "RAFTIFY_SECRET or RAFTIFY_SECRET_FILE, or pass --secret-file or --certs to "
+                "raftify-cli, or secret= or Config(tls=...) in Python"
             )
         return classify_connection_error(details, address, tls, name=self._name)
 

@@ -70,7 +70,7 @@ async def test_clients_and_tools_need_a_certificate(
             assert await client.propose(b"one") == b"one:1"
             assert len((await client.get_cluster_view()).membership.peers) == 2
         async with create_client(first_node.address, timeout=1) as client:
-            with pytest.raises(CertificateRejected, match="requires a secret or a certificate"):
+            with pytest.raises(CertificateRejected, match=r"requires a secret or a cert.* --certs"):
                 await client.propose(b"two")
         foreign = Config(tls=untrusted.tls("client", "client"))
         async with create_client(first_node.address, config=foreign) as client:
