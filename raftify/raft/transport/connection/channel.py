@@ -337,6 +337,8 @@ class Dialer:
             self._server_certificate = await verify_server(self._address, tls, self._name)
             self._own_certificate = files_of(tls).current().cert or b""
             dns_name = revocations_of(tls).unique_name(self._server_certificate) or dns_name
+        if self._channel is not None and self._channel.get_state() in _FAILED:
+            await self._close_channel()  # gRPC has tried by itself, and its failure can be old
         if self._channel is None or self._stub is None:
             self._certificates = version_of(tls)
             self._channel = open_channel(self._address, self._config, dns_name=dns_name)

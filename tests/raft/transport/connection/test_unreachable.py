@@ -7,11 +7,13 @@ import socket
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 
+import grpc
 import pytest
 
 from raftify.errors import PeerUnreachable
 from raftify.raft.config import Config
 from raftify.raft.transport.connection.channel import Dialer
+from tests.support.ports import free_address
 
 pytestmark = pytest.mark.real
 
@@ -23,6 +25,27 @@ async def dialing(address: str) -> AsyncIterator[Dialer]:
         yield dialer
     finally:
         await dialer.close()
+
+
+async def test_an_earlier_failure_of_the_channel_does_not_fail_the_next_attempt() -> None:
+    async def listen() -> grpc.aio.Server:
+        server = grpc.aio.server()
+        server.add_insecure_port(address)
+        await server.start()
+        return server
+
+    async with dialing(address := free_address()) as dialer:
+        server = await listen()
+        channel = await dialer.channel(timeout=10)
+        await server.stop(None)
+        failed = grpc.ChannelConnectivity.TRANSIENT_FAILURE
+        while (state := channel.get_state(try_to_connect=True)) is not failed:
+            await channel.wait_for_state_change(state)
+        server = await listen()
+        try:
+            await dialer.stub(timeout=10)
+        finally:
+            await server.stop(None)
 
 
 async def test_a_closed_port() -> None:
