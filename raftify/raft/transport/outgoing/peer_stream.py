@@ -99,9 +99,9 @@ class SendQueue:
         self.filled.clear()
 
 
-#: Larger batches cost more per entry, because memory of that size is requested from the kernel each
-#: time. Measured with entries of 100 bytes: 1.3 us at 256 KiB, 1.6 us at 512 KiB, 2.0 us at 1 MiB.
-_BATCH_BYTES: Final = 1 << 18
+#: The client port has a small window, so each large batch takes a round trip. This size limits the
+#: rate to a distant member. A larger one would block the event loop for longer.
+_BATCH_BYTES: Final = 2 << 20
 _NO_DELAY: Final = (0.0, 0.0)
 #: Range of the random delay before the next connection attempt, in seconds.
 _RETRY: Final = (0.05, 0.2)
