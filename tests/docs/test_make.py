@@ -62,7 +62,7 @@ def test_setup_uses_existing_extras() -> None:
     script = (TOP / "scripts" / "setup.sh").read_text()
     project = (TOP / "pyproject.toml").read_text()
     used = {name for names in re.findall(r"\.\[([\w,]+)\]", script) for name in names.split(",")}
-    assert used == {"bench", "fast", "dev", "docs"}
+    assert used == {"bench", "fast", "dev", "docs", "fuzz"}
     assert all(f"\n{name} = [" in project for name in used)
 
 

@@ -109,7 +109,7 @@ RAFT: Final[Table] = {
     "state_machine": {},
     "storage": {},
     "services": {},
-    "serve": {"service": "service"},
+    "serve": {"service": "service", "queries": "flag"},
     "request": {"data": "payload", "timeout": "timeout"},
     "leadership": {"term": "term"},
     "inspect": {"decoder": "decoder"},

@@ -132,7 +132,9 @@ async def test_disabled_ticks(tmp_path: Path) -> None:
             node.raft.runtime_config.tick = False
         with pytest.raises(DeadlineExceeded):
             await follower.raft.wait(2.5).until(lambda m: m.term > term, "an election")
-        # Entries are still replicated.
+        # Entries are still replicated. A follower outside the quorum can learn of their commit only
+        # from the next heartbeat, so the third node stops.
+        await cluster.stop(next(n for n in cluster.nodes.values() if n not in (leader, follower)))
         assert await follower.raft.propose(b"e") == b"e:1"
 
 
