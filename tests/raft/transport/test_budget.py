@@ -7,9 +7,11 @@ import gzip
 import os
 import socket
 import sys
+import time
 from collections.abc import AsyncIterator, Callable
 from contextlib import ExitStack
 from functools import partial
+from types import SimpleNamespace
 
 import pytest
 
@@ -69,6 +71,29 @@ async def test_unread_responses_stop_only_their_caller_and_are_freed(
     assert not attacker.is_closed
     monkeypatch.setattr(budget, "_UNREAD_SECONDS", 0)
     await until(lambda: attacker.is_closed and not held(one))
+
+
+async def test_expensive_requests_of_one_caller_do_not_share_an_iteration_of_the_event_loop(
+    one: Running, attacker: RawConnection, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    iterations, now = [0], [time.perf_counter()]
+    started = list[int]()
+
+    async def query(*_: object, **__: object) -> bytes:
+        started.append(iterations[0])
+        now[0] += 0.02  # it blocks the event loop for two slices
+        return b""
+
+    monkeypatch.setattr(budget, "time", SimpleNamespace(perf_counter=lambda: now[0]))
+    monkeypatch.setattr(budget.ClientBudget, "must_wait", lambda *_: False)
+    monkeypatch.setattr(one.node, "query", query)
+    for _ in range(20):
+        await attacker.send_message(attacker.call("Query"), b"")
+    async with asyncio.timeout(PATIENCE):
+        while len(started) < 20:
+            iterations[0] += 1
+            await asyncio.sleep(0)
+    assert len({*started}) == 20
 
 
 async def test_many_large_calls_of_a_reading_client_succeed(

@@ -213,7 +213,7 @@ async def attack_service(directory: Path, seconds: float, only: str = "") -> Out
 def main() -> int:
     parser = argparse.ArgumentParser(f"python -m {__spec__.name}", description=__doc__)
     parser.add_argument("--minutes", type=positive, default=10.0)
-    parser.add_argument("--only", default="", help="the name of one attack, or part of it")
+    parser.add_argument("--only", default="", help="a pattern for the names of the attacks")
     parser.add_argument("--directory", type=Path, help="keep the data and the logs in this new one")
     arguments = parser.parse_args()
     with tempfile.TemporaryDirectory() as name:

@@ -12,6 +12,7 @@ import itertools
 import logging
 import os
 import random
+import re
 import ssl
 import sys
 from collections.abc import AsyncIterator, Awaitable, Callable
@@ -271,7 +272,7 @@ async def attack_all(members: list[Member], seconds: float, only: str) -> None:
     if not only:
         print(fill_quota.__name__, flush=True)  # noqa: T201
         await asyncio.wait_for(fill_quota(members[0]), _FILL_SECONDS)
-    attacks = [attack for attack in ATTACKS if only in attack.__name__]
+    attacks = [attack for attack in ATTACKS if re.search(only, attack.__name__)]
     alone = ([attack] for attack in attacks)
     mixed = (random.choices(attacks, k=3) for _ in itertools.count())
     rounds = max(len(attacks), round(seconds / 10))

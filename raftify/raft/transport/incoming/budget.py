@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import socket
+import time
 from collections import Counter, deque
 from collections.abc import Awaitable, Callable, Hashable
 from contextlib import suppress
@@ -35,6 +36,10 @@ _RESERVATION_SECONDS: Final = 1.0
 _INTERVAL: Final = 0.1
 #: The sockets are examined when the process has grown by this part of the budget.
 _GROWTH: Final = 1 / 8
+#: Seconds of one iteration of the event loop in which the requests of a caller can start.
+_SLICE_SECONDS: Final = 0.01
+#: Seconds of the longest pause after a slice. The program can have caused a longer iteration.
+_MAX_PAUSE: Final = 0.25
 #: Estimated bytes of HTTP/2 and TLS for a call, for a message, and for the pings of a second.
 _CALL_FRAMES: Final = 512
 _MESSAGE_FRAMES: Final = 128
@@ -56,6 +61,21 @@ class _Account:
     progress: asyncio.Event = field(default_factory=asyncio.Event)
     waiting: deque[tuple[asyncio.Future[None], ClientCall, float]] = field(default_factory=deque)
     turn: asyncio.Lock = field(default_factory=asyncio.Lock)
+    #: The end of its current time slice, or 0.
+    slice_end: float = 0.0
+    next_slice: asyncio.Event = field(default_factory=asyncio.Event)
+
+    def end_slice(self) -> None:
+        """Pause for the time beyond the slice, so that other work gets half of the event loop."""
+        if (excess := time.perf_counter() - self.slice_end) > 0:
+            asyncio.get_running_loop().call_later(min(excess, _MAX_PAUSE), self._resume)
+        else:
+            self._resume()
+
+    def _resume(self) -> None:
+        self.slice_end = 0.0
+        self.next_slice.set()
+        self.next_slice.clear()
 
 
 @dataclass(slots=True, eq=False)
@@ -345,12 +365,25 @@ class ClientCall:
             # The short reservation keeps all waiting streams from continuing at the same time.
             await self._budget.wait_and_reserve(self, _INTERVAL / 2)
 
+    async def wait_for_slice(self) -> None:
+        """Wait before a request is decoded or started, if its caller has blocked the event loop.
+
+        Otherwise a hundred streams with expensive requests would block it for seconds.
+        """
+        account = self.account
+        while 0 < account.slice_end < time.perf_counter():
+            await account.next_slice.wait()
+        if not (account.slice_end or account.is_member):
+            account.slice_end = time.perf_counter() + _SLICE_SECONDS
+            asyncio.get_running_loop().call_soon(account.end_slice)
+
     async def read(self, read: Callable[[], Awaitable[T]]) -> T:
         """Return the result of `read`: a message, or a value that is not bytes at the end."""
         connection = self._connection
         connection.reads += 1
         try:
             message = await read()
+            await self.wait_for_slice()  # meanwhile, the message counts as incomplete
         finally:
             connection.reads -= 1
         if isinstance(message, bytes):

@@ -139,6 +139,7 @@ class ProposeSession:
             for begin in range(0, len(items), MAX_PENDING):
                 if begin:
                     await self._wait_for_capacity()
+                    await call.wait_for_slice()
                 while account.proposals >= MAX_PENDING and call.has_room and not self._is_member:
                     account.progress.clear()
                     await account.progress.wait()
