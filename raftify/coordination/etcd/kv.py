@@ -238,9 +238,12 @@ async def _wait_for_pause(received: asyncio.Event) -> None:
 
 async def _renew(call: EtcdCall, lease_id: int) -> pb.LeaseKeepAliveResponse:
     try:
-        lease = await call.writer().call(KeyValueStore.renew, lease_id)
+        async with call.context.writes:
+            lease = await call.writer().call(KeyValueStore.renew, lease_id)
     except LeaseNotFound:
-        return pb.LeaseKeepAliveResponse(header=await call.local_header(), ID=lease_id, TTL=0)
+        # Not `local_header`: reads run one at a time, so a flood of these would delay all others.
+        revision = call.member.node.raft.state_machine().state.revision
+        return pb.LeaseKeepAliveResponse(header=call.header(revision), ID=lease_id, TTL=0)
     header = call.header(lease.revision)
     return pb.LeaseKeepAliveResponse(header=header, ID=lease_id, TTL=max(int(lease.ttl), 1))
 

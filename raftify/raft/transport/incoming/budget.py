@@ -38,8 +38,12 @@ _INTERVAL: Final = 0.1
 _GROWTH: Final = 1 / 8
 #: Seconds of one iteration of the event loop in which the requests of a caller can start.
 _SLICE_SECONDS: Final = 0.01
+#: Their number in one iteration. Each can cause work in the next ones, which no slice measures.
+_SLICE_REQUESTS: Final = 32
 #: Seconds of the longest pause after a slice. The program can have caused a longer iteration.
 _MAX_PAUSE: Final = 0.25
+#: See `ServiceCall.writes`.
+_STREAM_WRITES: Final = 512
 #: Estimated bytes of HTTP/2 and TLS for a call, for a message, and for the pings of a second.
 _CALL_FRAMES: Final = 512
 _MESSAGE_FRAMES: Final = 128
@@ -61,8 +65,10 @@ class _Account:
     progress: asyncio.Event = field(default_factory=asyncio.Event)
     waiting: deque[tuple[asyncio.Future[None], ClientCall, float]] = field(default_factory=deque)
     turn: asyncio.Lock = field(default_factory=asyncio.Lock)
+    writes: asyncio.Semaphore = field(default_factory=lambda: asyncio.Semaphore(_STREAM_WRITES))
     #: The end of its current time slice, or 0.
     slice_end: float = 0.0
+    slice_requests: int = 0
     next_slice: asyncio.Event = field(default_factory=asyncio.Event)
 
     def end_slice(self) -> None:
@@ -73,7 +79,7 @@ class _Account:
             self._resume()
 
     def _resume(self) -> None:
-        self.slice_end = 0.0
+        self.slice_end = self.slice_requests = 0
         self.next_slice.set()
         self.next_slice.clear()
 
@@ -371,9 +377,14 @@ class ClientCall:
         Otherwise a hundred streams with expensive requests would block it for seconds.
         """
         account = self.account
-        while 0 < account.slice_end < time.perf_counter():
+        if account.is_member:
+            return
+        while 0 < account.slice_end < time.perf_counter() or (
+            account.slice_requests == _SLICE_REQUESTS
+        ):
             await account.next_slice.wait()
-        if not (account.slice_end or account.is_member):
+        account.slice_requests += 1
+        if not account.slice_end:
             account.slice_end = time.perf_counter() + _SLICE_SECONDS
             asyncio.get_running_loop().call_soon(account.end_slice)
 

@@ -65,6 +65,8 @@ class ServiceCall:
         self.keep = call.keep
         #: The calls of one caller share it. Hold it while waiting for a resource of all callers.
         self.turn = call.account.turn
+        #: Hold it during each concurrent write of a stream, because other callers wait behind them.
+        self.writes = call.account.writes
         #: The method has called `ServiceRouter.check_writer`.
         self.is_write = False
 
