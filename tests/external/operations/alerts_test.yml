@@ -121,6 +121,21 @@ tests:
               description: Free disk space or increase lmdb_map_size.
   - interval: 1m
     input_series:
+      - {series: 'raftify_coordination_data_bytes{job="raftify",cluster_id="good"}', values: '79x60'}
+      - {series: 'raftify_coordination_quota_bytes{job="raftify",cluster_id="good"}', values: '100x60'}
+      - {series: 'raftify_coordination_data_bytes{job="raftify",cluster_id="bad"}', values: '81x60'}
+      - {series: 'raftify_coordination_quota_bytes{job="raftify",cluster_id="bad"}', values: '100x60'}
+    alert_rule_test:
+      - {alertname: RaftifyDataQuota, eval_time: 1m}
+      - alertname: RaftifyDataQuota
+        eval_time: 30m
+        exp_alerts:
+          - exp_labels: {job: raftify, cluster_id: bad, severity: warning}
+            exp_annotations:
+              summary: The data of the coordination service uses 80 % of its quota
+              description: Delete keys, or raise the quota with raftify-cli quota --set.
+  - interval: 1m
+    input_series:
       - {series: 'raftify_snapshot_failures_total{job="raftify",cluster_id="good"}', values: '0x22 1x38'}
       - {series: 'raftify_snapshot_failures_total{job="raftify",cluster_id="bad"}', values: '0+1x60'}
     alert_rule_test:
@@ -192,21 +207,6 @@ tests:
             exp_annotations:
               summary: No timer, periodic command or effect runs after a restore
               description: Unless this is a drill, run raftify-cli jobs resume.
-  - interval: 1m
-    input_series:
-      - {series: 'raftify_coordination_data_bytes{job="raftify",cluster_id="good"}', values: '79x60'}
-      - {series: 'raftify_coordination_quota_bytes{job="raftify",cluster_id="good"}', values: '100x60'}
-      - {series: 'raftify_coordination_data_bytes{job="raftify",cluster_id="bad"}', values: '81x60'}
-      - {series: 'raftify_coordination_quota_bytes{job="raftify",cluster_id="bad"}', values: '100x60'}
-    alert_rule_test:
-      - {alertname: RaftifyDataQuota, eval_time: 1m}
-      - alertname: RaftifyDataQuota
-        eval_time: 30m
-        exp_alerts:
-          - exp_labels: {job: raftify, cluster_id: bad, severity: warning}
-            exp_annotations:
-              summary: The data of the coordination service uses 80 % of its quota
-              description: Delete keys, or raise the quota with raftify-cli quota --set.
   - interval: 1m
     input_series:
       - {series: 'raftify_jobs_dead{job="raftify",cluster_id="good"}', values: '0x60'}
