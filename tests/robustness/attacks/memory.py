@@ -167,7 +167,9 @@ class AttackedService(AsyncExitStack):
                     if "database space exceeded" in (error.details() or ""):
                         self.outcome.quota_errors += 1
                         return None
-                    if error.code() not in _REPEATED:
+                    # grpc.aio hides the status if a stream ends before its first request is sent.
+                    has_ended = "SendMessageOperation" in (error.debug_error_string() or "")
+                    if error.code() not in _REPEATED and not has_ended:
                         raise
                     if self._phase not in ("start", "restart"):
                         self._report(f"repeating a call after {error.details()}")
