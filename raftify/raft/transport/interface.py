@@ -406,7 +406,7 @@ class Transport(ABC):
 
     @property
     def listen_addresses(self) -> Sequence[str]:
-        """The `host:port` of its sockets. `status` warns if one is open to other machines."""
+        """The addresses of its sockets. `status` warns if one is open to other machines."""
         return ()
 
     @abstractmethod
