@@ -262,8 +262,8 @@ def starting_late(watch: Any) -> Any:
 BUGS: dict[str, tuple[object, str, Callable[[Any], Any]]] = {
     "one holder": (Coordination, "_position_of", lambda f: lambda *a: f(*a[:-1], 2)),
     "lost before the next holder": (leases.Lease, "_expire", lambda _: lambda *_: asyncio.sleep(0)),
-    "no lease ends early": (store, "StoredLease", lambda f: lambda ttl, end: f(ttl, end - 0.1)),
-    "no lease ends late": (store, "StoredLease", lambda f: lambda ttl, end: f(ttl, end + 1.1)),
+    "no lease ends early": (store, "StoredLease", lambda f: lambda *a: f(*a[:-1], a[-1] - 0.1)),
+    "no lease ends late": (store, "StoredLease", lambda f: lambda *a: f(*a[:-1], a[-1] + 1.1)),
     RECOVERY_RULE: (store, "_RECOVERY_STEP", lambda _: 0),
     "no item is lost": (Coordination, "_end_timer", ending({"failed": "done"})),
     "no delivery after an ack": (Coordination, "_end_timer", ending({"done": "failed"})),

@@ -24,7 +24,7 @@ from raftify import AbstractStateMachine, Change, Config, MemStorage, State, blo
 from raftify.blocking import loop_thread
 from raftify.blocking.wrappers import FORMS, blocking_function
 from raftify.errors import CommandFailed, ConfigError, NodeStopped, StateMachineError, StorageLocked
-from raftify.raft.transport.connection.channel import Dialer
+from raftify.raft.transport.outgoing.remote_node import GrpcRemoteNode
 from scripts.generate import blocking_stub
 from tests.support.ports import free_address
 from tests.support.states import Bank, NotEnoughMoney
@@ -147,17 +147,18 @@ def test_threads_share_a_node_and_a_client(node: blocking.Node[Bank], options: A
 @pytest.mark.long
 @pytest.mark.usefixtures("node")
 def test_a_freed_client_is_closed(options: Any, monkeypatch: pytest.MonkeyPatch) -> None:
-    closed, original = threading.Semaphore(0), Dialer.close
+    closed, original = threading.Semaphore(0), GrpcRemoteNode.close
 
-    async def close(dialer: Dialer) -> None:
-        await original(dialer)
-        closed.release()
+    async def close(connection: GrpcRemoteNode) -> None:
+        await original(connection)
+        if connection._on_closed is None:  # the others belong to the node
+            closed.release()
 
     def is_closed() -> bool:
         gc.collect()
         return closed.acquire(timeout=0.1)
 
-    monkeypatch.setattr(Dialer, "close", close)
+    monkeypatch.setattr(GrpcRemoteNode, "close", close)
     view = blocking.Client(Bank, cluster=options["cluster"]).with_options(timeout=30)
     view.call(Bank.deposit, "ann")
     assert not is_closed()

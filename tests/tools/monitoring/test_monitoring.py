@@ -109,7 +109,7 @@ async def test_serve_responds_while_it_waits(tmp_path: Path, host: str, reason: 
     process = await asyncio.create_subprocess_exec(
         Path(sys.executable).with_name("raftify-cli"), "serve", "--address", address,
         "--cluster", f"{address},{free_address()}", "--data-dir", tmp_path, "--http", http,
-        "--console",
+        "--console", "--insecure",
     )  # fmt: skip
     try:
         await until(http, "/readyz", reason)
