@@ -45,7 +45,7 @@ class FakeNode:
 
     `script` contains the results of the next calls. A node that is not `up` rejects connections. If
     it has `vanished`, connections time out. If it is `silent`, it accepts requests, but does not
-    respond.
+    respond. `delay` is the time for each response in seconds.
     """
 
     def __init__(self, cluster: FakeCluster, node_id: int) -> None:
@@ -55,6 +55,7 @@ class FakeNode:
         self.believes = 0
         self.up = True
         self.silent = False
+        self.delay = 0.001
         self.vanished = False
         self.rejects_connections = False
         self.hides_addresses = False
@@ -69,7 +70,9 @@ class FakeNode:
     async def enter(self, call: str, timeout: float, *, leader_only: bool = True) -> None:
         self.calls.append(call)
         self.timeouts.append(timeout)
-        await asyncio.sleep(0.001)
+        await asyncio.sleep(min(self.delay, max(timeout, 0.001)))
+        if self.delay > max(timeout, 0.001):
+            raise DeadlineExceeded(f"node {self.node_id} did not answer")
         if not self.up:
             raise PeerUnreachable(f"connection to {self.address} refused")
         if self.vanished:

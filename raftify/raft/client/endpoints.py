@@ -23,7 +23,7 @@ from raftify.raft.config import Config
 from raftify.raft.peers import Address, ClusterView, Membership
 from raftify.raft.transport.interface import Handshake, RemoteNode
 
-#: Seconds within which a node must answer a question.
+#: Seconds after which a question is asked again. The first one stays open while a caller waits.
 PROBE_TIMEOUT: Final = 1.0
 #: Seconds without a response after which the client does not wait for a silent node alone. It asks
 #: the other nodes, too.
@@ -37,6 +37,7 @@ RELAY_TIME: Final = 10.0
 STOPPING_TIME: Final = 1.0
 #: Seconds after which a connection to a removed member is closed. Pending requests may finish.
 RETIREMENT: Final = 60.0
+_NO_ANSWER: Final = "no answer: the machine is down or slow, or a firewall drops the packets"
 
 
 class Connect(Protocol):
@@ -88,6 +89,8 @@ class EndpointTracker:
         self.without_leader: set[str] = set()
         #: The connection to the leader or to a relay, or None. `propose` uses it without a lookup.
         self.leader: RemoteNode | None = None
+        #: The connection and the address of the leader, while the client searches for another one.
+        self.silent: tuple[RemoteNode, str] | None = None
         self._config = config
         self._connect = connect
         self._cluster_id = cluster_id
@@ -105,6 +108,8 @@ class EndpointTracker:
         #: The tasks in progress. A question to a node has its address as the key.
         self._tasks: dict[str, asyncio.Task[object]] = {}
         self._calls = CallCount()
+        #: The latest time of the event loop until which a caller waits for a leader.
+        self._deadline = 0.0
         self._loop: asyncio.AbstractEventLoop | None = None
         self._lock = threading.Lock()  # for the change of the event loop
         self._closed = False
@@ -134,8 +139,8 @@ class EndpointTracker:
                     "for each thread and each process"
                 )
             self._loop = loop
-        self._tasks, self._calls = {}, CallCount()
-        self.leader, self.leader_address = None, ""
+        self._tasks, self._calls, self._deadline = {}, CallCount(), 0.0
+        self.leader, self.leader_address, self.silent = None, "", None
         for times in (self._answers, self._stopping, self._retired):
             times.clear()
 
@@ -202,9 +207,17 @@ class EndpointTracker:
         if self.leader_address == address:
             self.leader_address = ""
             self.leader = None
+        if self.silent is not None and self.silent[1] == address:
+            self.silent = None
 
     def _uses_relay(self) -> bool:
         return self.leader is not None and self.leader is self._relays.get(self.leader_address)
+
+    def use_silent_leader(self) -> RemoteNode | None:
+        """Return the leader. Without one, use the silent one again: it may only be slow."""
+        if self.leader is None and self.silent is not None:
+            self.leader, self.leader_address = self.silent
+        return self.leader
 
     def mark_stopping(self, address: str) -> None:
         """Record that the node at `address` is shutting down."""
@@ -237,7 +250,7 @@ class EndpointTracker:
 
     def _text_since(self, address: str, since: float) -> str:
         answer = self._answers.get(address)
-        return answer.text if answer is not None and answer.when >= since else "no answer"
+        return answer.text if answer is not None and answer.when >= since else _NO_ANSWER
 
     def rejection_by_all(self, since: float) -> RaftifyError | None:
         """Return a rejection if every address has rejected this client: retrying is useless."""
@@ -315,12 +328,29 @@ class EndpointTracker:
             TransportError: the client is closed.
         """
         self._check_open()
+        self._deadline = max(self._deadline, asyncio.get_running_loop().time() + timeout)
         search = self._tasks.get("search") or self._start("search", self._ask_all())
         # The search continues if this caller is cancelled: others may wait for it.
         await asyncio.wait({search}, timeout=timeout)
         if search.done() and not search.cancelled():
             search.result()
         return self.leader
+
+    def _patience(self) -> float:
+        """Return the seconds for which an answer is still of use to a caller."""
+        return max(self._deadline - asyncio.get_running_loop().time(), PROBE_TIMEOUT)
+
+    def _questions(self, address: str) -> list[asyncio.Task[object]]:
+        """Ask `address`, and return its pending questions. There are at most two.
+
+        The first one waits for a slow node. The second one is short, because a node that has
+        started again never answers the first one.
+        """
+        if address not in self._tasks:
+            return [self._start(address, self.ask(address, self._patience()))]
+        if (again := f"again {address}") not in self._tasks:
+            self._start(again, self.ask(address, PROBE_TIMEOUT))
+        return [self._tasks[address], self._tasks[again]]
 
     async def _ask_all(self) -> None:
         """Ask all addresses, including those in the answers, until a node says that it leads.
@@ -331,35 +361,33 @@ class EndpointTracker:
         The search does not wait for silent nodes. Their answers still count if they arrive during
         the next search, which asks the others again: one of them may have been elected.
         """
-        asked: set[str] = set()
+        asked: dict[asyncio.Task[object], str] = {}
         waiting: set[asyncio.Task[object]] = set()
         followers: list[str] = []
         has_answer = has_leader = False
 
         def ask_new(addresses: Iterable[str]) -> None:
             for address in addresses:
-                if address not in asked:
-                    asked.add(address)
-                    waiting.add(self._tasks.get(address) or self._start(address, self.ask(address)))
+                if address not in asked.values():
+                    waiting.update(questions := self._questions(address))
+                    asked.update(dict.fromkeys(questions, address))
 
         self._successor = None
         ask_new(self.addresses())
         while waiting and (self.leader is None or self._uses_relay()):
             done, waiting = await asyncio.wait(
                 waiting,
-                timeout=_ROUND_TIME if has_answer else None,
+                timeout=_ROUND_TIME if has_answer else PROBE_TIMEOUT,
                 return_when=asyncio.FIRST_COMPLETED,
             )
             if not done:
                 break
-            for view, address in sorted(
-                ((task.result(), task.get_name()) for task in done), key=lambda one: one[1]
-            ):
-                if isinstance(view, ClusterView):
+            for question in sorted(done, key=lambda task: task.get_name()):
+                if isinstance(view := question.result(), ClusterView):
                     has_answer = True
                     has_leader = has_leader or view.leader_id != 0
                     if view.leader_id not in (0, view.node_id):
-                        followers.append(address)
+                        followers.append(asked[question])
                     ask_new((*self.addresses(), *_readable(view.leader_address)))
         await self._close_retired()
         if self.leader is None:
@@ -369,18 +397,21 @@ class EndpointTracker:
             if not has_leader:
                 self._follow_recovery()
 
-    async def ask(self, address: str, timeout: float = PROBE_TIMEOUT) -> ClusterView | None:
+    async def ask(self, address: str, timeout: float) -> ClusterView | None:
         """Return the view of the node at `address`, or None if it does not answer.
 
         If the node leads and the client has no leader, use it.
         """
+        asked_at = asyncio.get_running_loop().time()
         try:
             view = await self.node(address).get_peers(timeout=timeout)
         except ConfigError:
             raise  # this client cannot be used here, or has invalid certificates
         except RaftifyError as error:
-            self.without_leader.discard(address)
-            self.record_answer(address, error)
+            latest = self._answers.get(address)
+            if latest is None or latest.error or latest.when <= asked_at:  # else it has answered
+                self.without_leader.discard(address)
+                self.record_answer(address, error)
             return None
         if reason := self._why_other_cluster(view):
             self.without_leader.discard(address)
@@ -408,8 +439,8 @@ class EndpointTracker:
         relay = self.node(address, relay=True)
         try:
             # The leader responds only if it has a quorum.
-            await relay.read_index(timeout=PROBE_TIMEOUT)
-            view = await relay.get_peers(timeout=PROBE_TIMEOUT)
+            await relay.read_index(timeout=self._patience())
+            view = await relay.get_peers(timeout=self._patience())
         except RaftifyError:
             return
         if self.leader is None:
@@ -457,7 +488,7 @@ class EndpointTracker:
                 if await self.ask(address, SILENCE) is None:
                     await self._replace(leader, address, calls)
         finally:
-            calls.is_watched = False
+            calls.is_watched, self.silent = False, None
 
     async def _replace(self, silent: RemoteNode, address: str, calls: CallCount) -> None:
         """Search for the next leader. Then close the connection to the silent one.
@@ -467,10 +498,13 @@ class EndpointTracker:
         connection may only be slow.
         """
         self.forget_leader(address)
+        self.silent = silent, address
         while calls.started != calls.ended:
             leader = self.leader or await self.find_leader(PROBE_TIMEOUT)
             if leader is silent:
                 return
+            if leader is not None:
+                self.silent = None
             if leader is not None and await self._has_other_leader(leader, address):
                 for nodes in (self._nodes, self._relays):
                     if nodes.get(address) is silent:

@@ -29,6 +29,8 @@ from raftify.raft.transport.interface import RemoteNode
 #: It adds to the failover time.
 _ELECTION_DELAY: Final = 0.1
 _ELECTION_SECONDS: Final = 3.0
+#: The part of its timeout after which a call uses a silent leader, if there is no other one.
+_SILENT_SHARE: Final = 0.25
 
 T = TypeVar("T")
 #: Sends a request to a node, with the remaining time in seconds.
@@ -131,8 +133,14 @@ class LeaderCall:
         remaining = self._time_left()
         if remaining <= 0:
             raise self._deadline_error() from self._last_error
-        leader = self._endpoints.leader or await self._endpoints.find_leader(remaining)
-        if leader is None and (rejection := self._endpoints.rejection_by_all(self._started)):
+        endpoints = self._endpoints
+        if endpoints.silent is not None:
+            # A write to a dead leader has an unknown outcome, so wait for an election first.
+            remaining -= self._timeout * (1 - _SILENT_SHARE)
+            if remaining <= 0:
+                return endpoints.use_silent_leader()
+        leader = endpoints.leader or await endpoints.find_leader(remaining)
+        if leader is None and (rejection := endpoints.rejection_by_all(self._started)):
             raise rejection
         return leader
 

@@ -66,6 +66,24 @@ async def test_many_proposals_share_one_connection() -> None:
         assert cluster.calls("get_peers") == [1, 1, 1]
 
 
+@pytest.mark.parametrize("delay", [0.4, 1.5, 4.0])
+@virtual_time
+async def test_a_slow_cluster_is_found_and_its_leader_is_kept(delay: float) -> None:
+    cluster = FakeCluster()
+    for node in cluster.nodes.values():
+        node.delay = delay
+
+    async def propose_later(seconds: float) -> bytes:
+        await asyncio.sleep(seconds)
+        return await client.propose(b"x", timeout=1.5 * delay + MAX_DELAY)
+
+    async with cluster.client(1) as client:
+        await client.propose(b"first", timeout=2.2 * delay + MAX_DELAY)
+        results = await asyncio.gather(*(propose_later(0.3 * step) for step in range(20)))
+        assert results == [b"applied x"] * 20
+        assert len(await client.get_peers(timeout=30)) == 3
+
+
 @virtual_time
 async def test_a_leader_hint_is_used_immediately() -> None:
     cluster = FakeCluster()
