@@ -350,16 +350,16 @@ class RaftServiceClient(MembershipChanges):
         started, deadline = endpoints.enter(), Deadline(seconds)
         #: The response of a node that does not belong to a cluster yet.
         new_node: ClusterView | None = None
-        limit = PROBE_TIMEOUT  # it grows in each round, because all nodes may be slow
         while deadline.remaining():
             if endpoints.leader is None:
                 await endpoints.find_leader(deadline.remaining())
             for address in endpoints.addresses():
-                view = await endpoints.ask(address, min(deadline.remaining(), limit))
+                view = await endpoints.ask(address, min(deadline.remaining(), PROBE_TIMEOUT))
+                # A slow node answers only the search, whose questions stay open.
+                view = view or endpoints.view_since(address, started)
                 if view is not None and view.membership.peers:
                     return view
                 new_node = view or new_node
-            limit *= 4
             # The next round begins with a search, which also finds a recovered cluster.
             endpoints.forget_leader(endpoints.leader_address)
             if new_node is not None:

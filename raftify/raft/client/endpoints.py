@@ -89,7 +89,7 @@ class EndpointTracker:
         self.without_leader: set[str] = set()
         #: The connection to the leader or to a relay, or None. `propose` uses it without a lookup.
         self.leader: RemoteNode | None = None
-        #: The connection and the address of the leader, while the client searches for another one.
+        #: The connection and the address of a leader that gave no answer, but has failed no call.
         self.silent: tuple[RemoteNode, str] | None = None
         self._config = config
         self._connect = connect
@@ -102,6 +102,8 @@ class EndpointTracker:
         self._relays: dict[str, RemoteNode] = {}
         self._retired: dict[str, float] = {}
         self._answers: dict[str, _Answer] = {}
+        #: The last view of each address, and the time at which it arrived.
+        self._views: dict[str, tuple[ClusterView, float]] = {}
         self._stopping: dict[str, float] = {}
         #: By address. The membership may have another address of the same node.
         self._node_ids: dict[str, int] = {}
@@ -141,7 +143,7 @@ class EndpointTracker:
             self._loop = loop
         self._tasks, self._calls, self._deadline = {}, CallCount(), 0.0
         self.leader, self.leader_address, self.silent = None, "", None
-        for times in (self._answers, self._stopping, self._retired):
+        for times in (self._answers, self._views, self._stopping, self._retired):
             times.clear()
 
     # -- addresses and connections ----------------------------------------------------------
@@ -213,11 +215,10 @@ class EndpointTracker:
     def _uses_relay(self) -> bool:
         return self.leader is not None and self.leader is self._relays.get(self.leader_address)
 
-    def use_silent_leader(self) -> RemoteNode | None:
-        """Return the leader. Without one, use the silent one again: it may only be slow."""
-        if self.leader is None and self.silent is not None:
-            self.leader, self.leader_address = self.silent
-        return self.leader
+    def confirm_leader(self, node: RemoteNode) -> None:
+        """Record that a call to `node` has succeeded. If it is the silent leader, use it again."""
+        if self.leader is None and self.silent is not None and self.silent[0] is node:
+            (self.leader, self.leader_address), self.silent = self.silent, None
 
     def mark_stopping(self, address: str) -> None:
         """Record that the node at `address` is shutting down."""
@@ -242,6 +243,11 @@ class EndpointTracker:
         text = answer if isinstance(answer, str) else f"{type(answer).__name__}: {answer}"
         error = None if isinstance(answer, str) else answer
         self._answers[address] = _Answer(asyncio.get_running_loop().time(), text, error)
+
+    def view_since(self, address: str, since: float) -> ClusterView | None:
+        """Return the last view of `address` if it arrived after `since`, a time of the loop."""
+        view, when = self._views.get(address, (None, since))
+        return view if when > since else None
 
     def describe_answers(self, since: float) -> str:
         """Describe the last answer of each address since `since`, a time of the event loop."""
@@ -420,6 +426,7 @@ class EndpointTracker:
             return None
         self.learn_membership(view.membership)
         self._node_ids[address] = view.node_id
+        self._views[address] = view, asyncio.get_running_loop().time()
         if view.leader_id:
             self.without_leader.discard(address)
         else:
@@ -479,6 +486,8 @@ class EndpointTracker:
     async def _watch(self, calls: CallCount) -> None:
         """Replace the leader if no call ends for a moment and the leader does not answer."""
         try:
+            if self.silent is not None:
+                await self._replace(*self.silent, calls)
             while calls.started != calls.ended:
                 ended = calls.ended
                 await asyncio.sleep(SILENCE)
@@ -486,9 +495,12 @@ class EndpointTracker:
                 if leader is None or ended != calls.ended or ended == calls.started:
                     continue
                 if await self.ask(address, SILENCE) is None:
+                    if self.leader is leader:  # else a call to it has failed meanwhile
+                        self.forget_leader(address)
+                        self.silent = leader, address
                     await self._replace(leader, address, calls)
         finally:
-            calls.is_watched, self.silent = False, None
+            calls.is_watched = False
 
     async def _replace(self, silent: RemoteNode, address: str, calls: CallCount) -> None:
         """Search for the next leader. Then close the connection to the silent one.
@@ -497,14 +509,12 @@ class EndpointTracker:
         Without a new leader this would be useless, because the silent one may still respond: its
         connection may only be slow.
         """
-        self.forget_leader(address)
-        self.silent = silent, address
         while calls.started != calls.ended:
             leader = self.leader or await self.find_leader(PROBE_TIMEOUT)
-            if leader is silent:
-                return
             if leader is not None:
                 self.silent = None
+            if leader is silent:
+                return
             if leader is not None and await self._has_other_leader(leader, address):
                 for nodes in (self._nodes, self._relays):
                     if nodes.get(address) is silent:
@@ -537,6 +547,7 @@ class EndpointTracker:
         closing = []
         for address in overdue:
             del self._retired[address]
+            self.forget_leader(address)  # it can be the silent one
             closing += [self._nodes.pop(address, None), self._relays.pop(address, None)]
         await _close_all(node for node in closing if node is not None)
 
@@ -544,7 +555,7 @@ class EndpointTracker:
         """Close all connections. Pending requests fail. A second call has no effect."""
         self.enter()
         self._closed = True
-        self.leader, self.leader_address = None, ""
+        self.leader, self.leader_address, self.silent = None, "", None
         await settle(*(task for task in self._tasks.values() if not task.done()))
         nodes = [*self._nodes.values(), *self._relays.values()]
         self._nodes, self._relays = {}, {}

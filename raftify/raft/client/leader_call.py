@@ -29,7 +29,7 @@ from raftify.raft.transport.interface import RemoteNode
 #: It adds to the failover time.
 _ELECTION_DELAY: Final = 0.1
 _ELECTION_SECONDS: Final = 3.0
-#: The part of its timeout after which a call uses a silent leader, if there is no other one.
+#: The part of its timeout after which a call uses a silent leader, unless there is an election.
 _SILENT_SHARE: Final = 0.25
 
 T = TypeVar("T")
@@ -81,7 +81,7 @@ class LeaderCall:
             RaftifyError: another error from the leader.
         """
         while True:
-            leader = await self._leader()
+            leader, address = await self._leader()
             if leader is None:
                 for member in sorted(self._endpoints.without_leader) if ask_members else ():
                     seconds = min(self._time_left(), PROBE_TIMEOUT)
@@ -89,12 +89,14 @@ class LeaderCall:
                         return await operation(self._endpoints.node(member), max(seconds, 0.001))
                 await self._pause()
                 continue
-            address = self._endpoints.leader_address
             calls = self._endpoints.begin_call()
             try:
-                return await operation(leader, self._attempt_time())
+                result = await operation(leader, self._attempt_time())
             except RaftifyError as error:
                 failure = error
+            else:
+                self._endpoints.confirm_leader(leader)
+                return result
             finally:
                 calls.ended += 1
             await self.handle_error(failure, address)
@@ -128,21 +130,21 @@ class LeaderCall:
         """Use the address that a former leader named, unless another call has found the leader."""
         return self._endpoints.leader is not None or self._endpoints.follow(hint)
 
-    async def _leader(self) -> RemoteNode | None:
-        """Return the leader, or None if one search does not find it."""
+    async def _leader(self) -> tuple[RemoteNode | None, str]:
+        """Return the leader and its address. The leader is None if one search does not find it."""
         remaining = self._time_left()
         if remaining <= 0:
             raise self._deadline_error() from self._last_error
         endpoints = self._endpoints
-        if endpoints.silent is not None:
+        if endpoints.leader is None and endpoints.silent and not endpoints.without_leader:
             # A write to a dead leader has an unknown outcome, so wait for an election first.
             remaining -= self._timeout * (1 - _SILENT_SHARE)
             if remaining <= 0:
-                return endpoints.use_silent_leader()
+                return endpoints.silent  # only for this call: the others can wait longer
         leader = endpoints.leader or await endpoints.find_leader(remaining)
         if leader is None and (rejection := endpoints.rejection_by_all(self._started)):
             raise rejection
-        return leader
+        return leader, endpoints.leader_address
 
     async def _pause(self) -> None:
         self._may_redirect = True

@@ -85,6 +85,67 @@ async def test_a_slow_cluster_is_found_and_its_leader_is_kept(delay: float) -> N
 
 
 @virtual_time
+async def test_a_slow_leader_is_kept_between_calls() -> None:
+    cluster = FakeCluster()
+    async with cluster.client() as client:
+        await client.propose(b"first", timeout=1.0)  # so that no question stays open for long
+        for node in cluster.nodes.values():
+            node.delay = 4.0
+        await client.propose(b"it becomes silent")
+        await asyncio.sleep(5.0)
+        await client.propose(b"it is confirmed", timeout=7.0)
+        await asyncio.sleep(5.0)
+        await client.propose(b"no search", timeout=4.1)
+
+
+@virtual_time
+async def test_a_later_call_to_a_silent_leader_is_watched() -> None:
+    cluster = FakeCluster()
+    async with cluster.client() as client:
+        await client.propose(b"first")
+        cluster.nodes[1].silent = True
+        with pytest.raises(TimeoutError):
+            await asyncio.wait_for(client.propose(b"it becomes silent"), 1.0)
+        await asyncio.sleep(5.0)
+        pending = asyncio.create_task(client.propose(b"x"))
+        await asyncio.sleep(5.0)
+        assert cluster.calls("propose") == [3, 0, 0]
+        cluster.elect(2)
+        await asyncio.sleep(PROBE_TIMEOUT)
+        assert cluster.remotes[0].closed
+        await asyncio.gather(pending, return_exceptions=True)
+
+
+@pytest.mark.parametrize(("believes", "election"), [(1, 2.0), (0, 6.0)], ids=["early", "late"])
+@virtual_time
+async def test_a_write_that_can_wait_is_not_sent_to_a_silent_leader(
+    believes: int, election: float
+) -> None:
+    cluster = FakeCluster()
+    async with cluster.client() as client:
+        await client.propose(b"first")
+        cluster.nodes[1].silent = True
+        cluster.elect(believes)
+        asyncio.get_running_loop().call_later(election, cluster.elect, 2)
+        lost = asyncio.create_task(client.propose(b"lost"))
+        await asyncio.sleep(0.8)
+        hasty = asyncio.create_task(client.read_index(timeout=2.0))
+        assert await client.propose(b"x") == b"applied x"
+        await asyncio.gather(lost, hasty, return_exceptions=True)
+
+
+@virtual_time
+async def test_a_silent_address_does_not_hide_a_node_that_starts_late() -> None:
+    cluster = FakeCluster(2)
+    cluster.elect(0)
+    cluster.nodes[1].silent, cluster.nodes[2].up = True, False
+    asyncio.get_running_loop().call_later(12.0, setattr, cluster.nodes[2], "up", True)
+    async with cluster.client(1, 2) as client:
+        assert (await client.get_cluster_view(timeout=60)).node_id == 2
+        assert now() < 12.0 + 4 * PROBE_TIMEOUT
+
+
+@virtual_time
 async def test_a_leader_hint_is_used_immediately() -> None:
     cluster = FakeCluster()
     async with cluster.client(1) as client:
