@@ -36,6 +36,8 @@ from raftify.raft.config.secret import generate_secret
 from raftify.raft.transport.connection.authority import Authority, issue_from_secret
 from raftify.raft.transport.connection.tls import channel_credentials
 from raftify.raft.transport.incoming import budget
+from raftify.raft.transport.incoming.services import ServiceCall
+from raftify.raft.transport.interface import VerifiedCaller
 from tests.coordination.etcd.blocking_client import fails, op_get, op_put
 from tests.support.http import CHUNKED, read_until_closed
 from tests.support.network.etcd_stub import stub
@@ -435,6 +437,28 @@ async def test_only_a_backlog_of_renewals_drops_repetitions(leases: int, respons
     await kv.keep_alive(call, None)
     assert [each.args[0].ID for each in call.send.await_args_list] == ids * responses
     assert call.member.batcher.throttle.called == (responses == 1)
+
+
+async def test_the_streams_of_a_caller_run_512_renewals_at_a_time() -> None:
+    counted = budget.ClientBudget(Config(), logging.getLogger(__name__))
+    started, applied = list[int](), asyncio.Event()
+
+    async def renew(_command: object, lease_id: int) -> LeaseInfo:
+        started.append(lease_id)
+        await applied.wait()
+        return LeaseInfo(1, 1, 10, 10)
+
+    def stream(name: str) -> Mock:
+        context = ServiceCall(Mock(), counted.admit(VerifiedCaller(client_name=name), name))
+        return Mock(context=context, header=lambda _: None, writer=lambda: node)
+
+    node, streams = Mock(call=renew), [stream("greedy"), stream("greedy")] * 300 + [stream("other")]
+    renewals = asyncio.gather(*(kv._renew(call, number) for number, call in enumerate(streams)))
+    await asyncio.sleep(0)
+    counted.close()
+    applied.set()
+    assert started == [*range(512), 600]
+    assert len(await renewals) == len(started) == 601
 
 
 async def test_only_an_administrator_can_change_the_quota(server: Server) -> None:

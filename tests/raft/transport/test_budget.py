@@ -96,6 +96,22 @@ async def test_expensive_requests_of_one_caller_do_not_share_an_iteration_of_the
     assert len({*started}) == 20
 
 
+async def test_only_32_cheap_requests_of_one_caller_start_in_an_iteration(
+    one: Running, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(budget, "time", SimpleNamespace(perf_counter=lambda: 1.0))
+    started = list[str]()
+
+    async def request(name: str) -> None:
+        await one.transport._budget.admit(VerifiedCaller(client_name=name), name).wait_for_slice()
+        started.append(name)
+
+    requests = asyncio.gather(*map(request, ["greedy"] * 100 + ["other"]))
+    await asyncio.sleep(0)
+    assert started == ["greedy"] * 32 + ["other"]
+    await asyncio.wait_for(requests, PATIENCE)
+
+
 async def test_many_large_calls_of_a_reading_client_succeed(
     one: Running, remote: RemoteNode
 ) -> None:

@@ -51,6 +51,26 @@ async def test_messages_arrive_complete_and_in_order(machines: Machines) -> None
     assert one.node.unreachable == []
 
 
+async def test_a_batch_has_up_to_two_mebibytes(
+    machines: Machines, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """A large batch takes a round trip, so its size limits the rate to a distant member."""
+    counts = list[int]()
+
+    def pack(batch: Sequence[Message]) -> bytes:
+        counts.append(len(batch))
+        return pack_batch(batch)
+
+    monkeypatch.setattr(peer_stream, "pack_batch", pack)
+    one, two = await machines.start(1), await machines.start(2)
+    one.knows(two)
+    append = message(2, 1)
+    append.entries = [Entry(term=3, index=1, data=bytes(200_000))]
+    one.transport.send([append] * 25)
+    await two.node.until(lambda: len(two.node.received) == 25)
+    assert counts == [10, 10, 5]
+
+
 async def test_a_message_to_an_unknown_peer_is_dropped(machines: Machines) -> None:
     """This must not raise a KeyError (etcd#2746, PySyncObj#121)."""
     one, two = await machines.start(1), await machines.start(2)
