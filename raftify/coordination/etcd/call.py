@@ -71,6 +71,23 @@ class EtcdMember:
         self.large_reads = asyncio.Semaphore(_MAX_LARGE_READS)
         #: The gateway converts one large response at a time, which needs ten times its size.
         self.conversion = asyncio.Lock()
+        self._identity: dict[str, int] = {}
+
+    def identity(self) -> dict[str, int]:
+        """Return the fields of a header that describe this member.
+
+        Reading the metrics is slow, so the responses of one iteration of the event loop share it.
+        """
+        if not self._identity:
+            metrics = self.node.raft.metrics()
+            digest = sha256(metrics.membership.cluster_uid.encode()).digest()
+            self._identity.update(
+                cluster_id=int.from_bytes(digest[:8]) | 1,
+                member_id=metrics.node_id,
+                raft_term=metrics.term,
+            )
+            asyncio.get_running_loop().call_soon(self._identity.clear)
+        return self._identity
 
 
 @dataclass(slots=True)
@@ -110,14 +127,7 @@ class EtcdCall:
 
     def header(self, revision: int) -> pb.ResponseHeader:
         """`revision` must come from the same read as the data: clients watch from it."""
-        metrics = self.member.node.raft.metrics()
-        digest = sha256(metrics.membership.cluster_uid.encode()).digest()
-        return pb.ResponseHeader(
-            cluster_id=int.from_bytes(digest[:8]) | 1,
-            member_id=metrics.node_id,
-            revision=revision,
-            raft_term=metrics.term,
-        )
+        return pb.ResponseHeader(revision=revision, **self.member.identity())
 
     async def local_header(self) -> pb.ResponseHeader:
         return self.header(await self.member.local.read(KeyValueStore.current_revision))

@@ -310,6 +310,10 @@ def _count_fields(data: memoryview, left: int, what: str, within: int) -> int:
         if left == 0:
             raise MalformedMessage(f"{what} with too many fields")
         left -= 1
+        has_short_tag = not within and data[position] & 0x87 == 2 and position + 1 < end
+        if has_short_tag and data[position + 1] < 0x80:
+            position += 2 + data[position + 1]  # a small proposal, without a call of a function
+            continue
         tag, value_start = _read_varint(data, position)
         position = _field_end(data, tag, value_start)
         if within and tag == within << 3 | 2:
