@@ -198,13 +198,20 @@ async def keep_alive(call: EtcdCall, _: object) -> None:
     requests, waiting = asyncio.Queue[int](_MAX_WAITING), Counter[int]()
     received = asyncio.Event()
 
+    async def start(lease_id: int) -> asyncio.Task[pb.LeaseKeepAliveResponse]:
+        # Only the stream waits. Cancelling many waiters of a semaphore takes quadratic time.
+        await call.context.writes.acquire()
+        renewal = tasks.create_task(_renew(call, lease_id))
+        renewal.add_done_callback(lambda _: call.context.writes.release())
+        return renewal
+
     async def respond() -> None:
         while True:
             ids = [await requests.get()]
             if len(waiting) >= _BACKLOG:
                 await _wait_for_pause(received)
             ids += [requests.get_nowait() for _ in range(min(requests.qsize(), _MAX_RENEWALS - 1))]
-            for renewal in [tasks.create_task(_renew(call, lease_id)) for lease_id in ids]:
+            for renewal in [await start(lease_id) for lease_id in ids]:
                 await call.send(response := await renewal)
                 waiting[response.ID] -= 1
                 if not waiting[response.ID]:
@@ -238,8 +245,7 @@ async def _wait_for_pause(received: asyncio.Event) -> None:
 
 async def _renew(call: EtcdCall, lease_id: int) -> pb.LeaseKeepAliveResponse:
     try:
-        async with call.context.writes:
-            lease = await call.writer().call(KeyValueStore.renew, lease_id)
+        lease = await call.writer().call(KeyValueStore.renew, lease_id)
     except LeaseNotFound:
         # Not `local_header`: reads run one at a time, so a flood of these would delay all others.
         revision = call.member.node.raft.state_machine().state.revision

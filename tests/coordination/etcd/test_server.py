@@ -38,6 +38,7 @@ from raftify.raft.transport.connection.tls import channel_credentials
 from raftify.raft.transport.incoming import budget
 from raftify.raft.transport.incoming.services import ServiceCall
 from raftify.raft.transport.interface import VerifiedCaller
+from raftify.testing.simulation import virtual_time
 from tests.coordination.etcd.blocking_client import fails, op_get, op_put
 from tests.support.http import CHUNKED, read_until_closed
 from tests.support.network.etcd_stub import stub
@@ -439,6 +440,7 @@ async def test_only_a_backlog_of_renewals_drops_repetitions(leases: int, respons
     assert call.member.batcher.throttle.called == (responses == 1)
 
 
+@virtual_time
 async def test_the_streams_of_a_caller_run_512_renewals_at_a_time() -> None:
     counted = budget.ClientBudget(Config(), logging.getLogger(__name__))
     started, applied = list[int](), asyncio.Event()
@@ -448,17 +450,22 @@ async def test_the_streams_of_a_caller_run_512_renewals_at_a_time() -> None:
         await applied.wait()
         return LeaseInfo(1, 1, 10, 10)
 
-    def stream(name: str) -> Mock:
+    async def stream(name: str, ids: range) -> None:
         context = ServiceCall(Mock(), counted.admit(VerifiedCaller(client_name=name), name))
-        return Mock(context=context, header=lambda _: None, writer=lambda: node)
+        receive = AsyncMock(side_effect=[*(pb.LeaseKeepAliveRequest(ID=i) for i in ids), None])
+        call = Mock(context=context, header=lambda _: None, receive=receive, send=AsyncMock())
+        call.writer.return_value.call = renew
+        await kv.keep_alive(call, None)
 
-    node, streams = Mock(call=renew), [stream("greedy"), stream("greedy")] * 300 + [stream("other")]
-    renewals = asyncio.gather(*(kv._renew(call, number) for number, call in enumerate(streams)))
-    await asyncio.sleep(0)
+    greedy = stream("greedy", range(1, 301)), stream("greedy", range(301, 601))
+    streams = asyncio.gather(*greedy, stream("other", range(601, 602)))
+    await asyncio.sleep(1)
     counted.close()
+    assert len(started) == 513
+    assert 601 in started
     applied.set()
-    assert started == [*range(512), 600]
-    assert len(await renewals) == len(started) == 601
+    await streams
+    assert sorted(started) == [*range(1, 602)]
 
 
 async def test_only_an_administrator_can_change_the_quota(server: Server) -> None:
