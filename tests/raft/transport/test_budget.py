@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import gzip
+import logging
 import os
 import socket
 import sys
@@ -21,6 +22,7 @@ from raftify.raft.transport import connect
 from raftify.raft.transport.incoming import budget, propose_server, sockets
 from raftify.raft.transport.interface import RemoteNode, VerifiedCaller
 from raftify.raft.wire import raft_service_pb2 as pb
+from raftify.testing.simulation import virtual_time
 from tests.raft.transport.fakes import PATIENCE, Machines, Running
 from tests.support.attacks.raw_http2 import DATA, END_STREAM, RawConnection, frame
 
@@ -110,6 +112,31 @@ async def test_only_32_cheap_requests_of_one_caller_start_in_an_iteration(
     await asyncio.sleep(0)
     assert started == ["greedy"] * 32 + ["other"]
     await asyncio.wait_for(requests, PATIENCE)
+
+
+@pytest.mark.parametrize(
+    ("requests", "caller", "seconds"), [(33, "a", 0.25), (33, "b", 0.005), (32, "a", 0)]
+)
+@virtual_time
+async def test_a_busy_caller_pauses_while_its_new_calls_arrive(
+    monkeypatch: pytest.MonkeyPatch, requests: int, caller: str, seconds: float
+) -> None:
+    """Other callers wait behind them in the queue of gRPC."""
+    monkeypatch.setattr(budget, "time", SimpleNamespace(perf_counter=lambda: 0.0))
+    counted, loop = budget.ClientBudget(Config(), logging.getLogger()), asyncio.get_running_loop()
+
+    async def arrive() -> None:
+        for _ in range(200):
+            counted.admit(VerifiedCaller(client_name=caller), caller)
+            await asyncio.sleep(0.002)
+
+    call, start = counted.admit(VerifiedCaller(client_name="a"), "a"), loop.time()
+    arriving = asyncio.create_task(arrive())
+    await asyncio.gather(*(call.wait_for_slice() for _ in range(requests)))
+    await call.wait_for_slice()
+    assert loop.time() - start == pytest.approx(seconds, abs=0.002)
+    await arriving
+    counted.close()
 
 
 async def test_many_large_calls_of_a_reading_client_succeed(

@@ -74,7 +74,7 @@ class AttackedService(AsyncExitStack):
         self._tls = TlsConfig(directory=self._authority.issue("regular", "client"))
         self._gateways = {free_address(): free_address() for _ in range(3)}
         self._members: list[Process] = []
-        self._phase = "start"
+        self._phase, self._slowest = "start", 0.0
         self.outcome = Outcome()
 
     async def run(self, seconds: float, only: str = "") -> None:
@@ -132,8 +132,9 @@ class AttackedService(AsyncExitStack):
             assert await attacker.wait() == 0
 
     def _next_phase(self, name: str) -> None:
-        self._report(f"{self.outcome.peaks.get(self._phase, 0):5} MiB  {self._phase}")
-        self._phase = name
+        peak = self.outcome.peaks.get(self._phase, 0)
+        self._report(f"{peak:5} MiB  slowest call {self._slowest:4.1f} s  {self._phase}")
+        self._phase, self._slowest = name, 0.0
 
     async def _measure(self) -> None:
         peaks = self.outcome.peaks
@@ -153,7 +154,8 @@ class AttackedService(AsyncExitStack):
             result = await call
         self.outcome.calls += 1
         if self._phase not in ("start", "restart"):
-            self.outcome.slowest = max(self.outcome.slowest, time.monotonic() - start)
+            self._slowest = max(self._slowest, time.monotonic() - start)
+            self.outcome.slowest = max(self.outcome.slowest, self._slowest)
         return result
 
     async def _etcd(self, call: Callable[[], Awaitable[Any]], patience: float = _PATIENCE) -> Any:

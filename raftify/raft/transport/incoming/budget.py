@@ -42,6 +42,10 @@ _SLICE_SECONDS: Final = 0.01
 _SLICE_REQUESTS: Final = 32
 #: Seconds of the longest pause after a slice. The program can have caused a longer iteration.
 _MAX_PAUSE: Final = 0.25
+#: Seconds of one step of a pause. Each step takes at least one iteration.
+_PAUSE_STEP: Final = 0.001
+#: Steps without a new call of the caller after which it has no more in gRPC's queue.
+_QUIET_STEPS: Final = 5
 #: See `ServiceCall.writes`.
 _STREAM_WRITES: Final = 512
 #: Estimated bytes of HTTP/2 and TLS for a call, for a message, and for the pings of a second.
@@ -69,19 +73,31 @@ class _Account:
     #: The end of its current time slice, or 0.
     slice_end: float = 0.0
     slice_requests: int = 0
+    #: The requests that wait for the next slice.
+    delayed: int = 0
+    has_new_call: bool = False
     next_slice: asyncio.Event = field(default_factory=asyncio.Event)
 
     def end_slice(self) -> None:
-        """Pause for the time beyond the slice, so that other work gets half of the event loop."""
-        if (excess := time.perf_counter() - self.slice_end) > 0:
-            asyncio.get_running_loop().call_later(min(excess, _MAX_PAUSE), self._resume)
-        else:
-            self._resume()
+        """If the slice was too short for the caller, pause for as long as the iteration took.
 
-    def _resume(self) -> None:
-        self.slice_end = self.slice_requests = 0
-        self.next_slice.set()
-        self.next_slice.clear()
+        It also lasts while new calls of this caller arrive. Those of all callers wait in one queue,
+        and gRPC takes at most one in each iteration. So only short iterations empty it.
+        """
+        seconds = time.perf_counter() - self.slice_end + _SLICE_SECONDS
+        steps = int(seconds / _PAUSE_STEP) if self.delayed else 0
+        self._pause(steps, asyncio.get_running_loop().time() + _MAX_PAUSE)
+
+    def _pause(self, steps: int, end: float) -> None:
+        loop = asyncio.get_running_loop()
+        if self.has_new_call and self.delayed:
+            steps, self.has_new_call = max(steps, _QUIET_STEPS), False
+        if steps and loop.time() < end:
+            loop.call_later(_PAUSE_STEP, self._pause, steps - 1, end)
+        else:
+            self.slice_end = self.slice_requests = self.delayed = 0
+            self.next_slice.set()
+            self.next_slice.clear()
 
 
 @dataclass(slots=True, eq=False)
@@ -138,6 +154,7 @@ class ClientBudget:
         if account is None:
             estimate = self.config.max_grpc_message_bytes
             account = self._accounts[key] = _Account(name, bool(caller.node_id), estimate)
+        account.has_new_call = True
         loop, task, calls = asyncio.get_running_loop(), asyncio.current_task(), self._calls
         assert task is not None
         if self._timer is None:
@@ -382,6 +399,7 @@ class ClientCall:
         while 0 < account.slice_end < time.perf_counter() or (
             account.slice_requests == _SLICE_REQUESTS
         ):
+            account.delayed += 1
             await account.next_slice.wait()
         account.slice_requests += 1
         if not account.slice_end:

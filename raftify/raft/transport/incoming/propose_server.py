@@ -23,6 +23,8 @@ from raftify.raft.wire.codec import error_to_wire
 #: there are fewer, and gRPC's flow control then slows the client down. The same limit
 #: applies to the unfinished proposals of all streams of a caller, because others wait behind them.
 MAX_PENDING: Final = 4096
+#: Proposals that are passed on without a check of the caller's time slice.
+_STEP: Final = 256
 #: Size of the results in one message, unless a single one is larger.
 _RESULT_BYTES: Final = 1 << 20
 _PER_RESULT_BYTES: Final = 32
@@ -120,6 +122,7 @@ class ProposeSession:
     async def _read(self, read: Callable[[], Awaitable[object]]) -> None:
         # An idle stream must not keep its last batch, so another function has the variables.
         while await self._read_batch(read):
+            await asyncio.sleep(0)  # many batches must not block the event loop
             await self._wait_for_capacity()
             await self._call.wait_for_room()
         self._no_more_requests = True
@@ -132,11 +135,11 @@ class ProposeSession:
         items = decode_request(pb.ProposeBatch.FromString, "ProposeStream", data).items
         size = len(data) + len(items) * _PARSED_BYTES
         del data
-        if len(items) <= MAX_PENDING > account.proposals:
+        if len(items) <= _STEP and account.proposals < MAX_PENDING:
             size = 0  # the batch does not wait
         call.add(size)
         try:
-            for begin in range(0, len(items), MAX_PENDING):
+            for begin in range(0, len(items), _STEP):
                 if begin:
                     await self._wait_for_capacity()
                     await call.wait_for_slice()
@@ -145,13 +148,12 @@ class ProposeSession:
                     await account.progress.wait()
                 if call.is_far_above_share and not self._is_member:
                     raise call.refusal()  # even the refusals of its proposals need memory
-                self._submit(items[begin : begin + MAX_PENDING])
+                self._submit(items[begin : begin + _STEP])
         finally:
             call.add(-size)
         return True
 
     async def _wait_for_capacity(self) -> None:
-        await asyncio.sleep(0)  # many batches must not block the event loop
         while self._pending >= MAX_PENDING or self._pending_bytes > self._max_bytes:
             self._capacity.clear()
             await self._capacity.wait()
