@@ -3,16 +3,19 @@
 from __future__ import annotations
 
 import asyncio
+import gc
 import gzip
 import logging
 import os
 import socket
 import sys
 import time
+import weakref
 from collections.abc import AsyncIterator, Callable
-from contextlib import ExitStack
+from contextlib import ExitStack, nullcontext
 from functools import partial
 from types import SimpleNamespace
+from unittest.mock import AsyncMock, Mock
 
 import pytest
 
@@ -20,6 +23,7 @@ from raftify.errors import OutcomeUnknown, Overloaded
 from raftify.raft.config import Config
 from raftify.raft.transport import connect
 from raftify.raft.transport.incoming import budget, propose_server, sockets
+from raftify.raft.transport.incoming.services import ServiceMethod, ServiceRouter
 from raftify.raft.transport.interface import RemoteNode, VerifiedCaller
 from raftify.raft.wire import raft_service_pb2 as pb
 from raftify.testing.simulation import virtual_time
@@ -89,9 +93,13 @@ async def test_expensive_requests_of_one_caller_do_not_share_an_iteration_of_the
     monkeypatch.setattr(budget, "time", SimpleNamespace(perf_counter=lambda: now[0]))
     monkeypatch.setattr(budget.ClientBudget, "must_wait", lambda *_: False)
     monkeypatch.setattr(one.node, "query", query)
-    for _ in range(20):
-        await attacker.send_message(attacker.call("Query"), b"")
-    async with asyncio.timeout(PATIENCE):
+
+    async def send() -> None:
+        for _ in range(20):
+            await attacker.send_message(attacker.call("Query"), b"")
+
+    async with asyncio.timeout(PATIENCE), asyncio.TaskGroup() as tasks:
+        tasks.create_task(send())  # the iterations during the sending count, too
         while len(started) < 20:
             iterations[0] += 1
             await asyncio.sleep(0)
@@ -137,6 +145,72 @@ async def test_a_busy_caller_pauses_while_its_new_calls_arrive(
     assert loop.time() - start == pytest.approx(seconds, abs=0.002)
     await arriving
     counted.close()
+
+
+@pytest.mark.parametrize(("traffic", "growth"), [(200, 200), (100, 200), (200, 100)])
+@virtual_time
+async def test_garbage_is_collected_after_growth_beside_large_messages(
+    monkeypatch: pytest.MonkeyPatch, traffic: int, growth: int
+) -> None:
+    resident, freed = [50 * MIB], list[bool]()
+    monkeypatch.setattr(sockets, "resident_bytes", lambda: resident[0])
+    monkeypatch.setattr(sockets, "free_memory", lambda: freed.append(True))
+    counted = budget.ClientBudget(Config(), logging.getLogger())
+    call = counted.admit(VerifiedCaller(client_name="a"), "a")
+    for _ in range(traffic):
+        call.hold_response(MIB)
+        call.sent()
+    resident[0] += growth * MIB
+    await asyncio.sleep(10)
+    counted.close()
+    assert len(freed) == (traffic == growth)
+
+
+async def test_a_stream_that_waits_to_send_its_status_keeps_no_message() -> None:
+    references = list[weakref.ref[asyncio.Event]]()
+
+    async def fail(_call: object, _request: bytes) -> None:
+        message = asyncio.Event()
+        references.append(weakref.ref(message))
+        raise Overloaded("no room")
+
+    async def abort(*_status: object) -> None:
+        assert references[0]() is None
+
+    methods = {"/a/b": ServiceMethod(fail, reads_stream=True, writes_stream=True)}
+    router = ServiceRouter(
+        AsyncMock(), lambda _: nullcontext(Mock()), CONFIG, logging.getLogger(), methods
+    )
+    context = Mock(abort=AsyncMock(side_effect=abort))
+    await router._serve_grpc("/a/b", None, context, is_stream=True)
+    context.abort.assert_awaited_once()
+
+
+@virtual_time
+async def test_streams_that_waited_build_only_the_responses_that_have_room() -> None:
+    counted = budget.ClientBudget(CONFIG, logging.getLogger())
+    first, *others = (counted.admit(VerifiedCaller(client_name="a"), "a") for _ in range(50))
+    first.add(LIMIT // 4)
+    first.account.estimate = 0
+
+    async def respond(call: budget.ClientCall) -> None:
+        await call.wait_for_room()
+        call.hold_response(MIB)
+        await asyncio.sleep(1)
+        call.sent()
+
+    asyncio.get_running_loop().call_later(1, first.add, -LIMIT // 4)
+    await asyncio.gather(*map(respond, others))
+    counted.close()
+
+
+def test_free_memory_frees_old_cycles() -> None:
+    cycle = asyncio.Event()
+    vars(cycle)["itself"], reference = cycle, weakref.ref(cycle)
+    gc.collect()
+    del cycle
+    sockets.free_memory()
+    assert reference() is None
 
 
 async def test_many_large_calls_of_a_reading_client_succeed(

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import asyncio
 import re
-from typing import Final, Never, Protocol, TypeAlias, TypeVar
+from typing import Final, Protocol, TypeAlias, TypeVar
 
 import grpc
 
@@ -80,11 +80,18 @@ def status_of(error: BaseException) -> grpc.StatusCode:
     return _Code.INTERNAL
 
 
-async def abort(context: RpcContext, error: RaftifyError) -> Never:
-    """End the call with `error`: as a status for any client, and as a typed error for ours."""
+#: The arguments of `RpcContext.abort`.
+CallStatus: TypeAlias = tuple[grpc.StatusCode, str, tuple[tuple[str, bytes], ...]]
+
+
+def call_status(error: RaftifyError) -> CallStatus:
+    """Return `error` as a status for any client, and as a typed error for ours.
+
+    Call `abort` after the `except` block. It waits as long as the caller does not read its earlier
+    responses, and the traceback of the error would keep large messages in memory.
+    """
     encoded = encode_error(error)
-    details = decode_error(encoded).args[0]
-    await context.abort(status_of(error), details, ((ERROR_KEY, encoded),))
+    return status_of(error), decode_error(encoded).args[0], ((ERROR_KEY, encoded),)
 
 
 class StreamEnded(Exception):

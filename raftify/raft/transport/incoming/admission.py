@@ -12,7 +12,7 @@ import grpc
 
 from raftify.errors import MalformedMessage, Overloaded, RaftifyError, TransportError
 from raftify.raft.transport.connection.channel import MESSAGES_METHOD
-from raftify.raft.transport.connection.rpc_errors import RpcContext, abort
+from raftify.raft.transport.connection.rpc_errors import RpcContext, call_status
 from raftify.raft.transport.incoming.budget import ClientCall
 from raftify.raft.transport.protocol.rpcs import RPCS
 from raftify.raft.wire import codec
@@ -128,17 +128,21 @@ class DecodeErrorInterceptor(grpc.aio.ServerInterceptor):
         serve = cast("Callable[[_Q, RpcContext], Awaitable[_A]]", handler.unary_unary)
         encode, rpc = cast("Callable[[_A], bytes]", handler.response_serializer), RPCS[name]
 
+        async def respond(context: RpcContext) -> bytes:
+            call = self._admit(name, context)
+            if rpc.has_payload:
+                await call.reserve()
+            request = parse(await read_single(partial(call.read_request, context.read)))
+            response = encode(await serve(request, context))
+            call.hold_response(len(response), has_effect=rpc.is_mutation)
+            return response
+
         async def read_and_serve(_: AsyncIterator[bytes], context: RpcContext) -> bytes:
             try:
-                call = self._admit(name, context)
-                if rpc.has_payload:
-                    await call.reserve()
-                request = parse(await read_single(partial(call.read_request, context.read)))
-                response = encode(await serve(request, context))
-                call.hold_response(len(response), has_effect=rpc.is_mutation)
+                return await respond(context)
             except RaftifyError as error:
-                await abort(context, error)
-            return response
+                status = call_status(error)
+            return await context.abort(*status)
 
         unary: object = grpc.stream_unary_rpc_method_handler(drop_references(read_and_serve))
         return cast("_Handler[_Q, _A]", unary)

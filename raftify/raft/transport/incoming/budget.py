@@ -36,6 +36,8 @@ _RESERVATION_SECONDS: Final = 1.0
 _INTERVAL: Final = 0.1
 #: The sockets are examined when the process has grown by this part of the budget.
 _GROWTH: Final = 1 / 8
+#: The largest part of the time that `_collect_garbage` uses.
+_COLLECTION_SHARE: Final = 0.05
 #: Seconds of one iteration of the event loop in which the requests of a caller can start.
 _SLICE_SECONDS: Final = 0.01
 #: Their number in one iteration. Each can cause work in the next ones, which no slice measures.
@@ -140,6 +142,9 @@ class ClientBudget:
         #: The lowest memory of the process since the last examination, and the connections then.
         self._resident = sockets.resident_bytes()
         self._known_connections = 0
+        #: Since the last `_collect_garbage`: the bytes of large messages, and the lowest memory.
+        self.traffic, self._lowest = 0, self._resident
+        self._next_collection = 0.0
 
     def admit(self, caller: VerifiedCaller, peer: str, kind: CallKind = "call") -> ClientCall:
         """Count a call until the current task ends, which includes the sending of its response.
@@ -264,9 +269,24 @@ class ClientBudget:
         if has_grown or len(self._connections) > 2 * self._known_connections + 64:
             self._resident = resident
             self._limit_incomplete(self._incomplete_bytes(now))
+        self._collect_garbage(resident, now)
         if now >= self._next_cleanup:
             self._next_cleanup = now + _RESERVATION_SECONDS
             self._accounts = {key: a for key, a in self._accounts.items() if a.calls or a.held}
+
+    def _collect_garbage(self, resident: int, now: float) -> None:
+        """Free the messages of failed calls, if the process has grown beside large messages.
+
+        They stay in reference cycles, also inside gRPC. Python starts a collection after a number
+        of objects, not of bytes, so they could use gigabytes.
+        """
+        self._lowest = min(self._lowest, resident)
+        has_grown = resident - self._lowest > max(self.limit, self._lowest // 4)
+        if has_grown and self.traffic > self.limit and now >= self._next_collection:
+            start = time.perf_counter()
+            sockets.free_memory()
+            self._next_collection = now + (time.perf_counter() - start) / _COLLECTION_SHARE
+            self.traffic, self._lowest = 0, sockets.resident_bytes()
 
     def _incomplete_bytes(self, now: float) -> Counter[str]:
         """Estimate the bytes of each connection's incomplete requests. Forget closed ones."""
@@ -340,7 +360,10 @@ class ClientCall:
         return self.account.held > self._budget.limit * 3 // 4
 
     def _accepts(self, size: int) -> bool:
-        return size <= SMALL_BYTES or self.has_room or self._budget.is_reserved(self, size)
+        if size <= SMALL_BYTES or self.has_room or self._budget.is_reserved(self, size):
+            return True
+        self._budget.traffic += size
+        return False
 
     def add(self, size: int) -> None:
         """Count `size` bytes, also after the end of the call. A negative size releases them."""
@@ -348,6 +371,8 @@ class ClientCall:
         self._budget.held += size
         if size < 0:
             self._budget.wake()
+        elif size > SMALL_BYTES:
+            self._budget.traffic += size
 
     def keep(self, size: int) -> None:
         """Like `add`, but the end of the call releases the bytes."""
@@ -384,8 +409,9 @@ class ClientCall:
 
         Reservations alone do not stop it, so that slow queries delay no renewal and no watch.
         """
-        if self._budget.holds_much(self.account) and not self.account.is_member:
-            # The short reservation keeps all waiting streams from continuing at the same time.
+        while self._budget.holds_much(self.account) and not self.account.is_member:
+            # The short reservation keeps all waiting streams from continuing at the same time. It
+            # is an estimate, so the streams before this one can have used up the room again.
             await self._budget.wait_and_reserve(self, _INTERVAL / 2)
 
     async def wait_for_slice(self) -> None:

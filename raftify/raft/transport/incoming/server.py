@@ -17,7 +17,7 @@ from raftify.concurrency.tasks import Deadline, settle
 from raftify.core.types import Message
 from raftify.errors import NodeStopped, PermissionDenied, RaftifyError
 from raftify.raft.transport.connection.channel import max_reassembled_bytes
-from raftify.raft.transport.connection.rpc_errors import RpcContext, abort
+from raftify.raft.transport.connection.rpc_errors import RpcContext, call_status
 from raftify.raft.transport.connection.trust import identify
 from raftify.raft.transport.incoming.admission import INSTALL_SNAPSHOT, MESSAGES, PeerStreamLimiter
 from raftify.raft.transport.incoming.budget import CallKind, ClientBudget, ClientCall
@@ -345,27 +345,26 @@ class RaftServicer(RaftServiceServicer):
         task = asyncio.current_task()
         assert task is not None
         calls.add(task)
+        task.add_done_callback(calls.discard)
         try:
             self._check_open()
             return await work()
         except RaftifyError as error:
-            await abort(context, error)
+            status = call_status(error)
         except asyncio.CancelledError:
             if not self._closing or context.cancelled():
                 raise
             task.uncancel()
-            await abort(context, NodeStopped("this node is stopping"))
+            status = call_status(NodeStopped("this node is stopping"))
         except grpc.aio.AbortError:
             raise
         except grpc.aio.InternalError as error:
             # A write failed because the caller disconnected; this task is about to be cancelled.
             raise asyncio.CancelledError from error
-        except Exception as error:
+        except Exception:
             self._logger.exception("answering %s failed", name)
-            await context.abort(grpc.StatusCode.INTERNAL, _INTERNAL_ERROR)
-            raise AssertionError("abort returned") from error
-        finally:
-            calls.discard(task)
+            status = grpc.StatusCode.INTERNAL, _INTERNAL_ERROR, ()
+        return await context.abort(*status)
 
     def _check_open(self) -> None:
         if self._closing:

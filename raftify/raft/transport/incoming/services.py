@@ -15,7 +15,7 @@ from raftify.errors import ConfigError, NodeStopped, RaftifyError
 from raftify.raft.config import Config
 from raftify.raft.config.protection import check_protected
 from raftify.raft.peers import Address
-from raftify.raft.transport.connection.rpc_errors import RpcContext, abort
+from raftify.raft.transport.connection.rpc_errors import RpcContext, call_status
 from raftify.raft.transport.incoming.admission import drop_references, read_single
 from raftify.raft.transport.incoming.budget import ClientCall
 
@@ -240,6 +240,7 @@ class ServiceRouter(grpc.GenericRpcHandler):
                     await context.write(response)
                 return response
         except RaftifyError as error:
-            await abort(context, error)
+            status = call_status(error)
         except StatusError as error:
-            await context.abort(error.code, str(error))
+            status = error.code, str(error), ()
+        return await context.abort(*status)

@@ -6,6 +6,7 @@ unread response after `abort`. So the node uses the sockets directly; see decisi
 
 from __future__ import annotations
 
+import gc
 import os
 import socket
 import stat
@@ -56,6 +57,16 @@ def received_bytes(connection: socket.socket) -> int:
         info = connection.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, _RECEIVED.stop)
         return int.from_bytes(info[_RECEIVED], sys.byteorder)
     return 0
+
+
+def free_memory() -> None:
+    """Free reference cycles. Let glibc return its unused memory, which it otherwise keeps."""
+    if gc.isenabled():
+        gc.collect()
+    with suppress(ImportError, AttributeError):  # another C library
+        import ctypes  # noqa: PLC0415 - few programs need it
+
+        ctypes.CDLL(None).malloc_trim(0)
 
 
 def resident_bytes() -> int:
