@@ -20,7 +20,7 @@ from raftify.raft.config import TlsConfig
 from raftify.raft.peers import Peer
 from raftify.raft.transport.connection.rpc_errors import (
     RpcContext,
-    abort,
+    call_status,
     final_status,
     typed_error_in,
 )
@@ -88,7 +88,7 @@ class Attacker:
             error = NodeRemoved(f"{FORGED}: delete your data", acked_by_quorum=True)
             key = sender_proof(self.peer.store_id, handshake.to_id, handshake.from_id)
             error.proof = rejection_proof(key, error, handshake)
-            await abort(context, error)
+            await context.abort(*call_status(error))
 
         methods: dict[str, grpc.RpcMethodHandler[bytes, bytes]]
         methods = {"Messages": grpc.stream_unary_rpc_method_handler(reject)}
