@@ -100,7 +100,7 @@ def make_parser(prog: str = PROGRAM) -> argparse.ArgumentParser:
         description="Run and inspect the nodes of a raftify cluster, change its members and "
         "transfer\nleadership. `status`, `describe`, `replay` and `member list` change nothing.",
         epilog=f"`{prog} COMMAND --help` shows the options of a command.\n\n{EPILOG}"
-        "  3  only `status`: no leader answers\n",
+        "  3  only `status`: there is no leader, or this machine cannot find out\n",
         formatter_class=argparse.RawDescriptionHelpFormatter,
     )
     parser.add_argument("--version", action="version", version=f"{prog} {VERSION}")

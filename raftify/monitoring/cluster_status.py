@@ -11,7 +11,7 @@ from raftify.core.membership.progress import ProgressState
 from raftify.core.types import Role
 from raftify.errors import CertificateRejected, PeerUnreachable, RaftifyError
 from raftify.errors.text import format_days, short_line
-from raftify.raft.peers import Membership, Peer
+from raftify.raft.peers import Membership, Peer, label_of
 from raftify.raft.wire.report import NodeReport, RunningState
 
 #: A member has caught up if it has applied all entries that were committed this many seconds ago.
@@ -20,10 +20,13 @@ _MAX_LAG_SECONDS: Final = 1.0
 _CERTIFICATE_WARNING_DAYS: Final = 14
 #: Typical limit of the time between the failure of a leader and the next election.
 _ELECTION_SECONDS: Final = 10.0
+#: Seconds for which a message shows that its sender runs. Many heartbeats fit into this time.
+_RECENT_SECONDS: Final = 2.0
 _MAX_EVENTS: Final = 50
 #: The values of `NodeReport.security`, the weakest first.
 _SECURITY: Final = ("insecure", "loopback", "secret", "tls")
 _NO_RESPONSE: Final = PeerUnreachable("no response yet")
+_CHECK_LINK: Final = "check the network, the firewall and the certificates between these machines"
 
 
 @dataclass(slots=True)
@@ -83,18 +86,28 @@ class JobsStatus:
 
 @dataclass(slots=True)
 class ClusterStatus:
-    """The state of a cluster. `leader_id` is 0 and `jobs` is None unless a leader answers.
+    """The state of a cluster. `jobs` is None unless the leader answers.
+
+    `has_leader` is True if the leader answers, or if a member that answers receives its messages.
+    It is False if so many voters have no leader that the others are no majority, also during an
+    election. Otherwise it is None: unknown. `leader_id` is 0 unless it is True.
 
     `security` is the weakest `NodeReport.security` of the members that answer.
     """
 
     healthy: bool
     cluster_id: str
+    has_leader: bool | None
     leader_id: int
     problems: list[ClusterProblem]
     members: list[MemberStatus]
     jobs: JobsStatus | None = None
     security: str | None = None
+
+    def label(self, node_id: int | None) -> str:
+        """Return the machine name and the id of a member, for messages."""
+        peers = {m.node_id: Peer(m.node_id, m.address, name=m.name) for m in self.members}
+        return label_of(Membership(peers=peers), node_id or 0)
 
 
 @dataclass(slots=True)
@@ -109,6 +122,9 @@ class Observations:
     _newest: NodeReport | None = None
     #: By address: when the last call ended, and its report or error.
     _results: dict[str, tuple[float, NodeReport | RaftifyError]] = field(default_factory=dict)
+    #: By address: when the call for its report began, and since when all calls have failed.
+    _asked: dict[str, float] = field(default_factory=dict)
+    _failed: dict[str, float] = field(default_factory=dict)
     #: Times and commit indexes of the leader. The first is the one that members must have applied.
     _commits: deque[tuple[float, int]] = field(default_factory=deque)
     _starts: dict[tuple[str, int | None], float | None] | None = None
@@ -122,8 +138,18 @@ class Observations:
         """Return the addresses to ask."""
         return {*self.seeds, *(peer.address for peer in self._membership.peers.values())}
 
-    def record(self, address: str, result: NodeReport | RaftifyError, now: float) -> None:
-        """Record the report of the node at `address`, or why there is none."""
+    def record(
+        self, address: str, result: NodeReport | RaftifyError, now: float, duration: float = 0.0
+    ) -> None:
+        """Record the report of the node at `address`, or why there is none.
+
+        The call has taken `duration` seconds.
+        """
+        if not isinstance(result, RaftifyError):
+            self._asked[address] = now - duration
+            self._failed.pop(address, None)
+        else:
+            self._failed.setdefault(address, now)
         self._results[address] = now, result
         chosen = self._choose_cluster()
         if chosen and not (self._newest and _same_cluster(chosen, self._newest)):
@@ -168,6 +194,7 @@ class Observations:
     def forget_responses(self) -> None:
         """Keep only the members and the events, after a pause of the observation."""
         self._results, self._commits, self._starts = {}, deque(), None
+        self._asked, self._failed = {}, {}
 
     def time_of(self, report: NodeReport) -> float:
         """Return when one of the current reports arrived."""
@@ -197,6 +224,42 @@ class Observations:
         term = max((r.term for r in reports if r.leader_id), default=0)
         return next((r for r in reports if r.role is Role.LEADER and r.term == term), None)
 
+    def _leader_id(self) -> int:
+        """Return the id of the leader, also if only other members reach it; 0 if none is known."""
+        if leader := self.leader():
+            return leader.node_id
+        reports = self.reports()
+        latest = max(reports.values(), key=lambda r: (r.term, r.leader_id), default=None)
+        i = latest.leader_id if latest else 0
+        return i if i not in reports and self._is_heard(i) else 0
+
+    def _has_leader(self) -> bool | None:
+        if self._leader_id():
+            return True
+        reports, conf = self.reports(), self._membership.conf_state
+        # A member whose leader answers, but does not lead, has no leader either.
+        without = {i for i, r in reports.items() if not r.leader_id or r.leader_id in reports}
+        without |= {i for i in self._membership.peers if i not in reports and self._is_emptied(i)}
+        halves = (set(voters) for voters in (conf.voters, conf.voters_outgoing) if voters)
+        return False if any(2 * len(v - without) <= len(v) for v in halves) else None
+
+    def _recent_contacts(self, node_id: int) -> Iterator[float]:
+        """Yield for each member that has a recent message of `node_id` its earliest time."""
+        for address, asked in self._asked.items():
+            report = self._report_at(address)
+            age = report.last_contact_seconds.get(node_id) if report else None
+            if age is not None and age < _RECENT_SECONDS:
+                yield asked - age
+
+    def _is_heard(self, node_id: int) -> bool:
+        """Return True if a member has sent messages to another one since it does not answer here.
+
+        A recent message is not sufficient: the member may have stopped a moment ago.
+        """
+        peer = self._membership.peers.get(node_id)
+        failed = self._failed.get(peer.address) if peer else None
+        return failed is not None and any(at > failed for at in self._recent_contacts(node_id))
+
     def is_complete(self, now: float) -> bool:
         """Return True if enough responses have arrived for a first status."""
         reports, peers = self.reports(), self._membership.peers
@@ -204,6 +267,9 @@ class Observations:
         needed = {*self.seeds, *(peer.address for i, peer in peers.items() if i not in reports)}
         if not needed <= self._results.keys():
             return False
+        silent = (i for i, p in peers.items() if i not in reports and p.address in self._failed)
+        if any([*self._recent_contacts(i)] and not self._is_heard(i) for i in silent):
+            return False  # the next reports show whether it has stopped
         if self.leader() is None or not any(map(self._is_behind, reports.values())):
             return True
         return now - self._commits[0][0] >= _MAX_LAG_SECONDS
@@ -235,7 +301,8 @@ class Observations:
         return ClusterStatus(
             healthy=all(problem.is_warning for problem in problems),
             cluster_id=short_line(self._newest.cluster_id) if self._newest else "",
-            leader_id=leader.node_id if leader else 0,
+            has_leader=self._has_leader(),
+            leader_id=self._leader_id(),
             problems=problems,
             members=members,
             jobs=JobsStatus.of(leader),
@@ -262,6 +329,8 @@ class Observations:
             result = self._result_at(peer.address)
             if isinstance(result, RaftifyError):
                 row.error = short_line(str(result))
+                if node_id == self._leader_id():
+                    row.role = "leader"
             elif self._is_emptied(node_id):
                 row.error = "a new node is there"
             else:
@@ -283,18 +352,17 @@ class Observations:
         reports, leader = self.reports(), self.leader()
         seeds = {address: self._result_at(address) for address in self.seeds}
         if not reports:
-            reasons = map(self._why_no_member, seeds)
-            yield ClusterProblem("no answer", None, f"no member answers: {'; '.join(reasons)}")
+            yield self._no_member()
             return
-        missing = None if leader else self._missing_leader(reports, members)
+        missing = None if self._leader_id() else self._missing_leader(reports)
         if missing:
             yield missing
         for row in members:
             if row.error is not None and not (missing and missing.node_id == row.node_id):
-                text = f"node {row.node_id} at {row.address} {self._absence(row.node_id)}"
-                yield ClusterProblem("no answer", row.node_id, text, row.last_contact_seconds)
+                yield self._absence(row.node_id, row.last_contact_seconds)
         for _, report in sorted(reports.items()):
-            yield from _own_problems(report, reports, self._label(report.node_id))
+            yield from _own_problems(report, self._label(report.node_id))
+        yield from self._link_problems(reports)
         if self._security() == "insecure":
             text = (
                 "the cluster is insecure: anyone who reaches a port can read, write and administer "
@@ -306,10 +374,13 @@ class Observations:
         changed = now - changes[-1] if changes else None
         peers = leader.membership.peers.values() if leader else ()
         for node_id in (peer.node_id for peer in peers if peer.is_joining):
-            text = f"{self._label(node_id)} is joining and is not a voter yet"
+            text = f"{self._label(node_id)} is joining and is not a voter yet: wait"
             yield ClusterProblem("joining", node_id, text, changed)
         if self._membership.conf_state.voters_outgoing:
-            text = "a membership change is not finished: the configuration is joint"
+            text = (
+                "a membership change is not finished: the configuration is joint. If this lasts, "
+                "run `raftify-cli member leave-joint`"
+            )
             yield ClusterProblem("joint", None, text, changed)
         if leader is not None:
             yield from self._replication_problems(leader)
@@ -318,7 +389,8 @@ class Observations:
             if isinstance(result, RaftifyError):
                 continue
             if self._report_at(address) is None:
-                yield ClusterProblem("other cluster", None, f"{address} belongs to another cluster")
+                text = f"{address} belongs to another cluster: correct the address"
+                yield ClusterProblem("other cluster", None, text)
             elif not result.membership.peers and address not in emptied:
                 text = f"the node at {address} has not joined yet{_waiting(result)}"
                 yield ClusterProblem("joining", None, text)
@@ -327,31 +399,57 @@ class Observations:
         """For a member without a report: return True if a new node answers at its address."""
         return self._report_at(self._membership.address_of(node_id)) is not None
 
-    def _absence(self, node_id: int) -> str:
+    def _absence(self, node_id: int, seconds: float | None) -> ClusterProblem:
         """Return the problem of a member that has sent no report."""
-        result = self._result_at(self._membership.address_of(node_id))
+        node, result = self._label(node_id), self._result_at(self._membership.address_of(node_id))
         if self._is_emptied(node_id):
-            return "has started with an empty data directory"
-        if isinstance(result, CertificateRejected) and result.has_expired:
-            return "has an expired certificate: renew it, and do not restart the node"
-        return "does not answer"
+            text = "has started with an empty data directory: check that its disk is mounted"
+        elif isinstance(result, NodeReport):
+            text = "has a node of another cluster at its address: stop that node"
+        elif isinstance(result, CertificateRejected) and result.has_expired:
+            text = "has an expired certificate: renew it, and do not restart the node"
+        elif self._leader_id() and self._is_heard(node_id):
+            what = "secret or certificate" if isinstance(result, CertificateRejected) else "network"
+            text = f"the cluster works; this machine cannot reach {node}: check the {what} here"
+            return ClusterProblem("unreachable", node_id, text)
+        elif isinstance(result, CertificateRejected):
+            text = "and this machine have different secrets or certificates: compare them"
+        elif self._leader_id() and not self.leader():
+            # Followers have no regular contact to each other.
+            text = "does not answer, and can still run: ask from a machine that reaches the leader"
+            seconds = None
+        else:
+            text = "does not answer: start it, or check its machine and its network"
+        return ClusterProblem("no answer", node_id, f"{node} {text}", seconds)
 
-    def _missing_leader(
-        self, reports: dict[int, NodeReport], members: Sequence[MemberStatus]
-    ) -> ClusterProblem:
+    def _missing_leader(self, reports: dict[int, NodeReport]) -> ClusterProblem:
         latest = max(reports.values(), key=lambda report: (report.term, report.leader_id))
-        i, rows = latest.leader_id, {row.node_id: row for row in members}
-        if i in rows and i not in reports:
-            text = f"leader {i} at {rows[i].address} {self._absence(i)}"
-            return ClusterProblem("no leader", i, text, latest.last_contact_seconds.get(i))
+        i = latest.leader_id
+        if i in self._membership.peers and i not in reports:
+            absence = self._absence(i, latest.last_contact_seconds.get(i))
+            return ClusterProblem("no leader", i, f"the leader {absence.text}", absence.seconds)
         ages = (report.without_leader_seconds for report in reports.values())
         seconds = min((age for age in ages if age is not None), default=None)
         text = "there is no leader, so no write is possible"
+        if self._has_leader() is None:
+            text = (
+                "the members that answer have no leader. If the others are down, no write is "
+                "possible; if they run, ask from one of their machines"
+            )
         for i, report in sorted(reports.items()):
             if report.waiting_for and not report.waiting_for.startswith("a leader"):
-                text += f": node {i} at {rows[i].address} waits for {report.waiting_for}"
+                text += f". {self._label(i)} waits for {report.waiting_for}"
                 break
         return ClusterProblem("no leader", None, text, seconds)
+
+    def _no_member(self) -> ClusterProblem:
+        results = [*map(self._result_at, self.seeds)]
+        rejected = [result for result in results if isinstance(result, CertificateRejected)]
+        if rejected and not any(isinstance(result, NodeReport) for result in results):
+            text = f"the secret or the certificates do not match: {rejected[0]}"
+            return ClusterProblem("rejected", None, text)
+        reasons = "; ".join(map(self._why_no_member, self.seeds))
+        return ClusterProblem("no answer", None, f"no member answers this machine: {reasons}")
 
     def _why_no_member(self, address: str) -> str:
         result = self._result_at(address)
@@ -362,8 +460,7 @@ class Observations:
         return f"{address}: not a member{_waiting(result)}"
 
     def _label(self, node_id: int) -> str:
-        peer = self._membership.peers.get(node_id)
-        return f"node {node_id} at {peer.address}" if peer else f"node {node_id}"
+        return label_of(self._membership, node_id)
 
     def _max_regular_contact(self, now: float) -> float:
         """Return the age up to which the last contact with a node is the start of its failure.
@@ -376,24 +473,68 @@ class Observations:
             ages = [now - time for time, kind, _ in self.events() if kind == "election"]
         return min(ages, default=0) + _ELECTION_SECONDS
 
+    def _link_problems(self, reports: dict[int, NodeReport]) -> Iterator[ClusterProblem]:
+        """Yield one problem for each broken link. Both ends report it, and blame the other one."""
+        if leader_id := self._leader_id():
+            for i, report in sorted(reports.items()):
+                # A member that starts, or whose disk hangs, sends no responses either.
+                is_running = report.running_state is RunningState.RUNNING
+                if self._is_cut_off(report) and is_running and not _has_problem(report, "disk"):
+                    node, other = self._label(i), self._label(leader_id)
+                    text = f"{node} has no contact with the leader {other}: {_CHECK_LINK}"
+                    ages = [report.without_leader_seconds]
+                    if leader := reports.get(leader_id):
+                        ages.append(leader.last_contact_seconds.get(i))
+                    yield ClusterProblem("no contact", i, text, max(a or 0 for a in ages) or None)
+            return
+        # Without a leader, only voters exchange messages.
+        voters = sorted(reports.keys() - set(self._membership.conf_state.learners))
+        for i in voters:
+            lost = [j for j in voters if j > i and _have_no_contact(reports[i], reports[j])]
+            if lost:
+                others = " and ".join(map(self._label, lost))
+                text = f"{self._label(i)} has no contact with {others}: {_CHECK_LINK}"
+                yield ClusterProblem("no contact", i, text)
+
+    def _is_cut_off(self, report: NodeReport) -> bool:
+        """Return True if messages between the leader and a member are lost in any direction."""
+        leader = self.leader()
+        if leader is None:
+            return report.leader_id != self._leader_id()
+        follows = (report.leader_id, report.term) == (leader.node_id, leader.term)
+        return not follows or _has_problem(leader, f"node {report.node_id}")
+
     def _replication_problems(self, leader: NodeReport) -> Iterator[ClusterProblem]:
         voters = len(self._membership.peers) - len(self._membership.conf_state.learners)
         if self.expected_voters not in (None, voters):
             text = f"the number of voters is {voters} instead of {self.expected_voters}"
             yield ClusterProblem("voters", None, text)
         for i, report in sorted(self.reports().items()):
-            progress = leader.peers.get(i)
-            if (report.leader_id, report.term) != (leader.node_id, leader.term):
-                text = f"{self._label(i)} has no contact with the leader"
-                yield ClusterProblem("no contact", i, text, leader.last_contact_seconds.get(i))
-            elif progress is not None and progress.state is ProgressState.SNAPSHOT:
-                yield ClusterProblem(
-                    "behind", i, f"{self._label(i)} is behind and receives a snapshot"
-                )
+            if self._is_cut_off(report) or _has_problem(report, "disk", "state machine"):
+                continue  # the cause has its own line
+            node, progress = self._label(i), leader.peers.get(i)
+            if progress is not None and progress.state is ProgressState.SNAPSHOT:
+                yield ClusterProblem("behind", i, f"{node} is behind and receives a snapshot: wait")
             elif self._is_behind(report):
-                counts = f"{report.applied:,} of {leader.committed:,}"
-                text = f"{self._label(i)} is behind: it has applied {counts} entries"
+                text = (
+                    f"{node} is behind: it has applied {report.applied:,} of {leader.committed:,} "
+                    "entries. If the lag does not shrink, check its disk, CPU and network"
+                )
                 yield ClusterProblem("behind", i, text)
+
+
+def _has_problem(report: NodeReport, *kinds: str) -> bool:
+    return any(problem.kind in kinds for problem in report.problems)
+
+
+def _have_no_contact(one: NodeReport, other: NodeReport) -> bool:
+    """Return True if one of two voters has had no message of the other since it lost its leader."""
+    return any(
+        (age := a.last_contact_seconds.get(b.node_id)) is None or age > problem.seconds
+        for a, b in ((one, other), (other, one))
+        for problem in a.problems
+        if problem.kind == "leader"
+    )
 
 
 def _waiting(report: NodeReport) -> str:
@@ -406,14 +547,12 @@ def _same_cluster(one: NodeReport, other: NodeReport) -> bool:
     return one.cluster_id == other.cluster_id and len(fingerprints) < 2
 
 
-def _own_problems(
-    report: NodeReport, reports: dict[int, NodeReport], node: str
-) -> Iterator[ClusterProblem]:
+def _own_problems(report: NodeReport, node: str) -> Iterator[ClusterProblem]:
     """Yield the problems that a node knows itself, unless they repeat another problem."""
     i = report.node_id
     if report.running_state is not RunningState.RUNNING:
-        yield ClusterProblem("not running", i, f"{node} is {report.running_state}")
-    repeated = {"leader", *(f"node {n}" for n in report.membership.peers if n not in reports)}
+        yield ClusterProblem("not running", i, f"{node} is {report.running_state}: see its log")
+    repeated = {"leader", *(f"node {n}" for n in report.membership.peers)}
     for own in report.problems:
         if own.kind not in repeated:
             has_ended = own.kind == "event loop"  # otherwise the node would not answer
@@ -424,8 +563,8 @@ def _own_problems(
         yield ClusterProblem("snapshot", i, text, is_warning=True)
     days = report.certificate_days_left
     if days is not None and days < 0:
-        text = f"the certificate of {node} has expired"
+        text = f"the certificate of {node} has expired: renew it, and do not restart the node"
         yield ClusterProblem("certificate expired", i, text, -days * 86400)
     elif days is not None and days < _CERTIFICATE_WARNING_DAYS:
-        text = f"the certificate of {node} expires in {format_days(days)}"
+        text = f"the certificate of {node} expires in {format_days(days)}: renew it"
         yield ClusterProblem("certificate", i, text, is_warning=True)

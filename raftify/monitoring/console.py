@@ -186,7 +186,7 @@ async def _message_of(poller: ClusterPoller) -> str:
     for problem in status.problems:
         if problem.kind == "state machine":  # its exception can quote data, and there is no login
             problem.text = (
-                f"the state machine of node {problem.node_id} has failed or is blocked: "
+                f"the state machine of {status.label(problem.node_id)} has failed or is blocked: "
                 "`raftify-cli status` shows the cause"
             )
     leader = observed.leader()

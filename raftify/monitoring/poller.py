@@ -52,7 +52,7 @@ class ClusterPoller:
     async def status(self) -> ClusterStatus:
         """Return the current status. Only the first call waits for responses."""
         with suppress(TimeoutError):  # each response can name more members
-            async with asyncio.timeout(3 * self._timeout + 1):
+            async with asyncio.timeout(3 * self._timeout + 2):
                 await self._complete.wait()
         self._complete.set()
         for task in self._tasks.values():
@@ -70,11 +70,12 @@ class ClusterPoller:
         try:
             while address in observations.addresses():
                 result: NodeReport | RaftifyError
+                start = loop.time()
                 try:
                     result = await node.inspect(timeout=self._timeout)
                 except RaftifyError as error:
                     result = error
-                observations.record(address, result, loop.time())
+                observations.record(address, result, loop.time(), loop.time() - start)
                 self._start_tasks()
                 if not self._complete.is_set() and observations.is_complete(loop.time()):
                     self._complete.set()

@@ -163,7 +163,13 @@ def _samples(health: Health, m: NodeReport) -> Iterator[_Sample]:
     leading = m.leader_seconds or 0.0
     for peer in m.peers.values():
         labels, silence = {"peer_id": str(peer.node_id)}, peer.last_contact_seconds
-        yield "peer_lag_entries", "", labels, max(m.committed - peer.matched, 0)
+        # A new leader knows nothing of a member until it responds. It assumes its own log.
+        yield (
+            "peer_lag_entries",
+            "",
+            labels,
+            max(m.committed - (peer.matched or peer.next_idx - 1), 0),
+        )
         yield (
             "peer_last_contact_seconds",
             "",

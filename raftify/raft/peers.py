@@ -347,6 +347,12 @@ class Membership:
         return replace(self, index=index, blocked_names=tuple(sorted(after)))
 
 
+def label_of(membership: Membership, node_id: int) -> str:
+    """Return how messages name a member: its machine first, because ids change with repairs."""
+    peer = membership.peers.get(node_id)
+    return f"{peer.machine_name} (node {node_id})" if peer else f"node {node_id}"
+
+
 def _reserve(
     reserved: Mapping[str, int], identity: str, node_id: int, members: AbstractSet[int]
 ) -> dict[str, int]:

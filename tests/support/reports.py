@@ -6,7 +6,7 @@ import json
 
 from raftify.raft.wire.report import NodeReport, decode_report
 
-MEMBERS = {"index": 1, "peers": {i: {"address": f"n:{i}"} for i in (1, 2, 3)}}
+MEMBERS = {"index": 1, "voters": [1, 2, 3], "peers": {i: {"address": f"n:{i}"} for i in (1, 2, 3)}}
 
 
 def report(node_id: int, **changes: object) -> NodeReport:

@@ -39,14 +39,12 @@ if TYPE_CHECKING:
 _EPILOG: Final = """\
 exit codes:
   0  healthy
-  1  the cluster has a leader, and a problem
+  1  the cluster has a leader; it has a problem, or this machine cannot reach a member
   2  invalid usage or arguments
-  3  no leader answers
+  3  there is no leader, or this machine cannot find out
 """
-_COLUMNS: Final = (
-    "id", "address", "role", "term", "contact", "log", "applied", "lag", "data", "snapshot",
-    "version", "cert",
-)  # fmt: skip
+#: Columns of the table if the output is not a terminal.
+_WIDTH: Final = 80
 #: An insecure cluster has a warning instead.
 _SECURITY_TEXTS: Final = {
     "loopback": "no secret; only programs on the same machine can connect",
@@ -160,7 +158,7 @@ def _print(console: Console, status: ClusterStatus, arguments: argparse.Namespac
 def show_status(console: Console, status: ClusterStatus) -> None:
     """Print "healthy" or the problems, the table, and why members do not answer."""
     if status.healthy:
-        text = f": node {status.leader_id} is the leader, and all members have caught up"
+        text = f": {status.label(status.leader_id)} is the leader, and all members have caught up"
         console.print(Text.assemble(("healthy", "bold green"), text), soft_wrap=True)
     for problem in status.problems:
         label = ("warning", "bold yellow") if problem.is_warning else ("problem", "bold red")
@@ -172,54 +170,70 @@ def show_status(console: Console, status: ClusterStatus) -> None:
         console.print(f"jobs: {counts}{', paused' if jobs.is_paused else ''}", soft_wrap=True)
     if not status.members:
         return
-    for table in _tables(status, console.width if console.is_terminal else sys.maxsize):
+    rows = [_cells(member) for member in status.members]
+    columns = {name: [row[name] for row in rows] for name in rows[0]}
+    if any(lag is not None for lag in columns["lag"]):
+        del columns["log"]  # without a leader, it shows which member has the most entries
+    values = {name: set(cells) - {None} for name, cells in columns.items()}
+    same = {name: values.pop(name).pop() for name in ("term", "version") if len(values[name]) == 1}
+    if same:
+        console.print(", ".join(f"{name} {value}" for name, value in same.items()), soft_wrap=True)
+    texts = {
+        name: ["-" if cell is None else str(cell) for cell in cells]
+        for name, cells in columns.items()
+        if values.get(name)
+    }
+    for table in _tables(status, texts, console.width if console.is_terminal else _WIDTH):
         console.print(table, crop=False)
     for member in status.members:
         if member.error:
-            console.print(f"node {member.node_id}: {member.error}", style="dim", soft_wrap=True)
+            text = f"{status.label(member.node_id)}: {member.error}"
+            console.print(text, style="dim", soft_wrap=True)
 
 
-def _tables(status: ClusterStatus, max_width: int) -> Iterator[Table]:
-    """Yield the table. Columns that do not fit continue in another one, after the id."""
-    rows = [["-" if c is None else str(c) for c in _cells(member)] for member in status.members]
-    widths = [max(map(cell_len, column)) + 2 for column in zip(_COLUMNS, *rows, strict=True)]
-    parts = [[0, 1]]
-    for column in range(2, len(_COLUMNS)):
-        if sum(widths[i] for i in (*parts[-1], column)) > max_width:
-            parts.append([0])
-        parts[-1].append(column)
+def _tables(
+    status: ClusterStatus, columns: dict[str, list[str]], max_width: int
+) -> Iterator[Table]:
+    """Yield the table. Columns that do not fit continue in another one, after the name."""
+    widths = {name: max(map(cell_len, (name, *cells))) + 2 for name, cells in columns.items()}
+    first, second, *others = columns
+    parts = [[first, second]]
+    for name in others:
+        if sum(widths[each] for each in (*parts[-1], name)) > max_width:
+            parts.append([first])
+        parts[-1].append(name)
     for part in parts:
-        width = sum(widths[i] for i in part)  # without it, rich would cut the numbers
+        width = sum(widths[name] for name in part)  # without it, rich would cut the numbers
         table = Table(box=box.SIMPLE_HEAD, pad_edge=False, collapse_padding=True, width=width)
-        for name in (_COLUMNS[i] for i in part):
-            table.add_column(name, justify="left" if name in ("address", "role") else "right")
-        for member, row in zip(status.members, rows, strict=True):
+        for name in part:
+            table.add_column(name, justify="left" if name in (first, "role") else "right")
+        for row, member in enumerate(status.members):
             style = "red" if member.error else "bold" if member.node_id == status.leader_id else ""
-            table.add_row(*(row[i] for i in part), style=style)
+            table.add_row(*(columns[name][row] for name in part), style=style)
         yield table
 
 
-def _cells(member: MemberStatus) -> tuple[object, ...]:
+def _cells(member: MemberStatus) -> dict[str, object]:
     days = member.certificate_days_left
-    return (
-        member.node_id,
-        member.address,
-        member.role,
-        member.term,
-        _duration(member.last_contact_seconds),
-        member.last_index,
-        member.applied,
-        member.lag,
-        None if member.data_bytes is None else format_bytes(member.data_bytes),
-        _duration(member.snapshot_age_seconds),
-        member.version,
-        None if days is None else "expired" if days < 0 else _duration(days * 86400),
-    )
+    return {
+        "machine": member.name or member.address,
+        "id": member.node_id,
+        "role": member.role,
+        "term": member.term,
+        "contact": _duration(member.last_contact_seconds),
+        "log": member.last_index,
+        "applied": member.applied,
+        "lag": member.lag,
+        "data": None if member.data_bytes is None else format_bytes(member.data_bytes),
+        "snapshot": _duration(member.snapshot_age_seconds),
+        "version": member.version,
+        "cert": None if days is None else "expired" if days < 0 else _duration(days * 86400),
+    }
 
 
 def _since(problem: ClusterProblem) -> str:
     if problem.seconds is None:
-        return "" if problem.is_warning else " (start unknown)"
+        return "" if problem.is_warning or problem.kind == "rejected" else " (start unknown)"
     pattern = "%H:%M:%S %Z" if problem.seconds < 43200 else "%Y-%m-%d %H:%M %Z"
     start = time.strftime(pattern, time.localtime(time.time() - problem.seconds))
     return f" (since {start}, {_duration(problem.seconds)} ago)"

@@ -10,11 +10,11 @@ const SECURITY = {
   secret: "Encrypted, with a secret.",
   tls: "Encrypted, with certificates.",
 };
-const SYMBOLS = { healthy: "✓", problem: "!", offline: "?", paused: "‖" };
+const SYMBOLS = { healthy: "✓", problem: "!", partial: "?", offline: "?", paused: "‖" };
 
 const $ = (id) => document.getElementById(id);
 const copyOf = (id) => $(id).content.firstElementChild.cloneNode(true);
-const capitalize = (text) => text.charAt(0).toUpperCase() + text.slice(1);
+const machine = (member) => member.name || member.address;
 const [whole, tenths] = [0, 1].map((digits) => new Intl.NumberFormat("en", { maximumFractionDigits: digits }));
 const number = (value) => (Number.isFinite(value) ? (value < 100 ? tenths : whole).format(value) : "–");
 
@@ -70,18 +70,21 @@ function showSummary(state, headline, detail, problems = []) {
   showList("problems", problems);
 }
 
-function showStatus({ healthy, leader_id, problems }, time) {
+function showStatus({ healthy, has_leader, leader_id, members, problems }, time) {
   const items = problems.map(({ kind, text, seconds, is_warning }) => ({
     kind,
-    text: is_warning ? `Warning: ${text}` : capitalize(text),
+    text: is_warning ? `Warning: ${text}` : text,
     since: seconds === null ? "" : `since ${clock(time - seconds)}, ${duration(seconds)} ago`,
   }));
   if (healthy) {
-    showSummary("healthy", "Healthy", `Node ${leader_id} is the leader, and all members have caught up.`, items);
+    const leader = machine(members.find((member) => member.node_id === leader_id));
+    showSummary("healthy", "Healthy", `${leader} (node ${leader_id}) is the leader, and all members have caught up.`, items);
     return;
   }
-  const count = problems.filter((problem) => !problem.is_warning).length;
-  showSummary("problem", leader_id ? `${count} problem${count > 1 ? "s" : ""}` : "No leader answers", "", items);
+  const count = problems.filter(({ kind, is_warning }) => !is_warning && kind !== "unreachable").length;
+  if (!has_leader) showSummary("problem", has_leader === null ? "No leader in reach" : "No leader", "", items);
+  else if (count) showSummary("problem", `${count} problem${count > 1 ? "s" : ""}`, "", items);
+  else showSummary("partial", "The cluster works", "The server of this page does not reach all members.", items);
 }
 
 function showJobs(jobs) {
@@ -100,9 +103,9 @@ function showMembers(members) {
   const rows = showList("members", members.map((member) => ({
     ...member,
     ...Object.fromEntries([...INDEXES, "lag", "term"].map((key) => [key, number(member[key])])),
-    kind: member.role,
-    title: `Node ${member.node_id}`,
-    address: [...new Set([member.name, member.address])].filter(Boolean).join(" · "),
+    kind: member.error === null ? member.role : "no answer",
+    title: machine(member),
+    address: `node ${member.node_id}${machine(member) === member.address ? "" : ` · ${member.address}`}`,
     data: bytes(member.data_bytes),
     snapshot: duration(member.snapshot_age_seconds),
   })));
@@ -172,7 +175,7 @@ function onMessage({ data }) {
   $("security").hidden = !SECURITY[status.security];
   showJobs(status.jobs);
   showMembers(status.members);
-  showList("events", events.reverse().map(([at, kind, text]) => ({ kind, text: capitalize(text), time: clock(at) })));
+  showList("events", events.reverse().map(([at, kind, text]) => ({ kind, text, time: clock(at) })));
   showPlot("throughput", time);
   showPlot("latency", time);
 }

@@ -7,15 +7,20 @@ import signal
 import time
 from pathlib import Path
 from statistics import median
+from unittest.mock import AsyncMock
 
 import pytest
 from axe_playwright_python.async_playwright import Axe
 from playwright.async_api import Page, expect
 
-from raftify import Client
+from raftify import Client, Config
+from raftify.errors import PeerUnreachable
+from raftify.monitoring.console import serve_console
+from raftify.raft.peers import Address
 from tests.external.operations.browser import open_page
 from tests.support.cli_process import Servers
 from tests.support.ports import free_address
+from tests.support.reports import report
 from tests.support.states import Bank
 
 pytestmark = pytest.mark.real
@@ -43,8 +48,9 @@ async def test_the_page_shows_failures(tmp_path: Path) -> None:
         delays: dict[signal.Signals, list[float]] = {signal.SIGSTOP: [], signal.SIGKILL: []}
         for fault in [*delays] * 3:
             await expect(headline).to_have_text("Healthy")
-            leader = await page.locator("[data-kind=leader] .identity p").inner_text()
-            await page.evaluate(OBSERVE, f"{leader} does not answer")
+            leader = await page.locator("[data-kind=leader] h3").inner_text()
+            node = await page.locator("[data-kind=leader] .identity p").inner_text()
+            await page.evaluate(OBSERVE, f"{leader} ({node}) does not answer")
             start = time.time()
             servers.nodes[leader].send_signal(fault)
             delays[fault].append(await page.evaluate("shown") - start)
@@ -62,6 +68,27 @@ async def test_the_page_shows_failures(tmp_path: Path) -> None:
         console.terminate()
         assert ((await console.communicate())[0], console.returncode) == (b"/\n", 0)
         await expect(headline).to_have_text("No connection")
+
+
+async def test_a_leader_out_of_reach_and_a_long_term(monkeypatch: pytest.MonkeyPatch) -> None:
+    def connect(address: str, _config: Config) -> AsyncMock:
+        node = AsyncMock()
+        values = {"term": 1_000_000_014, "last_contact_seconds": {1: 0.05}}
+        node.inspect.return_value = report(int(address[-1]), **values)
+        node.inspect.side_effect = PeerUnreachable("refused") if address == "n:1" else None
+        return node
+
+    monkeypatch.setattr("raftify.monitoring.poller.connect", connect)
+    address = Address(free_address())
+    async with serve_console(address, ["n:2"], Config()), open_page() as page:
+        await page.goto(f"http://{address}/")
+        await expect(page.locator("#headline")).to_have_text("The cluster works")
+        await expect(page.locator("#problems")).to_contain_text("cannot reach n:1 (node 1)")
+        await page.set_viewport_size({"width": 1280, "height": 700})
+        term = page.locator("[data-text=term]").last
+        await expect(term).to_have_text("1,000,000,014")
+        assert await term.evaluate("e => e.clientHeight < 30 && e.scrollWidth <= e.clientWidth")
+        await check_layouts(page)
 
 
 async def test_content_keyboard_and_accessibility(tmp_path: Path) -> None:
@@ -82,10 +109,10 @@ async def test_content_keyboard_and_accessibility(tmp_path: Path) -> None:
 
         address, markup = free_address(), "<img/src=x/onerror=alert(1)>"
         await servers.spawn(address, f"--name={markup}")
-        await expect(page.locator("#events")).to_contain_text("Node 4 became a voter")
+        await expect(page.locator("#events")).to_contain_text(f"{markup} (node 4) became a voter")
         await expect(page.locator("#members")).to_contain_text(markup)
         servers.nodes[address].kill()
-        await expect(page.locator("#problems")).to_contain_text("does not answer since")
+        await expect(page.locator("#problems")).to_contain_text(re.compile("not answer: .* since"))
         await check_layouts(page)
 
         for key in ("Tab", "Enter", "Tab", "Space", "Tab"):

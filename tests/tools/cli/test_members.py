@@ -71,13 +71,13 @@ async def test_member_list_names_the_problems_of_the_cluster(
         survivor, *others = list(cluster.nodes.values())
         for node in others:
             await cluster.stop(node)
-        await survivor.raft.wait(30).until(lambda metrics: len(metrics.problems) == 3)
+        await survivor.raft.wait(30).until(lambda metrics: "no leader" in str(metrics.problems))
         code, out, err = await cli.run("member", "list", survivor.address)
         assert code == EXIT_FAILED
         assert "Members, last change" in out
-        assert "there has been no leader for" in err
+        assert "this node has had no leader for" in err
         for node in others:
-            assert f"node {node.id} at {node.address} has not responded" in err
+            assert f"{node.address} (node {node.id})" in err
 
 
 async def test_rejected_commands_change_nothing(tmp_path: Path, cli: CliProcess) -> None:

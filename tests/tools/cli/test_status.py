@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import json
+import re
 import shutil
 import signal
 from pathlib import Path
@@ -32,11 +33,11 @@ async def test_status_during_failures(tmp_path: Path, cli: CliProcess) -> None:
         await read_until(watch, "healthy")
 
         servers.nodes[one].send_signal(signal.SIGSTOP)
-        await read_until(watch, f"at {one} does not answer (since ")
+        await read_until(watch, ") does not answer: start it")
         await read_until(watch, " leader  ")
         code, out, _ = await cli.run("status", f"{one},{two}", "--wait", 3)
         assert code == 1
-        assert f"at {one} does not answer (since " in out.splitlines()[0]
+        assert re.match(rf"problem: {one} \(node \d\) does not answer: .* \(since ", out)
         code, out, _ = await cli.run("status", one)
         assert (code, "no member answers" in out) == (3, True)
 
@@ -45,9 +46,9 @@ async def test_status_during_failures(tmp_path: Path, cli: CliProcess) -> None:
             await servers.nodes[address].wait()
 
         await asyncio.gather(kill(one), kill(two))
-        await read_until(watch, "there is no leader")
+        await read_until(watch, "the members that answer have no leader")
         code, out, _ = await cli.run("status", three, "--json")
-        assert (code, json.loads(out)["leader_id"]) == (3, 0)
+        assert (code, json.loads(out)["leader_id"], json.loads(out)["has_leader"]) == (3, 0, None)
 
         shutil.rmtree(tmp_path / two)
         await servers.spawn(one)

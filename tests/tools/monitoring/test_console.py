@@ -96,4 +96,4 @@ async def test_the_page_gets_no_exception_of_the_state_machine(
     async with http.ws_connect("/live") as page:
         message = await page.receive_str()
     assert "secret" not in message
-    assert "the state machine of node 1 has failed" in message
+    assert "the state machine of n:1 (node 1) has failed" in message

@@ -354,7 +354,7 @@ async def test_the_status_names_the_expired_certificate_of_a_member(tmp_path: Pa
     poller.observations.seeds = [address, "n:1"]
     poller.observations.record("n:1", report(1, membership=members), 0)
     (problem,) = poller.observations.status(0).problems
-    assert problem.text.startswith(f"node 2 at {address} has an expired certificate")
+    assert problem.text.startswith(f"{address} (node 2) has an expired certificate")
 
 
 async def test_a_node_that_failed_to_start_is_not_alive(tmp_path: Path) -> None:

@@ -9,7 +9,7 @@ import pytest
 from rich.console import Console
 
 from raftify.cli.commands.status import show_status
-from raftify.errors import PeerUnreachable, RaftifyError
+from raftify.errors import CertificateRejected, PeerUnreachable, RaftifyError
 from raftify.monitoring.cluster_status import Observations
 from raftify.raft.wire.report import NodeReport
 from tests.support.reports import MEMBERS, event, progress, report
@@ -58,14 +58,65 @@ def test_a_contact_between_followers_is_not_a_start(contact: int, start: int | N
 def test_a_silent_leader_is_one_problem() -> None:
     observed = observe()
     observed.record("n:1", REFUSED, 0)
-    assert [p.text for p in observed.status(0).problems] == ["leader 1 at n:1 does not answer"]
+    (text,) = texts(observed)
+    assert text.startswith("the leader n:1 (node 1) does not answer: start it")
+    assert observed.status(0).has_leader is None
+
+
+@pytest.mark.parametrize(("duration", "has_leader"), [(0.0, True), (0.5, None)])
+def test_a_slow_report_does_not_revive_a_leader(duration: float, has_leader: bool | None) -> None:
+    observed = observe()
+    observed.record("n:1", REFUSED, 1)
+    observed.record("n:2", report(2, last_contact_seconds={1: 0.1}), 1.5, duration)
+    assert observed.status(1.5).has_leader is has_leader
+    assert observed.is_complete(1.5) == bool(has_leader)
+
+
+def test_a_joint_configuration_has_no_leader_without_one_of_its_majorities() -> None:
+    joint = MEMBERS | {"index": 2, "voters_outgoing": [1, 3]}
+    for members, has_leader in ((MEMBERS, None), (joint, False)):
+        observed = Observations(["n:3"])
+        observed.record("n:3", report(3, leader_id=0, membership=members), 0)
+        assert observed.status(0).has_leader is has_leader
+
+
+@pytest.mark.parametrize("kind", ["disk", "state machine"])
+def test_a_lag_with_a_known_cause_has_no_line_of_its_own(kind: str) -> None:
+    changed = report(2, applied=3, problems=[event(kind, 20, "stuck")])
+    assert texts(observe(changed)) == ["n:2 (node 2): stuck"]
+
+
+def test_a_wrong_secret_is_named_once() -> None:
+    observed = Observations(["n:1", "n:2", "n:3"])
+    for address in ("n:2", "n:3"):
+        observed.record(address, CertificateRejected(f"{address} has another secret"), 0)
+    assert texts(observed) == [
+        "the secret or the certificates do not match: n:2 has another secret"
+    ]
+    assert observed.status(0).has_leader is None
+
+
+def test_names_come_first_in_one_table_of_80_columns() -> None:
+    peers = {i: {"address": f"n:{i}", "name": f"machine-{i}"} for i in (1, 2, 3)}
+    values = {
+        "membership": MEMBERS | {"index": 2, "peers": peers}, "term": 1_000_000_014,
+        "applied": 10**9, "committed": 10**9, "version": "1.2.3", "log_bytes": 10**9,
+        "snapshot_age_seconds": 6000, "certificate_days_left": 365, "last_contact_seconds": {2: 0},
+    }  # fmt: skip
+    status = observe(*(report(i, **values) for i in (1, 2, 3))).status(0)
+    show_status(Console(file=(out := io.StringIO()), width=200), status)
+    lines = [line for line in out.getvalue().splitlines() if line.strip(" ─")]
+    assert max(map(len, lines)) <= 80
+    assert lines[0].startswith("healthy: machine-1 (node 1) is the leader")
+    assert lines[1] == "term 1000000014, version 1.2.3"
+    assert [line.split()[0] for line in lines[2:]] == ["machine", *(f"machine-{i}" for i in peers)]
 
 
 def test_warnings_are_healthy() -> None:
     problems = [event("event loop", 3), event("warning: Bank.notes", 3)]
     status = observe(report(2, problems=problems, certificate_days_left=3)).status(0)
     assert (status.healthy, len(status.problems)) == (True, 3)
-    assert all("node 2 at n:2" in problem.text for problem in status.problems)
+    assert all("n:2 (node 2)" in problem.text for problem in status.problems)
 
 
 @pytest.mark.parametrize(
@@ -105,7 +156,7 @@ def test_a_member_has_one_second_to_apply_an_entry() -> None:
 
 def test_the_table_has_no_escapes_and_cuts_no_number() -> None:
     evil, out = "\x1b[2J\nhealthy", io.StringIO()
-    changed = report(2, version=evil, problems=[event("x", 1, evil)], last_index=10**15)
+    changed = report(2, version=evil, problems=[event("x", 1, evil)], applied=10**15)
     observed = observe(changed)
     observed.record("n:3", PeerUnreachable(evil), 0)
     show_status(Console(file=out, width=40), observed.status(0))
@@ -114,15 +165,18 @@ def test_the_table_has_no_escapes_and_cuts_no_number() -> None:
     assert str(10**15) in out.getvalue()
 
 
-@pytest.mark.parametrize(("width", "tables"), [(80, 2), (140, 1)])
+@pytest.mark.parametrize(("width", "tables"), [(60, 2), (80, 1)])
 def test_the_table_fits_the_terminal(width: int, tables: int) -> None:
-    status, out = observe(report(2, last_index=10**9)).status(0), io.StringIO()
+    status, out = (
+        observe(report(2, applied=10**9, certificate_days_left=99)).status(0),
+        io.StringIO(),
+    )
     status.members[0].address = address = "raftify-0.raftify.default.svc:7171"
     terminal = Console(file=out, width=width, height=24, force_terminal=True, color_system=None)
     show_status(terminal, status)
-    assert max(map(len, out.getvalue().splitlines())) <= width
-    words = out.getvalue().split()
-    assert [*map(words.count, ("id", address, str(10**9), "cert"))] == [tables, 1, 1, 1]
+    table = out.getvalue().partition("\n")[2]
+    assert max(map(len, table.splitlines())) <= width
+    assert [*map(table.split().count, (address, "id", str(10**9), "cert"))] == [tables, 1, 1, 1]
 
 
 @pytest.mark.parametrize(
@@ -149,7 +203,7 @@ def test_a_seed_with_another_cluster_id_is_a_problem() -> None:
     assert "o:1: belongs to cluster 'shop'" in texts(observed)[0]
     for i in (1, 2, 3):
         observed.record(f"n:{i}", report(i, cluster_id="bank"), 0)
-    assert texts(observed) == ["o:1 belongs to another cluster"]
+    assert texts(observed) == ["o:1 belongs to another cluster: correct the address"]
 
 
 def texts(observed: Observations) -> list[str]:
@@ -159,13 +213,15 @@ def texts(observed: Observations) -> list[str]:
 def test_the_status_says_what_the_nodes_wait_for() -> None:
     observed = Observations(["n:1"])
     observed.record("n:1", report(0, membership={}, waiting_for="an answer of n:2"), 0)
-    assert texts(observed) == ["no member answers: n:1: not a member, waits for an answer of n:2"]
+    assert texts(observed) == [
+        "no member answers this machine: n:1: not a member, waits for an answer of n:2"
+    ]
     waiting = enumerate(["a leader", "an operator", "a leader, and for an answer of n:4"], 1)
     observed = observe(
         *(report(i, role="follower", leader_id=0, waiting_for=w) for i, w in waiting)
     )
     assert texts(observed) == [
-        "there is no leader, so no write is possible: node 2 at n:2 waits for an operator"
+        "there is no leader, so no write is possible. n:2 (node 2) waits for an operator"
     ]
 
 
@@ -175,7 +231,7 @@ def test_a_member_with_an_empty_directory_is_one_problem(node_id: int) -> None:
     observed.seeds = ["n:1", "n:2", "n:3"]
     observed.record(f"n:{node_id}", report(0, membership={}, cluster_fingerprint=""), 0)
     (text,) = texts(observed)
-    assert text.endswith(f"{node_id} at n:{node_id} has started with an empty data directory")
+    assert f"n:{node_id} (node {node_id}) has started with an empty data directory" in text
 
 
 @pytest.mark.parametrize(("contact", "shown"), [(5, 5), (180, None)])

@@ -10,6 +10,7 @@ from typing import Final
 from raftify.core.types import INVALID_ID
 from raftify.raft.node.apply.runner import StateMachineRunner
 from raftify.raft.node.shared.context import NodeContext
+from raftify.raft.peers import label_of
 from raftify.raft.wire.report import RunningState
 
 #: Seconds between two checks.
@@ -107,7 +108,7 @@ class HealthMonitor:
             found["state machine"] = (
                 (
                     f"`{name}` of the state machine has not returned for {seconds:.0f} s, and no "
-                    "entry is applied meanwhile"
+                    "entry is applied meanwhile: look for a slow or blocking call in it"
                 ),
                 now - seconds,
             )
@@ -115,7 +116,7 @@ class HealthMonitor:
             found[kind] = text, self._first_seen(kind, now)
         if (stalled := self._disk_stalled_for(now)) > _SLOW_CALL:
             found["disk"] = (
-                f"a write to the log has not finished for {stalled:.0f} s",
+                f"a write to the log has not finished for {stalled:.0f} s: check the disk",
                 now - stalled,
             )
         if problem := self._quota_problem():
@@ -138,27 +139,40 @@ class HealthMonitor:
 
     def _problems_of_cluster(self, now: float) -> dict[str, tuple[str, float]]:
         state, found = self._state, dict[str, tuple[str, float]]()
-        without_leader = now - self._last_leader
-        if without_leader > self._limit:
-            found["leader"] = (
-                f"there has been no leader for {without_leader:.0f} s, so no write is possible",
-                self._last_leader,
-            )
-        if not state.is_leader and "leader" not in found:
+        if not state.is_leader and now - self._last_leader <= self._limit:
             self._known_since = {}
             return found  # followers have no regular contact to each other
         peers = state.membership.peers
         self._known_since = {i: self._known_since.get(i, now) for i in peers}
-        for node_id, peer in peers.items():
+        if not state.is_leader:
+            return {"leader": (self._without_leader(now), self._last_leader)}
+        for node_id in peers:
             contact = self._activity.last_contact_seconds(node_id, now)
             silent = now - max(self._last_other_leader, self._known_since[node_id])
             silent = silent if contact is None else min(silent, contact)
             if node_id != state.node_id and silent > self._limit:
                 found[f"node {node_id}"] = (
-                    f"node {node_id} at {peer.address} has not responded for {silent:.0f} s",
+                    f"{label_of(state.membership, node_id)} has not responded for {silent:.0f} s",
                     now - silent,
                 )
         return found
+
+    def _without_leader(self, now: float) -> str:
+        """Describe what this node knows. It cannot tell whether the others have a leader."""
+        state, conf = self._state, self._state.membership.conf_state
+        text = f"this node has had no leader for {now - self._last_leader:.0f} s"
+        voters = {*conf.voters, *conf.voters_outgoing}
+        silent = [
+            label_of(state.membership, i)
+            for i in sorted(voters - {state.node_id})
+            if not self._activity.has_contact_since(i, now - self._limit)
+        ]
+        if not silent or state.node_id not in voters:  # candidates send nothing to learners
+            return f"{text}: run `raftify-cli status`"
+        return (
+            f"{text}, and no message from {' and '.join(silent)}: either this node is cut off, or "
+            "the others are down. Run `raftify-cli status`"
+        )
 
     def _log(self, found: Mapping[str, str], now: float) -> None:
         label = self._state.label

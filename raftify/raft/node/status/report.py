@@ -12,7 +12,7 @@ from collections.abc import Callable
 from dataclasses import dataclass, replace
 from typing import Final, TypeAlias, cast
 
-from raftify.core.types import ConfState, Entry
+from raftify.core.types import Entry
 from raftify.errors import Compacted, ConfigError, RaftifyError, Unavailable
 from raftify.errors.text import printable
 from raftify.raft.config.protection import security_of
@@ -22,7 +22,7 @@ from raftify.raft.node.loop.proposals import RequestQueue
 from raftify.raft.node.loop.quota import StorageQuota
 from raftify.raft.node.shared.context import NodeContext
 from raftify.raft.node.status.problems import HealthMonitor
-from raftify.raft.peers import fingerprint
+from raftify.raft.peers import Membership, fingerprint, label_of
 from raftify.raft.sessions import without_header
 from raftify.raft.state_machine import AbstractLogEntry, AbstractStateMachine
 from raftify.raft.storage.interface import StableStorage
@@ -197,7 +197,7 @@ class NodeTimeline:
     def __init__(self, context: NodeContext) -> None:
         self._context = context
         self._term = self._index = 0
-        self._conf: ConfState | None = None
+        self._membership: Membership | None = None
         self._events: deque[tuple[float, ReportedEvent]] = deque(maxlen=_MAX_EVENTS)
         self._snapshot_index = context.storage.latest_snapshot().metadata.index
         #: On the wall clock, because the snapshot can be older than this process.
@@ -207,12 +207,13 @@ class NodeTimeline:
         context, state = self._context, self._context.state
         if state.leader_id and state.term != self._term:
             self._term = state.term
-            self._add("election", state.term, f"node {state.leader_id} leads in term {state.term}")
-        conf, index = state.membership.conf_state, state.membership.index
-        if index > self._index and conf != self._conf:
-            if self._conf is not None:
-                self._add("membership", index, _describe_change(self._conf, conf))
-            self._conf, self._index = conf, index
+            leader = label_of(state.membership, state.leader_id)
+            self._add("election", state.term, f"{leader} leads in term {state.term}")
+        old, new = self._membership, state.membership
+        if new.index > self._index and (old is None or new.conf_state != old.conf_state):
+            if old is not None:
+                self._add("membership", new.index, _describe_change(old, new))
+            self._membership, self._index = new, new.index
         if (index := context.storage.latest_snapshot().metadata.index) != self._snapshot_index:
             self._snapshot_index, self._snapshot_time = index, context.wall_clock()
 
@@ -228,14 +229,18 @@ class NodeTimeline:
         return None if time is None else max(self._context.wall_clock() - time, 0)
 
 
-def _describe_change(old: ConfState, new: ConfState) -> str:
+def _describe_change(earlier: Membership, later: Membership) -> str:
+    old, new = earlier.conf_state, later.conf_state
     before, after = (
         dict.fromkeys(conf.learners, "became a learner")
         | dict.fromkeys((*conf.voters, *conf.voters_outgoing), "became a voter")
         for conf in (old, new)
     )
     changed = [i for i in sorted(before | after) if before.get(i) != after.get(i)]
-    parts = [f"node {i} {after.get(i, 'was removed')}" for i in changed]
+    parts = [
+        f"{label_of(later if i in after else earlier, i)} {after.get(i, 'was removed')}"
+        for i in changed
+    ]
     if bool(old.voters_outgoing) != bool(new.voters_outgoing):
         parts.append(f"the joint configuration {'began' if new.voters_outgoing else 'ended'}")
     return ", ".join(parts) or "the voters changed"

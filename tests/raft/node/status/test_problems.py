@@ -40,19 +40,31 @@ async def test_a_lost_quorum_is_reported_once_and_then_rarely(
     for node in others:
         node.crash()
     await asyncio.sleep(15)
-    assert len(warnings(caplog, "there has been no leader for")) == 1
-    for node in others:
-        (text,) = warnings(caplog, f"node {node.id} at {node.address} has not responded for")
-        assert text.startswith(f"node {survivor.id}: ")
-    assert len(survivor.raft.metrics().problems) == 3
+    (text,) = warnings(caplog, "this node has had no leader for")
+    assert text.startswith(f"node {survivor.id}: ")
+    assert all(f"{node.address} (node {node.id})" in text for node in others)
+    assert len(survivor.raft.metrics().problems) == 1
     await asyncio.sleep(170)
-    assert len(warnings(caplog, "there has been no leader for")) == 3
+    assert len(warnings(caplog, "this node has had no leader for")) == 3
     others[0].start()
     await cluster.leader()
     await asyncio.sleep(5)
     assert [others[1].address in problem.text for problem in survivor.raft.metrics().problems] == (
         [True] if survivor.leads else []
     )
+
+
+@simulated(logger=LOG)
+async def test_a_follower_that_is_cut_off_logs_one_line(
+    cluster: SimulatedCluster, caplog: pytest.LogCaptureFixture
+) -> None:
+    """Issue 32: it logged that no write is possible, and one line for each healthy member."""
+    leader = await cluster.leader()
+    follower = next(node for node in cluster.running() if node is not leader)
+    cluster.network.isolate(follower.name)
+    await asyncio.sleep(30)
+    (text,) = warnings(caplog, f"node {follower.id}: ")
+    assert "either this node is cut off, or the others are down" in text
 
 
 @simulated(logger=LOG)
@@ -77,7 +89,7 @@ async def test_a_new_member_is_not_reported_immediately(
     await asyncio.sleep(3)
     assert not warnings(caplog, "")
     await asyncio.sleep(5)
-    (text,) = warnings(caplog, "node 9 at n9:7000 has not responded for")
+    (text,) = warnings(caplog, "n9:7000 (node 9) has not responded for")
     assert text.endswith((" 5 s", " 6 s"))
 
 
