@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import argparse
 import asyncio
+import os
 import signal
 import sys
 import time
@@ -120,6 +121,8 @@ async def _serve_console(arguments: argparse.Namespace) -> None:
 
 
 def _status(arguments: argparse.Namespace, _decoders: Decoders) -> int:
+    # gRPC prints a line for each failed TLS handshake, and these hide the status with the cause.
+    os.environ.setdefault("GRPC_VERBOSITY", "ERROR")
     status = asyncio.run(_observe(arguments))
     return 0 if status.healthy else 1 if status.leader_id else 3
 

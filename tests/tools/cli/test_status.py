@@ -4,18 +4,22 @@ from __future__ import annotations
 
 import asyncio
 import json
+import os
 import re
 import shutil
 import signal
 from pathlib import Path
-from subprocess import PIPE, Popen
+from subprocess import PIPE, Popen, run
 
 import pytest
 
 import raftify
 from examples.support.children import TOP
+from raftify import MemStorage, Raft
+from raftify.raft.config.secret import generate_secret
 from tests.support.cli_process import CliProcess, Servers
 from tests.support.forked_python import PYTHON
+from tests.support.machines import Tally
 from tests.support.ports import free_address
 from tests.support.programs import read_until
 
@@ -60,6 +64,19 @@ async def test_status_during_failures(tmp_path: Path, cli: CliProcess) -> None:
         assert rows[one]["snapshot_age_seconds"] > 0
         assert rows[one]["data_bytes"] > 0
         assert rows[one]["version"] == raftify.__version__
+
+
+async def test_a_wrong_secret_is_the_only_output() -> None:
+    address, machine = free_address(), Tally()
+    command = [*PYTHON, "-m", "raftify.cli.main", "status", address, "--timeout=20"]
+    environment = os.environ | {"RAFTIFY_SECRET": generate_secret()}
+    environment.pop("GRPC_VERBOSITY", None)
+    async with Raft.bootstrap(1, address, MemStorage(), machine, secret=generate_secret()):
+        result = await asyncio.to_thread(
+            run, command, capture_output=True, text=True, cwd=TOP, env=environment
+        )
+    assert (result.returncode, result.stderr, result.stdout.count("\n")) == (3, "", 1)
+    assert f"do not match: {address} has another secret" in result.stdout
 
 
 @pytest.mark.parametrize("options", [[], ["--watch"]])
