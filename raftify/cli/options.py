@@ -3,19 +3,27 @@
 from __future__ import annotations
 
 import argparse
+import os
+import re
 import textwrap
 from collections.abc import Callable
 from pathlib import Path
 from typing import TYPE_CHECKING, Final, TypeAlias
 
 from raftify.cli.format import Decoders
+from raftify.errors import ConfChangeRejected
 from raftify.raft.client import RaftServiceClient, create_client
 from raftify.raft.config import Config, TlsConfig
 from raftify.raft.config.protection import with_environment
 from raftify.raft.config.secret import Secret, read_secret_file
+from raftify.raft.peers import Membership
 
 if TYPE_CHECKING:
     from raftify.monitoring.poller import ClusterPoller
+
+DEFAULT_PORT: Final = 7171
+#: A number alone is no host: it is a port or a node id.
+_HOST: Final = re.compile(r"(?!\d+$)[\w.-]+|\[[\w:.]+\]", re.ASCII)
 
 EPILOG: Final = """\
 exit codes:
@@ -76,21 +84,24 @@ def _sentence(purpose: str) -> str:
     return purpose[0].upper() + purpose[1:] + "."
 
 
-def add_address(parser: argparse.ArgumentParser, *, timeout: float, single: bool = False) -> None:
+def add_address(
+    parser: argparse.ArgumentParser, *, timeout: float, single: bool = False, or_path: bool = False
+) -> None:
     """Add the arguments that select a node and the connection to it; see `open_client`.
 
     Args:
         timeout: default of `--timeout`, in seconds.
         single: True if the command acts on exactly the node at this address. Otherwise the client
             finds the leader, and several addresses are accepted.
+        or_path: True if the argument can also be the path of an existing file or directory.
     """
     which = "the node" if single else "any member, or of several, separated by commas"
     parser.add_argument(
         "addresses",
-        type=_as_list if single else _split,
+        type=_path_or_addresses if or_path else _as_list if single else address_list,
         metavar="[ADDR]",
-        help=f"host:port of {which} (default: $RAFTIFY_ADDRESS, or `address` in the file "
-        "$RAFTIFY_PROFILE or ~/.config/raftify/profile.toml)",
+        help=f"host or host:port of {which} (default: $RAFTIFY_ADDRESS, or `address` in the "
+        "file $RAFTIFY_PROFILE or ~/.config/raftify/profile.toml)",
     )
     parser.set_defaults(single_address=single)  # for ProfileParser
     parser.add_argument(
@@ -149,12 +160,22 @@ def secret_option(arguments: argparse.Namespace) -> tuple[Secret, ...] | None:
     return None if file is None else read_secret_file(file, "--secret-file")
 
 
+def with_port(address: str) -> str:
+    """Add the default port to a host, for argparse. The address is checked later."""
+    return f"{address}:{DEFAULT_PORT}" if _HOST.fullmatch(address) else address
+
+
 def _as_list(address: str) -> list[str]:
-    return [address]
+    return [with_port(address)]
 
 
-def _split(addresses: str) -> list[str]:
-    return addresses.split(",")
+def _path_or_addresses(text: str) -> list[str]:
+    return [text] if os.access(text, os.F_OK) else address_list(text)
+
+
+def address_list(addresses: str) -> list[str]:
+    """Convert addresses that are separated by commas, for argparse."""
+    return [with_port(address) for address in addresses.split(",")]
 
 
 def open_client(arguments: argparse.Namespace) -> RaftServiceClient:
@@ -225,6 +246,37 @@ def node_id(text: str) -> int:
     if not value:
         raise argparse.ArgumentTypeError("node ids start at 1")
     return value
+
+
+def id_or_name(text: str) -> int | str:
+    """Convert a node id or the name of a machine, for argparse; see `ids_of`."""
+    return node_id(text) if not text or text.lstrip("-").isdecimal() else text
+
+
+def ids_of(member: int | str, membership: Membership) -> list[int]:
+    """Return the ids for a result of `id_or_name`. A machine has two while it replaces its disk.
+
+    Raises:
+        ConfChangeRejected: no member has this name.
+    """
+    if isinstance(member, int):
+        return [member]
+    names = {i: peer.machine_name for i, peer in sorted(membership.peers.items())}
+    for wanted in (member, with_port(member)):
+        if ids := [i for i, name in names.items() if name == wanted]:
+            return ids
+    known = ", ".join(sorted(set(names.values()))) or "none"
+    raise ConfChangeRejected(f"no member has the name {member!r}; the names are: {known}")
+
+
+def with_names(text: str, membership: Membership) -> str:
+    """Replace "node 8" by "alpha (node 8)", if the machine of this member has a name."""
+    names = {str(i): peer.name for i, peer in membership.peers.items() if peer.name}
+    return re.sub(
+        r"(?<!\()\b[Nn]ode (\d+)\b",
+        lambda found: f"{names[found[1]]} (node {found[1]})" if found[1] in names else found[0],
+        text,
+    )
 
 
 def positive_seconds(text: str) -> float:

@@ -131,14 +131,14 @@ def membership_table(membership: Json, leader_id: object = None) -> Table:
     if isinstance(leader_id, int) and leader_id in roles:
         roles[leader_id] += ", leader"
     peers = {int(node_id): peer for node_id, peer in membership["peers"].items()}
-    optional = [key for key in ("peer_address", "name") if any(p.get(key) for p in peers.values())]
+    optional = [key for key in ("name", "peer_address") if any(p.get(key) for p in peers.values())]
     optional += ["store_id"] if any("store_id" in peer for peer in peers.values()) else []
+    keys = sorted(["id", "role", "address", *optional], key=lambda key: key != "name")
     rows = []
     for node_id in sorted(roles.keys() | peers.keys()):
-        peer = peers.get(node_id, {})
-        fields = [peer.get(field) for field in ("address", *optional)]
-        rows.append((node_id, roles.get(node_id), *fields))
-    headings = ("id", "role", "address", *(key.replace("_", " ") for key in optional))
+        fields = {**peers.get(node_id, {}), "id": node_id, "role": roles.get(node_id)}
+        rows.append([fields.get(key) for key in keys])
+    headings = [key.replace("_", " ") for key in keys]
     table = rows_table(_membership_title(membership), headings, rows)
     if blocked := membership["blocked_names"]:
         table.caption = f"Blocked machines: {', '.join(map(str, blocked))}"

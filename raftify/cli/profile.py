@@ -9,6 +9,7 @@ import sys
 from pathlib import Path
 from typing import Any, Final
 
+from raftify.cli.options import DEFAULT_PORT
 from raftify.errors import ConfigError
 from raftify.errors.text import printable
 from raftify.raft.config.load import ADDRESS_VARIABLE, PROFILE_VARIABLE, read_toml
@@ -18,7 +19,8 @@ _PATHS: Final = ("secret_file", "certs", "ca_cert", "cert", "key")
 _KEYS: Final = ("address", "cluster_id", "server_name", *_PATHS)
 _CERTS_VARIABLE: Final = "RAFTIFY_TLS__DIRECTORY"
 _DEFAULT_PROFILE: Final = "raftify/profile.toml"
-_ADDRESSES: Final = re.compile(r"[^=/]*:\d+(,.*)?")
+#: An argument with a port, with a comma or with an IP address is no name of a member.
+_ADDRESSES: Final = re.compile(r"[^=/]*:\d+(,.*)?|[\w.-]+,[^=/]+|(\d+(\.\d+){3}|\[[\w:.]+\])(,.*)?")
 
 
 def _read_profile() -> dict[str, Any]:
@@ -63,8 +65,7 @@ class ProfileParser(argparse.ArgumentParser):
         except ConfigError as error:
             self.error(printable(str(error)))
         at = self._first_positional(args)
-        has_others = len(self._get_positional_actions()) > 1
-        if at == len(args) or (has_others and not _ADDRESSES.fullmatch(args[at])):
+        if not self._starts_with_address(args[at:]):
             default = self._default_address(profile, args[at:])
             args = [*args[:at], default.split(",")[0] if single else default, *args[at:]]
         parsed, rest = super().parse_known_args(args, namespace)
@@ -83,6 +84,22 @@ class ProfileParser(argparse.ArgumentParser):
             setattr(parsed, key, getattr(parsed, key) or profile[key])
         return parsed, rest
 
+    def _starts_with_address(self, args: list[str]) -> bool:
+        """Return True if the first of `args` is ADDR. Exit if it can also be a name in a list."""
+        others = self._get_positional_actions()[1:]
+        if not args or not others or _ADDRESSES.fullmatch(args[0]):
+            return bool(args)
+        is_followed = self._first_positional(args[1:]) < len(args[1:])
+        if not is_followed or args[0].isdecimal() or "=" in args[0]:
+            return False
+        # With a wrong guess, `member remove a b` or `member change a b` would remove the machine a.
+        if others[0].nargs in ("+", "*") and not str(others[0].metavar).endswith("=HOST:PORT"):
+            self.error(
+                f"{args[0]!r} can be an address or a name: pass ADDR as host:port, also if the "
+                f"port is {DEFAULT_PORT}"
+            )
+        return True
+
     def _default_address(self, profile: dict[str, Any], args: list[str]) -> str:
         """Return the default, or exit if the user may mean another cluster.
 
@@ -90,7 +107,7 @@ class ProfileParser(argparse.ArgumentParser):
         """
         default: str = os.environ.get(ADDRESS_VARIABLE) or profile.get("address", "")
         if not default:
-            found = f" (the address {args[0]!r} would need a port)" if args else ""
+            found = f" ({args[0]!r} is not taken as the address)" if args else ""
             self.error(
                 f"required: ADDR{found}. Pass host:port, set {ADDRESS_VARIABLE}, or write "
                 f'address = "host:port" into ~/.config/{_DEFAULT_PROFILE}'
@@ -100,10 +117,6 @@ class ProfileParser(argparse.ArgumentParser):
                 f"{ADDRESS_VARIABLE} differs from the address in {PROFILE_VARIABLE}: unset one of "
                 "them, or pass ADDR"
             )
-        # `member remove node1 3` lacks a port. It must not remove the machine node1.
-        is_followed = self._first_positional(args[1:]) < len(args[1:])
-        if is_followed and not args[0].partition("=")[0].isdecimal():
-            self.error(f"{args[0]!r} may be a mistyped address: pass ADDR as host:port")
         return default
 
     def _first_positional(self, args: list[str]) -> int:

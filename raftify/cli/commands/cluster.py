@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import argparse
 import asyncio
-from collections.abc import Awaitable, Callable, Collection
+import re
+from collections.abc import Awaitable, Callable, Sequence
+from contextlib import suppress
 from dataclasses import replace
 from typing import Final, TypeVar
 
@@ -14,9 +16,13 @@ from raftify.cli.options import (
     add_address,
     add_command,
     add_group,
+    id_or_name,
+    ids_of,
     node_id,
     open_client,
     open_poller,
+    with_names,
+    with_port,
 )
 from raftify.cli.output import (
     make_console,
@@ -73,17 +79,23 @@ def add_member(commands: Commands) -> None:
     )
     change.add_argument(
         "members",
-        type=member_or_id,
+        type=voter,
         nargs="+",
         metavar="ID[=HOST:PORT]",
-        help="id of a voter, with its address if it is not a member yet",
+        help="machine name or id of a voter; id and address if it is not a member yet",
     )
     change.add_argument(
         "--retain", action="store_true", help="demote the other voters to learners instead"
     )
     _add_force(change)
     update = _add_change(members, "update", "change the addresses of members", _update)
-    _add_addresses(update)
+    update.add_argument(
+        "members",
+        type=moved_member,
+        nargs="+",
+        metavar="ID=HOST:PORT",
+        help="machine name or id of a member, and its new address",
+    )
     _add_change(
         members,
         "leave-joint",
@@ -103,9 +115,7 @@ def _add_removal_commands(members: Commands) -> None:
     remove = _add_change(
         members, "remove", "remove members; their ids cannot be used again", _remove
     )
-    remove.add_argument(
-        "ids", type=id_or_name, nargs="+", metavar="ID", help="id or machine name of a member"
-    )
+    _add_ids(remove)
     _add_force(remove)
     remove.add_argument(
         "--block", action="store_true", help="also block their machines, so that they cannot return"
@@ -130,7 +140,9 @@ def _add_new_member_commands(members: Commands) -> None:
         details="New voters count for the quorum immediately, before they have received the log. "
         "It is safer to use `add-learner` and then `promote`.",
     )
-    _add_addresses(add)
+    add.add_argument(
+        "members", type=member, nargs="+", metavar="ID=HOST:PORT", help="id and address of a node"
+    )
     learner = _add_change(
         members,
         "add-learner",
@@ -166,22 +178,39 @@ def _add_change(
 def _call(arguments: argparse.Namespace, call: Callable[[RaftServiceClient], Awaitable[T]]) -> T:
     async def run() -> T:
         async with open_client(arguments) as client:
-            return await call(client)
+            try:
+                return await call(client)
+            except RaftifyError as error:
+                error.args = (await _named(client, str(error)),)
+                raise
 
     return asyncio.run(run())
 
 
+async def _named(client: RaftServiceClient, text: str) -> str:
+    """Add the machine names to the node ids in `text`, if a member answers."""
+    if re.search(r"\bnode \d", text):
+        with suppress(RaftifyError):
+            view = await client.get_cluster_view(timeout=_PROBE_TIMEOUT)
+            return with_names(text, view.membership)
+    return text
+
+
+async def _id(client: RaftServiceClient, member: int | str) -> int:
+    """Return the id for a result of `id_or_name`, or raise ConfChangeRejected."""
+    if isinstance(member, int):
+        return member
+    first, *others = ids_of(member, (await client.get_cluster_view()).membership)
+    if others:
+        raise ConfChangeRejected(
+            f"{member} has the ids {[first, *others]} while it replaces its disk: pass one of them"
+        )
+    return first
+
+
 def _add_ids(parser: argparse.ArgumentParser) -> None:
-    parser.add_argument("ids", type=node_id, nargs="+", metavar="ID", help="id of a member")
-
-
-def _add_addresses(parser: argparse.ArgumentParser) -> None:
     parser.add_argument(
-        "members",
-        type=member,
-        nargs="+",
-        metavar="ID=HOST:PORT",
-        help="id and address of a node",
+        "ids", type=id_or_name, nargs="+", metavar="ID", help="machine name or id of a member"
     )
 
 
@@ -196,20 +225,21 @@ def _add_force(parser: argparse.ArgumentParser) -> None:
 
 def member(text: str) -> Peer:
     """Convert `ID=HOST:PORT`, for argparse. The address is checked later."""
-    name, separator, address = text.partition("=")
+    name, address = moved_member(text)
+    return Peer(node_id(str(name)), address)
+
+
+def moved_member(text: str) -> tuple[int | str, str]:
+    """Convert `ID=HOST:PORT` or `NAME=HOST:PORT`, for argparse."""
+    name, separator, address = text.rpartition("=")
     if not separator or not address:
         raise argparse.ArgumentTypeError(f"{text!r} is not in the form ID=HOST:PORT")
-    return Peer(node_id(name), address)
+    return id_or_name(name), with_port(address)
 
 
-def member_or_id(text: str) -> Peer | int:
-    """Convert `ID=HOST:PORT` or `ID`, for argparse."""
-    return member(text) if "=" in text else node_id(text)
-
-
-def id_or_name(text: str) -> int | str:
-    """Convert a node id or the name of a machine, for argparse."""
-    return node_id(text) if not text or text.lstrip("-").isdecimal() else text
+def voter(text: str) -> Peer | int | str:
+    """Convert `ID=HOST:PORT`, `ID` or `NAME`, for argparse."""
+    return member(text) if "=" in text else id_or_name(text)
 
 
 def _list(arguments: argparse.Namespace, _decoders: Decoders) -> None:
@@ -226,7 +256,7 @@ def _list(arguments: argparse.Namespace, _decoders: Decoders) -> None:
     view, problems = asyncio.run(ask())
     _print_membership(view.membership, raw=arguments.raw, leader_id=view.leader_id)
     for problem in problems:
-        print_warning(problem)
+        print_warning(with_names(problem, view.membership))
     if problems or not view.leader_id:
         raise RaftifyError("the cluster has problems, see the warnings")
 
@@ -257,39 +287,33 @@ async def _add_learner(client: RaftServiceClient, arguments: argparse.Namespace)
 
 
 async def _promote(client: RaftServiceClient, arguments: argparse.Namespace) -> Membership:
-    await _check_members(client, arguments.ids)
-    return await client.change_config(add=arguments.ids, force=arguments.force)
+    ids = await _member_ids(client, arguments.ids)
+    return await client.change_config(add=ids, force=arguments.force)
 
 
 async def _demote(client: RaftServiceClient, arguments: argparse.Namespace) -> Membership:
-    await _check_members(client, arguments.ids)
-    return await client.change_config(add_learners=arguments.ids, force=arguments.force)
+    ids = await _member_ids(client, arguments.ids)
+    return await client.change_config(add_learners=ids, force=arguments.force)
 
 
-async def _check_members(client: RaftServiceClient, ids: Collection[int]) -> None:
-    """Raise ConfChangeRejected unless all `ids` are members.
+async def _member_ids(client: RaftServiceClient, members: Sequence[int | str]) -> list[int]:
+    """Return the ids of `members`. Raise ConfChangeRejected unless all are members.
 
     The leader would reject a non-member, too, but with a message about its missing address.
     """
     membership = (await client.get_cluster_view()).membership
+    ids = [await _id(client, each) for each in members]
     for wanted in ids:
         if not membership.is_member(wanted):
             raise ConfChangeRejected(
                 f"node {wanted} is not a member of the cluster: add it with `member add-learner`"
             )
-
-
-def _ids_of(member: int | str, membership: Membership) -> list[int]:
-    if isinstance(member, int):
-        return [member]
-    if ids := [i for i, peer in membership.peers.items() if peer.name == member]:
-        return ids
-    raise ConfChangeRejected(f"no member has the name {member!r}: see `member list`")
+    return ids
 
 
 async def _remove(client: RaftServiceClient, arguments: argparse.Namespace) -> Membership:
     membership = (await client.get_cluster_view()).membership
-    ids = [i for member in arguments.ids for i in _ids_of(member, membership)]
+    ids = [i for member in arguments.ids for i in ids_of(member, membership)]
     for missing in (i for i in ids if not membership.is_member(i)):
         if arguments.block:
             raise ConfChangeRejected(
@@ -319,18 +343,19 @@ async def _block(client: RaftServiceClient, arguments: argparse.Namespace) -> Me
     membership = await client.block_machines(arguments.names, unblock=arguments.unblock)
     for peer in membership.peers.values():
         if peer.machine_name in membership.blocked_names:
-            print_warning(f"node {peer.node_id} keeps its rights until you remove it")
+            who = with_names(f"node {peer.node_id}", membership)
+            print_warning(f"{who} keeps its rights until you remove it")
     return membership
 
 
 async def _change(client: RaftServiceClient, arguments: argparse.Namespace) -> Membership:
-    return await client.change_membership(
-        arguments.members, retain=arguments.retain, force=arguments.force
-    )
+    voters = [v if isinstance(v, Peer) else await _id(client, v) for v in arguments.members]
+    return await client.change_membership(voters, retain=arguments.retain, force=arguments.force)
 
 
 async def _update(client: RaftServiceClient, arguments: argparse.Namespace) -> Membership:
-    await client.set_peers(Peers(arguments.members))
+    moved = [Peer(await _id(client, each), address) for each, address in arguments.members]
+    await client.set_peers(Peers(moved))
     return (await client.get_cluster_view()).membership
 
 
@@ -374,10 +399,10 @@ def add_cluster(commands: Commands) -> None:
     add_address(transfer, timeout=_CHANGE_TIMEOUT)
     transfer.add_argument(
         "to",
-        type=node_id,
+        type=id_or_name,
         nargs="?",
         metavar="ID",
-        help="id of the new leader; default: the voter with the most up-to-date log",
+        help="machine name or id of the new leader; default: the voter with the newest log",
     )
     snapshot = add_command(
         commands, "snapshot", "take a snapshot on a node now", _snapshot, changes=True
@@ -405,8 +430,13 @@ def _init(arguments: argparse.Namespace, _decoders: Decoders) -> None:
 
 
 def _transfer(arguments: argparse.Namespace, _decoders: Decoders) -> None:
-    leader_id = _call(arguments, lambda client: client.transfer_leader(arguments.to))
-    print_result({"leader_id": leader_id}, f"node {leader_id} is the leader", raw=arguments.raw)
+    async def transfer(client: RaftServiceClient) -> None:
+        target = None if arguments.to is None else await _id(client, arguments.to)
+        leader_id = await client.transfer_leader(target)
+        text = await _named(client, f"node {leader_id} is the leader")
+        print_result({"leader_id": leader_id}, text, raw=arguments.raw)
+
+    _call(arguments, transfer)
 
 
 def _snapshot(arguments: argparse.Namespace, _decoders: Decoders) -> None:

@@ -28,6 +28,7 @@ from raftify.cli.options import (
     add_path,
     log_index,
     open_client,
+    with_names,
 )
 from raftify.cli.output import (
     format_range,
@@ -149,7 +150,7 @@ def _add_tables(group: Commands) -> None:
         add = parser.add_argument
         add("--stale", action="store_true", help="read the first member's state, without a leader")
         add("--until", type=log_index, metavar="INDEX", help="show the state after this entry")
-        add_address(parser, timeout=_TIMEOUT)
+        add_address(parser, timeout=_TIMEOUT, or_path=True)
 
 
 def _tables(arguments: argparse.Namespace, _defaults: Decoders) -> None:
@@ -248,7 +249,8 @@ async def _read_state(client: RaftServiceClient, decoders: Decoders) -> FormatRe
 
 def show_node(console: Console, report: NodeReport, state: FormatResult | None = None) -> None:
     """Print the report of a node as tables. `state` is its decoded state machine."""
-    console.print(key_value_table(f"Node {report.node_id}", _identity_rows(report)))
+    title = with_names(f"Node {report.node_id}", report.membership)
+    console.print(key_value_table(title, _identity_rows(report)))
     console.print(key_value_table("Log", _log_rows(report)))
     console.print(membership_table(describe_membership(report.membership), report.leader_id))
     _print_progress(console, report, _PROGRESS_COLUMNS)
@@ -290,12 +292,15 @@ def _log_rows(report: NodeReport) -> list[tuple[str, object]]:
 def _print_progress(console: Console, metrics: Metrics, titles: Mapping[str, str]) -> None:
     """Print the fields of `PeerMetrics` that `titles` names. Only a leader has them."""
     peers = metrics.as_dict()["peers"]
+    names = {i: peer.name for i, peer in metrics.membership.peers.items()}
     rows = [
-        (node_id, *(_metric_text(name, peers[str(node_id)][name]) for name in titles))
-        for node_id in sorted(metrics.peers)
+        (names.get(i), i, *(_metric_text(name, peers[str(i)][name]) for name in titles))
+        for i in sorted(metrics.peers)
     ]
+    first = 0 if any(names.values()) else 1
     if rows:
-        console.print(rows_table("Replication progress", ("id", *titles.values()), rows))
+        columns = ("name", "id", *titles.values())[first:]
+        console.print(rows_table("Replication progress", columns, (row[first:] for row in rows)))
 
 
 def _waiting_rows(report: NodeReport) -> list[tuple[str, object]]:
@@ -332,7 +337,8 @@ def show_metrics(console: Console, metrics: Metrics) -> None:
         for name, value in values.items()
         if name not in ("membership", "peers")
     ]
-    console.print(key_value_table(f"Metrics of node {metrics.node_id}", rows))
+    title = with_names(f"Metrics of node {metrics.node_id}", metrics.membership)
+    console.print(key_value_table(title, rows))
     console.print(membership_table(values["membership"], metrics.leader_id))
     _print_progress(console, metrics, {name: name for name in _PEER_METRICS})
 

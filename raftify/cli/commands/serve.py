@@ -18,12 +18,16 @@ from typing import Any
 
 from raftify.cli.format import Decoders, import_callable
 from raftify.cli.options import (
+    DEFAULT_PORT,
     Commands,
     add_address,
     add_command,
     add_secret_file,
+    address_list,
     open_client,
     secret_option,
+    with_names,
+    with_port,
 )
 from raftify.cli.output import print_result, print_warning
 from raftify.concurrency.event_loop import new_event_loop
@@ -63,11 +67,18 @@ def add_serve(commands: Commands) -> None:
     serve.epilog = _EPILOG
     add = serve.add_argument
     add("state", nargs="?", metavar="MODULE:CLASS", help="default: the coordination service")
-    add("--address", required=True, metavar="HOST:PORT", help="of this node, for nodes and clients")
+    add(
+        "--address",
+        required=True,
+        type=with_port,
+        metavar="HOST[:PORT]",
+        help=f"of this node, for nodes and clients; the default port is {DEFAULT_PORT}",
+    )
     add(
         "--cluster",
         required=True,
-        metavar="HOST:PORT,...",
+        type=address_list,
+        metavar="HOST[:PORT],...",
         help="addresses of all nodes, or one DNS name with a record for each node",
     )
     add("--data-dir", required=True, metavar="DIR", help="for the data of this node")
@@ -80,7 +91,7 @@ def add_serve(commands: Commands) -> None:
     add("--name", help="of this machine (default: the name in its certificate, or the address)")
     add("--no-create", action="store_true", help="only join; never create a cluster")
     add("--rejoin", action="store_true", help="join with a new id if this node was removed")
-    add("--listen-address", metavar="HOST:PORT", help="if it differs from --address")
+    add("--listen-address", type=with_port, metavar="HOST[:PORT]", help="if it is not --address")
     add("--peer-address", metavar="HOST:PORT", help="a second port that serves only the members")
     add("--gateway", metavar="HOST:PORT", help="a port for the JSON form of the etcd API")
     add("--http", metavar="HOST:PORT", help="a port for /healthz, /readyz and /metrics")
@@ -157,7 +168,7 @@ async def _run_node(state: Any, config: Config, arguments: argparse.Namespace) -
         start = partial(Node, state, subprocess=True)
     node = start(
         address=arguments.address,
-        cluster=arguments.cluster.split(",") if "," in arguments.cluster else arguments.cluster,
+        cluster=arguments.cluster if len(arguments.cluster) > 1 else arguments.cluster[0],
         data_dir=arguments.data_dir,
         backend=arguments.backend,
         initial_size=arguments.initial_size,
@@ -182,7 +193,8 @@ async def _run_node(state: Any, config: Config, arguments: argparse.Namespace) -
                 break
         values = {"node_id": node.raft.get_id(), "address": arguments.address}
         what = arguments.state or "the coordination service"
-        text = f"node {values['node_id']} serves {what} at {arguments.address}"
+        who = with_names(f"node {values['node_id']}", node.raft.metrics().membership)
+        text = f"{who} serves {what} at {arguments.address}"
         with suppress(BrokenPipeError):  # the node does not depend on a reader
             print_result(values, text, raw=arguments.raw)
             sys.stdout.flush()

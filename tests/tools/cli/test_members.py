@@ -6,6 +6,7 @@ from pathlib import Path
 
 import pytest
 
+from raftify import Peer
 from raftify.cli.main import EXIT_FAILED, EXIT_OK, EXIT_USAGE, main
 from tests.support.cli_process import CliProcess
 from tests.support.local_cluster import LocalCluster
@@ -61,6 +62,29 @@ async def test_create_and_change_a_cluster(tmp_path: Path, cli: CliProcess) -> N
         assert (await cli.run_json("member", "leave-joint", two))["voters"] == [2, 3]
         assert (await cli.run_json("member", "raise-feature-level", two))["feature_level"] == 1
         assert (await nodes[1].raft.propose(b"a")) == b"a:2"
+
+
+async def test_commands_accept_and_show_machine_names(tmp_path: Path, cli: CliProcess) -> None:
+    async with LocalCluster(tmp_path) as cluster:
+        nodes = [await cluster.waiting(i) for i in (8, 10)]
+        peers = [Peer(n.id, n.address, name=name) for n, name in zip(nodes, "ab", strict=True)]
+        await nodes[0].raft.initialize(peers)
+        address = nodes[0].address
+        assert await cli.run("transfer", address, "a") == (0, "a (node 8) is the leader\n", "")
+        assert (await cli.run_json("member", "demote", address, "b"))["learners"] == [10]
+        assert "b (node 10) is not a voter" in await cli.run_rejected("transfer", address, "b")
+        assert "the names are: a, b" in await cli.run_rejected("transfer", address, "c")
+        assert (await cli.run_json("member", "promote", address, "b"))["voters"] == [8, 10]
+        _, out, _ = await cli.run("describe", "node", address)
+        rows = [line.split()[:3] for line in out.splitlines()]
+        assert rows[0] == ["a", "(node", "8)"]
+        assert ["b", "10", "voter"] in rows
+        assert ["name", "id", "match"] in rows
+        changed = await cli.run_json("member", "change", address, "a", "--retain")
+        assert (changed["voters"], changed["learners"]) == ([8], [10])
+        await cluster.stop(nodes[1])
+        moved = await cli.run_json("member", "update", address, "b=127.0.0.9")
+        assert moved["peers"]["10"]["address"] == "127.0.0.9:7171"
 
 
 async def test_member_list_names_the_problems_of_the_cluster(
@@ -120,22 +144,22 @@ async def test_rejected_commands_change_nothing(tmp_path: Path, cli: CliProcess)
         (("member", "add", "a:1", "2="), "'2=' is not in the form ID=HOST:PORT"),
         (("member", "add", "a:1", "x=b:1"), "'x' is not a whole number"),
         (("member", "add", "a:1", "0=b:1"), "node ids start at 1"),
-        (("member", "add", "a:1", "2=nowhere"), "address 'nowhere'"),
+        (("member", "add", "a:1", "2=no/where"), "address 'no/where'"),
         (("member", "add", "a:1", "2=b:1", "2=c:1"), "node 2 occurs twice"),
-        (("member", "add", "nowhere", "2=b:1"), "address 'nowhere'"),
+        (("member", "add", "no/where", "2=b:1"), "address 'no/where'"),
         (("member", "add", "a:1,", "2=b:1"), "address ''"),
         (("member", "add", "a:1", "9" * 5000 + "=b:1"), "is not a whole number"),
         (("member", "add-learner", "a:1", "2=\x1b[2J:1"), "address"),
         (("member", "promote", "a:1", "-1"), "'-1' is not a whole number"),
         (("member", "remove", "a:1"), "required: ID"),
-        (("member", "demote", "a:1", "one"), "'one' is not a whole number"),
+        (("member", "demote", "a:1", "0"), "node ids start at 1"),
         (("member", "change", "a:1", "1", "1"), "occurs twice"),
         (("member", "update", "a:1", "2=b:1", "2=c:1"), "listed twice"),
         (("init", "a:1"), "required: ID=HOST:PORT"),
         (("init", "a:1", "1=a:1", "2=a:1"), "have the same address"),
         (("init", "a:1,b:1", "1=a:1"), "address 'a:1,b:1'"),
         (("transfer", "a:1", "0"), "node ids start at 1"),
-        (("describe", "node", "nowhere"), "nowhere"),
+        (("describe", "node", "no/where"), "no/where"),
         (("snapshot",), "required: ADDR"),
         (("snapshot", "a:1", "--timeout", "nan"), "not a number of seconds"),
     ],

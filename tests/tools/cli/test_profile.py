@@ -26,7 +26,18 @@ def profile(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
         ("status --wait 5", {"wait": 5, "cluster_id": "bank"}),
         ("status --cluster-id x:1 --ca-cert ca", {"cluster_id": "x:1", "certs": None}),
         ("status --json c:1", {"addresses": ["c:1"]}),
-        ("status typo", {"addresses": ["typo"]}),
+        ("status c,[::1],d:1", {"addresses": ["c:7171", "[::1]:7171", "d:1"]}),
+        ("status 7171", {"addresses": ["7171"]}),
+        ("describe node c", {"addresses": ["c:7171"]}),
+        ("describe tables c", {"addresses": ["c:7171"]}),
+        ("describe tables .", {"addresses": ["."]}),
+        ("backup c file", {"addresses": ["c:7171"]}),
+        ("member remove 10.0.0.1 x y", {"addresses": ["10.0.0.1:7171"], "ids": ["x", "y"]}),
+        ("member promote c,d x", {"addresses": ["c:7171", "d:7171"], "ids": ["x"]}),
+        ("member update c x=d", {"addresses": ["c:7171"], "members": [("x", "d:7171")]}),
+        ("member update x=d y=e:1", {"members": [("x", "d:7171"), ("y", "e:1")]}),
+        ("transfer c x", {"addresses": ["c:7171"], "to": "x"}),
+        ("transfer x", {"to": "x"}),
         ("member remove 3 4", {"ids": [3, 4]}),
         ("member remove --timeout 9 --force 3", {"ids": [3], "timeout": 9}),
         ("member remove [::1]:1 --force 3", {"addresses": ["[::1]:1"], "ids": [3]}),
@@ -65,7 +76,7 @@ def test_a_selected_profile_must_agree_with_the_environment(
 
 
 @pytest.mark.usefixtures("profile")
-@pytest.mark.parametrize("command", ["remove node1 3", "block 10.0.0.1 x", "unblock http://a:1 x"])
+@pytest.mark.parametrize("command", ["remove node1 3", "change a b 4=c", "unblock http://a:1 x"])
 def test_an_invalid_address_is_not_a_name(command: str, capsys: pytest.CaptureFixture[str]) -> None:
     with pytest.raises(SystemExit):
         make_parser().parse_args(["member", *command.split()])

@@ -31,7 +31,7 @@ async def test_a_start_a_stop_and_the_exit_codes(tmp_path: Path, cli: CliProcess
         "-m", "raftify.cli.main", *serve, BANK, f"--config={config}", "--name=alpha",
         RAFTIFY_TICK_INTERVAL="0.01",
     ) as server:  # fmt: skip
-        assert "became leader" in await read_until(server, f"node 1 serves {BANK} at {address}")
+        assert "became leader" in await read_until(server, f"alpha (node 1) serves {BANK} at ")
         async with Client(Bank, cluster=address) as client:
             assert await client.call(Bank.deposit, "ann", 5) == 5
         for arguments, expected, message in [
