@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import argparse
 import io
+import logging
 import sys
 from collections.abc import Sequence
 from contextlib import suppress
@@ -25,6 +26,7 @@ from raftify.cli.output import discard_output
 from raftify.cli.profile import ProfileParser
 from raftify.concurrency.event_loop import tune_interpreter
 from raftify.errors import ConfigError, OutcomeUnknown, RaftifyError, StorageError
+from raftify.errors.logs import logs_json
 from raftify.errors.text import printable
 from raftify.raft.node.status.report import EntryDecoder
 from raftify.version import VERSION
@@ -125,8 +127,11 @@ def make_parser(prog: str = PROGRAM) -> argparse.ArgumentParser:
 def _fail(prog: str, error: Exception, code: int, hint: str = "") -> int:
     with suppress(OSError):  # print the output before the error message
         sys.stdout.flush()
-    text = printable(str(error))
-    print(f"{prog}: error: {text or type(error).__name__}{hint}", file=sys.stderr)
+    text = f"{printable(str(error)) or type(error).__name__}{hint}"
+    if logs_json():
+        logging.getLogger("raftify").error("%s", text)
+    else:
+        print(f"{prog}: error: {text}", file=sys.stderr)
     return code
 
 

@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import argparse
 import asyncio
-import logging
 import os
 import signal
 import sys
@@ -42,6 +41,7 @@ from raftify.errors import (
     StorageError,
     UnsupportedCommand,
 )
+from raftify.errors.logs import configure_logs, logs_json
 from raftify.raft.config import Config
 from raftify.raft.config.protection import SECRET_VARIABLES, with_arguments
 from raftify.raft.storage.backend import LOG_NAMES, sync_directory
@@ -99,6 +99,7 @@ def add_serve(commands: Commands) -> None:
     add("--allow-host", action="append", default=[], metavar="NAME", help="another name for --http")
     levels = ("debug", "info", "warning", "error")
     add("--log-level", choices=levels, default="info", help="default: info")
+    add("--log-format", choices=("text", "json"), default="text", help="default: text")
 
 
 def _load_config(arguments: argparse.Namespace) -> Config:
@@ -117,6 +118,9 @@ def _load_config(arguments: argparse.Namespace) -> Config:
 
 
 def _serve(arguments: argparse.Namespace, _decoders: Decoders) -> None:
+    level, as_json = arguments.log_level.upper(), arguments.log_format == "json"
+    if as_json:
+        configure_logs(level, as_json=True)  # for the errors of the next steps
     config = _load_config(arguments)
     if arguments.state is not None and arguments.gateway is not None:
         raise ConfigError("--gateway belongs to the coordination service: omit it or the class")
@@ -133,8 +137,7 @@ def _serve(arguments: argparse.Namespace, _decoders: Decoders) -> None:
         )
     # First, because the module may configure logging.
     state = None if arguments.state is None else import_callable(arguments.state)
-    logging.basicConfig(format="%(asctime)s %(levelname)s %(name)s: %(message)s")
-    logging.getLogger().setLevel(arguments.log_level.upper())
+    configure_logs(level, as_json=as_json)
     with suppress(asyncio.CancelledError), asyncio.Runner(loop_factory=new_event_loop) as runner:
         try:
             runner.run(_run_node(state, config, arguments))
@@ -196,7 +199,7 @@ async def _run_node(state: Any, config: Config, arguments: argparse.Namespace) -
         who = with_names(f"node {values['node_id']}", node.raft.metrics().membership)
         text = f"{who} serves {what} at {arguments.address}"
         with suppress(BrokenPipeError):  # the node does not depend on a reader
-            print_result(values, text, raw=arguments.raw)
+            print_result(values, text, raw=arguments.raw or logs_json())
             sys.stdout.flush()
         await node.raft.wait_until_stopped()
 

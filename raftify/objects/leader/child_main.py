@@ -37,6 +37,7 @@ from msgspec import Struct, msgpack
 from raftify.concurrency.event_loop import tune_interpreter
 from raftify.concurrency.subprocesses import ClassReference, load_class
 from raftify.errors import ConfigError, StorageCorrupted, StorageError
+from raftify.errors.logs import configure_logs
 from raftify.objects.leader.executor import Batch, Executor, ExecutorJob
 from raftify.objects.state.definition import Definition, definition_of
 from raftify.objects.store.directory import open_readers
@@ -58,11 +59,13 @@ is_child = False
 
 
 class Launch(Struct):
-    """The class, its `digests_of` in the member, and `Replica.path`."""
+    """The class, its `digests_of` in the member, `Replica.path`, and how the member logs."""
 
     reference: ClassReference
     digests: dict[str, bytes]
     records: bytes
+    log_level: int
+    logs_json: bool
 
 
 class Ending(Struct):
@@ -121,6 +124,7 @@ def main(control_descriptor: int, position_descriptor: int) -> NoReturn:
         except BaseException as error:  # noqa: BLE001 - a script can also call `sys.exit`
             control.sendall(frame(f"{type(error).__name__}: {error}"))
         else:
+            configure_logs(launch.log_level, as_json=launch.logs_json)
             _prepare_forks()
             control.sendall(frame(""))
             path = Path(os.fsdecode(launch.records))

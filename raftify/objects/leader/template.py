@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import logging
 import mmap
 import os
 import signal
@@ -18,6 +19,7 @@ from msgspec import msgpack
 
 from raftify.concurrency.subprocesses import class_reference
 from raftify.errors import ConfigError
+from raftify.errors.logs import logs_json
 from raftify.objects.leader import child_main
 from raftify.objects.leader.child_main import LENGTH_BYTES, Ending, Launch, digests_of, frame
 from raftify.objects.leader.executor import IDLE, MAX_ENTRY_BYTES
@@ -97,7 +99,8 @@ class Template:
     def __init__(self, code: ClassCode, replica: Replica) -> None:
         assert replica.path is not None
         self._code = code
-        self._launch = Launch(code.reference, code.digests, os.fsencode(replica.path))
+        records, level = os.fsencode(replica.path), logging.getLogger().level
+        self._launch = Launch(code.reference, code.digests, records, level, logs_json())
         self._process: subprocess.Popen[bytes] | None = None
         self._socket: socket.socket | None = None
         self._channel: Channel | None = None

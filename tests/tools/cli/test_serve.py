@@ -2,14 +2,17 @@
 
 from __future__ import annotations
 
+import json
+import logging
 import subprocess
 import sys
+from datetime import datetime
 from pathlib import Path
 from unittest.mock import AsyncMock, Mock
 
 import pytest
 
-from raftify import Client
+from raftify import Client, State, command
 from raftify.cli.main import main
 from raftify.errors import CommittedLogConflict, NodeRemoved, PeerRejected, StoreIdMismatch
 from raftify.raft.storage import LogReader
@@ -20,6 +23,14 @@ from tests.support.states import Bank
 
 pytestmark = pytest.mark.real
 BANK = "tests.support.states:Bank"
+
+
+class Talker(State):
+    count: int = 0
+
+    @command
+    def talk(self) -> None:
+        logging.getLogger("talker").info("from the child")
 
 
 @pytest.mark.long
@@ -51,6 +62,25 @@ async def test_a_start_a_stop_and_the_exit_codes(tmp_path: Path, cli: CliProcess
         assert (log.identity.cluster_id, log.membership.peers[1].name) == ("bank", "alpha")
 
 
+@pytest.mark.long
+async def test_json_lines_of_the_node_and_of_its_child(tmp_path: Path, cli: CliProcess) -> None:
+    address = free_address()
+    serve = ("serve", f"--address={address}", f"--cluster={address}", "--log-format=json")
+    async with program(
+        "-m", "raftify.cli.main", *serve, f"{__name__}:Talker", f"--data-dir={tmp_path}"
+    ) as server:  # fmt: skip
+        output = await read_until(server, '"node_id": 1')
+        async with Client(Talker, cluster=address) as client:
+            await client.call(Talker.talk)
+        output += await read_until(server, "from the child")
+    lines = [json.loads(line) for line in output.splitlines() if line.startswith("{")]
+    assert any("became leader" in line.get("message", "") for line in lines)
+    assert datetime.fromisoformat(lines[-1].pop("time")).tzinfo is not None
+    assert lines[-1] == {"level": "INFO", "logger": "talker", "message": "from the child"}
+    code, _, error = await cli.run(*serve, "--data-dir=data", "--console")
+    assert (code, json.loads(error)["level"]) == (2, "ERROR")
+
+
 @pytest.mark.parametrize("kind", [NodeRemoved, PeerRejected, StoreIdMismatch])
 def test_data_that_needs_an_operator_has_exit_code_2(
     kind: type[Exception], monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
@@ -58,7 +88,7 @@ def test_data_that_needs_an_operator_has_exit_code_2(
     monkeypatch.setattr(
         "raftify.cli.commands.serve._run_node", AsyncMock(side_effect=kind("the reason"))
     )
-    monkeypatch.setattr("raftify.cli.commands.serve.logging", Mock())
+    monkeypatch.setattr("raftify.cli.commands.serve.configure_logs", Mock())
     assert main(["serve", "--address=a:1", "--cluster=a:1", "--data-dir=data"]) == 2
     assert "the reason" in capsys.readouterr().err
 
@@ -68,7 +98,7 @@ def test_a_log_conflict_prevents_restarts(
 ) -> None:
     run = AsyncMock(side_effect=[CommittedLogConflict("the reason"), None])
     monkeypatch.setattr("raftify.cli.commands.serve._run_node", run)
-    monkeypatch.setattr("raftify.cli.commands.serve.logging", Mock())
+    monkeypatch.setattr("raftify.cli.commands.serve.configure_logs", Mock())
     serve = ["serve", "--address=a:1", "--cluster=a:1", f"--data-dir={tmp_path}"]
     assert (main(serve), main(serve), run.call_count) == (2, 2, 1)
     assert capsys.readouterr().err.count("the reason") == 2

@@ -21,6 +21,8 @@ _ELECTION_TIMEOUTS: Final = 5
 _SLOW_CALL: Final = 10.0
 #: Seconds for which a blocked event loop is reported.
 _KEEP_SECONDS: Final = 60.0
+#: Seconds without a delay of the event loop after which the next one is a new problem.
+_FORGET_SECONDS: Final = 3600.0
 #: Seconds until an unchanged problem is logged again, and the factor for the next time.
 _REPEAT_SECONDS: Final = 60.0
 _REPEAT_FACTOR: Final = 10
@@ -64,6 +66,7 @@ class HealthMonitor:
         self._known_since: dict[int, float] = {}
         #: The last delay of the event loop in seconds, and when it ended.
         self._delay, self._delay_end = 0.0, float("-inf")
+        self._logged_delay = 0.0
         self._reports: dict[str, _Report] = {}
 
     def without_leader_seconds(self, now: float) -> float | None:
@@ -73,8 +76,11 @@ class HealthMonitor:
         state, now = self._state, asyncio.get_running_loop().time()
         delay = now - (self._last_tick or now) - self._tick_interval
         if delay > self._max_delay:
+            # A busy machine has many delays. Only a much longer one is logged immediately.
+            if delay > 2 * self._logged_delay or now - self._delay_end > _FORGET_SECONDS:
+                self._logged_delay = delay
+                self._reports.pop("event loop", None)
             self._delay, self._delay_end = delay, now
-            self._reports.pop("event loop", None)  # log each delay
         is_running = state.running is RunningState.RUNNING
         if state.leader_id or not is_running:
             self._last_leader = now
@@ -93,8 +99,8 @@ class HealthMonitor:
             found["event loop"] = (
                 (
                     f"the event loop was blocked for {self._delay:.1f} s, and this node sent no "
-                    "heartbeats meanwhile: the program made a blocking call on it, or the "
-                    "process was paused. Run blocking calls with asyncio.to_thread"
+                    "heartbeats meanwhile: the machine lacks CPU time or memory, the process was "
+                    "paused, or the program made a blocking call without asyncio.to_thread"
                 ),
                 self._delay_end - self._delay,
             )
@@ -186,7 +192,7 @@ class HealthMonitor:
             else:
                 continue
             self._logger.warning("%s: %s", label, text)
-        for kind in self._reports.keys() - found.keys():
+        for kind in self._reports.keys() - found.keys() - {"event loop"}:
             del self._reports[kind]
             subject = kind.removeprefix("warning: ")
             self._logger.info("%s: the problem with the %s has ended", label, subject)

@@ -112,6 +112,28 @@ async def test_a_hanging_apply_is_reported(
     leader.crash()
 
 
+@simulated(logger=LOG)
+async def test_repeated_delays_of_the_event_loop_are_logged_rarely(
+    cluster: SimulatedCluster, caplog: pytest.LogCaptureFixture
+) -> None:
+    """Before, each delay was logged: 78 of 99 lines of a server on a busy machine."""
+    node = await cluster.leader()
+
+    async def pause(seconds: float) -> int:
+        node.pause()
+        await asyncio.sleep(seconds)
+        node.resume()
+        await asyncio.sleep(2)
+        return len(warnings(caplog, "the event loop was blocked"))
+
+    assert [await pause(1) for _ in range(10)] == [1] * 10
+    assert await pause(5) == 2
+    await asyncio.sleep(70)
+    assert await pause(1) == 3
+    await asyncio.sleep(70)
+    assert await pause(1) == 3
+
+
 @pytest.mark.real
 async def test_a_blocked_event_loop_is_reported(
     tmp_path: Path, caplog: pytest.LogCaptureFixture

@@ -1,0 +1,79 @@
+"""The log of a process that raftify owns: `raftify-cli serve`, and the child for commands."""
+
+from __future__ import annotations
+
+import json
+import logging
+import re
+from dataclasses import dataclass
+from datetime import UTC, datetime
+from typing import Final
+
+#: A warning is logged this many times within these seconds.
+_MAX_REPEATS: Final = 3
+_REPEAT_SECONDS: Final = 60.0
+#: The number of different warnings that are counted.
+_MAX_WARNINGS: Final = 256
+_DURATION: Final = re.compile(r"[\d.]+ m?s\b")
+
+
+@dataclass(slots=True)
+class _Repeats:
+    since: float
+    count: int = 0
+
+
+class _Handler(logging.StreamHandler):  # type: ignore[type-arg]  # of standard error
+    """Writes text or JSON lines, and limits warnings that differ only in a duration."""
+
+    def __init__(self, *, as_json: bool) -> None:
+        super().__init__()
+        self.as_json = as_json
+        self._warnings: dict[str, _Repeats] = {}
+
+    def emit(self, record: logging.LogRecord) -> None:
+        try:
+            message = record.getMessage()
+            if record.levelno == logging.WARNING:
+                omitted = self._count(_DURATION.sub("", message), record.created)
+                if omitted is None:
+                    return
+                message += f" ({omitted} repetitions were not logged)" if omitted else ""
+            self.stream.write(self._line(record, message) + "\n")
+            self.flush()
+        except Exception:  # noqa: BLE001 - logging must not fail its caller
+            self.handleError(record)
+
+    def _count(self, text: str, now: float) -> int | None:
+        """Return None to omit this warning, or else the number of omitted ones before it."""
+        repeats, omitted = self._warnings.pop(text, None) or _Repeats(now), 0
+        if not 0 <= now - repeats.since < _REPEAT_SECONDS:
+            repeats, omitted = _Repeats(now), max(repeats.count - _MAX_REPEATS, 0)
+        repeats.count += 1
+        self._warnings[text] = repeats
+        if len(self._warnings) > _MAX_WARNINGS:
+            del self._warnings[next(iter(self._warnings))]
+        return omitted if repeats.count <= _MAX_REPEATS else None
+
+    def _line(self, record: logging.LogRecord, message: str) -> str:
+        local = datetime.fromtimestamp(record.created, UTC).astimezone()
+        time = local.isoformat(timespec="milliseconds")
+        stack = logging.Formatter().formatException(record.exc_info) if record.exc_info else ""
+        stack = "\n".join(filter(None, (stack, record.stack_info)))
+        if not self.as_json:
+            return f"{time} {record.levelname} {record.name}: {message}\n{stack}".rstrip("\n")
+        values = {"time": time, "level": record.levelname, "logger": record.name}
+        return json.dumps(values | {"message": message} | ({"traceback": stack} if stack else {}))
+
+
+def configure_logs(level: int | str, *, as_json: bool) -> None:
+    """Log to standard error. A handler of the user's module stays, unless `as_json` is set."""
+    logging.basicConfig(handlers=[_Handler(as_json=as_json)], force=as_json)
+    logging.getLogger().setLevel(level)
+    if as_json:
+        logging.captureWarnings(capture=True)
+
+
+def logs_json() -> bool:
+    """Return True if `configure_logs` has selected JSON lines in this process."""
+    return any(isinstance(h, _Handler) and h.as_json for h in logging.getLogger().handlers)

@@ -1,0 +1,58 @@
+"""The log lines of `raftify-cli serve`."""
+
+from __future__ import annotations
+
+import json
+import logging
+import re
+from collections.abc import Callable
+
+import pytest
+
+from raftify.errors.logs import configure_logs
+
+Log = Callable[..., list[str]]
+
+
+@pytest.fixture
+def log(monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]) -> Log:
+    """Log records, given by their attributes, in a new configuration. Return the lines."""
+
+    def run(*records: dict[str, object], as_json: bool = False) -> list[str]:
+        with monkeypatch.context() as patch:
+            patch.setattr(logging, "root", root := logging.RootLogger(logging.INFO))
+            patch.setattr(logging, "captureWarnings", lambda **_: None)
+            configure_logs("INFO", as_json=as_json)
+            for values in records:
+                usual = {"name": "raftify", "levelno": logging.WARNING, "levelname": "WARNING"}
+                root.handle(logging.makeLogRecord(usual | values))
+        return capsys.readouterr().err.splitlines()
+
+    return run
+
+
+def test_the_time_has_a_zone(log: Log) -> None:
+    (line,) = log({"msg": "node %d", "args": (1,)})
+    assert re.fullmatch(r"[\d-]{10}T[\d:]{8}\.\d{3}[+-]\d\d:\d\d WARNING raftify: node 1", line)
+
+
+def test_a_traceback_is_part_of_the_json_line(log: Log) -> None:
+    record: dict[str, object] = {"msg": "a\nb", "exc_info": (OSError, OSError("full"), None)}
+    (line,) = map(json.loads, log(record, as_json=True))
+    assert (line["message"], line["traceback"]) == ("a\nb", "OSError: full")
+    assert log(record)[-1] == "OSError: full"
+
+
+def test_repeated_warnings_are_counted(log: Log) -> None:
+    lines = log(
+        *({"msg": f"node 2 is silent for {i}.5 s", "created": i} for i in range(10)),
+        {"msg": "node 3 is silent for 1 s", "created": 10},
+        *[{"msg": "failed", "created": 11, "levelno": logging.ERROR}] * 4,
+        {"msg": "node 2 is silent for 61 s", "created": 61},
+    )
+    assert [line.partition("raftify: ")[2] for line in lines] == [
+        *(f"node 2 is silent for {i}.5 s" for i in range(3)),
+        "node 3 is silent for 1 s",
+        *["failed"] * 4,
+        "node 2 is silent for 61 s (7 repetitions were not logged)",
+    ]
