@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from raftify import Peer
+from raftify import Peer, Peers
 from raftify.cli.main import EXIT_FAILED, EXIT_OK, EXIT_USAGE, main
 from tests.support.cli_process import CliProcess
 from tests.support.local_cluster import LocalCluster
@@ -68,7 +68,7 @@ async def test_commands_accept_and_show_machine_names(tmp_path: Path, cli: CliPr
     async with LocalCluster(tmp_path) as cluster:
         nodes = [await cluster.waiting(i) for i in (8, 10)]
         peers = [Peer(n.id, n.address, name=name) for n, name in zip(nodes, "ab", strict=True)]
-        await nodes[0].raft.initialize(peers)
+        await nodes[0].raft.initialize(Peers(peers))
         address = nodes[0].address
         assert await cli.run("transfer", address, "a") == (0, "a (node 8) is the leader\n", "")
         assert (await cli.run_json("member", "demote", address, "b"))["learners"] == [10]

@@ -69,11 +69,11 @@ async def test_json_lines_of_the_node_and_of_its_child(tmp_path: Path, cli: CliP
     async with program(
         "-m", "raftify.cli.main", *serve, f"{__name__}:Talker", f"--data-dir={tmp_path}"
     ) as server:  # fmt: skip
-        output = await read_until(server, '"node_id": 1')
+        output = await read_until(server, f'"address": "{address}"}}')
         async with Client(Talker, cluster=address) as client:
             await client.call(Talker.talk)
-        output += await read_until(server, "from the child")
-    lines = [json.loads(line) for line in output.splitlines() if line.startswith("{")]
+        output += await read_until(server, 'from the child"}')
+    lines = [json.loads(line) for line in output.splitlines()]
     assert any("became leader" in line.get("message", "") for line in lines)
     assert datetime.fromisoformat(lines[-1].pop("time")).tzinfo is not None
     assert lines[-1] == {"level": "INFO", "logger": "talker", "message": "from the child"}
