@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import asyncio
+import logging
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
 from contextlib import contextmanager
+from contextvars import ContextVar
 from functools import partial
 from typing import Any, Final, TypeAlias, TypeVar, cast
 
@@ -148,6 +150,23 @@ class DecodeErrorInterceptor(grpc.aio.ServerInterceptor):
         return cast("_Handler[_Q, _A]", unary)
 
 
+#: True in the task of a call that a node serves.
+_IS_OWN_CALL: Final = ContextVar("is_own_call", default=False)
+
+
+def _is_worth_logging(record: logging.LogRecord) -> bool:
+    """Return False for gRPC's traceback about a response whose caller has ended the call.
+
+    gRPC sends the response after the handler has returned, so the handler cannot catch this error.
+    The records of other gRPC servers in the program remain.
+    """
+    error = record.exc_info[1] if record.exc_info else None
+    return not (_IS_OWN_CALL.get() and type(error).__name__ == "ExecuteBatchError")
+
+
+logging.getLogger("grpc._cython.cygrpc").addFilter(_is_worth_logging)
+
+
 def drop_references(serve: Any) -> Callable[[Any, Any], Awaitable[Any]]:
     """Wrap the handler `serve` so that an aborted call does not leak its last request.
 
@@ -157,6 +176,7 @@ def drop_references(serve: Any) -> Callable[[Any, Any], Awaitable[Any]]:
     """
 
     async def call(requests: object, context: object) -> object:
+        _IS_OWN_CALL.set(True)
         try:
             return await serve(requests, context)
         except grpc.aio.AbortError as aborted:
