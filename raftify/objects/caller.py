@@ -10,8 +10,9 @@ from contextlib import aclosing
 from typing import Any, Concatenate, Final, Generic, ParamSpec, Self, TypeVar, cast
 
 from raftify.concurrency.tasks import Deadline
-from raftify.errors import ConfigError, LocalApplyPending, NodeStopped, ShapeMismatch
+from raftify.errors import ConfigError, LocalApplyPending, NodeStopped, RaftifyError, ShapeMismatch
 from raftify.errors.arguments import check_bool, check_int, seconds
+from raftify.errors.timeouts import name_timeout
 from raftify.objects.jobs.idempotency import key_header
 from raftify.objects.state.definition import definition_of
 from raftify.objects.state.state import State
@@ -184,6 +185,9 @@ class StateCaller(Generic[S]):
             except ShapeMismatch:
                 if not handover.remaining():
                     raise
+            except RaftifyError as error:
+                name_timeout(error, timeout)
+                raise
             await asyncio.sleep(min(_RETRY_INTERVAL, handover.remaining()))
 
     async def watch(

@@ -114,6 +114,7 @@ class FakeRemote:
     def __init__(self, node: FakeNode) -> None:
         self.node = node
         self.closed = False
+        self._reads: list[asyncio.Task[None]] = []
         self.applied_index = 0
         self.cluster_id = self.cluster_uid = ""
 
@@ -176,7 +177,15 @@ class FakeRemote:
         raise NotImplementedError
 
     async def read_index(self, *, timeout: float) -> int:
-        await self.node.enter("read_index", timeout)
+        """Like a real call, it fails when the connection is closed."""
+        call = asyncio.create_task(self.node.enter("read_index", timeout))
+        self._reads.append(call)
+        try:
+            await call
+        except asyncio.CancelledError:
+            if self.closed:
+                raise PeerUnreachable("the connection was closed") from None
+            raise
         return len(self.node.applied)
 
     async def request_id(
@@ -237,6 +246,8 @@ class FakeRemote:
 
     async def close(self) -> None:
         self.closed = True
+        for call in self._reads:
+            call.cancel()
 
 
 class FakeService(FakeRemote):

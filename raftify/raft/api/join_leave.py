@@ -17,6 +17,7 @@ from raftify.errors import (
     PendingConfChange,
 )
 from raftify.errors.arguments import check_bool, seconds
+from raftify.errors.timeouts import naming_timeout
 from raftify.raft.client import create_client
 from raftify.raft.node.node import RaftNode
 from raftify.raft.node.shared.state import NodeState
@@ -56,11 +57,12 @@ async def join(
     finally:
         await settle(request)
     request.result()
-    await state.wait_until(
-        lambda: state.membership.is_member(state.node_id),
-        timeout=deadline.remaining(),
-        what="receiving the membership",
-    )
+    with naming_timeout(timeout):
+        await state.wait_until(
+            lambda: state.membership.is_member(state.node_id),
+            timeout=deadline.remaining(),
+            what="receiving the membership",
+        )
 
 
 def _find_own_ticket(state: NodeState, tickets: Sequence[ClusterJoinTicket]) -> ClusterJoinTicket:
@@ -134,7 +136,8 @@ async def leave(node: RaftNode, *, timeout: float | None, force: bool) -> None:
     deadline = Deadline(timeout)
     node.state.pending_leave_calls += 1
     try:
-        await _remove_self(node, deadline, force=force)
+        with naming_timeout(timeout):
+            await _remove_self(node, deadline, force=force)
     except BaseException:
         node.state.pending_leave_calls -= 1
         raise

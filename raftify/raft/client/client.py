@@ -307,11 +307,11 @@ class RaftServiceClient(MembershipChanges):
             return await self._on_node(
                 lambda node, remaining: node.query(question, timeout=remaining, stale=True), timeout
             )
-        # A slow query would never end if each attempt had a limit. The tracker of the endpoints
-        # still replaces a silent leader.
-        seconds = checked_seconds(timeout, self._timeout)
-        call = self._call(self._endpoints.enter(), seconds, repeatable=True, attempt=seconds)
-        return await call.run(lambda node, remaining: node.query(question, timeout=remaining))
+        return await self._on_leader(
+            lambda node, remaining: node.query(question, timeout=remaining),
+            timeout,
+            repeatable=True,
+        )
 
     async def read_index(self, *, timeout: float | None = None) -> int:
         """Return the leader's commit index after a quorum has confirmed the leader.
@@ -545,15 +545,12 @@ class RaftServiceClient(MembershipChanges):
         started = self._endpoints.enter()
         return await self._call(started, seconds, repeatable=repeatable).run(operation)
 
-    def _call(
-        self, started: float, seconds: float, *, repeatable: bool = False, attempt: float = 0.0
-    ) -> LeaderCall:
+    def _call(self, started: float, seconds: float, *, repeatable: bool = False) -> LeaderCall:
         return LeaderCall(
             self._endpoints,
             self._random,
             timeout=seconds,
             started=started,
-            attempt_timeout=attempt or self._attempt_timeout,
             repeatable=repeatable,
         )
 

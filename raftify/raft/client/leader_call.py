@@ -22,6 +22,7 @@ from raftify.errors import (
     RaftifyError,
     is_retryable,
 )
+from raftify.errors.timeouts import name_timeout
 from raftify.raft.client.endpoints import PROBE_TIMEOUT, EndpointTracker
 from raftify.raft.transport.interface import RemoteNode
 
@@ -40,9 +41,11 @@ NodeRequest = Callable[[RemoteNode, float], Awaitable[T]]
 class LeaderCall:
     """One request with its retries.
 
+    An attempt can use all remaining time, because a slow leader would never respond within a fixed
+    limit. The tracker of the endpoints replaces a silent leader.
+
     Args:
         timeout: seconds for the whole call, from `started` (a time of the event loop).
-        attempt_timeout: seconds for one attempt of a repeatable request.
         repeatable: the request has the same effect if it is executed twice. It is then repeated
             after OutcomeUnknown, too.
     """
@@ -54,14 +57,12 @@ class LeaderCall:
         *,
         timeout: float,
         started: float,
-        attempt_timeout: float,
         repeatable: bool,
     ) -> None:
         self._endpoints = endpoints
         self._backoff = Backoff(source)
         self._timeout = timeout
         self._started = started
-        self._attempt_timeout = attempt_timeout
         self._repeatable = repeatable
         self._may_redirect = True
         self._last_error: RaftifyError | None = None
@@ -91,7 +92,7 @@ class LeaderCall:
                 continue
             calls = self._endpoints.begin_call()
             try:
-                result = await operation(leader, self._attempt_time())
+                result = await operation(leader, self._time_left())
             except RaftifyError as error:
                 failure = error
             else:
@@ -104,6 +105,8 @@ class LeaderCall:
     async def handle_error(self, error: RaftifyError, address: str) -> None:
         """Wait until the next attempt after `error` from `address`, or raise the error."""
         endpoints = self._endpoints
+        if isinstance(error, DeadlineExceeded):
+            name_timeout(error, self._timeout)
         endpoints.record_answer(address, error)
         self._last_error = error
         if isinstance(error, OutcomeUnknown | NodeStopped):
@@ -155,10 +158,6 @@ class LeaderCall:
 
     def _time_left(self) -> float:
         return self._started + self._timeout - asyncio.get_running_loop().time()
-
-    def _attempt_time(self) -> float:
-        remaining = self._time_left()
-        return min(remaining, self._attempt_timeout) if self._repeatable else remaining
 
     def _deadline_error(self) -> RaftifyError:
         answers = self._endpoints.describe_answers(self._started)

@@ -18,6 +18,7 @@ from raftify.core.types import (
 )
 from raftify.errors import ConfigError, LocalApplyPending, NotLeader
 from raftify.errors.arguments import as_list, check_bool
+from raftify.errors.timeouts import naming_timeout
 from raftify.raft.config import TlsConfig
 from raftify.raft.config.secret import BLOCK_WARNING
 from raftify.raft.peers import (
@@ -245,7 +246,7 @@ class MembershipChanges(ABC):
             ConfigError, PendingConfChange, ConfChangeRejected, JoinRejected, NoLeader,
             OutcomeUnknown: see `MembershipChanges`.
         """
-        deadline = Deadline(self._change_timeout(timeout))
+        deadline = Deadline(timeout := self._change_timeout(timeout))
         check_bool("retain", retain)
         check_bool("force", force)
         if isinstance(voters, str | bytes) or not isinstance(voters, Iterable):
@@ -265,12 +266,13 @@ class MembershipChanges(ABC):
             nonlocal pending
             pending = None
             try:
-                return await self.change_config(change, force=force, timeout=remaining())
+                with naming_timeout(timeout):
+                    return await self.change_config(change, force=force, timeout=remaining())
             except LocalApplyPending as error:
                 pending = error
                 return cast("Membership", error.result)
 
-        membership = await self._present_membership(remaining(), confirmed=False)
+        membership = await self._present_membership(timeout, confirmed=False)
         confirmed = settled = False
         while True:
             change = membership_change(membership.conf_state, voters, retain=retain)
@@ -283,7 +285,8 @@ class MembershipChanges(ABC):
                     raise pending
                 return membership
             elif not confirmed:
-                membership = await self._present_membership(remaining(), confirmed=True)
+                with naming_timeout(timeout):
+                    membership = await self._present_membership(remaining(), confirmed=True)
                 confirmed = True
             else:
                 # An earlier call may have returned before a quorum persisted the removal. The empty
@@ -339,7 +342,8 @@ class MembershipChanges(ABC):
         peer = Peer(node_id, address, metadata=metadata)
         membership = await self.change_config(conf_change(add_learners=[peer]), timeout=timeout)
         if blocking:
-            await self.wait_for_member(node_id, timeout=deadline.remaining(minimum=0.001))
+            with naming_timeout(timeout):
+                await self.wait_for_member(node_id, timeout=deadline.remaining(minimum=0.001))
         return membership
 
     async def wait_for_member(self, node_id: int, *, timeout: float | None = None) -> int:

@@ -17,6 +17,7 @@ from raftify.errors import (
     TransportError,
 )
 from raftify.errors.arguments import seconds
+from raftify.errors.timeouts import name_timeout
 from raftify.raft.client.payloads import payload
 from raftify.raft.sessions import NO_RESULT, OPEN_ENTRY, REQUEST, SESSION_PREFIX
 from raftify.raft.state_machine import AbstractLogEntry
@@ -89,7 +90,8 @@ class Session:
             RaftifyError: as for `Raft.propose`. After `Rejected`, no attempt had an effect.
         """
         wanted = data if type(data) is bytes else payload(data)
-        deadline = asyncio.get_running_loop().time() + seconds(timeout, self._timeout)
+        limit = seconds(timeout, self._timeout)
+        deadline = asyncio.get_running_loop().time() + limit
         number = self._next_number
         self._next_number = number + 1
         try:
@@ -110,6 +112,9 @@ class Session:
                     timeout = _time_left(deadline)
                 except OutcomeUnknown as error:
                     return await self._repeat(entry, deadline, error, self._max_attempts)
+        except (DeadlineExceeded, NoLeader) as error:
+            name_timeout(error, limit)
+            raise
         finally:
             if number == self._lowest_pending:
                 while (number := number + 1) in self._finished:

@@ -11,6 +11,7 @@ from functools import partial
 from typing import Any, Final
 
 from raftify.errors import DeadlineExceeded, Overloaded, QueryFailed
+from raftify.errors.timeouts import naming_timeout
 from raftify.raft.node.apply.runner import StateMachineRunner
 from raftify.raft.node.leader.leader_client import LeaderClient
 from raftify.raft.node.shared.context import NodeContext
@@ -120,7 +121,8 @@ class ReadBatcher:
             repeatable=True,
         )
         remaining = max(batch.deadline - asyncio.get_running_loop().time(), 0)
-        await self._state.wait_for_applied(index, timeout=remaining)
+        with naming_timeout(timeout):
+            await self._state.wait_for_applied(index, timeout=remaining)
         for future in batch.index_reads:
             if not future.done():
                 future.set_result(index)

@@ -21,6 +21,7 @@ from raftify.errors import (
     RaftifyError,
     is_retryable,
 )
+from raftify.errors.timeouts import name_timeout
 from raftify.raft.node.shared.context import NodeContext
 from raftify.raft.peers import Membership
 from raftify.raft.service import Caller
@@ -95,6 +96,7 @@ class LeaderClient:
                 last_error = error
             except RaftifyError as error:
                 if not is_retryable(error):
+                    name_timeout(error, timeout)
                     raise
                 last_error = error
             else:
@@ -138,9 +140,10 @@ class LeaderClient:
             raise self._apply_pending(what, result, error) from error
 
     def _apply_pending(self, what: str, result: object, error: RaftifyError) -> LocalApplyPending:
+        cause = "the time limit has passed" if isinstance(error, DeadlineExceeded) else error
         return LocalApplyPending(
             f"{what} was successful, but {self._state.label} does not have the effect yet. Do not "
-            f"repeat it: the attribute `result` has the result ({error})",
+            f"repeat it: the attribute `result` has the result ({cause})",
             result=result,
         )
 

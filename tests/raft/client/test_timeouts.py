@@ -1,0 +1,56 @@
+"""Calls use the whole timeout of their caller, and their errors name this timeout."""
+
+from __future__ import annotations
+
+import asyncio
+import re
+from collections.abc import Awaitable
+
+import pytest
+
+from raftify.errors import RaftifyError
+from raftify.testing.simulation import SimulatedCluster, virtual_time
+from tests.support.fake_cluster import FakeCluster
+from tests.support.machines import PlainTally, Tally
+from tests.support.simulation import follower, simulated
+
+
+async def seconds_in_error(call: Awaitable[object]) -> set[str]:
+    with pytest.raises(RaftifyError) as raised:
+        await call
+    return set(re.findall(r"within (\S+) s", str(raised.value)))
+
+
+@simulated()
+async def test_a_session_names_the_timeout_of_its_caller(cluster: SimulatedCluster[Tally]) -> None:
+    async with cluster.client() as client:
+        session = client.session()
+        await session.propose(b"a")
+        for node in cluster.running():
+            node.stall()
+            asyncio.get_running_loop().call_later(0.3, node.crash)
+        assert await seconds_in_error(session.propose(b"b", timeout=3)) == {"3"}
+
+
+@simulated(machine=PlainTally)
+async def test_later_steps_name_the_timeout_of_the_caller(cluster: SimulatedCluster) -> None:
+    node = await follower(cluster)
+    node.apply_latency = 20
+    assert await seconds_in_error(node.raft.propose(b"a", timeout=3)) == set()
+    assert await seconds_in_error(node.raft.read_index(timeout=3)) == {"3"}
+    async with cluster.client() as client:
+        assert await seconds_in_error(client.add_learner(9, "absent:1", timeout=7)) == {"7"}
+        for each in cluster.running():
+            each.apply_latency = 20
+        await seconds_in_error(client.propose(b"b", timeout=1))
+        assert await seconds_in_error(client.query(b"a", timeout=3)) == {"3"}
+
+
+@virtual_time
+async def test_a_repeatable_call_can_use_the_whole_timeout() -> None:
+    """Before, each attempt ended after `Config.request_timeout`."""
+    cluster = FakeCluster(1)
+    async with cluster.client(timeout=10) as client:
+        await client.propose(b"a")
+        cluster.nodes[1].delay = 7
+        assert await client.read_index() == 1
