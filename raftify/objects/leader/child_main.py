@@ -17,6 +17,7 @@ import faulthandler
 import gc
 import inspect
 import io
+import logging
 import mmap
 import os
 import select
@@ -64,8 +65,8 @@ class Launch(Struct):
     reference: ClassReference
     digests: dict[str, bytes]
     records: bytes
-    log_level: int
-    logs_json: bool
+    log_level: int = logging.WARNING
+    logs_json: bool = False
 
 
 class Ending(Struct):

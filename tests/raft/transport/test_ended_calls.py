@@ -6,7 +6,7 @@ import asyncio
 import logging
 
 import pytest
-from grpc._cython import cygrpc  # type: ignore[import-untyped]  # it has no public name
+from grpc._cython import cygrpc  # type: ignore[attr-defined]  # it has no stub
 
 from raftify.raft.transport.incoming.admission import drop_references
 
