@@ -213,6 +213,13 @@ def test_free_memory_frees_old_cycles() -> None:
     assert reference() is None
 
 
+@pytest.mark.parametrize("error", [OSError, TypeError], ids=["static musl", "Windows"])
+def test_free_memory_needs_no_c_library(monkeypatch: pytest.MonkeyPatch, error: type) -> None:
+    monkeypatch.setattr("ctypes.CDLL", load := Mock(side_effect=error))
+    sockets.free_memory()
+    load.assert_called_once()
+
+
 async def test_many_large_calls_of_a_reading_client_succeed(
     one: Running, remote: RemoteNode
 ) -> None:

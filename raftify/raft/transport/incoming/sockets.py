@@ -63,7 +63,7 @@ def free_memory() -> None:
     """Free reference cycles. Let glibc return its unused memory, which it otherwise keeps."""
     if gc.isenabled():
         gc.collect()
-    with suppress(ImportError, AttributeError):  # another C library
+    with suppress(ImportError, AttributeError, OSError, TypeError):  # another C library
         import ctypes  # noqa: PLC0415 - few programs need it
 
         ctypes.CDLL(None).malloc_trim(0)
