@@ -147,6 +147,29 @@ async def test_a_busy_caller_pauses_while_its_new_calls_arrive(
     counted.close()
 
 
+@virtual_time
+async def test_a_caller_with_a_steady_rate_of_calls_recovers_from_a_pause(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    """The calls that arrive during a pause must not cause the next one without end."""
+    work = [0.0]
+    monkeypatch.setattr(budget, "time", SimpleNamespace(perf_counter=lambda: work[0]))
+    counted, loop = budget.ClientBudget(Config(), logging.getLogger()), asyncio.get_running_loop()
+
+    async def request(start: float) -> float:
+        await asyncio.sleep(start)
+        call, admitted = counted.admit(VerifiedCaller(client_name="a"), "a"), loop.time()
+        await call.wait_for_slice()
+        work[0] += 0.0001
+        return loop.time() - admitted
+
+    burst, steady = [0.0] * 33, [number / 500 for number in range(1, 500)]
+    delays = await asyncio.gather(*map(request, burst + steady))
+    counted.close()
+    assert 0.2 < max(delays) < 0.3
+    assert not any(delays[-250:])
+
+
 @pytest.mark.parametrize(("traffic", "growth"), [(200, 200), (100, 200), (200, 100)])
 @virtual_time
 async def test_garbage_is_collected_after_growth_beside_large_messages(

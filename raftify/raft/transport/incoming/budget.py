@@ -78,6 +78,8 @@ class _Account:
     #: The requests that wait for the next slice.
     delayed: int = 0
     has_new_call: bool = False
+    #: New calls do not extend a pause that begins before this time.
+    next_extension: float = 0.0
     next_slice: asyncio.Event = field(default_factory=asyncio.Event)
 
     def end_slice(self) -> None:
@@ -85,18 +87,23 @@ class _Account:
 
         It also lasts while new calls of this caller arrive. Those of all callers wait in one queue,
         and gRPC takes at most one in each iteration. So only short iterations empty it.
+        The caller then gets an equal time without such a pause. Otherwise a steady rate of calls
+        would limit it to one slice in each `_MAX_PAUSE`, and its backlog would never end.
         """
         seconds = time.perf_counter() - self.slice_end + _SLICE_SECONDS
         steps = int(seconds / _PAUSE_STEP) if self.delayed else 0
-        self._pause(steps, asyncio.get_running_loop().time() + _MAX_PAUSE)
+        self._pause(steps, asyncio.get_running_loop().time())
 
-    def _pause(self, steps: int, end: float) -> None:
+    def _pause(self, steps: int, start: float) -> None:
         loop = asyncio.get_running_loop()
-        if self.has_new_call and self.delayed:
+        now, can_extend = loop.time(), start >= self.next_extension
+        if can_extend and self.has_new_call and self.delayed:
             steps, self.has_new_call = max(steps, _QUIET_STEPS), False
-        if steps and loop.time() < end:
-            loop.call_later(_PAUSE_STEP, self._pause, steps - 1, end)
+        if steps and now < start + _MAX_PAUSE:
+            loop.call_later(_PAUSE_STEP, self._pause, steps - 1, start)
         else:
+            if can_extend:
+                self.next_extension = now + (now - start)
             self.slice_end = self.slice_requests = self.delayed = 0
             self.next_slice.set()
             self.next_slice.clear()
