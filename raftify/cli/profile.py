@@ -121,7 +121,7 @@ class ProfileParser(argparse.ArgumentParser):
 
     def _first_positional(self, args: list[str]) -> int:
         at, options = 0, self._option_string_actions
-        while at < len(args) and args[at].startswith("-"):
+        while at < len(args) and args[at].startswith("-") and args[at] != "-":
             if args[at] == "--":
                 return at + 1
             has_value = args[at] in options and options[args[at]].nargs != 0

@@ -6,12 +6,13 @@ import argparse
 import asyncio
 import os
 import re
+import shutil
 import signal
 import sys
 import tempfile
 import time
 from collections.abc import Iterator
-from contextlib import contextmanager, suppress
+from contextlib import ExitStack, contextmanager, redirect_stdout, suppress
 from datetime import UTC, datetime
 from pathlib import Path
 from typing import BinaryIO, Final
@@ -62,6 +63,7 @@ _ATTEMPTS: Final = 3
 _RETRY_SECONDS: Final = 60.0
 #: Bytes between two syncs. A single large one could delay the log of a node on the same disk.
 _SYNC_BYTES: Final = 8 << 20
+_STANDARD_OUTPUT: Final = Path("-")
 _PARTIAL_PREFIX: Final = ".raftify-partial-"
 #: Seconds without a write after which a partial file is regarded as that of a killed process.
 _PARTIAL_SECONDS: Final = 3600.0
@@ -81,7 +83,12 @@ def add_backup(commands: Commands) -> None:
     )
     add_address(backup, timeout=10)
     add = backup.add_argument
-    add("path", type=Path, metavar="FILE", help="with --every or --keep: a directory")
+    add(
+        "path",
+        type=Path,
+        metavar="FILE",
+        help="- for standard output; with --every or --keep, a directory",
+    )
     add("--every", type=positive_seconds, metavar="SECONDS", help="repeat until it is stopped")
     add("--keep", type=log_index, metavar="N", help="keep only the newest N backups of the cluster")
     add("--stale", action="store_true", help="for a member without a majority; may lack writes")
@@ -138,6 +145,9 @@ async def _run_backups(arguments: argparse.Namespace) -> None:
     assert task is not None
     with suppress(RuntimeError):  # Windows, or another thread
         loop.add_signal_handler(signal.SIGTERM, task.cancel)
+    if arguments.path == _STANDARD_OUTPUT:
+        await _save_to_output(arguments)
+        return
     if arguments.every or arguments.keep:
         _check_directory(arguments.path)
     else:
@@ -227,6 +237,32 @@ async def _save(arguments: argparse.Namespace) -> None:
         _delete_old(path, prefix, arguments.keep)
     _print_backup(f"Saved {path}", path, backup, raw=arguments.raw)
     sys.stdout.flush()
+
+
+async def _save_to_output(arguments: argparse.Namespace) -> None:
+    """Write a verified backup. It needs a temporary file, because a download can begin again."""
+    if arguments.every or arguments.keep:
+        raise ConfigError("--every and --keep need a directory, not standard output")
+    if sys.stdout.isatty():
+        raise ConfigError("standard output is a terminal: redirect it, or pass a file name")
+    with ProgressReport() as progress, ExitStack() as files:
+        with _partial_file(Path(tempfile.gettempdir())) as (partial, file):
+            await _download_from_any(arguments, file, progress)
+            file.flush()
+            backup = read_backup(partial, progress.step("verifying"))
+            source = files.enter_context(partial.open("rb"))
+        # The file is deleted now, so SIGTERM can end a write that a reader blocks.
+        with suppress(RuntimeError):
+            asyncio.get_running_loop().remove_signal_handler(signal.SIGTERM)
+        progress.step("writing")
+        try:
+            shutil.copyfileobj(source, sys.stdout.buffer)
+            sys.stdout.buffer.flush()
+        except BrokenPipeError:  # `main` would return 0
+            discard_output()
+            raise Rejected("the backup is incomplete, because its output was closed") from None
+    with redirect_stdout(sys.stderr):
+        _print_backup("Saved to standard output", arguments.path, backup, raw=arguments.raw)
 
 
 def _delete_old(saved: Path, prefix: str, keep: int) -> None:

@@ -309,3 +309,22 @@ def test_progress_of_a_blocked_command(is_terminal: bool) -> None:
         assert written.wait(30)
     assert "receiving: 1.0 KiB of 4.0 KiB, 25 %" in output.getvalue()
     assert ("\r" in output.getvalue()) == is_terminal
+
+
+def test_only_a_verified_backup_goes_to_standard_output(
+    tmp_path: Path, capsysbinary: pytest.CaptureFixture[bytes], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("tempfile.tempdir", str(tmp_path))
+    assert backup([BackupChunk("id", HALF.data, 90)], "-") != 0
+    assert backup([GOOD], "-", "--keep=1") == 2
+    assert capsysbinary.readouterr().out == b""
+    monkeypatch.setenv("RAFTIFY_ADDRESS", "a:1")
+    assert backup([HALF, Compacted(""), GOOD], "--json", address="-") == 0
+    out, err = capsysbinary.readouterr()
+    assert (out, b'"checksum"' in err) == (sample(), True)
+    with (
+        patch("shutil.copyfileobj", side_effect=BrokenPipeError),
+        patch("raftify.cli.commands.backup.discard_output"),
+    ):
+        assert backup([GOOD], "-") == 1
+    assert [*tmp_path.iterdir()] == []
