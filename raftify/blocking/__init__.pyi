@@ -203,6 +203,7 @@ class Raft(Generic[Machine_co]):
         remove: Iterable[int] = ...,
         transition: ConfChangeTransition = ...,
         force: bool = False,
+        if_index: int | None = None,
         timeout: float | None = None,
     ) -> Membership: ...
     def change_membership(
@@ -347,6 +348,7 @@ class RaftServiceClient:
         remove: Iterable[int] = ...,
         transition: ConfChangeTransition = ...,
         force: bool = False,
+        if_index: int | None = None,
         timeout: float | None = None,
     ) -> Membership: ...
     def change_membership(

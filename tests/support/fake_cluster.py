@@ -148,7 +148,7 @@ class FakeRemote:
         return len(self.node.applied)
 
     async def change_config(
-        self, change: ConfChangeV2, *, timeout: float, force: bool = False
+        self, change: ConfChangeV2, *, timeout: float, force: bool = False, if_index: int = 0
     ) -> Membership:
         await self.node.enter("change_config", timeout)
         self.node.cluster.changes.append(change)

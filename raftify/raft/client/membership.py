@@ -408,6 +408,7 @@ class MembershipChanges(ABC):
         remove: Iterable[int] = (),
         transition: ConfChangeTransition = ConfChangeTransition.AUTO,
         force: bool = False,
+        if_index: int | None = None,
         timeout: float | None = None,
     ) -> Membership:
         """Add, promote, demote or remove members in one change; return the new membership.
@@ -422,6 +423,9 @@ class MembershipChanges(ABC):
             peers: addresses of the new nodes in `change`.
             force: promote learners regardless of their lag, and remove voters even if the remaining
                 active voters cannot form a quorum.
+            if_index: the `Membership.index` that the caller has read. If the membership has changed
+                since, the leader raises ConfChangeRejected, also for a repeated call that has
+                already succeeded. Add a new voter as a learner first, because it needs two changes.
 
         Raises:
             ConfigError, PendingConfChange, ConfChangeRejected, JoinRejected, NoLeader,
@@ -438,8 +442,12 @@ class MembershipChanges(ABC):
             named = [*decode_peers(wanted.context), *Peers(peers).values()]
             wanted = ConfChangeV2(wanted.transition, wanted.changes, encode_peers(named))
         check_bool("force", force)
+        if if_index is not None and (type(if_index) is not int or not 0 < if_index < 1 << 64):
+            raise ConfigError(f"if_index must be the index of a membership, not {if_index!r:.60}")
         return await self._ask_leader(
-            lambda leader, remaining: leader.change_config(wanted, timeout=remaining, force=force),
+            lambda leader, remaining: leader.change_config(
+                wanted, timeout=remaining, force=force, if_index=if_index or 0
+            ),
             timeout=self._change_timeout(timeout),
             what="the configuration change",
         )

@@ -120,9 +120,9 @@ class NodeApi(Protocol):
         ...
 
     async def change_config(
-        self, change: ConfChangeV2, *, timeout: float, force: bool = False
+        self, change: ConfChangeV2, *, timeout: float, force: bool = False, if_index: int = 0
     ) -> Membership:
-        """Change the membership; return the new one. For `force` see `Raft.change_config`."""
+        """Change the membership; return the new one. For the options see `Raft.change_config`."""
         ...
 
     async def wait_for_member(self, node_id: int, *, timeout: float) -> int:

@@ -402,14 +402,16 @@ class RequestIdResponse(_message.Message):
     def __init__(self, reserved_id: _Optional[int] = ..., cluster_id: _Optional[str] = ..., leader_id: _Optional[int] = ..., leader_address: _Optional[str] = ..., membership: _Optional[_Union[Membership, _Mapping]] = ...) -> None: ...
 
 class ChangeConfigRequest(_message.Message):
-    __slots__ = ("change", "timeout_ms", "force")
+    __slots__ = ("change", "timeout_ms", "force", "if_index")
     CHANGE_FIELD_NUMBER: _ClassVar[int]
     TIMEOUT_MS_FIELD_NUMBER: _ClassVar[int]
     FORCE_FIELD_NUMBER: _ClassVar[int]
+    IF_INDEX_FIELD_NUMBER: _ClassVar[int]
     change: _eraftpb_pb2.ConfChangeV2
     timeout_ms: int
     force: bool
-    def __init__(self, change: _Optional[_Union[_eraftpb_pb2.ConfChangeV2, _Mapping]] = ..., timeout_ms: _Optional[int] = ..., force: bool = ...) -> None: ...
+    if_index: int
+    def __init__(self, change: _Optional[_Union[_eraftpb_pb2.ConfChangeV2, _Mapping]] = ..., timeout_ms: _Optional[int] = ..., force: bool = ..., if_index: _Optional[int] = ...) -> None: ...
 
 class WaitUntilCaughtUpRequest(_message.Message):
     __slots__ = ("node_id", "timeout_ms")
@@ -516,6 +518,12 @@ class ReadStateResponse(_message.Message):
     STATE_FIELD_NUMBER: _ClassVar[int]
     state: bytes
     def __init__(self, state: _Optional[bytes] = ...) -> None: ...
+
+class ReadStacksResponse(_message.Message):
+    __slots__ = ("text",)
+    TEXT_FIELD_NUMBER: _ClassVar[int]
+    text: str
+    def __init__(self, text: _Optional[str] = ...) -> None: ...
 
 class BackupRequest(_message.Message):
     __slots__ = ("backup_id", "stale", "timeout_ms")

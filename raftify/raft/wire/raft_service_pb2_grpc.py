@@ -119,6 +119,11 @@ class RaftServiceStub(object):
                 request_serializer=raftify_dot_raft_dot_wire_dot_raft__service__pb2.Empty.SerializeToString,
                 response_deserializer=raftify_dot_raft_dot_wire_dot_raft__service__pb2.ReadStateResponse.FromString,
                 )
+        self.ReadStacks = channel.unary_unary(
+                '/raftify.RaftService/ReadStacks',
+                request_serializer=raftify_dot_raft_dot_wire_dot_raft__service__pb2.Empty.SerializeToString,
+                response_deserializer=raftify_dot_raft_dot_wire_dot_raft__service__pb2.ReadStacksResponse.FromString,
+                )
         self.CreateSnapshot = channel.unary_unary(
                 '/raftify.RaftService/CreateSnapshot',
                 request_serializer=raftify_dot_raft_dot_wire_dot_raft__service__pb2.Empty.SerializeToString,
@@ -284,6 +289,13 @@ class RaftServiceServicer(object):
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def ReadStacks(self, request, context):
+        """The stacks of the threads and tasks in the process of this node, without variables.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
     def CreateSnapshot(self, request, context):
         """Missing associated documentation comment in .proto file."""
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
@@ -418,6 +430,11 @@ def add_RaftServiceServicer_to_server(servicer, server):
                     servicer.ReadState,
                     request_deserializer=raftify_dot_raft_dot_wire_dot_raft__service__pb2.Empty.FromString,
                     response_serializer=raftify_dot_raft_dot_wire_dot_raft__service__pb2.ReadStateResponse.SerializeToString,
+            ),
+            'ReadStacks': grpc.unary_unary_rpc_method_handler(
+                    servicer.ReadStacks,
+                    request_deserializer=raftify_dot_raft_dot_wire_dot_raft__service__pb2.Empty.FromString,
+                    response_serializer=raftify_dot_raft_dot_wire_dot_raft__service__pb2.ReadStacksResponse.SerializeToString,
             ),
             'CreateSnapshot': grpc.unary_unary_rpc_method_handler(
                     servicer.CreateSnapshot,
@@ -803,6 +820,23 @@ class RaftService(object):
         return grpc.experimental.unary_unary(request, target, '/raftify.RaftService/ReadState',
             raftify_dot_raft_dot_wire_dot_raft__service__pb2.Empty.SerializeToString,
             raftify_dot_raft_dot_wire_dot_raft__service__pb2.ReadStateResponse.FromString,
+            options, channel_credentials,
+            insecure, call_credentials, compression, wait_for_ready, timeout, metadata)
+
+    @staticmethod
+    def ReadStacks(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(request, target, '/raftify.RaftService/ReadStacks',
+            raftify_dot_raft_dot_wire_dot_raft__service__pb2.Empty.SerializeToString,
+            raftify_dot_raft_dot_wire_dot_raft__service__pb2.ReadStacksResponse.FromString,
             options, channel_credentials,
             insecure, call_credentials, compression, wait_for_ready, timeout, metadata)
 

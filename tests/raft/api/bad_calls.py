@@ -22,6 +22,7 @@ _CHANGE: Final = {
     "remove": "ids",
     "transition": "transition",
     "force": "flag",
+    "if_index": "if_index",
     "timeout": "timeout",
 }
 

@@ -81,6 +81,7 @@ KINDS: Final[Mapping[str, Kind]] = {
     "stream": Kind(b"valid", (None, 7, "text", [b"x"], Anything())),
     "service": Kind(None, (None, 7, "text", Anything())),
     "term": Kind(1, ("1", 1.5, b"1", [1], True), empty=(0,), malicious=(-1, 1 << 64, _HUGE)),
+    "if_index": Kind(None, ("1", 1.5, b"1", [1], True), empty=(0,), malicious=(-1, 1 << 64)),
     "index": Kind(1, (None, "1", 1.5, b"1", [1], True), malicious=(-1, -_HUGE)),
     "own_index": Kind(None, ("1", 1.5, b"1", [1], True)),
     "node_id": Kind(

@@ -287,7 +287,7 @@ class FakeNode:
         return 1000 + node_id
 
     async def change_config(
-        self, change: ConfChangeV2, *, timeout: float, force: bool = False
+        self, change: ConfChangeV2, *, timeout: float, force: bool = False, if_index: int = 0
     ) -> Membership:
         self._called("change_config", change, *([force] if force else []), timeout=timeout)
         return MEMBERSHIP

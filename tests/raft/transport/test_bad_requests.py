@@ -195,6 +195,7 @@ REQUESTS: Final[Mapping[str, Mapping[str, tuple[bytes, str]]]] = {
     },
     "DebugNode": {"empty": (b"", "OK")},
     "ReadState": {"empty": (b"", "OK")},
+    "ReadStacks": {"empty": (b"", "OK")},
     "CreateSnapshot": {"empty": (b"", "OK")},
 }
 CASES: Final = [(name, what, *row) for name, rows in REQUESTS.items() for what, row in rows.items()]

@@ -235,7 +235,11 @@ async def test_each_role_can_make_only_its_calls(cluster: Cluster) -> None:
 @with_tls
 async def test_removed_nodes_and_clients_cannot_administer_the_cluster(cluster: Cluster) -> None:
     for target in (await cluster.targets())[:2]:
-        requests = {**dict(good_requests(target)), "ReadState": pb.Empty()}
+        requests = {
+            **dict(good_requests(target)),
+            "ReadState": pb.Empty(),
+            "ReadStacks": pb.Empty(),
+        }
         del requests["Propose"]
         for role in ("outsider", "removed", "blocked", "client", "read-only"):
             attacker = cluster.callers[role].claiming(NON_MEMBER_ID)

@@ -75,7 +75,7 @@ class MembershipService:
         self._removal = removal
 
     async def change_config(
-        self, change: ConfChangeV2, *, timeout: float, force: bool = False
+        self, change: ConfChangeV2, *, timeout: float, force: bool = False, if_index: int = 0
     ) -> Membership:
         """See `NodeApi.change_config`.
 
@@ -89,6 +89,11 @@ class MembershipService:
             checked = normalize_conf_change(change, membership)
             learners = learners_first(checked, membership) if checked is not None else None
             if learners is not None:
+                if if_index:
+                    raise ConfChangeRejected(
+                        "a new voter needs two changes, but if_index applies to one: add it as a "
+                        "learner, and then promote it"
+                    )
                 await self.execute_change(learners, timeout=timeout, force=False)
                 ids = [single.node_id for single in learners.changes]
                 if change.transition is ConfChangeTransition.AUTO:
@@ -96,7 +101,9 @@ class MembershipService:
                 else:
                     for i in ids:
                         await self.wait_for_member(i, timeout=deadline.remaining())
-        return await self.execute_change(change, timeout=deadline.remaining(), force=force)
+        return await self.execute_change(
+            change, timeout=deadline.remaining(), force=force, if_index=if_index
+        )
 
     async def _wait_for_promotion(self, ids: Sequence[int], timeout: float) -> None:
         """Wait until `JoiningMembers` has promoted the learners `ids`."""
@@ -117,11 +124,12 @@ class MembershipService:
             ) from None
 
     async def execute_change(
-        self, change: ConfChangeV2, *, timeout: float, force: bool = False
+        self, change: ConfChangeV2, *, timeout: float, force: bool = False, if_index: int = 0
     ) -> Membership:
         """Do the same as `change_config`, but add new voters immediately."""
 
         def propose(future: asyncio.Future[Membership], deadline: float) -> None:
+            self._check_index(if_index)
             if not force:
                 self._check_conf_change(change)
             self._propose_conf_change(change, future, deadline)
@@ -132,6 +140,7 @@ class MembershipService:
             await self._wait_for_learners(change, timeout)
         before = self._state.membership
         if self._removal.removes_leader(change, before):
+            self._check_index(if_index)
             if not force:
                 self._check_conf_change(change)
             await self._removal.transfer_leadership(change, before, timeout=deadline.remaining())
@@ -177,6 +186,14 @@ class MembershipService:
             timeout=timeout,
             what="the new leader's first commit",
         )
+
+    def _check_index(self, expected: int) -> None:
+        """Reject a change for another membership. The core rejects it while a change is pending."""
+        if expected not in (0, index := self._state.membership.index):
+            raise ConfChangeRejected(
+                f"the membership has the index {index}, not {expected}: it was changed meanwhile. "
+                "Read it again, and check whether the change is still right"
+            )
 
     def _check_conf_change(self, change: ConfChangeV2) -> None:
         """Reject a change after which the cluster could not commit, or only slowly."""

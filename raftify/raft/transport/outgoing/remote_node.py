@@ -91,9 +91,11 @@ class RpcClient(ABC):
         return (await self._call(rpcs.READ_INDEX, pb.ReadIndexRequest(), timeout=timeout)).index
 
     async def change_config(
-        self, change: ConfChangeV2, *, timeout: float, force: bool = False
+        self, change: ConfChangeV2, *, timeout: float, force: bool = False, if_index: int = 0
     ) -> Membership:
-        request = pb.ChangeConfigRequest(change=codec.conf_change_to_wire(change), force=force)
+        request = pb.ChangeConfigRequest(
+            change=codec.conf_change_to_wire(change), force=force, if_index=if_index
+        )
         response = await self._call(rpcs.CHANGE_CONFIG, request, timeout=timeout)
         return membership_from_wire(response.membership)
 
@@ -201,6 +203,9 @@ class RpcClient(ABC):
 
     async def read_state(self, *, timeout: float) -> bytes:
         return (await self._call(rpcs.READ_STATE, pb.Empty(), timeout=timeout)).state
+
+    async def read_stacks(self, *, timeout: float) -> str:
+        return (await self._call(rpcs.READ_STACKS, pb.Empty(), timeout=timeout)).text
 
     async def send_message(self, message: Message, *, timeout: float) -> None:
         # RawMessage and eraftpb.Message have the same encoding.

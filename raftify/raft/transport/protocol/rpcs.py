@@ -25,6 +25,7 @@ from dataclasses import asdict, dataclass, field
 from types import MappingProxyType
 from typing import Any, Final, Generic, TypeVar, get_type_hints
 
+from raftify.concurrency.stacks import format_stacks
 from raftify.errors import OutcomeUnknown, QueryFailed
 from raftify.raft.config import Config
 from raftify.raft.peers import Membership
@@ -177,7 +178,9 @@ async def _change_config(
     node: NodeApi, request: pb.ChangeConfigRequest, timeout: float
 ) -> pb.ChangeConfigResponse:
     change = codec.conf_change_from_wire(request.change)
-    membership = await node.change_config(change, timeout=timeout, force=request.force)
+    membership = await node.change_config(
+        change, timeout=timeout, force=request.force, if_index=request.if_index
+    )
     return _changed(membership)
 
 
@@ -282,6 +285,12 @@ async def _inspect(node: NodeApi, _request: pb.Empty, timeout: float) -> pb.Debu
 
 async def _read_state(node: NodeApi, _request: pb.Empty, timeout: float) -> pb.ReadStateResponse:
     return pb.ReadStateResponse(state=await node.read_state(timeout=timeout))
+
+
+async def _read_stacks(
+    _node: NodeApi, _request: pb.Empty, _timeout: float
+) -> pb.ReadStacksResponse:
+    return pb.ReadStacksResponse(text=format_stacks())
 
 
 async def _send_message(node: NodeApi, request: pb.SendMessageRequest, timeout: float) -> pb.Empty:
@@ -454,6 +463,7 @@ READ_STATE = Rpc(
     _ADMIN,
     is_mutation=False,
 )
+READ_STACKS = Rpc("ReadStacks", _read_stacks, "request_timeout", _ADMIN, is_mutation=False)
 SEND_MESSAGE = Rpc(
     "SendMessage",
     _send_message,

@@ -1,0 +1,47 @@
+"""The stacks of the threads and tasks of this process, for bug reports."""
+
+from __future__ import annotations
+
+import asyncio
+import sys
+import threading
+from collections import Counter
+from collections.abc import Iterable, Iterator
+from itertools import islice
+from traceback import walk_stack
+from types import FrameType
+from typing import Final
+
+_MAX_FRAMES: Final = 50
+_MAX_TASKS: Final = 10_000
+_MAX_CHARACTERS: Final = 200_000
+
+
+def format_stacks() -> str:
+    """Return the stacks of all threads, and of the tasks of the running loop, innermost call last.
+
+    The text has no variables, source lines and task names, because they can contain user data.
+    """
+    names = {thread.ident: thread.name for thread in threading.enumerate()}
+    parts = []
+    for ident, frame in sys._current_frames().items():
+        frames = [*islice(walk_stack(frame), _MAX_FRAMES)]
+        parts.append(f"thread {names.get(ident, ident)}:\n{_format(reversed(frames))}")
+    tasks = islice(asyncio.all_tasks(), _MAX_TASKS)
+    counts = Counter(_format(islice(_awaited(task.get_coro()), _MAX_FRAMES)) for task in tasks)
+    parts += [f"tasks ({count}):\n{stack}" for stack, count in counts.most_common()]
+    return "".join(parts)[:_MAX_CHARACTERS]
+
+
+def _awaited(coroutine: object) -> Iterator[tuple[FrameType, int]]:
+    """`Task.get_stack` would return only the outermost frame."""
+    while frame := getattr(coroutine, "cr_frame", None):
+        yield frame, frame.f_lineno
+        coroutine = getattr(coroutine, "cr_await", None)
+
+
+def _format(frames: Iterable[tuple[FrameType, int]]) -> str:
+    return "".join(
+        f"  {frame.f_globals.get('__name__')}:{line} {frame.f_code.co_qualname}\n"
+        for frame, line in frames
+    )

@@ -1,0 +1,43 @@
+"""A change with `if_index` applies only to the membership that its caller has read (issue 32)."""
+
+from __future__ import annotations
+
+import asyncio
+
+import pytest
+
+from raftify.errors import ConfChangeRejected
+from raftify.testing.simulation import SimulatedCluster
+from tests.raft.node.membership.test_active_quorum import others
+from tests.support.simulation import simulated
+
+
+@simulated()
+async def test_two_operators_cannot_undo_each_other(cluster: SimulatedCluster) -> None:
+    leader, (one, two) = await others(cluster)
+    index = leader.raft.metrics().membership.index
+    with pytest.raises(ConfChangeRejected, match="needs two changes"):
+        await one.raft.change_config(add={9: "new:1"}, if_index=index)
+    first, second = await asyncio.gather(
+        *(leader.raft.change_config(add_learners=[n.id], if_index=index) for n in (one, two)),
+        return_exceptions=True,
+    )
+    assert not isinstance(first, BaseException)
+    assert isinstance(second, ConfChangeRejected)
+    for force in (False, True):
+        with pytest.raises(ConfChangeRejected, match=f"index {first.index}, not {index}"):
+            await two.raft.change_config(add=[one.id], if_index=index, force=force)
+    with pytest.raises(ConfChangeRejected, match="changed meanwhile"):
+        await two.raft.change_config(remove=[leader.id], if_index=index)
+    assert leader.raft.is_leader()
+    assert leader.raft.metrics().membership.index == first.index
+
+
+@simulated()
+async def test_the_condition_survives_the_transfer_of_a_removed_leader(
+    cluster: SimulatedCluster,
+) -> None:
+    leader, (one, two) = await others(cluster)
+    index = leader.raft.metrics().membership.index
+    after = await one.raft.change_config(remove=[leader.id], if_index=index)
+    assert set(after.conf_state.voters) == {one.id, two.id}
