@@ -1,5 +1,5 @@
 """The command line tool `raftify-cli`.
 
-`main.py` is the program, and `commands/` has its commands. The other files contain the options and
-the output that the commands share.
+`main.py` is the program, and `commands/` has its commands. `repair/` has those for the runbooks.
+The other files contain the options and the output that the commands share.
 """

@@ -24,6 +24,9 @@ from raftify.cli.format import Decoders, MachineDecoder
 from raftify.cli.options import EPILOG
 from raftify.cli.output import discard_output
 from raftify.cli.profile import ProfileParser
+from raftify.cli.repair.bug_report import add_bug_report
+from raftify.cli.repair.directory import add_set_aside
+from raftify.cli.repair.new_cluster import add_new_cluster_checks
 from raftify.concurrency.event_loop import tune_interpreter
 from raftify.errors import ConfigError, OutcomeUnknown, RaftifyError, StorageError
 from raftify.errors.logs import logs_json
@@ -116,6 +119,9 @@ def make_parser(prog: str = PROGRAM) -> argparse.ArgumentParser:
     add_quota(commands)
     add_recover(commands)
     add_backup(commands)
+    add_new_cluster_checks(commands)
+    add_set_aside(commands)
+    add_bug_report(commands)
     add_secret(commands)
     add_certs(commands)
     add_serve(commands)

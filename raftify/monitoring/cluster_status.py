@@ -196,6 +196,10 @@ class Observations:
         self._results, self._commits, self._starts = {}, deque(), None
         self._asked, self._failed = {}, {}
 
+    def all_reports(self) -> list[NodeReport]:
+        """Return the latest reports, also those of non-members and of other clusters."""
+        return [result for _, result in self._results.values() if isinstance(result, NodeReport)]
+
     def time_of(self, report: NodeReport) -> float:
         """Return when one of the current reports arrived."""
         return next(time for time, result in self._results.values() if result is report)

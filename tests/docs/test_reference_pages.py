@@ -96,7 +96,7 @@ def test_troubleshooting_quotes_real_messages() -> None:
 
 def arguments_of(line: str) -> list[str]:
     """Return the words of the first command, with values for variables and placeholders."""
-    line = re.sub(r"\$\([^()]*\)|\$\{?\w+\}?", "1", line.replace("$(addresses)", "ADDR"))
+    line = re.sub(r"\$\([^()]*\)|\$\{?\w+\}?", "1", re.sub(r"\$(CLUSTER|all|new)\b", "ADDR", line))
     command = re.split(r"\s(?:[#|&<]|\d?>)|[;)]", line)[0]
     words = re.sub(r"\.\.\.|[]['\"]", "", command).split()
     return [PLACEHOLDERS.get(word, word) for word in words]

@@ -31,6 +31,7 @@ from raftify.cli.output import (
     print_result,
     print_warning,
 )
+from raftify.cli.repair.members import add_member_checks
 from raftify.errors import ConfChangeRejected, RaftifyError
 from raftify.errors.text import printable
 from raftify.raft.client import RaftServiceClient
@@ -62,6 +63,7 @@ def add_member(commands: Commands) -> None:
         "fails if a member reports a problem, such as unreachable members.",
     )
     add_address(listing, timeout=_CHANGE_TIMEOUT)
+    add_member_checks(members)
     _add_new_member_commands(members)
     promote = _add_change(members, "promote", "promote learners to voters", _promote)
     _add_ids(promote)

@@ -4,12 +4,14 @@ from __future__ import annotations
 
 import argparse
 import sys
+from dataclasses import asdict
 from pathlib import Path
 from typing import Final
 
 from raftify.cli.format import Decoders
 from raftify.cli.options import Commands, add_command
 from raftify.cli.output import key_value_table, make_console, print_json, print_result
+from raftify.cli.repair.directory import LogSummary
 from raftify.errors import NotALogDirectory, Rejected
 from raftify.raft.node.start.open_store import open_backend
 from raftify.raft.peers import reachable_address
@@ -18,7 +20,6 @@ from raftify.raft.storage.records.directory import (
     CONFLICT_FILE,
     ROCKSDB_NAME,
     has_log_set_aside,
-    logs_set_aside,
     take_back_log,
 )
 from raftify.raft.storage.records.store import RecordStorage
@@ -58,16 +59,16 @@ def add_recover(commands: Commands) -> None:
     recover.add_argument(
         "--last-entry",
         action="store_true",
-        help="only print the term and index of the last entry and the voters, to compare "
-        "survivors; 0 0 if there is no data. The node may be running",
+        help="only print the term and index of the last entry and the voters, with --json for "
+        "`survivor` and `check-restore`; 0 0 if there is no data. The node may be running",
     )
 
 
 def _recover(arguments: argparse.Namespace, _decoders: Decoders) -> None:
     if arguments.last_entry:
-        term, index, voters = _last_entry(arguments.path)
-        text = " ".join([f"{term} {index}", *voters])
-        print_result({"term": term, "index": index, "voters": voters}, text, raw=arguments.raw)
+        log = LogSummary.of(arguments.path)
+        voters = sorted({voter.address for each in log.voters for voter in each})
+        print_result(asdict(log), " ".join([f"{log.term} {log.index}", *voters]), raw=arguments.raw)
         return
     address = reachable_address("--address", arguments.address) if arguments.address else ""
     storage = _open_storage(arguments.path)
@@ -89,19 +90,6 @@ def _recover(arguments: argparse.Namespace, _decoders: Decoders) -> None:
         f"Node {after['node_id']} is the only member of the new cluster {after['cluster_uid']}. "
         f"Start it at {after['address']}."
     )
-
-
-def _last_entry(path: Path) -> tuple[int, int, list[str]]:
-    """Return the last term, last index and voter addresses of the log that would be recovered."""
-    if not path.exists() or all(child.name == "lost+found" for child in path.iterdir()):
-        return 0, 0, []
-    for directory in (path, *logs_set_aside(path)[-1:]):
-        with LogReader.open(directory) as log:
-            if index := log.last_index:
-                last = next(log.entries(max(index, log.first_index)), log.snapshot.metadata)
-                voters = map(log.membership.address_of, log.membership.conf_state.voters)
-                return last.term, index, sorted(map(str, voters))
-    return 0, 0, []
 
 
 def _open_storage(path: Path) -> RecordStorage:

@@ -34,7 +34,6 @@ exec env -i PATH="$PATH" MACHINE="$PWD" PIP_NO_INDEX=1 PIP_COMPILE=0 \\
 _RUNUSER = '[ "$1 $2 $3" = "-u raftify --" ] && shift 3 && exec "$@"'
 _NEW_DISK = "mount -t tmpfs -o size=200m disk /var/lib/raftify"
 _STATE = "ls -i /var/lib/raftify; cat /etc/raftify/*.env; ls -L /proc/$(cat /etc/*.pid)/exe"
-_STOPPED = "STOPPED: the runbook is not complete\n"
 
 
 def sections(page: str) -> dict[str, str]:
@@ -77,20 +76,23 @@ class Cluster:
             machine.run(_NEW_DISK)
         site.publish({machine.ip: [name] for name, machine in site.machines.items()})
 
-    def shell(self, commands: str, code: int = 0) -> str:
-        before = script("Before each runbook", NODES=" ".join(self.nodes))
+    def shell(self, commands: str, code: int = 0, nodes: str = "") -> str:
+        before = script("Before each runbook", NODES=nodes or " ".join(self.nodes))
         return self.site.operator.run(before + commands, code=code)
 
-    def confirmed(self, title: str, **variables: str) -> str:
-        return self.shell("exec <<< yes\n" + script(title, 0, **variables))
+    def runs(self, commands: str, nodes: str = "") -> str:
+        output = self.shell(commands, nodes=nodes)
+        assert output.endswith("\nDONE\n")
+        return output
 
     def refuses(self, title: str, reason: str, before: str = "", **variables: str) -> None:
         """Check that a runbook stops, and changes no process, directory or setting."""
         state = f"for h in {' '.join(self.site.machines)}; do ssh $h '{_STATE}'; done; true"
         expected = self.shell(state)
-        output = self.shell(f"{before}\n{script(title, 0, **variables)}", code=1)
-        assert reason in output
-        assert output.splitlines()[-1].startswith(_STOPPED.strip())
+        block = f"{before}\n{script(title, 0, **variables)}[ $? != 0 ]"
+        output = self.shell(block, nodes=variables.get("NODES", ""))
+        assert reason in "\n".join(output.splitlines()[-8:])
+        assert "DONE" not in output
         assert self.shell(state) == expected
 
     def writing(self, *others: str) -> AbstractContextManager[None]:
@@ -145,25 +147,10 @@ def test_each_runbook_is_short_and_has_a_test() -> None:
         assert is_about_jobs or f"test_{title.lower().replace(' ', '_')}" in globals()
 
 
-@pytest.mark.parametrize("name", ["INT", "HUP", "TERM"])
-def test_a_signal_is_not_reported_as_done(name: str) -> None:
-    block = f"(set -eu; begin; {{ kill -{name} $BASHPID; true; }} > /dev/null)"
-    command = ["env", "--default-signal", "bash", "-c", script("Before each runbook") + block]
-    result = subprocess.run(command, capture_output=True, text=True, check=False)
-    assert (result.returncode, result.stdout, result.stderr) == (1, "", _STOPPED)
-
-
-def test_stopped_shows_the_failed_command_in_an_interactive_shell() -> None:
-    block = "check() { test $1 = a; }\n(set -eu; begin; for h in a b c; do check $h; done)\n"
-    result = subprocess.run(
-        ["env", "PS1=", "PS2=", "HISTFILE=", "bash", "--norc", "--noediting", "-i"],
-        input=f"exec 2>&1\n{script('Before each runbook')}{block}",
-        capture_output=True,
-        text=True,
-        check=False,
-        start_new_session=True,
-    )
-    assert result.stdout == f"{_STOPPED.strip()}. Failed: test $1 = a (h=b)\nexit\n"
+def test_no_block_needs_a_shell_function() -> None:
+    blocks = re.findall(r"```sh\n(.*?)```", "\n".join(SECTIONS.values()), re.DOTALL)
+    assert not [block for block in blocks if re.search(r"\w\(\) *{", block)]
+    assert all(block.endswith("echo DONE)\n") for block in blocks if block.startswith("("))
 
 
 def test_connect_a_program(cluster: Cluster) -> None:
@@ -184,14 +171,16 @@ def test_dead_disk(cluster: Cluster) -> None:
     with cluster.writing():
         cluster.lose_disks("node1")
         cluster.shell("ssh node3 systemctl kill -s KILL raftify; ssh node3 shred $DATA/log.mdb")
-        cluster.refuses("Dead disk", "node2 is running. Is it", NODE="node1 node2")
-        cluster.refuses("Dead disk", "offline is unreachable", NODE="node1 offline")
-        assert "run: set_aside node3" in cluster.shell("last_entry node3", code=1)
-        cluster.refuses("Dead disk", "node3 can have the only", "ssh node3 touch $DATA/CONFLICT")
+        cluster.refuses("Dead disk", "node2 '! systemctl is-active", NODE="node1 node2")
+        cluster.refuses("Dead disk", "offline '! systemctl is-active", NODE="node1 offline")
+        cluster.refuses("Dead disk", "can have the only", "ssh node3 touch $DATA/CONFLICT")
         cluster.shell("ssh node3 rm $DATA/CONFLICT")
-        cluster.refuses("Lost majority", "There is a leader", RAFTIFY_ADDRESS="node9:7171")
-        output = cluster.shell(script("Dead disk", NODE="node1 node3"))
-        assert re.search(r"node3: .*/data\.old-\d{8}T\d{6}Z", output)
+        cluster.refuses("Lost majority", "+ ssh node3")  # its log is corrupted
+        cluster.refuses(
+            "Lost majority", "has a leader", NODES="node1 node2", RAFTIFY_ADDRESS="node9:7171"
+        )
+        output = cluster.runs(script("Dead disk", NODE="node1 node3"))
+        assert re.search(r"is now in .*/data\.old-\d{8}T\d{6}Z", output)
     assert {n for n, i in cluster.voters().items() if i != before[n]} == {"node1", "node3"}
 
 
@@ -229,7 +218,7 @@ def test_expired_certificate(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) 
 def test_lost_majority(cluster: Cluster) -> None:
     before = cluster.voters()
     cluster.shell("for h in node1 node2 node3; do ssh $h systemctl stop raftify; done")
-    cluster.refuses("Lost majority", "A majority has its data", "exec <<< yes")
+    cluster.refuses("Lost majority", "a majority has its data")
     cluster.shell(script("Full disk", 1))
     with cluster.writing():
         # With only three nodes, each acknowledged write is on node1. The log of node2 is older.
@@ -238,21 +227,26 @@ def test_lost_majority(cluster: Cluster) -> None:
         cluster.lose_disks("node3", "node4", "node5")
         cluster.shell("ssh node5 systemctl start raftify")
         wait_until(lambda: "a new node" in cluster.shell("! raftify-cli status"), "node5 runs")
-        cluster.refuses("Dead disk", "No leader.", NODE="node2")
-        cluster.refuses("Lost majority", "the log of offline", NODES="offline node2")
-        cluster.refuses("Lost majority", "data of node1 node3 node4 node5 perm", NODES="node2")
-        cluster.confirmed("Lost majority", NODES="node1 node2 node3 node5")
+        cluster.refuses("Dead disk", "no leader answers", NODE="node2")
+        cluster.refuses("Lost majority", "+ ssh offline", NODES="offline node2")
+        cluster.refuses("Lost majority", "node1:7171 has data", NODES="node2")
+        nodes = "node1 node2 node3 node5"
+        cluster.refuses("Lost majority", "no log of node4,", NODES=nodes, LOST="node3 node5")
+        cluster.runs(script("Lost majority"), nodes)
         assert "node4" not in cluster.shell("ssh node1 cat /etc/raftify/cluster.env")
         cluster.shell(script("Dead disk", NODE="node4"))
     assert cluster.voters()["node1"] == before["node1"]
-    assert int(cluster.shell("tail -1 restores.txt")) // 10**9 == cluster.recoveries() > 0
+    recorded = json.loads(cluster.shell("tail -1 restores.txt"))
+    assert recorded["node_term"] // 10**9 == cluster.recoveries() > 0
 
 
 def test_upgrade(cluster: Cluster) -> None:
     before, version = cluster.voters(), cluster.build_wheel("Upgrade")
     with cluster.writing():
-        cluster.refuses("Upgrade", "already run", WHEEL="raftify_py-0.2.0-py3-none-any.whl")
-        cluster.refuses("Upgrade", "Go back", WHEEL="raftify_py-0.0-py3-none-any.whl")
+        cluster.refuses(
+            "Upgrade", "test 0.2.0 '!=' 0.2.0", WHEEL="raftify_py-0.2.0-py3-none-any.whl"
+        )
+        cluster.refuses("Upgrade", "sort -cV", WHEEL="raftify_py-0.0-py3-none-any.whl")
         broken = "raftify_py-9.0-py3-none-any.whl"
         cluster.refuses("Upgrade", "is invalid", f"touch {broken}", WHEEL=broken)
         cluster.shell(script("Upgrade"))
@@ -265,16 +259,17 @@ def test_restore_a_backup(cluster: Cluster) -> None:
     with cluster.writing():
         saved = cluster.site.acknowledged.read_text()
         cluster.shell("raftify-cli backup monday.backup; head -c -1 monday.backup > cut.backup")
-        cut = script("Restore a backup", BACKUP="cut.backup")
-        cluster.shell(f"exec <<< yes\n{cut}[ $? != 0 ] && healthy")
+        cluster.refuses("Restore a backup", "not a valid backup", BACKUP="cut.backup")
         cluster.refuses("Restore a backup", "the cluster has a leader")
-        cluster.refuses("Restore a backup", "must be a number", "exec <<< yes", EARLIER="one")
+        wrong = "raftify-cli secret > wrong; RAFTIFY_SECRET_FILE=wrong"
+        cluster.refuses("Restore a backup", "unknown whether the cluster has a leader", wrong)
     cluster.site.acknowledged.write_text(saved)
     cluster.lose_disks(*cluster.nodes[:4])
+    wait_until(lambda: "no leader" in cluster.shell("! raftify-cli status"), "no leader")
     cluster.shell("ssh node1 'cat /dev/zero > /var/lib/raftify/dump'", code=1)
-    cluster.refuses("Restore a backup", "Cannot restore on node1", "exec <<< yes")
+    cluster.refuses("Restore a backup", "No space left")
     cluster.lose_disks("node1")
-    cluster.confirmed("Restore a backup")
+    cluster.runs(script("Restore a backup"))
     with cluster.writing():
         assert sorted(cluster.voters()) == cluster.nodes
 
@@ -283,11 +278,9 @@ def test_a_second_restore_repeats_no_term(cluster: Cluster) -> None:
     before = cluster.recoveries()
     cluster.shell("raftify-cli backup monday.backup")
     for count in (1, 2):
-        cluster.shell("rm -f restores.txt")  # only the machines have the term
-        cluster.confirmed("Restore a backup")
+        cluster.shell(": > restores.txt")  # only the machines have the term
+        cluster.runs(script("Restore a backup").replace("--history", "--force --history"))
         assert cluster.recoveries() == before + count
-    only_the_file = "NODES= BACKUP=monday.backup EARLIER={}; raise_earlier; echo $EARLIER"
-    assert [cluster.shell(only_the_file.format(n)) for n in (0, 5)] == ["2\n", "5\n"]
 
 
 def test_move_to_new_machines(cluster: Cluster) -> None:
@@ -295,14 +288,10 @@ def test_move_to_new_machines(cluster: Cluster) -> None:
     cluster.shell(script("Install the machines", NEW=" ".join(new)))
     with cluster.writing(*new):
         move = "Move to new machines"
-        cluster.refuses(move, "from 5 to 1 members", TARGET="node6")
         cluster.shell("ssh node2 systemctl kill -s KILL raftify")
-        cluster.refuses(move, "Start the node on node2. If the machine is dead")
-        cluster.shell(re.findall("run: (.*)", cluster.shell(script(move), code=1))[0])
-        cluster.nodes.remove("node2")
-        fault = 'raftify-cli() { [[ $* != *remove*node3 ]] && command raftify-cli "$@"; }\n'
-        cluster.shell(fault + script(move), code=1)
-        assert "Remove: node3 node4 node5\n" in cluster.confirmed(move)
+        fault = 'ssh() { [[ $* != node1*disable* ]] && command ssh "$@"; }\n'
+        assert "DONE" not in cluster.shell(fault + script(move), code=1)
+        assert "node3 is not a member" in cluster.runs(script(move))
         for node in cluster.nodes:
             cluster.site.machines[node].run("systemctl is-active raftify", code=3)
         cluster.nodes = new
@@ -310,5 +299,5 @@ def test_move_to_new_machines(cluster: Cluster) -> None:
         cluster.shell(script("Dead disk", NODE="node6"))
         assert set(cluster.voters()) == set(new)
         target = " ".join([*new, "node1"])
-        cluster.refuses(move, "run: set_aside node1", TARGET=target)
-        cluster.shell("set_aside node1\n" + script(move, TARGET=target))
+        cluster.refuses(move, "+ ssh node1 'systemctl is-active", TARGET=target, OLD="")
+        cluster.runs("ssh node1 $CLI set-aside $DATA\n" + script(move, TARGET=target, OLD=""))

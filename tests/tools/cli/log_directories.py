@@ -2,8 +2,11 @@
 
 from __future__ import annotations
 
+import zlib
+from dataclasses import replace
+from hashlib import sha256
 from pathlib import Path
-from typing import Protocol
+from typing import Any, Protocol
 
 from raftify.core.membership.confchange_codec import encode_conf_change_v2
 from raftify.core.types import (
@@ -17,9 +20,10 @@ from raftify.core.types import (
 from raftify.raft.config import Config
 from raftify.raft.peers import Membership, Peer, Peers
 from raftify.raft.storage import LmdbStorage
+from raftify.raft.storage.history.backup_file import BackupHeader, encode_backup_entries
 from raftify.raft.storage.interface import StoreIdentity, WriteBatch
 from raftify.raft.storage.records.store import RecordStorage
-from raftify.raft.wire.records import ReserveId, encode_command, encode_peers
+from raftify.raft.wire.records import ReserveId, SnapshotDescriptor, encode_command, encode_peers
 
 ADDRESS = "127.0.0.1:60061"
 CONFIG = Config(lmdb_map_size=1 << 30)
@@ -76,4 +80,27 @@ def create_long_log(path: Path, count: int) -> None:
     entries = [Entry(term=2, index=i, data=b"proposal %d" % i) for i in range(2, count + 2)]
     for start in range(0, count, 1000):
         storage.write(WriteBatch(entries=entries[start : start + 1000]))
+    storage.close()
+
+
+ADDRESSES = {1: "127.0.0.1:7171", 2: "127.0.0.1:7172", 3: "127.0.0.1:7173"}
+
+
+def sample(uid: str = "old", *, index: int = 6, term: int = 3, **fields: Any) -> bytes:
+    """Return a backup with one entry. `fields` are those of the membership."""
+    membership = Membership.of(Peers({1: "a:1", 2: "b:1"}), index=1, cluster_uid=uid)
+    snapshot = SnapshotDescriptor("file", 5, zlib.crc32(b"state"), replace(membership, **fields))
+    data = BackupHeader("shop", 1, 3, 1_800_000_000, False, index, index - 1, 2, snapshot).encode()
+    data += encode_backup_entries([Entry(term=term, index=index, data=b"entry")]) + b"state"
+    return data + sha256(data).digest()
+
+
+def create_survivor(path: Path, *create: OpenStorage, term: int = 3) -> None:
+    """Create the log of node 1 of 3. The last 3 of 6 entries are not known to be committed."""
+    storage = open_storage(path, *create)
+    peers = [Peer(i, address, name=f"machine-{i}") for i, address in ADDRESSES.items()]
+    membership = Membership.of(Peers(peers), index=1, cluster_uid="old")
+    storage.initialize(StoreIdentity("shop", 1, "cafe0123"), membership)
+    storage.write(WriteBatch(entries=sample_entries(), hard_state=HardState(term, 2, 4)))
+    storage.save_peer_store_id(2, "beef4567")
     storage.close()

@@ -7,10 +7,7 @@ import itertools
 import os
 import signal
 import threading
-import zlib
 from collections.abc import Callable
-from dataclasses import replace
-from hashlib import sha256
 from pathlib import Path
 from typing import Any
 from unittest.mock import AsyncMock, patch
@@ -20,7 +17,6 @@ import pytest
 from raftify.cli.commands.backup import _delete_old
 from raftify.cli.main import main
 from raftify.cli.output import ProgressReport
-from raftify.core.types import Entry
 from raftify.errors import (
     Compacted,
     ConfigError,
@@ -29,24 +25,13 @@ from raftify.errors import (
     StorageCorrupted,
 )
 from raftify.raft.node.start.open_store import open_backend
-from raftify.raft.peers import Membership, Peers
 from raftify.raft.storage.history.backup_file import (
-    BackupHeader,
-    encode_backup_entries,
     read_backup,
 )
-from raftify.raft.wire.records import BackupChunk, SnapshotDescriptor
+from raftify.raft.wire.records import BackupChunk
+from tests.tools.cli.log_directories import sample
 
 Capture = pytest.CaptureFixture[str]
-
-
-def sample(uid: str = "old", *, index: int = 6, term: int = 3, **fields: Any) -> bytes:
-    """Return a backup with one entry. `fields` are those of the membership."""
-    membership = Membership.of(Peers({1: "a:1", 2: "b:1"}), index=1, cluster_uid=uid)
-    snapshot = SnapshotDescriptor("file", 5, zlib.crc32(b"state"), replace(membership, **fields))
-    data = BackupHeader("shop", 1, 3, 1_800_000_000, False, index, index - 1, 2, snapshot).encode()
-    data += encode_backup_entries([Entry(term=term, index=index, data=b"entry")]) + b"state"
-    return data + sha256(data).digest()
 
 
 def whole(data: bytes) -> BackupChunk:

@@ -8,6 +8,7 @@ import pytest
 
 from raftify import Peer, Peers
 from raftify.cli.main import EXIT_FAILED, EXIT_OK, EXIT_USAGE, main
+from raftify.errors import ConfChangeRejected
 from tests.support.cli_process import CliProcess
 from tests.support.local_cluster import LocalCluster
 from tests.support.ports import free_address
@@ -85,6 +86,20 @@ async def test_commands_accept_and_show_machine_names(tmp_path: Path, cli: CliPr
         await cluster.stop(nodes[1])
         moved = await cli.run_json("member", "update", address, "b=127.0.0.9")
         assert moved["peers"]["10"]["address"] == "127.0.0.9:7171"
+
+
+async def test_replace_a_member_and_write_a_bug_report(tmp_path: Path, cli: CliProcess) -> None:
+    async with LocalCluster(tmp_path) as cluster:
+        await cluster.grow_to(3)
+        old, one, two = cluster.nodes.values()
+        await cli.run_json("member", "can-stop", one.address, old.id, "--wait=30")
+        await cli.run_json("bug-report", one.address, tmp_path / "report")
+        assert (tmp_path / "report").read_text().count("thread MainThread:") == 3
+        stale = old.raft.metrics().membership.index - 1
+        with pytest.raises(ConfChangeRejected, match="changed meanwhile"):
+            await one.raft.change_config(remove=[two.id], if_index=stale)
+        command = ("member", "replace", one.address, "--wait=30", "--old", old.id, "--new", one.id)
+        assert (await cli.run_json(*command))["voters"] == sorted([one.address, two.address])
 
 
 async def test_member_list_names_the_problems_of_the_cluster(

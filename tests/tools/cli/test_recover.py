@@ -23,15 +23,16 @@ from raftify.raft.storage.interface import WriteBatch
 from raftify.raft.storage.log_state import MAX_RECOVERED_TERM, RECOVERY_TERM_STEP
 from raftify.raft.storage.records.directory import has_log_set_aside, set_aside_log, take_back_log
 from tests.tools.cli.log_directories import (
+    ADDRESSES,
     OpenStorage,
     create_sample_log,
     create_store,
+    create_survivor,
     open_storage,
     sample_entries,
 )
 
 Capture = pytest.CaptureFixture[str]
-ADDRESSES = {1: "127.0.0.1:7171", 2: "127.0.0.1:7172", 3: "127.0.0.1:7173"}
 
 
 def _rocksdb(path: Path, *arguments: Any) -> Any:
@@ -39,17 +40,6 @@ def _rocksdb(path: Path, *arguments: Any) -> Any:
     from raftify.raft.storage.rocksdb import RocksDbStorage  # noqa: PLC0415 - an extra
 
     return RocksDbStorage.create(path, *arguments)
-
-
-def create_survivor(path: Path, *create: OpenStorage, term: int = 3) -> None:
-    """Create the log of node 1 of 3. The last 3 of 6 entries are not known to be committed."""
-    storage = open_storage(path, *create)
-    peers = [Peer(i, address, name=f"machine-{i}") for i, address in ADDRESSES.items()]
-    membership = Membership.of(Peers(peers), index=1, cluster_uid="old")
-    storage.initialize(StoreIdentity("shop", 1, "cafe0123"), membership)
-    storage.write(WriteBatch(entries=sample_entries(), hard_state=HardState(term, 2, 4)))
-    storage.save_peer_store_id(2, "beef4567")
-    storage.close()
 
 
 def recover_json(capture: Capture, path: Path, *arguments: str) -> dict[str, Any]:

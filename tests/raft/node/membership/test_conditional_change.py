@@ -7,9 +7,16 @@ import asyncio
 import pytest
 
 from raftify.errors import ConfChangeRejected
-from raftify.testing.simulation import SimulatedCluster
-from tests.raft.node.membership.test_active_quorum import others
+from raftify.testing.simulation import SimulatedCluster, SimulatedNode
 from tests.support.simulation import simulated
+
+
+async def others(cluster: SimulatedCluster) -> tuple[SimulatedNode, list[SimulatedNode]]:
+    """Return the leader and the other nodes, sorted by id."""
+    await cluster.wait_applied()
+    leader = await cluster.leader()
+    rest = [node for node in cluster.running() if node is not leader]
+    return leader, sorted(rest, key=lambda node: node.id)
 
 
 @simulated()

@@ -1,0 +1,93 @@
+"""`raftify-cli bug-report`: the state of all members in one file, without user data."""
+
+from __future__ import annotations
+
+import argparse
+import asyncio
+import json
+import platform
+from dataclasses import asdict, replace
+from datetime import UTC, datetime
+from pathlib import Path
+from typing import Final
+
+from raftify.cli.format import Decoders
+from raftify.cli.options import Commands, add_address, add_command, client_config, open_poller
+from raftify.cli.output import print_result, print_warning
+from raftify.errors import ConfigError, RaftifyError
+from raftify.raft.transport.outgoing.remote_node import GrpcRemoteNode
+from raftify.raft.wire.report import NodeReport
+from raftify.version import VERSION
+
+#: The problems that raftify describes itself. The texts of a state machine can quote its data.
+_OWN_KINDS: Final = ("leader", "event loop", "disk", "storage quota")
+_OMITTED: Final = "(text omitted)"
+
+
+def add_bug_report(commands: Commands) -> None:
+    command = add_command(
+        commands,
+        "bug-report",
+        "save the status, and the reports, events and stacks of all members to a file",
+        _bug_report,
+        details="The file has names and addresses of machines, but no user data and no secret.",
+    )
+    add_address(command, timeout=5)
+    command.add_argument("path", type=Path, metavar="FILE", help="a new file for the JSON")
+
+
+def _without_user_data(report: NodeReport) -> NodeReport:
+    problems = tuple(
+        p if p.kind in _OWN_KINDS or p.kind.startswith("node ") else replace(p, text=_OMITTED)
+        for p in report.problems
+    )
+    return replace(report, problems=problems, failure=report.failure and _OMITTED, last_entries=())
+
+
+async def _stacks(arguments: argparse.Namespace, address: str) -> list[str]:
+    node = GrpcRemoteNode(address, client_config(arguments), cluster_id=arguments.cluster_id)
+    try:
+        return (await node.read_stacks(timeout=arguments.timeout)).splitlines()
+    except RaftifyError as error:
+        print_warning(f"the stacks of {address} are missing: {error}")
+        return [f"error: {error}"]
+    finally:
+        await node.close()
+
+
+async def _collect(arguments: argparse.Namespace) -> dict[str, object]:
+    from raftify.monitoring.cluster_status import Observations  # noqa: PLC0415 - a slow import
+
+    class Filtered(Observations):
+        """The status quotes the reports, so they are filtered before it is derived."""
+
+        def record(
+            self, address: str, result: NodeReport | RaftifyError, now: float, duration: float = 0.0
+        ) -> None:
+            if isinstance(result, NodeReport):
+                result = _without_user_data(result)
+            super().record(address, result, now, duration)
+
+    poller = open_poller(arguments, arguments.addresses, arguments.timeout)
+    observed = poller.observations = Filtered(poller.observations.seeds, arguments.cluster_id)
+    async with poller:
+        status = await poller.status()
+    now, reports = asyncio.get_running_loop().time(), observed.all_reports()
+    addresses = sorted(observed.addresses())
+    stacks = await asyncio.gather(*(_stacks(arguments, address) for address in addresses))
+    return {
+        "created": datetime.now(UTC).isoformat(),
+        "cli": {"version": VERSION, "python": platform.python_version()},
+        "status": asdict(status),
+        "events": [{"seconds": now - t, "kind": k, "text": x} for t, k, x in observed.events()],
+        "reports": [report.as_dict() for report in reports],
+        "stacks": dict(zip(addresses, stacks, strict=True)),
+    }
+
+
+def _bug_report(arguments: argparse.Namespace, _decoders: Decoders) -> None:
+    path: Path = arguments.path
+    if path.exists():
+        raise ConfigError(f"{path} exists: use another name")
+    path.write_text(json.dumps(asyncio.run(_collect(arguments)), indent=1) + "\n")
+    print_result({"path": str(path)}, f"Saved {path}", raw=arguments.raw)

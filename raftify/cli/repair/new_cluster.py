@@ -1,0 +1,204 @@
+"""`survivor` and `check-restore`: the checks before `recover` and `restore` replace a cluster.
+
+They read one file for each machine, so they work with any tool for remote commands.
+"""
+
+from __future__ import annotations
+
+import argparse
+import asyncio
+from collections.abc import Iterable, Mapping, Sequence
+from pathlib import Path
+
+from raftify.cli.format import Decoders
+from raftify.cli.options import Commands, add_address, add_command, log_index, open_poller
+from raftify.cli.output import ProgressReport, print_result, print_warning
+from raftify.cli.repair.directory import LogSummary, Voter, voter_sets
+from raftify.errors import ConfigError, Rejected
+from raftify.raft.storage.history.backup_file import read_backup
+from raftify.raft.storage.log_state import MAX_RECOVERED_TERM, RECOVERY_TERM_STEP
+from raftify.raft.wire.report import NodeReport
+
+#: By the name of the machine.
+Logs = Mapping[str, LogSummary]
+
+
+def add_new_cluster_checks(commands: Commands) -> None:
+    survivor = add_command(
+        commands,
+        "survivor",
+        "print the machine on which `recover` loses the fewest writes",
+        _survivor,
+        details="It fails unless the cluster has no leader and --lost names a majority.",
+    )
+    add_address(survivor, timeout=5)
+    _add_logs(survivor)
+    survivor.add_argument(
+        "--lost",
+        nargs="*",
+        default=[],
+        metavar="NAME",
+        help="all voters whose data is permanently lost",
+    )
+    restore = add_command(
+        commands,
+        "check-restore",
+        "check that a backup can replace the cluster, and print --earlier-restores",
+        _check_restore,
+        details="It fails if the cluster has a leader, or if that is unknown.",
+    )
+    add_address(restore, timeout=5)
+    add = restore.add_argument
+    add("path", type=Path, metavar="FILE", help="a file that `backup` has written")
+    _add_logs(restore)
+    add(
+        "--history",
+        type=Path,
+        required=True,
+        metavar="FILE",
+        help="a line of `recover --last-entry --json` for each earlier restore and recovery",
+    )
+    add("--at-least", type=log_index, default=0, metavar="N", help="if the history is incomplete")
+    add("--force", action="store_true", help="also replace a cluster that may have a leader")
+
+
+def _add_logs(parser: argparse.ArgumentParser) -> None:
+    parser.add_argument(
+        "logs",
+        type=Path,
+        nargs="+",
+        metavar="LOG",
+        help="a file with the name of a machine and its output of `recover --last-entry --json`",
+    )
+
+
+def _read_logs(paths: Sequence[Path]) -> Logs:
+    logs = {path.name: LogSummary.decode(path.read_bytes(), path) for path in paths}
+    if len(logs) < len(paths):
+        raise ConfigError("two files have the same name: name each one after its machine")
+    return logs
+
+
+def _newest(logs: Logs) -> str:
+    return max(logs, key=lambda name: (logs[name].term, logs[name].index))
+
+
+def _ask(arguments: argparse.Namespace, others: Iterable[str] = ()) -> list[NodeReport]:
+    """Return the reports of all nodes with data that answer, also those of several clusters.
+
+    A working cluster has no leader during an election, so this waits `--timeout` for one.
+    """
+
+    async def ask() -> list[NodeReport]:
+        addresses, now = [*arguments.addresses, *others], asyncio.get_running_loop().time
+        async with open_poller(arguments, [*dict.fromkeys(addresses)], arguments.timeout) as poller:
+            await poller.status()
+            deadline = now() + arguments.timeout
+            while True:
+                reports = [r for r in poller.observations.all_reports() if r.last_index]
+                if not reports or any(r.leader_id for r in reports) or now() >= deadline:
+                    return reports
+                await asyncio.sleep(0.1)
+
+    return asyncio.run(ask())
+
+
+def _is_named(voter: Voter, names: Iterable[str]) -> bool:
+    return not {voter.name, voter.address, voter.address.rpartition(":")[0]}.isdisjoint(names)
+
+
+def _names(voters: Iterable[Voter]) -> str:
+    return " ".join(sorted({voter.name for voter in voters}))
+
+
+def _check_no_leader(logs: Logs, reports: Sequence[NodeReport]) -> None:
+    """Raise Rejected if a node knows a leader, or if a running node has not said that."""
+    for report in reports:
+        if report.leader_id:
+            peer = report.membership.peers.get(report.leader_id)
+            name = peer.machine_name if peer else f"node {report.leader_id}"
+            raise Rejected(f"the cluster has a leader, {name}")
+    answering = {report.node_id for report in reports}
+    if silent := [n for n, log in logs.items() if log.is_running and log.node_id not in answering]:
+        raise Rejected(
+            f"it is unknown whether the cluster has a leader: the node runs on {' '.join(silent)}, "
+            "but does not answer this machine. Check ADDR, the secret and the network, or stop it"
+        )
+
+
+def _survivor(arguments: argparse.Namespace, _decoders: Decoders) -> None:
+    logs = _read_logs(arguments.logs)
+    best = _newest(logs)
+    newest, with_data = logs[best], {name: log for name, log in logs.items() if log.index}
+    if not with_data:
+        raise Rejected("no machine has data: mount the disks, or restore a backup")
+    if others := [n for n, log in with_data.items() if log.cluster_uid != newest.cluster_uid]:
+        raise Rejected(
+            f"{best} and {' '.join(others)} have logs of different clusters. If `recover` has "
+            "already run, start that node. Otherwise pass only the files of one cluster"
+        )
+    voters = [voter for each in newest.voters for voter in each]
+    reports = _ask(arguments, (voter.address for voter in voters))
+    _check_no_leader(logs, reports)
+    compared = {log.node_id for log in with_data.values()}
+    if omitted := [report.address for report in reports if report.node_id not in compared]:
+        raise Rejected(
+            f"the node at {', '.join(omitted)} has data, which may be newer: add its LOG"
+        )
+    lost = [voter for voter in voters if voter.node_id not in compared]
+    if all(2 * sum(voter in lost for voter in each) < len(each) for each in newest.voters):
+        raise Rejected("a majority has its data: start the nodes, check the secret and the network")
+    if unknown := [voter for voter in lost if not _is_named(voter, arguments.lost)]:
+        raise Rejected(
+            f"there is no log of {_names(unknown)}, which may have newer writes. If the data is "
+            "permanently lost, and not only unmounted or unreachable, name these machines in --lost"
+        )
+    values = {"name": best, "term": newest.term, "index": newest.index}
+    print_result(values, best, raw=arguments.raw)
+
+
+def _check_restore(arguments: argparse.Namespace, _decoders: Decoders) -> None:
+    logs, history = _read_logs(arguments.logs), _read_history(arguments.history)
+    with ProgressReport() as progress:
+        header = read_backup(arguments.path, progress.step("verifying")).header
+    reports = _ask(arguments)
+    try:
+        _check_no_leader(logs, reports)
+        sets = logs[_newest(logs)].voters or voter_sets(header.snapshot.membership)
+        _check_majority_is_known(sets, logs, reports)
+    except Rejected as error:
+        if not arguments.force:
+            raise Rejected(
+                f"{error}. To discard all writes after the backup, add --force"
+            ) from None
+        print_warning(str(error))
+    terms = [report.term for report in reports]
+    terms += [term for log in (*logs.values(), *history) for term in (log.term, log.node_term)]
+    # Only an attack leads to a higher term, and no restore could exceed it.
+    highest = max((term for term in terms if term <= MAX_RECOVERED_TERM), default=0)
+    found = highest // RECOVERY_TERM_STEP - header.term // RECOVERY_TERM_STEP
+    count = max(found, arguments.at_least)
+    print_result({"earlier_restores": count}, str(count), raw=arguments.raw)
+
+
+def _read_history(path: Path) -> list[LogSummary]:
+    if not path.exists():
+        raise Rejected(
+            f"{path} is missing, so the earlier restores are unknown: create it empty, and pass "
+            "the number of restores and recoveries since the backup as --at-least"
+        )
+    return [LogSummary.decode(line, path) for line in path.read_bytes().splitlines()]
+
+
+def _check_majority_is_known(
+    sets: Sequence[Sequence[Voter]], logs: Logs, reports: Sequence[NodeReport]
+) -> None:
+    """Raise Rejected if the voters without a log and a report could have elected a leader."""
+    known = {log.node_id for log in logs.values()} | {report.node_id for report in reports}
+    for voters in sets:
+        unknown = [v for v in voters if v.node_id not in known and not _is_named(v, logs)]
+        if 2 * len(unknown) > len(voters):
+            raise Rejected(
+                "it is unknown whether the cluster has a leader: there is no LOG and no answer of "
+                f"{_names(unknown)}"
+            )

@@ -1,0 +1,234 @@
+"""The checks before a repair, and the bug report, with constructed nodes (issue 32)."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+from collections.abc import Callable, Coroutine, Iterator
+from contextlib import closing
+from dataclasses import asdict, replace
+from pathlib import Path
+from typing import Any
+from unittest.mock import AsyncMock, patch
+
+import pytest
+
+from raftify.cli.main import main
+from raftify.cli.repair.directory import LogSummary, Voter
+from raftify.concurrency.stacks import format_stacks
+from raftify.errors import PeerUnreachable
+from raftify.raft.wire.report import NodeReport
+from raftify.testing.simulation.loop import SimulatedLoop
+from tests.support.reports import event, report
+from tests.tools.cli.log_directories import create_survivor, open_storage, sample
+
+Nodes = dict[str, NodeReport]
+Run = Callable[..., tuple[int, str]]
+PEERS = {i: {"address": f"{name}:1", "name": name} for i, name in enumerate("abc", 1)}
+MEMBERS = {"index": 7, "voters": [1, 2, 3], "peers": PEERS}
+VOTERS = [Voter(i, name, f"{name}:1") for i, name in enumerate("abc", 1)]
+EMPTY = LogSummary()
+
+
+def node(i: int, **changes: object) -> Nodes:
+    address = PEERS[i]["address"]
+    values = {"membership": MEMBERS, "address": address, "last_contact_seconds": {2: 0, 3: 0}}
+    return {address: report(i, **(values | changes))}
+
+
+def log(i: int, **changes: Any) -> LogSummary:
+    return replace(LogSummary(2, 9, 2, i, "old", voters=[VOTERS]), **changes)
+
+
+HEALTHY = node(1) | node(2) | node(3)
+
+
+@pytest.fixture
+def run(
+    capsys: pytest.CaptureFixture[str], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> Iterator[Run]:
+    """Runs a command in virtual time. Only the given nodes answer. Keywords become LOG files."""
+    monkeypatch.chdir(tmp_path)
+
+    def run_simulated(coroutine: Coroutine[Any, Any, Any]) -> Any:
+        with closing(SimulatedLoop()) as loop:
+            return loop.run_until_complete(coroutine)
+
+    def run(command: str, nodes: Nodes, **logs: LogSummary) -> tuple[int, str]:
+        def connect(address: str, *_: object) -> AsyncMock:
+            def inspect(**_: object) -> NodeReport:
+                if address not in nodes:
+                    raise PeerUnreachable("refused")
+                return replace(nodes[address])
+
+            return AsyncMock(inspect=AsyncMock(side_effect=inspect))
+
+        for name, summary in logs.items():
+            Path(name).write_text(json.dumps(asdict(summary)))
+        with patch("raftify.monitoring.poller.connect", connect):
+            code = main(command.replace("LOGS", " ".join(logs)).split())
+        return code, "".join(capsys.readouterr())
+
+    with patch("asyncio.run", run_simulated):
+        yield run
+
+
+@pytest.mark.parametrize(
+    ("nodes", "names", "message"),
+    [
+        (HEALTHY, "a", ""),
+        (node(1) | node(2), "c", ""),
+        (node(1) | node(2), "3 gone --ignore-missing", ""),
+        (HEALTHY, "typo", "not a member: typo"),
+        (HEALTHY, "b c", "2 voters are needed, and 1 would work"),
+        (node(1) | node(2), "b", "c does not answer this machine"),
+        ({}, "b", "no leader answers"),
+        (node(2) | node(3), "a", "no leader answers"),
+        (HEALTHY | node(3, applied=8), "b", "c is behind"),
+        (HEALTHY | node(3, leader_id=0), "b", "c has no contact"),
+        (HEALTHY | node(1, last_contact_seconds={3: 60}), "b", "c has no contact"),
+        (HEALTHY | node(3, running_state="stopping"), "b", "c is stopping"),
+        (HEALTHY | node(3, problems=[event("disk", 20)]), "b", "c has a problem with its disk"),
+        (HEALTHY | node(1, membership=MEMBERS | {"voters": [1, 2]}), "b", "2 voters are needed"),
+        (HEALTHY | node(1, membership=MEMBERS | {"voters_outgoing": [2]}), "b", "not finished"),
+    ],
+)
+def test_can_stop(run: Run, nodes: Nodes, names: str, message: str) -> None:
+    code, output = run(f"member can-stop a:1,b:1 {names}", nodes)
+    assert code == bool(message)
+    assert (message or "a majority works without") in output
+
+
+def test_replace_removes_only_from_the_membership_that_it_has_checked(run: Run) -> None:
+    client = AsyncMock()
+    change = client.__aenter__.return_value.change_config
+    change.return_value = HEALTHY["a:1"].membership
+    with patch("raftify.cli.repair.members.open_client", return_value=client):
+        for nodes, new in ((HEALTHY, "d"), (HEALTHY | node(3, applied=1), "c")):
+            code, output = run(f"member replace a:1 --old b --new {new}", nodes)
+            assert (code, f"not yet a working voter: {new}" in output) == (1, True)
+        assert run("member replace a:1 --old b --new 2", HEALTHY)[0] == 1
+        assert run("member replace a:1 --old b --new a", node(1) | node(2))[0] == 1
+        assert run("member replace a:1 --old gone --new c", HEALTHY)[0] == 0
+        change.assert_not_called()
+        assert run("member replace a:1 --old b --new c", node(1) | node(3))[0] == 0
+    change.assert_called_once_with(remove=[2], if_index=7, timeout=5)
+
+
+def test_the_survivor_has_the_highest_term_and_then_the_highest_index(run: Run) -> None:
+    five = [[*VOTERS, Voter(4, "d", "d:1"), Voter(5, "e:1", "e:1")]]
+    a, command = log(1, node_term=8, voters=five), "survivor a:1 LOGS --lost c d e"
+    assert run(command, {}, a=a, b=log(2, term=3, index=5, voters=five)) == (0, "b\n")
+    assert run(command, {}, b=log(2, index=8, voters=five), a=a, c=EMPTY) == (0, "a\n")
+
+
+@pytest.mark.parametrize(
+    ("nodes", "logs", "message"),
+    [
+        (node(1, role="follower", leader_id=0), {"a": log(1, is_running=True)}, ""),
+        ({}, {"a": log(1, voters=[VOTERS[:1], VOTERS])}, ""),
+        ({}, {"a": log(1, is_running=True)}, "unknown whether the cluster has a leader"),
+        (node(2, leader_id=3), {"a": log(1)}, "has a leader, c"),
+        (node(2, leader_id=0), {"a": log(1)}, "the node at b:1 has data"),
+        ({}, {"a": log(1), "b": log(2)}, "a majority has its data"),
+        ({}, {"a": EMPTY, "b": log(2)}, "no log of a,"),
+        ({}, {"a": EMPTY}, "no machine has data"),
+        ({}, {"a": log(1), "b": log(2, cluster_uid="new")}, "different clusters"),
+    ],
+)
+def test_survivor(run: Run, nodes: Nodes, logs: dict[str, LogSummary], message: str) -> None:
+    code, output = run("survivor a:1 LOGS --lost b c", nodes, **logs)
+    assert (code == 1 and message in output) if message else (code, output) == (0, "a\n")
+
+
+@pytest.mark.parametrize("content", ["", "0 0", "{}", "[]", '{"term": 0, "index": 0}'])
+def test_a_failed_remote_command_is_not_an_empty_disk(run: Run, content: str) -> None:
+    Path("b").write_text(content)
+    code, output = run("survivor a:1 b LOGS --lost b c", {}, a=log(1))
+    assert (code, "this log is unknown" in output) == (1, True)
+
+
+RESTORE = "check-restore a:1 backup LOGS --history history"
+
+
+@pytest.mark.parametrize(
+    ("nodes", "logs", "message"),
+    [
+        (node(2), {"a": log(1)}, "has a leader, a"),
+        # Only the operator's machine cannot reach the cluster.
+        ({}, {"a": log(1, is_running=True), "b": log(2), "c": log(3)}, "unknown whether"),
+        ({}, {"a": log(1)}, "no answer of b c"),
+        ({}, {"other": EMPTY}, "no answer of a:1 b:1"),
+    ],
+)
+def test_a_restore_needs_force_unless_there_is_certainly_no_leader(
+    run: Run, nodes: Nodes, logs: dict[str, LogSummary], message: str
+) -> None:
+    Path("backup").write_bytes(sample())
+    Path("history").touch()
+    command = RESTORE.replace("a:1", "b:1")
+    code, output = run(command, nodes, **logs)
+    assert (code, message in output) == (1, True)
+    code, output = run(f"{command} --force", nodes, **logs)
+    assert (code, output[:10], message in output) == (0, "0\nwarning:", True)
+
+
+def test_an_election_is_not_a_cluster_without_a_leader(run: Run) -> None:
+    class Electing(dict[str, NodeReport]):
+        def __getitem__(self, address: str) -> NodeReport:
+            leader_id = 3 if asyncio.get_running_loop().time() > 3 else 0
+            return replace(super().__getitem__(address), leader_id=leader_id)
+
+    code, output = run("survivor b:1 LOGS --lost a c", Electing(node(2)), b=log(2))
+    assert (code, "has a leader" in output) == (1, True)
+
+
+def test_a_restore_exceeds_all_known_terms(run: Run) -> None:
+    Path("backup").write_bytes(sample())
+    assert "earlier restores are unknown" in run(f"{RESTORE} --force", {}, a=EMPTY, b=EMPTY)[1]
+    Path("history").touch()
+    assert run(RESTORE, {}, a=EMPTY, b=EMPTY) == (0, "0\n")
+    assert run(RESTORE, {}, a=log(1, node_term=10**9 + 3), b=EMPTY) == (0, "1\n")
+    assert run(RESTORE, {}, a=log(1, node_term=2**64 - 1), b=EMPTY) == (0, "0\n")
+    waiting = node(1, role="follower", leader_id=0, term=2 * 10**9)
+    assert run(RESTORE, waiting, b=EMPTY) == (0, "2\n")
+    Path("history").write_text(json.dumps(asdict(log(1, node_term=3 * 10**9))) + "\n")
+    assert run(f"{RESTORE} --at-least 1", {}, a=EMPTY, b=EMPTY) == (0, "3\n")
+    assert run(f"{RESTORE} --at-least 5", {}, a=EMPTY, b=EMPTY) == (0, "5\n")
+
+
+def test_only_the_data_of_a_stopped_node_is_set_aside(run: Run, tmp_path: Path) -> None:
+    data, command = tmp_path / "data", "set-aside data"
+    assert run(command, {}) == (0, f"{data} has no data\n")
+    create_survivor(data)
+    assert "not the data directory" in run("set-aside .", {})[1]
+    storage = open_storage(data)
+    assert "already open" in run(f"{command} --force", {})[1]
+    storage.close()
+    line = run("recover data --last-entry --json", {})[1]
+    assert LogSummary.decode(line.encode(), data) == LogSummary.of(data)
+    (data / "CONFLICT").touch()
+    assert "the only copy" in run(command, {})[1]
+    (data / "log.mdb").write_text("corrupted")
+    assert run(f"{command} --force", {})[0] == 0
+    (moved,) = tmp_path.iterdir()
+    assert (moved.name[:9], (moved / "log.mdb").read_text()) == ("data.old-", "corrupted")
+
+
+def test_a_bug_report_has_no_user_data(run: Run) -> None:
+    async def read_stacks(**_: object) -> str:
+        asyncio.current_task().set_name("private")  # type: ignore[union-attr]  # it runs in one
+        return format_stacks()
+
+    problems = [event("state machine", 1, "private"), event("disk", 1, "slow disk")]
+    nodes = node(1, events=[event("election", 5)]) | node(2, problems=problems, failure="private")
+    remote = AsyncMock(read_stacks=read_stacks)
+    with patch("raftify.cli.repair.bug_report.GrpcRemoteNode", return_value=remote):
+        assert run("bug-report a:1 file", nodes) == (0, "Saved file\n")
+    assert run("bug-report a:1 file", nodes)[0] == 2
+    text = Path("file").read_text()
+    assert ("private" in text, "slow disk" in text, "refused" in text) == (False, True, True)
+    saved = json.loads(text)
+    assert (len(saved["reports"]), saved["events"][0]["kind"]) == (2, "election")
+    assert "thread MainThread:" in saved["stacks"]["a:1"]
+    assert any(line.endswith(" _collect") for line in saved["stacks"]["a:1"])
