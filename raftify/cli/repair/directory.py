@@ -13,7 +13,7 @@ from typing import NamedTuple
 from raftify.cli.format import Decoders
 from raftify.cli.options import Commands, add_command
 from raftify.cli.output import print_result
-from raftify.errors import ConfigError, NotALogDirectory, Rejected, StorageLocked
+from raftify.errors import ConfigError, NotALogDirectory, Rejected, StorageError, StorageLocked
 from raftify.raft.peers import Membership
 from raftify.raft.storage import LogReader
 from raftify.raft.storage.backend import LOG_NAMES, os_errors, sync_directory
@@ -21,6 +21,7 @@ from raftify.raft.storage.records.directory import (
     CONFLICT_FILE,
     LOCK_FILE,
     DirectoryLock,
+    is_possibly_locked,
     logs_set_aside,
 )
 
@@ -107,6 +108,8 @@ def _is_locked(path: Path) -> bool:
         DirectoryLock(path / LOCK_FILE).release()
     except StorageLocked:
         return True
+    except StorageError:  # for example, a read-only file system
+        return is_possibly_locked(path / LOCK_FILE)
     return False
 
 

@@ -113,6 +113,13 @@ def test_lmdb_in_use_without_write_permission_is_rejected(directory: Path, capsy
         assert main(["describe", "logs", str(directory)]) == EXIT_OK
 
 
+def test_the_last_entry_needs_no_write_permission(directory: Path, capsys: Capture) -> None:
+    """A file system becomes read-only after a disk error, and its log can be the newest."""
+    with without_privileges():
+        code = main(["recover", str(directory), "--last-entry", "--json"])
+    assert (code, '"is_running": false' in capsys.readouterr().out) == (EXIT_OK, True)
+
+
 def test_copy_without_lock_file_needs_no_warning(directory: Path, capsys: Capture) -> None:
     directory.chmod(0o755)
     (directory / "log.mdb-lock").unlink()
