@@ -6,7 +6,6 @@ import argparse
 import asyncio
 import os
 import re
-import shutil
 import signal
 import sys
 import tempfile
@@ -63,6 +62,7 @@ _ATTEMPTS: Final = 3
 _RETRY_SECONDS: Final = 60.0
 #: Bytes between two syncs. A single large one could delay the log of a node on the same disk.
 _SYNC_BYTES: Final = 8 << 20
+_COPY_BYTES: Final = 1 << 16
 _STANDARD_OUTPUT: Final = Path("-")
 _PARTIAL_PREFIX: Final = ".raftify-partial-"
 #: Seconds without a write after which a partial file is regarded as that of a killed process.
@@ -256,7 +256,9 @@ async def _save_to_output(arguments: argparse.Namespace) -> None:
             asyncio.get_running_loop().remove_signal_handler(signal.SIGTERM)
         progress.step("writing")
         try:
-            shutil.copyfileobj(source, sys.stdout.buffer)
+            while data := source.read(_COPY_BYTES):
+                while data:  # with PYTHONUNBUFFERED, a write can be partial, as on a full disk
+                    data = data[sys.stdout.buffer.write(data) :]
             sys.stdout.buffer.flush()
         except BrokenPipeError:  # `main` would return 0
             discard_output()

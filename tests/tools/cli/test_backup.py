@@ -6,6 +6,7 @@ import io
 import itertools
 import os
 import signal
+import sys
 import threading
 from collections.abc import Callable
 from pathlib import Path
@@ -308,8 +309,17 @@ def test_only_a_verified_backup_goes_to_standard_output(
     out, err = capsysbinary.readouterr()
     assert (out, b'"checksum"' in err) == (sample(), True)
     with (
-        patch("shutil.copyfileobj", side_effect=BrokenPipeError),
+        patch("sys.stdout.buffer.write", side_effect=BrokenPipeError),
         patch("raftify.cli.commands.backup.discard_output"),
     ):
         assert backup([GOOD], "-") == 1
     assert [*tmp_path.iterdir()] == []
+
+
+def test_a_partial_write_to_standard_output_is_continued(
+    capsysbinary: pytest.CaptureFixture[bytes],
+) -> None:
+    write = sys.stdout.buffer.write
+    with patch("sys.stdout.buffer.write", lambda data: write(data[:50])):
+        assert backup([GOOD], "-") == 0
+    assert capsysbinary.readouterr().out == sample()
