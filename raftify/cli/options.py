@@ -16,7 +16,7 @@ from raftify.raft.client import RaftServiceClient, create_client
 from raftify.raft.config import Config, TlsConfig
 from raftify.raft.config.protection import with_environment
 from raftify.raft.config.secret import Secret, read_secret_file
-from raftify.raft.peers import Membership
+from raftify.raft.peers import Membership, label_of
 
 if TYPE_CHECKING:
     from raftify.monitoring.poller import ClusterPoller
@@ -253,19 +253,29 @@ def id_or_name(text: str) -> int | str:
     return node_id(text) if not text or text.lstrip("-").isdecimal() else text
 
 
-def ids_of(member: int | str, membership: Membership) -> list[int]:
-    """Return the ids for a result of `id_or_name`. A machine has two while it replaces its disk.
+def find_ids(member: int | str, membership: Membership) -> list[int]:
+    """Return the members with this id, name or address. A machine has two while it replaces a disk.
 
     Raises:
-        ConfChangeRejected: no member has this name.
+        ConfChangeRejected: `member` has several meanings, for example because a name is a number.
     """
+    text, peers = str(member), membership.peers
+    by_id = {i for i in peers if str(i) == text}
+    named = {i for i, p in peers.items() if {text, with_port(text)} & {p.name, p.address}}
+    ids = sorted(by_id | named)
+    if len(ids) > 1 and (by_id or len({peers[i].machine_name for i in ids}) > 1):
+        found = " or ".join(f"{label_of(membership, i)} at {peers[i].address}" for i in ids)
+        raise ConfChangeRejected(f"{text} can be {found}: pass an id or an address that is unique")
+    return ids
+
+
+def ids_of(member: int | str, membership: Membership) -> list[int]:
+    """Do the same as `find_ids`, but keep an unknown id, and reject an unknown name."""
+    if ids := find_ids(member, membership):
+        return ids
     if isinstance(member, int):
         return [member]
-    names = {i: peer.machine_name for i, peer in sorted(membership.peers.items())}
-    for wanted in (member, with_port(member)):
-        if ids := [i for i, name in names.items() if name == wanted]:
-            return ids
-    known = ", ".join(sorted(set(names.values()))) or "none"
+    known = ", ".join(sorted({peer.machine_name for peer in membership.peers.values()})) or "none"
     raise ConfChangeRejected(f"no member has the name {member!r}; the names are: {known}")
 
 

@@ -65,8 +65,11 @@ class ProfileParser(argparse.ArgumentParser):
         except ConfigError as error:
             self.error(printable(str(error)))
         at = self._first_positional(args)
+        if os.environ.get(ADDRESS_VARIABLE) or profile.get("address"):
+            self._check_list_of_members(args[at:])
         if not self._starts_with_address(args[at:]):
             default = self._default_address(profile, args[at:])
+            at = at if at < len(args) else 0  # at the end, a list such as --new would take it
             args = [*args[:at], default.split(",")[0] if single else default, *args[at:]]
         parsed, rest = super().parse_known_args(args, namespace)
         # The options win over the variables, and these over the profile.
@@ -84,13 +87,25 @@ class ProfileParser(argparse.ArgumentParser):
             setattr(parsed, key, getattr(parsed, key) or profile[key])
         return parsed, rest
 
+    def _check_list_of_members(self, args: list[str]) -> None:
+        """Exit if ADDR may be the first member of a list that is dangerous without it."""
+        if not self.get_default("needs_all_members") or not args or "," in args[0]:
+            return
+        following = args[1:][self._first_positional(args[1:]) :]
+        if _ADDRESSES.fullmatch(args[0]) and following and _ADDRESSES.fullmatch(following[0]):
+            self.error(
+                f"{args[0]!r} can be ADDR or a member: pass the members by name or id, or several "
+                "addresses with commas as ADDR"
+            )
+
     def _starts_with_address(self, args: list[str]) -> bool:
         """Return True if the first of `args` is ADDR. Exit if it can also be a name in a list."""
         others = self._get_positional_actions()[1:]
         if not args or not others or _ADDRESSES.fullmatch(args[0]):
             return bool(args)
         is_followed = self._first_positional(args[1:]) < len(args[1:])
-        if not is_followed or args[0].isdecimal() or "=" in args[0]:
+        is_path = "/" in args[0] and ":" not in args[0] and others[0].type is Path
+        if not is_followed or is_path or args[0].isdecimal() or "=" in args[0]:
             return False
         # With a wrong guess, `member remove a b` or `member change a b` would remove the machine a.
         if others[0].nargs in ("+", "*") and not str(others[0].metavar).endswith("=HOST:PORT"):
@@ -127,5 +142,8 @@ class ProfileParser(argparse.ArgumentParser):
             has_value = args[at] in options and options[args[at]].nargs != 0
             if has_value and at + 1 == len(args):
                 self.error(f"argument {args[at]}: expected one argument")
-            at += 2 if has_value else 1
+            is_list = has_value and options[args[at]].nargs in ("+", "*")
+            at += 2 if has_value and not is_list else 1
+            while is_list and at < len(args) and not args[at].startswith("-"):
+                at += 1
         return at

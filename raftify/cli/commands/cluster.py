@@ -32,7 +32,7 @@ from raftify.cli.output import (
     print_warning,
 )
 from raftify.cli.repair.members import add_member_checks
-from raftify.errors import ConfChangeRejected, RaftifyError
+from raftify.errors import ConfChangeRejected, ConfigError, RaftifyError
 from raftify.errors.text import printable
 from raftify.raft.client import RaftServiceClient
 from raftify.raft.peers import ClusterView, InitialRole, Membership, Peer, Peers
@@ -89,6 +89,7 @@ def add_member(commands: Commands) -> None:
     change.add_argument(
         "--retain", action="store_true", help="demote the other voters to learners instead"
     )
+    change.set_defaults(needs_all_members=True)  # for ProfileParser
     _add_force(change)
     update = _add_change(members, "update", "change the addresses of members", _update)
     update.add_argument(
@@ -200,14 +201,18 @@ async def _named(client: RaftServiceClient, text: str) -> str:
 
 async def _id(client: RaftServiceClient, member: int | str) -> int:
     """Return the id for a result of `id_or_name`, or raise ConfChangeRejected."""
-    if isinstance(member, int):
-        return member
     first, *others = ids_of(member, (await client.get_cluster_view()).membership)
     if others:
         raise ConfChangeRejected(
             f"{member} has the ids {[first, *others]} while it replaces its disk: pass one of them"
         )
     return first
+
+
+def _check_unique(members: Sequence[object]) -> None:
+    """Report this mistake before the names are resolved, which needs the cluster."""
+    for each in (each for each in members if members.count(each) > 1):
+        raise ConfigError(f"{each} occurs twice")
 
 
 def _add_ids(parser: argparse.ArgumentParser) -> None:
@@ -351,11 +356,13 @@ async def _block(client: RaftServiceClient, arguments: argparse.Namespace) -> Me
 
 
 async def _change(client: RaftServiceClient, arguments: argparse.Namespace) -> Membership:
+    _check_unique(arguments.members)
     voters = [v if isinstance(v, Peer) else await _id(client, v) for v in arguments.members]
     return await client.change_membership(voters, retain=arguments.retain, force=arguments.force)
 
 
 async def _update(client: RaftServiceClient, arguments: argparse.Namespace) -> Membership:
+    _check_unique([each for each, _ in arguments.members])
     moved = [Peer(await _id(client, each), address) for each, address in arguments.members]
     await client.set_peers(Peers(moved))
     return (await client.get_cluster_view()).membership

@@ -12,6 +12,7 @@ from raftify.cli.options import (
     Commands,
     add_address,
     add_command,
+    find_ids,
     open_client,
     open_poller,
     positive_seconds,
@@ -39,6 +40,7 @@ def add_member_checks(members: Commands) -> None:
         "exit code is also 1 if that is unknown.",
     )
     _add_options(can_stop)
+    can_stop.set_defaults(needs_all_members=True)  # for ProfileParser
     can_stop.add_argument("names", nargs="+", metavar="NAME", help="machine name or id")
     can_stop.add_argument(
         "--ignore-missing", action="store_true", help="accept names that no member has"
@@ -67,9 +69,7 @@ def _add_options(parser: argparse.ArgumentParser) -> None:
 
 
 def _ids(membership: Membership, names: Iterable[str]) -> set[int]:
-    """A machine has two ids while it replaces a lost disk."""
-    wanted = set(names)
-    return {i for i, p in membership.peers.items() if wanted & {str(i), p.name, p.address}}
+    return {i for name in names for i in find_ids(name, membership)}
 
 
 def _fault(observed: Observations, node_id: int, since: float, committed: int) -> str:

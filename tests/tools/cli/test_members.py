@@ -169,7 +169,7 @@ async def test_rejected_commands_change_nothing(tmp_path: Path, cli: CliProcess)
         (("member", "remove", "a:1"), "required: ID"),
         (("member", "demote", "a:1", "0"), "node ids start at 1"),
         (("member", "change", "a:1", "1", "1"), "occurs twice"),
-        (("member", "update", "a:1", "2=b:1", "2=c:1"), "listed twice"),
+        (("member", "update", "a:1", "2=b:1", "2=c:1"), "2 occurs twice"),
         (("init", "a:1"), "required: ID=HOST:PORT"),
         (("init", "a:1", "1=a:1", "2=a:1"), "have the same address"),
         (("init", "a:1,b:1", "1=a:1"), "address 'a:1,b:1'"),

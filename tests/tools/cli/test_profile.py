@@ -45,6 +45,10 @@ def profile(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
         ("member add 4=d:1 5=e:1", {}),
         ("member add-learner 4=d:1", {}),
         ("member block -- alpha", {"names": ["alpha"]}),
+        ("member replace --old x --new y", {"old": ["x"], "new": ["y"]}),
+        ("member replace --old --new x y", {"old": [], "new": ["x", "y"]}),
+        ("member replace --old x y --new z --json c", {"addresses": ["c:7171"]}),
+        ("survivor l/x l/y --lost z", {"logs": [Path("l/x"), Path("l/y")]}),
         ("transfer --timeout=3 2", {"to": 2}),
         ("transfer", {"to": None}),
         ("describe node", {"addresses": ["a:1"]}),
@@ -81,6 +85,16 @@ def test_an_invalid_address_is_not_a_name(command: str, capsys: pytest.CaptureFi
     with pytest.raises(SystemExit):
         make_parser().parse_args(["member", *command.split()])
     assert "pass ADDR as host:port" in capsys.readouterr().err
+
+
+@pytest.mark.usefixtures("profile")
+@pytest.mark.parametrize("command", ["change a:1 b:1 c:1", "can-stop 10.0.0.1 --json 10.0.0.2"])
+def test_the_first_of_several_members_is_not_the_address(
+    command: str, capsys: pytest.CaptureFixture[str]
+) -> None:
+    with pytest.raises(SystemExit):
+        make_parser().parse_args(["member", *command.split()])
+    assert "can be ADDR or a member" in capsys.readouterr().err
 
 
 @pytest.mark.parametrize(

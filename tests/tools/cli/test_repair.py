@@ -115,6 +115,30 @@ def test_replace_removes_only_from_the_membership_that_it_has_checked(run: Run) 
     change.assert_called_once_with(remove=[2], if_index=7, timeout=5)
 
 
+@pytest.mark.parametrize(
+    "command",
+    ["replace a:1 --new c --old 2", "remove a:1 2", "change a:1 2 c", "update a:1 2=d:1"],
+)
+def test_a_number_that_is_an_id_and_another_name_is_rejected(run: Run, command: str) -> None:
+    members = MEMBERS | {"peers": PEERS | {1: PEERS[1] | {"name": "2"}}}
+    nodes = node(1, membership=members) | node(2, membership=members) | node(3, membership=members)
+    opened = AsyncMock()
+    opened.__aenter__.return_value.get_cluster_view.return_value = nodes["a:1"]
+    with (
+        patch("raftify.cli.repair.members.open_client", return_value=opened),
+        patch("raftify.cli.commands.cluster.open_client", return_value=opened),
+    ):
+        code, output = run(f"member {command}", nodes)
+    assert (code, "2 can be 2 (node 1) at a:1 or b (node 2) at b:1" in output) == (1, True)
+
+
+def test_a_host_without_its_port_is_not_a_missing_member(run: Run) -> None:
+    members = MEMBERS | {"peers": PEERS | {2: {"address": "host:7171"}}}
+    nodes = node(1, membership=members) | {"host:7171": node(2, membership=members)["b:1"]}
+    code, output = run("member can-stop a:1 host --ignore-missing", nodes)
+    assert (code, "2 voters are needed, and 1 would work" in output) == (1, True)
+
+
 def test_the_survivor_has_the_highest_term_and_then_the_highest_index(run: Run) -> None:
     five = [[*VOTERS, Voter(4, "d", "d:1"), Voter(5, "e:1", "e:1")]]
     a, command = log(1, node_term=8, voters=five), "survivor a:1 LOGS --lost c d e"
