@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Final, TypeAlias
 
 from raftify.cli.format import Decoders
 from raftify.errors import ConfChangeRejected
+from raftify.errors.text import short_line
 from raftify.raft.client import RaftServiceClient, create_client
 from raftify.raft.config import Config, TlsConfig
 from raftify.raft.config.protection import with_environment
@@ -281,7 +282,7 @@ def ids_of(member: int | str, membership: Membership) -> list[int]:
 
 def with_names(text: str, membership: Membership) -> str:
     """Replace "node 8" by "alpha (node 8)", if the machine of this member has a name."""
-    names = {str(i): peer.name for i, peer in membership.peers.items() if peer.name}
+    names = {str(i): short_line(peer.name) for i, peer in membership.peers.items() if peer.name}
     return re.sub(
         r"(?<!\()\b[Nn]ode (\d+)\b",
         lambda found: f"{names[found[1]]} (node {found[1]})" if found[1] in names else found[0],

@@ -19,6 +19,7 @@ from typing import Final
 
 from raftify.core.types import ConfState
 from raftify.errors import ConfigError
+from raftify.errors.text import short_line
 
 #: The feature levels that this release supports, each with the first release that has it. See
 #: `Membership.feature_level`, and decision 0022 for how to add a level.
@@ -350,7 +351,7 @@ class Membership:
 def label_of(membership: Membership, node_id: int) -> str:
     """Return how messages name a member: its machine first, because ids change with repairs."""
     peer = membership.peers.get(node_id)
-    return f"{peer.machine_name} (node {node_id})" if peer else f"node {node_id}"
+    return f"{short_line(peer.machine_name)} (node {node_id})" if peer else f"node {node_id}"
 
 
 def _reserve(
