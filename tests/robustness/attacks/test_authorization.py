@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import os
+import re
 import signal
 import stat
 import tempfile
@@ -433,7 +434,8 @@ async def test_responses_contain_no_store_id_and_only_read_state_has_data(cluste
                         succeeded.add(name)
                     received = connection.received
                     assert not any(i in received for i in cluster.store_ids.values()), name
-                    assert ("writer" in received) == (name == "ReadState" and not as_node), name
+                    has_data = bool(re.search(r"writer\d", received))  # a stack has "log_writer"
+                    assert has_data == (name == "ReadState" and not as_node), name
     assert succeeded >= {"GetPeers", "DebugNode", "LeaveJoint", *requests} - {"TransferLeader"}
 
 
