@@ -116,7 +116,7 @@ async def test_an_operator_handles_dead_letters_and_resumes_after_each_restore(
     for name in "first", "second":
         await cli.run_json("restore", backup, "--data-dir", tmp_path / name, "--address", address)
         async with mailer(address, tmp_path / name) as node:
-            await until(lambda: "pause" in str(node.raft.metrics().problems), 20)
+            await until(lambda: "jobs are paused" in str(node.raft.metrics().problems), 20)
             code, out, _ = await cli.run("status", address)
             assert code == EXIT_FAILED
             assert "jobs: 1 waiting, 0 late, 0 dead, paused\n" in out
@@ -124,7 +124,7 @@ async def test_an_operator_handles_dead_letters_and_resumes_after_each_restore(
                 families = await asyncio.to_thread(list, registry.collect())
             assert [f.samples[0].value for f in families if "jobs" in f.name] == [1, 0, 0, 1]
             assert await cli.run_json("jobs", "resume", address) == {"paused": False}
-            await until(lambda: "pause" not in str(node.raft.metrics().problems), 20)
+            await until(lambda: "jobs are paused" not in str(node.raft.metrics().problems), 20)
             jobs = (await cli.run_json("status", address))["jobs"]
             assert jobs == {"waiting": 1, "late": 0, "dead": 0, "is_paused": False}
             await cli.run_json("backup", address, backup)
