@@ -119,8 +119,10 @@ class EtcdCall:
         with suppress(operations.ResultTooLarge):
             node = member.local if is_stale else member.node
             return await node.read(query, min(limit, _SMALL_RESULT_BYTES))
-        async with self.context.turn, member.large_reads:
-            return await member.local.read(query, limit)  # the state is not older than before
+        async with self.context.turn:
+            await self.context.yield_to_new_calls()
+            async with member.large_reads:
+                return await member.local.read(query, limit)  # the state is not older than before
 
     def has_metadata(self, pair: tuple[str, str]) -> bool:
         return pair in tuple(self.context.invocation_metadata() or ())

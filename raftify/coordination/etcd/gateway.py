@@ -90,8 +90,14 @@ class _HttpCall:
         convert = partial(to_json, _METHODS[self.request.path].response, message)
         if len(message) <= _MAX_INLINE_BYTES:
             return convert()
-        async with self._conversion:
+        await self._conversion.acquire()
+        loop = asyncio.get_running_loop()
+        start = loop.time()
+        try:
             return await asyncio.to_thread(convert)
+        finally:
+            # The thread holds the GIL for long times, so the event loop gets an equal time alone.
+            loop.call_later(loop.time() - start, self._conversion.release)
 
 
 async def handle_request(member: EtcdMember, request: web.BaseRequest) -> web.StreamResponse:

@@ -200,6 +200,7 @@ async def keep_alive(call: EtcdCall, _: object) -> None:
 
     async def start(lease_id: int) -> asyncio.Task[pb.LeaseKeepAliveResponse]:
         # Only the stream waits. Cancelling many waiters of a semaphore takes quadratic time.
+        await call.context.yield_to_new_calls()
         await call.context.writes.acquire()
         renewal = tasks.create_task(_renew(call, lease_id))
         renewal.add_done_callback(lambda _: call.context.writes.release())

@@ -23,7 +23,7 @@ from raftify.errors import OutcomeUnknown, Overloaded
 from raftify.raft.config import Config
 from raftify.raft.transport import connect
 from raftify.raft.transport.incoming import budget, propose_server, sockets
-from raftify.raft.transport.incoming.services import ServiceMethod, ServiceRouter
+from raftify.raft.transport.incoming.services import ServiceCall, ServiceMethod, ServiceRouter
 from raftify.raft.transport.interface import RemoteNode, VerifiedCaller
 from raftify.raft.wire import raft_service_pb2 as pb
 from raftify.testing.simulation import virtual_time
@@ -123,51 +123,43 @@ async def test_only_32_cheap_requests_of_one_caller_start_in_an_iteration(
 
 
 @pytest.mark.parametrize(
-    ("requests", "caller", "seconds"), [(33, "a", 0.25), (33, "b", 0.005), (32, "a", 0)]
+    ("gap", "calls", "flood"), [(4, 500, (0.1, 0.5)), (4, 2000, (0.1, 1.1)), (20, 500, None)]
 )
-@virtual_time
-async def test_a_busy_caller_pauses_while_its_new_calls_arrive(
-    monkeypatch: pytest.MonkeyPatch, requests: int, caller: str, seconds: float
+def test_a_flood_is_a_new_call_in_every_few_iterations(
+    monkeypatch: pytest.MonkeyPatch, gap: int, calls: int, flood: tuple[float, float] | None
 ) -> None:
-    """Other callers wait behind them in the queue of gRPC."""
+    """A steady rate of 1,000 calls per second leaves longer gaps, unless the loop is busy."""
+    due: list[tuple[float, Callable[[], None]]] = []
+    loop = SimpleNamespace(now=0.0, time=lambda: loop.now)
+    loop.call_later = lambda delay, *call: due.append((loop.now + delay, partial(*call)))
+    loop.call_soon = partial(loop.call_later, 0)
+    monkeypatch.setattr(budget, "asyncio", SimpleNamespace(get_running_loop=lambda: loop))
+    queue, flooded = budget._CallQueue(), list[float]()
+    for iteration in range(int(1200 * gap)):
+        loop.now = iteration / gap / 1000
+        if iteration % gap == 0 and iteration < calls * gap:
+            queue.on_call()
+        if due and due[0][0] <= loop.now:
+            due.pop()[1]()
+        if queue.is_flooded:
+            flooded.append(loop.now)
+    assert ((flooded[0], flooded[-1]) if flooded else None) == pytest.approx(flood, abs=0.02)
+
+
+@pytest.mark.parametrize(("is_flooded", "seconds"), [(True, 0.15), (False, 0)])
+@virtual_time
+async def test_running_calls_continue_slowly_in_a_flood(
+    monkeypatch: pytest.MonkeyPatch, is_flooded: bool, seconds: float
+) -> None:
     monkeypatch.setattr(budget, "time", SimpleNamespace(perf_counter=lambda: 0.0))
     counted, loop = budget.ClientBudget(Config(), logging.getLogger()), asyncio.get_running_loop()
-
-    async def arrive() -> None:
-        for _ in range(200):
-            counted.admit(VerifiedCaller(client_name=caller), caller)
-            await asyncio.sleep(0.002)
-
-    call, start = counted.admit(VerifiedCaller(client_name="a"), "a"), loop.time()
-    arriving = asyncio.create_task(arrive())
-    await asyncio.gather(*(call.wait_for_slice() for _ in range(requests)))
-    await call.wait_for_slice()
-    assert loop.time() - start == pytest.approx(seconds, abs=0.002)
-    await arriving
+    call = ServiceCall(AsyncMock(), counted.admit(VerifiedCaller(client_name="a"), "a"))
+    counted.queue.is_flooded, start = is_flooded, loop.time()
+    for _ in range(100):
+        await call.write(b"")
+        await asyncio.sleep(0)
+    assert loop.time() - start == pytest.approx(seconds, abs=0.005)
     counted.close()
-
-
-@virtual_time
-async def test_a_caller_with_a_steady_rate_of_calls_recovers_from_a_pause(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
-    """The calls that arrive during a pause must not cause the next one without end."""
-    work = [0.0]
-    monkeypatch.setattr(budget, "time", SimpleNamespace(perf_counter=lambda: work[0]))
-    counted, loop = budget.ClientBudget(Config(), logging.getLogger()), asyncio.get_running_loop()
-
-    async def request(start: float) -> float:
-        await asyncio.sleep(start)
-        call, admitted = counted.admit(VerifiedCaller(client_name="a"), "a"), loop.time()
-        await call.wait_for_slice()
-        work[0] += 0.0001
-        return loop.time() - admitted
-
-    burst, steady = [0.0] * 33, [number / 500 for number in range(1, 500)]
-    delays = await asyncio.gather(*map(request, burst + steady))
-    counted.close()
-    assert 0.2 < max(delays) < 0.3
-    assert not any(delays[-250:])
 
 
 @pytest.mark.parametrize(("traffic", "growth"), [(200, 200), (100, 200), (200, 100)])

@@ -46,6 +46,8 @@ _HANDSHAKE_MS: Final = 10_000
 _IDLE_MS: Final = 120_000
 #: Concurrent calls on one connection. gRPC queues further calls on the client.
 _STREAMS_PER_CONNECTION: Final = 256
+#: New calls that the node has not taken yet. Each further caller waits behind all of them.
+_WAITING_CALLS: Final = 4 * _STREAMS_PER_CONNECTION
 #: gRPC buffers this much of each call before the node reads it. It is the default of HTTP/2.
 STREAM_WINDOW_BYTES: Final = 64 * 1024
 _METADATA_BYTES: Final = 16 * 1024
@@ -86,6 +88,9 @@ def server_options(config: Config, *, is_peer_port: bool = False) -> _Options:
         ("grpc.server_handshake_timeout_ms", _HANDSHAKE_MS),
         ("grpc.max_connection_idle_ms", _IDLE_MS),
         ("grpc.max_concurrent_streams", _STREAMS_PER_CONNECTION),
+        # By default, up to 3,000 new calls wait, also after their connection has closed.
+        ("grpc.server.max_pending_requests", _WAITING_CALLS),
+        ("grpc.server.max_pending_requests_hard_limit", _WAITING_CALLS),
         # Above the first limit calls are rejected with a growing probability, above the second
         # always.
         ("grpc.max_metadata_size", _METADATA_BYTES // 2),

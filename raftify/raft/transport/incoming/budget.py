@@ -46,14 +46,51 @@ _SLICE_REQUESTS: Final = 32
 _MAX_PAUSE: Final = 0.25
 #: Seconds of one step of a pause. Each step takes at least one iteration.
 _PAUSE_STEP: Final = 0.001
-#: Steps without a new call of the caller after which it has no more in gRPC's queue.
+#: Seconds between two slices of a caller while gRPC's queue of new calls is long.
+_FLOOD_PAUSE: Final = 0.05
+#: The queue is empty after these iterations without a new call, or in a flood after these steps.
+_QUIET_ITERATIONS: Final = 16
 _QUIET_STEPS: Final = 5
+#: Seconds without an empty queue after which a flood begins, and its longest duration.
+_FLOOD_DELAY: Final = 0.1
+_FLOOD_SECONDS: Final = 1.0
 #: See `ServiceCall.writes`.
 _STREAM_WRITES: Final = 512
 #: Estimated bytes of HTTP/2 and TLS for a call, for a message, and for the pings of a second.
 _CALL_FRAMES: Final = 512
 _MESSAGE_FRAMES: Final = 128
 _PING_FRAMES: Final = 128
+
+
+class _CallQueue:
+    """Finds out whether many new calls wait inside gRPC, which does not report their number.
+
+    The calls of all callers wait in one queue, and gRPC needs several iterations of the event loop
+    to take one. So only short iterations empty it.
+    """
+
+    def __init__(self) -> None:
+        self.is_flooded = False
+        self._taken = self._quiet = 0
+        self._is_observing = False
+
+    def on_call(self) -> None:
+        self._taken, self._quiet = self._taken + 1, 0
+        if not self._is_observing and self._taken % _QUIET_ITERATIONS == 0:  # it costs iterations
+            self._is_observing = True
+            self._observe(asyncio.get_running_loop().time() + _FLOOD_DELAY)
+
+    def _observe(self, start: float) -> None:
+        """A flood ends after a time, because steps cannot tell a steady rate from a queue."""
+        loop = asyncio.get_running_loop()
+        self._quiet += 1
+        self.is_flooded = start <= loop.time()
+        if not self.is_flooded and self._quiet <= _QUIET_ITERATIONS:
+            loop.call_soon(self._observe, start)
+        elif self._quiet <= _QUIET_STEPS and loop.time() < start + _FLOOD_SECONDS:
+            loop.call_later(_PAUSE_STEP, self._observe, start)
+        else:
+            self.is_flooded = self._is_observing = False
 
 
 @dataclass(slots=True, eq=False)
@@ -77,33 +114,20 @@ class _Account:
     slice_requests: int = 0
     #: The requests that wait for the next slice.
     delayed: int = 0
-    has_new_call: bool = False
-    #: New calls do not extend a pause that begins before this time.
-    next_extension: float = 0.0
     next_slice: asyncio.Event = field(default_factory=asyncio.Event)
 
-    def end_slice(self) -> None:
-        """If the slice was too short for the caller, pause for as long as the iteration took.
-
-        It also lasts while new calls of this caller arrive. Those of all callers wait in one queue,
-        and gRPC takes at most one in each iteration. So only short iterations empty it.
-        The caller then gets an equal time without such a pause. Otherwise a steady rate of calls
-        would limit it to one slice in each `_MAX_PAUSE`, and its backlog would never end.
-        """
+    def end_slice(self, queue: _CallQueue) -> None:
+        """If the slice was too short for the caller, pause for as long as the iteration took."""
         seconds = time.perf_counter() - self.slice_end + _SLICE_SECONDS
         steps = int(seconds / _PAUSE_STEP) if self.delayed else 0
-        self._pause(steps, asyncio.get_running_loop().time())
+        self._pause(steps, asyncio.get_running_loop().time(), queue)
 
-    def _pause(self, steps: int, start: float) -> None:
+    def _pause(self, steps: int, start: float, queue: _CallQueue) -> None:
         loop = asyncio.get_running_loop()
-        now, can_extend = loop.time(), start >= self.next_extension
-        if can_extend and self.has_new_call and self.delayed:
-            steps, self.has_new_call = max(steps, _QUIET_STEPS), False
-        if steps and now < start + _MAX_PAUSE:
-            loop.call_later(_PAUSE_STEP, self._pause, steps - 1, start)
+        limit = _MAX_PAUSE if steps > 0 else _FLOOD_PAUSE if queue.is_flooded else 0
+        if loop.time() < start + limit:
+            loop.call_later(_PAUSE_STEP, self._pause, steps - 1, start, queue)
         else:
-            if can_extend:
-                self.next_extension = now + (now - start)
             self.slice_end = self.slice_requests = self.delayed = 0
             self.next_slice.set()
             self.next_slice.clear()
@@ -133,6 +157,7 @@ class ClientBudget:
         self.held = 0
         #: The ports at which callers connect. All other sockets belong to the embedding program.
         self.ports: set[int] = set()
+        self.queue = _CallQueue()
         self._logger = logger
         self._reserved = 0
         self._accounts: dict[Hashable, _Account] = {}
@@ -166,7 +191,7 @@ class ClientBudget:
         if account is None:
             estimate = self.config.max_grpc_message_bytes
             account = self._accounts[key] = _Account(name, bool(caller.node_id), estimate)
-        account.has_new_call = True
+        self.queue.on_call()
         loop, task, calls = asyncio.get_running_loop(), asyncio.current_task(), self._calls
         assert task is not None
         if self._timer is None:
@@ -437,7 +462,12 @@ class ClientCall:
         account.slice_requests += 1
         if not account.slice_end:
             account.slice_end = time.perf_counter() + _SLICE_SECONDS
-            asyncio.get_running_loop().call_soon(account.end_slice)
+            asyncio.get_running_loop().call_soon(account.end_slice, self._budget.queue)
+
+    async def yield_to_new_calls(self) -> None:
+        """Wait before further work of a running call, if many new calls wait inside gRPC."""
+        if self._budget.queue.is_flooded:
+            await self.wait_for_slice()
 
     async def read(self, read: Callable[[], Awaitable[T]]) -> T:
         """Return the result of `read`: a message, or a value that is not bytes at the end."""
