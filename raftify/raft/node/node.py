@@ -53,6 +53,7 @@ from raftify.raft.node.service.node_service import NodeService
 from raftify.raft.node.service.peer_service import PeerServiceImpl
 from raftify.raft.node.service.service_host import ServiceHost
 from raftify.raft.node.shared.context import NodeContext, PeerAddresses
+from raftify.raft.node.shared.degradation import ClusterHealth
 from raftify.raft.node.shared.loop_queue import RaftLoopExecutor, RaftLoopQueue
 from raftify.raft.node.shared.state import NodeState, PeerActivity
 from raftify.raft.node.snapshots.backups import BackupSource
@@ -64,6 +65,7 @@ from raftify.raft.node.start.discovery import ClusterSettings, Discovery
 from raftify.raft.node.start.open_store import can_campaign_at_start, release_storage
 from raftify.raft.node.start.rivals import Rivals
 from raftify.raft.node.status.metrics import MetricsCollector
+from raftify.raft.node.status.probes import HealthProbes
 from raftify.raft.node.status.problems import HealthMonitor
 from raftify.raft.node.status.readiness import Readiness
 from raftify.raft.node.status.report import NodeTimeline, last_entries, node_report
@@ -148,6 +150,7 @@ class RaftNode(Generic[Machine_co]):
             transport=transport,
             addresses=PeerAddresses(state, transport, config.initial_peers),
             activity=PeerActivity(state, config.election_timeout),
+            health=ClusterHealth(),
             executors=executors or Executors.threads(),
             background=BackgroundTasks(self.logger),
             latencies=Latencies(),
@@ -157,6 +160,9 @@ class RaftNode(Generic[Machine_co]):
 
     def _wall_clock(self) -> float:
         return time.time()
+
+    def _cpu_clock(self) -> float:
+        return time.process_time()
 
     def _create_raw_node(self, log: WriteBehindLog) -> RawNode:
         return RawNode(self._raft_config(), log, random=self.random)
@@ -236,6 +242,14 @@ class RaftNode(Generic[Machine_co]):
             context, self._runner, self._writer.stalled_for, self.quota.problem
         )
         self._timeline = NodeTimeline(context)
+        self._probes = HealthProbes(
+            context,
+            self._runner,
+            self._writer,
+            lambda: self._snapshots.applied_bytes,
+            self._cpu_clock,
+        )
+        self._raft_loop.on_probe = self._probes.receive
 
     def _create_services(self) -> None:
         """Create the parts that answer callers and peers."""
@@ -413,6 +427,7 @@ class RaftNode(Generic[Machine_co]):
             self.service.on_tick,
             self._comparison.on_tick,
             self._persistent.on_tick,
+            self._probes.on_tick,
             self._health.on_tick,
             self.context.latencies.on_tick,
             self._timeline.on_tick,

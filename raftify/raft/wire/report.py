@@ -17,6 +17,7 @@ from raftify.raft.peers import Membership
 
 #: Numbers with their valid ranges. A reader converts them to dates, which have limits.
 _Seconds = Annotated[float, -1, 4e9]
+_Difference = Annotated[float, -1e12, 1e12]
 _Days = Annotated[float, -4e4, 1e7]
 #: Maximum length of a mapping. A reader opens a connection to each member that a report names.
 _MAX_ITEMS: Final = 1024
@@ -64,10 +65,13 @@ class ReportedEvent:
 
     Attributes:
         kind: of a problem "leader", "node ID", "event loop", "state machine", "disk" or
-            "storage quota"; of a change "election" or "membership".
+            "storage quota"; of a change "election" or "membership"; of a degradation "disk",
+            "event loop", "state machine", "network", "link" or "clock". A warning begins with
+            "warning: ".
         text: a description for operators.
         seconds: time since its start. It is an age, because the reader's clock may differ.
-        number: the term of an election, or the log index of a membership change.
+        number: the term of an election, the log index of a membership change, or the id of a
+            degraded member.
     """
 
     kind: str
@@ -77,7 +81,7 @@ class ReportedEvent:
 
     @property
     def is_warning(self) -> bool:
-        """True if the state machine has marked this problem as a warning."""
+        """True if the cluster is healthy despite this problem."""
         return self.kind.startswith("warning: ")
 
 
@@ -174,6 +178,45 @@ class ReportedEntry:
     decode_error: str = ""
 
 
+@dataclass(frozen=True, slots=True)
+class LinkHealth:
+    """The link to another member. Each node sends one probe per election timeout.
+
+    Attributes:
+        round_trip_seconds: the shortest of the last four.
+        slow_round_trip_seconds: four of the last ten took this long. An outage counts as two.
+        clock_seconds: by how much the wall clock of the other member is ahead.
+        reconnects: since the start of this node.
+    """
+
+    round_trip_seconds: float
+    slow_round_trip_seconds: float
+    clock_seconds: _Difference
+    reconnects: int
+
+
+@dataclass(frozen=True, slots=True)
+class MemberHealth:
+    """What a member has measured in the last seconds.
+
+    Attributes:
+        disk_seconds: the median of its last three flushes, or the age of a longer one that still
+            runs. None without recent writes.
+        loop_seconds: the typical delay of a timer of its event loop.
+        cpu_share: the cores that its process uses.
+        blocked_seconds: the age of a call of the state machine behind which entries wait.
+        leads_last: it leads only if no other voter can.
+        links: by member, if that one answers.
+    """
+
+    disk_seconds: float | None = None
+    loop_seconds: float = 0.0
+    cpu_share: float = 0.0
+    blocked_seconds: float = 0.0
+    leads_last: bool = False
+    links: Mapping[int, LinkHealth] = field(default_factory=dict)
+
+
 @dataclass(frozen=True, slots=True, kw_only=True)
 class NodeReport(Metrics):
     """The metrics of a node and its internal state, for operators, monitoring and tests.
@@ -194,6 +237,8 @@ class NodeReport(Metrics):
         leader_changes: terms in which this node has seen a leader.
         last_contact_seconds: by member, the time since its last message.
         events: the last elections and membership changes.
+        health: its measurements of the disk, the event loop, the state machine and the links.
+        degraded: the members that it finds much slower than others, also itself.
         persisted: the last entry that is on disk.
         committed_as_leader: number of entries that this node has committed as the leader.
         log_bytes, available_bytes: the size of the log, and the space for further entries. Only
@@ -218,6 +263,8 @@ class NodeReport(Metrics):
     leader_changes: int = 0
     last_contact_seconds: Mapping[int, _Seconds | None] = field(default_factory=dict)
     events: tuple[ReportedEvent, ...] = ()
+    health: MemberHealth = field(default_factory=MemberHealth)
+    degraded: tuple[ReportedEvent, ...] = ()
     persisted: int = 0
     committed_as_leader: int = 0
     log_bytes: int | None = None

@@ -70,6 +70,9 @@ class InstrumentedNode(RaftNode[Machine_co]):
     def _wall_clock(self) -> float:
         return WALL_CLOCK_START + self.wall_clock_offset + asyncio.get_running_loop().time()
 
+    def _cpu_clock(self) -> float:
+        return 0.0  # code takes no virtual time
+
     def _create_raw_node(self, log: WriteBehindLog) -> RawNode:
         return _InstrumentedRawNode(self._hooks, self._raft_config(), log, self.random)
 

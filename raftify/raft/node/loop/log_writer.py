@@ -5,7 +5,8 @@ from __future__ import annotations
 import asyncio
 from collections import deque
 from collections.abc import Callable, Sequence
-from typing import NamedTuple
+from statistics import median_low
+from typing import Final, NamedTuple
 
 from raftify.concurrency.threads import SerialExecutor
 from raftify.core.log.entry_size import limit_size
@@ -13,6 +14,9 @@ from raftify.core.types import Entry, HardState, RaftState, Snapshot
 from raftify.errors import SnapshotTemporarilyUnavailable
 from raftify.raft.latency import Latencies
 from raftify.raft.storage.interface import StableStorage, WriteBatch
+
+#: Seconds without a flush after which the speed of the disk is unknown.
+_FLUSH_MEMORY: Final = 60.0
 
 
 class _Job(NamedTuple):
@@ -50,6 +54,8 @@ class LogWriter:
         self._write: asyncio.Future[None] | None = None
         self._write_start = 0.0
         self._is_synced = False
+        #: The end and the duration of the last flushes.
+        self._flushes: deque[tuple[float, float]] = deque(maxlen=3)
         self._failure: BaseException | None = None
         self._finished: asyncio.Future[None] | None = None
 
@@ -67,6 +73,12 @@ class LogWriter:
     def stalled_for(self, now: float) -> float:
         """Return the seconds since the current write started, or 0 if there is none."""
         return 0.0 if self._write is None else now - self._write_start
+
+    def flush_seconds(self, now: float) -> float | None:
+        """Return `MemberHealth.disk_seconds`."""
+        is_recent = self._flushes and now - self._flushes[-1][0] < _FLUSH_MEMORY
+        typical = median_low(seconds for _, seconds in self._flushes) if is_recent else None
+        return typical if self._write is None else max(typical or 0, self.stalled_for(now))
 
     async def run(self) -> None:
         """Wait until `finish` was called and all batches are durable.
@@ -121,8 +133,11 @@ class LogWriter:
             self._fail(error)
             return
         self._write = None
-        if self._is_synced and self._latencies.is_on:
-            self._latencies.disk_sync.observe_since(self._write_start)
+        if self._is_synced:
+            now = done.get_loop().time()
+            self._flushes.append((now, now - self._write_start))
+            if self._latencies.is_on:
+                self._latencies.disk_sync.observe_since(self._write_start)
         while self._jobs and _can_defer(self._jobs[0].batch):
             number, batch = self._jobs.pop(0)
             self._deferred_hard_state = batch.hard_state or self._deferred_hard_state

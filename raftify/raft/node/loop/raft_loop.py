@@ -20,6 +20,7 @@ from raftify.raft.node.loop.quota import REPORTS, StorageQuota
 from raftify.raft.node.shared.context import NodeContext
 from raftify.raft.peers import Membership
 from raftify.raft.storage.interface import WriteBatch
+from raftify.raft.wire.probe import is_probe
 from raftify.raft.wire.records import SnapshotDescriptor
 
 #: Seconds that one iteration spends on messages at most, and then on Readies.
@@ -59,6 +60,9 @@ class RaftLoop:
     Only this task changes RawNode. An iteration never waits: other tasks and threads write to the
     disk, send messages and apply entries. They report back through the queue.
     """
+
+    #: Takes the probes of members. `RaftNode` sets it, because its owner is created later.
+    on_probe: Callable[[Message], None]
 
     def __init__(
         self,
@@ -130,11 +134,14 @@ class RaftLoop:
                 self._queue.wake()
                 break
             message = messages.popleft()
-            self._activity.record_contact(message.from_, now)
-            if message.msg_type in _FORWARDED:
-                self._logger.debug("ignored a forwarded %s", message.msg_type.name)
-                continue
             try:
+                if not message.term and is_probe(message):
+                    self.on_probe(message)  # it does not show that the member can persist entries
+                    continue
+                self._activity.record_contact(message.from_, now)
+                if message.msg_type in _FORWARDED:
+                    self._logger.debug("ignored a forwarded %s", message.msg_type.name)
+                    continue
                 if self.first_log is not None and message.msg_type in _FIRST_MESSAGES:
                     first, self.first_log = self.first_log, None
                     self._raw.bootstrap(first)

@@ -148,7 +148,7 @@ class PeerServiceImpl:
 
     def report_unreachable(self, node_id: int, *, is_connected: bool = False) -> None:
         if self.is_member(node_id) and not is_connected:
-            self._context.activity.program_versions[node_id] = None
+            self._context.activity.record_disconnect(node_id)
         self._call_if_running(lambda: self._context.raw.report_unreachable(node_id))
 
     def report_snapshot(self, node_id: int, *, success: bool) -> None:

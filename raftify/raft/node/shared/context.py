@@ -13,6 +13,7 @@ from raftify.concurrency.threads import Executors
 from raftify.core.raw_node import RawNode
 from raftify.raft.config import Config
 from raftify.raft.latency import Latencies
+from raftify.raft.node.shared.degradation import ClusterHealth
 from raftify.raft.node.shared.loop_queue import RaftLoopExecutor, RaftLoopQueue
 from raftify.raft.node.shared.state import NodeState, PeerActivity
 from raftify.raft.peers import Peer, Peers
@@ -132,6 +133,7 @@ class NodeContext:
     transport: Transport
     addresses: PeerAddresses
     activity: PeerActivity
+    health: ClusterHealth
     executors: Executors
     background: BackgroundTasks
     latencies: Latencies

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from collections import Counter
 from collections.abc import Callable
 from contextvars import ContextVar
 from dataclasses import dataclass
@@ -308,6 +309,18 @@ class PeerActivity:
         self.feature_levels: dict[int, int] = {}
         #: Likewise, the `program_version` of each member. None after its connection has failed.
         self.program_versions: dict[int, bytes | None] = {}
+        self.reconnects: Counter[int] = Counter()
+        self._is_connected: dict[int, bool] = {}
+
+    def record_disconnect(self, node_id: int) -> None:
+        self.program_versions[node_id] = None
+        if node_id in self._is_connected:
+            self._is_connected[node_id] = False
+
+    def record_answer(self, node_id: int) -> None:
+        """Record that a member has answered a probe."""
+        self.reconnects[node_id] += not self._is_connected.get(node_id, True)
+        self._is_connected[node_id] = True
 
     def version_of(self, node_id: int) -> bytes | None:
         """Return a member's `program_version`; b"" if it is unknown, None if it is unreachable."""

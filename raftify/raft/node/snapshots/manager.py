@@ -140,6 +140,11 @@ class SnapshotManager:
         self._sizes.add(index, log_bytes)
 
     @property
+    def applied_bytes(self) -> int:
+        """The size of the entries that were applied since the start."""
+        return self._sizes.total
+
+    @property
     def log_bytes(self) -> int:
         """The size of the entries that were applied since the latest snapshot."""
         return self._sizes.total - self._bytes_before_snapshot

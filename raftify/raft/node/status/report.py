@@ -29,6 +29,7 @@ from raftify.raft.storage.interface import StableStorage
 from raftify.raft.wire.records import SnapshotDescriptor
 from raftify.raft.wire.report import (
     LatencyHistogram,
+    MemberHealth,
     Metrics,
     NodeReport,
     ReportedEntry,
@@ -82,6 +83,13 @@ def node_report(
             i: activity.last_contact_seconds(i, now) for i in state.membership.peers
         },
         events=timeline.events(now),
+        health=context.health.members.get(state.node_id, MemberHealth()),
+        degraded=tuple(
+            ReportedEvent(
+                "warning: " * each.is_warning + each.kind, each.text, now - at, each.node_id
+            )
+            for each, at in context.health.degraded.items()
+        ),
         persisted=status.persisted,
         committed_as_leader=state.committed_as_leader,
         log_bytes=log_bytes,

@@ -1,0 +1,159 @@
+"""Finds the members that are much slower than others (decision 43). It does no I/O.
+
+A value is bad if it exceeds a floor, and several times the best value of another member. So no
+member is degraded if all are slow, and differences that callers do not notice have no effect.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping
+from itertools import combinations
+from statistics import median_low
+from typing import Final, Literal, NamedTuple
+
+from raftify.raft.peers import Membership, label_of
+from raftify.raft.wire.report import LinkHealth, MemberHealth
+
+#: A "link" is between two members. All other kinds belong to one member.
+Kind = Literal["disk", "event loop", "state machine", "network", "link", "clock"]
+
+_FACTOR: Final = 5
+#: The floors, in seconds.
+_DISK: Final = 0.05
+_BLOCKED: Final = 1.0
+_ROUND_TRIP: Final = 0.05
+_CLOCK: Final = 2.0
+_STARVED_LOOP: Final = 0.03
+#: A process that uses more of a core can be busy with its callers, as the next leader would be.
+_STARVED_SHARE: Final = 0.25
+_BUSY_LOOP: Final = 0.25
+#: Delays of the event loop that the measurement of a flush or of a message can include.
+_ITERATIONS: Final = 5
+#: Comparisons in a row that must find a degradation. The values of others can be one round old.
+_ROUNDS: Final = 3
+
+
+class Degradation(NamedTuple):
+    """`text` names the machine, the cause and the next step. A warning can be a planned state."""
+
+    node_id: int
+    kind: Kind
+    text: str
+    is_warning: bool = False
+
+
+class ClusterHealth:
+    """The latest comparison of the members on this node."""
+
+    def __init__(self) -> None:
+        #: This node, and the members whose probes arrive.
+        self.members: Mapping[int, MemberHealth] = {}
+        #: The degradations that have lasted, with the time of the event loop at their start.
+        self.degraded: dict[Degradation, float] = {}
+        self._found: dict[tuple[int, Kind], tuple[int, float]] = {}
+
+    def update(self, members: Mapping[int, MemberHealth], known: Membership, now: float) -> None:
+        before, self._found, self.degraded = self._found, {}, {}
+        self.members = members
+        for found in degradations(members, known):
+            rounds, since = before.get(found[:2], (0, now))
+            self._found[found[:2]] = rounds + 1, since
+            if rounds + 1 >= _ROUNDS:
+                self.degraded[found] = since
+
+    def is_suspect(self, node_id: int) -> bool:
+        """Return True if the last comparison has found that a member would be a slow leader."""
+        return any(i == node_id and kind not in ("link", "clock") for i, kind in self._found)
+
+
+def degradations(members: Mapping[int, MemberHealth], known: Membership) -> Iterator[Degradation]:
+    for node_id, own in sorted(members.items()):
+        others = [health for i, health in members.items() if i != node_id]
+        for kind, text in _of_member(own, others) if others else ():
+            yield Degradation(node_id, kind, f"{label_of(known, node_id)} {text}")
+    yield from _of_links(members, known)
+    yield from _of_clocks(members, known)
+
+
+def _of_member(own: MemberHealth, others: list[MemberHealth]) -> Iterator[tuple[Kind, str]]:
+    disks = [other.disk_seconds for other in others if other.disk_seconds is not None]
+    floor = _DISK + _ITERATIONS * own.loop_seconds
+    if disks and own.disk_seconds and own.disk_seconds > floor + _FACTOR * min(disks):
+        times = f"{_time(own.disk_seconds)}, and {_time(min(disks))} on another member"
+        yield "disk", f"has a slow disk: a flush takes {times}. Check the disk and its other users"
+    best = min(other.loop_seconds for other in others)
+    floor = _STARVED_LOOP if own.cpu_share < _STARVED_SHARE else _BUSY_LOOP
+    if own.loop_seconds > floor + _FACTOR * best:
+        text = (
+            f"is starved: its event loop is {_time(own.loop_seconds)} late. Check the CPU and the "
+            "memory of the machine, and look for blocking calls in the program"
+        )
+        yield "event loop", text
+    if own.blocked_seconds > _BLOCKED + _FACTOR * min(other.blocked_seconds for other in others):
+        text = (
+            f"has a stuck state machine: one call has delayed new entries for "
+            f"{_time(own.blocked_seconds)}. Its log has the stack"
+        )
+        yield "state machine", text
+
+
+def _of_links(members: Mapping[int, MemberHealth], known: Membership) -> Iterator[Degradation]:
+    """Blame a member if most of its links to voters are bad, and otherwise each bad link."""
+    links: dict[tuple[int, int], LinkHealth] = {}
+    for a, b in combinations(sorted(known.peers), 2):
+        ends = [members[i].links.get(j) for i, j in ((a, b), (b, a)) if i in members]
+        if measured := [link for link in ends if link is not None]:
+            links[a, b] = max(measured, key=lambda link: link.slow_round_trip_seconds)
+    best = min((link.slow_round_trip_seconds for link in links.values()), default=0)
+    bad: dict[tuple[int, int], tuple[str, bool]] = {}
+    for pair, link in links.items():
+        delays = sum(members[i].loop_seconds for i in pair if i in members)
+        limit = _ROUND_TRIP + _FACTOR * best + _ITERATIONS * delays
+        if link.slow_round_trip_seconds > limit:
+            bad[pair] = _describe(link, best)
+    voters, blamed = set(known.peers).difference(known.conf_state.learners), set[int]()
+    for node_id in sorted(known.peers) if bad else ():
+        own = [pair for pair in links if node_id in pair and set(pair) - {node_id} <= voters]
+        found = [bad[pair] for pair in own if pair in bad]
+        if len(found) > max(len(own) / 2, 1):
+            blamed.add(node_id)
+            text, is_steady = max(found, key=lambda each: each[1])
+            text = f"the network of {label_of(known, node_id)} {text}"
+            yield Degradation(node_id, "network", text, is_steady)
+    for (a, b), (text, is_steady) in bad.items():
+        if blamed.isdisjoint((a, b)):
+            ends = f"{label_of(known, a)} and {label_of(known, b)}"
+            yield Degradation(a, "link", f"the link between {ends} {text}", is_steady)
+
+
+def _describe(link: LinkHealth, best: float) -> tuple[str, bool]:
+    """Return the end of a sentence, and True for a steady delay, as that of a distant machine."""
+    slow = link.slow_round_trip_seconds
+    if slow < 1.25 * link.round_trip_seconds:
+        times = f"{_time(slow)}, and {_time(best)} between other members"
+        return f"is slow: a round trip takes {times}. Check its route, unless it is distant", True
+    text = f"loses messages: many take {_time(slow)} or more. Check its cable, switch and MTU"
+    return text, False
+
+
+def _of_clocks(members: Mapping[int, MemberHealth], known: Membership) -> Iterator[Degradation]:
+    """Blame a member whose wall clock differs from most others. With two members, blame both."""
+    for node_id, own in sorted(members.items()):
+        # A round trip limits the error of the difference.
+        differences = [
+            max(abs(link.clock_seconds) - link.slow_round_trip_seconds, 0)
+            for link in own.links.values()
+        ]
+        has_all = len(differences) >= min(len(known.peers) - 1, 2)
+        if differences and has_all and (seconds := median_low(differences)) > _CLOCK:
+            text = (
+                f"the wall clock of {label_of(known, node_id)} differs from the others by "
+                f"{_time(seconds)}, so timers run at a wrong time while it leads: check NTP"
+            )
+            yield Degradation(node_id, "clock", text, is_warning=True)
+
+
+def _time(seconds: float) -> str:
+    if seconds < 1:
+        return f"{1000 * seconds:.{int(seconds < 0.01)}f} ms"
+    return f"{seconds:,.{int(seconds < 10)}f} s"

@@ -1,0 +1,133 @@
+"""Members measure themselves and their links, and each one finds the same degraded member."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+from contextlib import suppress
+from dataclasses import replace
+
+import pytest
+
+from raftify.errors import MalformedMessage, RaftifyError
+from raftify.raft.wire.probe import Probe, decode_probe, encode_probe
+from raftify.raft.wire.report import LinkHealth, MemberHealth
+from raftify.testing.simulation import LinkConditions, SimulatedCluster, SimulatedNode
+from tests.support.machines import PlainTally, Tally
+from tests.support.simulation import FEW_HEARTBEATS, simulated
+
+Cluster = SimulatedCluster[Tally]
+
+
+async def observe(cluster: Cluster, seconds: float) -> set[tuple[int, str]]:
+    """Write for this time. Return each degradation that any member has reported."""
+    found = set[tuple[int, str]]()
+    loop = asyncio.get_running_loop()
+    end = loop.time() + seconds
+    async with cluster.client() as client:
+        while loop.time() < end:
+            with suppress(RaftifyError):
+                await client.propose(b"%f" % loop.time(), timeout=0.5)
+            await asyncio.sleep(0.25)
+            found |= {each for node in cluster.running() for each in degraded(node)}
+    return found
+
+
+def degraded(node: SimulatedNode) -> set[tuple[int, str]]:
+    return {(each.number, each.kind) for each in node.runtime.report().degraded}
+
+
+def set_links(node: SimulatedNode, conditions: LinkConditions, *ids: int) -> None:
+    for other in (node.cluster.nodes[i].name for i in ids or (1, 2)):
+        node.cluster.network.set_link(node.name, other, conditions)
+        node.cluster.network.set_link(other, node.name, conditions)
+
+
+def repeat(first: Callable[[], None], then: Callable[[], None], times: tuple[float, float]) -> None:
+    """Alternate for 15 s."""
+    for number in range(int(15 / sum(times))):
+        asyncio.get_running_loop().call_later(number * sum(times), first)
+        asyncio.get_running_loop().call_later(number * sum(times) + times[0], then)
+
+
+FAULTS: dict[str, tuple[Callable[[SimulatedNode], object], tuple[int, str]]] = {
+    "slow disk": (lambda node: setattr(node, "disk_latency", 0.5), (3, "disk")),
+    "hanging disk": (lambda node: node.stall(), (3, "disk")),
+    "stuck apply": (lambda node: node.stall(disk=False), (3, "state machine")),
+    "starved": (lambda node: repeat(node.pause, node.resume, (0.19, 0.02)), (3, "event loop")),
+    "delay": (lambda node: set_links(node, LinkConditions(delay=0.15)), (3, "warning: network")),
+    "one link": (lambda node: set_links(node, LinkConditions(delay=0.15), 2), (2, "warning: link")),
+    "clock": (lambda node: setattr(node.runtime, "wall_clock_offset", -60), (3, "warning: clock")),
+}
+
+
+@pytest.mark.parametrize("name", FAULTS)
+@simulated(machine=PlainTally, raft_config=FEW_HEARTBEATS)
+async def test_each_member_names_the_member_and_the_kind(cluster: Cluster, name: str) -> None:
+    inject, expected = FAULTS[name]
+    assert not await observe(cluster, 3)
+    inject(cluster.nodes[3])
+    assert await observe(cluster, 11) == {expected}
+    assert all(degraded(node) == {expected} for node in cluster.running())
+    await asyncio.sleep(4)
+    cluster.nodes[3].unstall()
+
+
+@pytest.mark.parametrize("is_flapping", [False, True])
+@simulated(raft_config=FEW_HEARTBEATS)
+async def test_lost_messages_are_attributed_to_the_network(
+    cluster: Cluster, is_flapping: bool
+) -> None:
+    node, network = cluster.nodes[3], cluster.network
+    await observe(cluster, 3)
+    if is_flapping:
+        repeat(lambda: network.isolate(node.name), network.heal, (2, 2))
+    else:
+        set_links(node, LinkConditions(loss=0.3))
+    found = await observe(cluster, 15)
+    assert (3, "network") in found
+    assert found <= {(3, "network"), (1, "link"), (2, "link")}
+    network.heal()
+    await observe(cluster, 12)
+    assert not await observe(cluster, 1)
+    assert (node.runtime.report().health.links[1].reconnects > 0) == is_flapping
+
+
+@simulated(machine=PlainTally, raft_config=FEW_HEARTBEATS)
+async def test_no_member_is_degraded_if_all_are_slow(cluster: Cluster) -> None:
+    await observe(cluster, 3)
+    cluster.network.set_conditions(LinkConditions(delay=0.1))
+    for node in cluster.running():
+        node.disk_latency, node.apply_latency = 0.5, 2.0
+    assert not await observe(cluster, 20)
+    health = cluster.nodes[1].runtime.report().health
+    assert health.disk_seconds == pytest.approx(0.5, abs=0.25)
+    assert health.links[2].round_trip_seconds == pytest.approx(0.2, abs=0.01)
+    assert health.links[2].clock_seconds == pytest.approx(0, abs=0.01)
+
+
+@pytest.mark.parametrize("fault", ["restart", "pause", "partition", "slow flush"])
+@simulated(raft_config=FEW_HEARTBEATS)
+async def test_one_interruption_is_no_degradation(cluster: Cluster, fault: str) -> None:
+    node = cluster.nodes[3]
+    begin, end, seconds = {
+        "restart": (node.crash, node.start, 4),
+        "pause": (node.pause, node.resume, 4),
+        "partition": (lambda: cluster.network.isolate(node.name), cluster.network.heal, 4),
+        "slow flush": (node.stall, node.unstall, 1),
+    }[fault]
+    await observe(cluster, 3)
+    begin()
+    asyncio.get_running_loop().call_later(seconds, end)
+    assert not await observe(cluster, 14)
+
+
+def test_a_probe_is_checked() -> None:
+    health = MemberHealth(None, 0.1, 0.2, 0.3, True, {7: LinkHealth(0.4, 0.5, -0.6, 8)})
+    probe = Probe(9, 1.0, 2e9, -1.0, 0.0, health)
+    message = encode_probe(probe, 1, 2)
+    assert decode_probe(replace(message, context=message.context + b"more")) == probe
+    with pytest.raises(MalformedMessage, match="incomplete"):
+        decode_probe(replace(message, context=message.context[:-1]))
+    with pytest.raises(MalformedMessage, match="invalid time"):
+        decode_probe(encode_probe(probe._replace(held=float("nan")), 1, 2))
