@@ -28,6 +28,13 @@ def short_line(text: str, max_bytes: int = _MAX_ERROR_BYTES) -> str:
     return data.decode(errors="ignore")
 
 
+def format_seconds(seconds: float) -> str:
+    """Return a measured time in milliseconds or seconds."""
+    if seconds < 1:
+        return f"{1000 * seconds:.{int(seconds < 0.01)}f} ms"
+    return f"{seconds:,.{int(seconds < 10)}f} s"
+
+
 def format_days(days: float) -> str:
     """Return a duration in days, hours or minutes."""
     if days >= 1:

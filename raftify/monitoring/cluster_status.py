@@ -5,14 +5,17 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field
+from statistics import median_low
 from typing import Final
 
 from raftify.core.membership.progress import ProgressState
 from raftify.core.types import Role
 from raftify.errors import CertificateRejected, PeerUnreachable, RaftifyError
 from raftify.errors.text import format_days, short_line
+from raftify.monitoring import causes
+from raftify.monitoring.causes import CHECK_LINK, ClusterProblem
 from raftify.raft.peers import Membership, Peer, label_of
-from raftify.raft.wire.report import NodeReport, RunningState
+from raftify.raft.wire.report import DEGRADED, NodeReport, RunningState
 
 #: A member has caught up if it has applied all entries that were committed this many seconds ago.
 #: A limit in entries would be too high for an idle cluster, or too low for a busy one.
@@ -20,27 +23,10 @@ _MAX_LAG_SECONDS: Final = 1.0
 _CERTIFICATE_WARNING_DAYS: Final = 14
 #: Typical limit of the time between the failure of a leader and the next election.
 _ELECTION_SECONDS: Final = 10.0
-#: Seconds for which a message shows that its sender runs. Many heartbeats fit into this time.
-_RECENT_SECONDS: Final = 2.0
 _MAX_EVENTS: Final = 50
 #: The values of `NodeReport.security`, the weakest first.
 _SECURITY: Final = ("insecure", "loopback", "secret", "tls")
 _NO_RESPONSE: Final = PeerUnreachable("no response yet")
-_CHECK_LINK: Final = "check the network, the firewall and the certificates between these machines"
-
-
-@dataclass(slots=True)
-class ClusterProblem:
-    """A problem that has lasted for `seconds`; None: it began before the observation.
-
-    A cluster that has only warnings is healthy.
-    """
-
-    kind: str
-    node_id: int | None
-    text: str
-    seconds: float | None = None
-    is_warning: bool = False
 
 
 @dataclass(slots=True)
@@ -183,7 +169,7 @@ class Observations:
         self._results = {a: self._results[a] for a in self.addresses() & self._results.keys()}
         if result is self.leader():
             self._commits.append((now, result.committed))
-            while len(self._commits) > 1 and self._commits[1][0] <= now - _MAX_LAG_SECONDS:
+            while len(self._commits) > 1 and self._commits[1][0] <= now - self._max_lag():
                 self._commits.popleft()
         for event in result.events:
             # A node that was down sees an event late.
@@ -235,7 +221,7 @@ class Observations:
         reports = self.reports()
         latest = max(reports.values(), key=lambda r: (r.term, r.leader_id), default=None)
         i = latest.leader_id if latest else 0
-        return i if i not in reports and self._is_heard(i) else 0
+        return i if i not in reports and self._is_heard(i, probes=False) else 0
 
     def _has_leader(self) -> bool | None:
         if self._leader_id():
@@ -247,22 +233,29 @@ class Observations:
         halves = (set(voters) for voters in (conf.voters, conf.voters_outgoing) if voters)
         return False if any(2 * len(v - without) <= len(v) for v in halves) else None
 
-    def _recent_contacts(self, node_id: int) -> Iterator[float]:
-        """Yield for each member that has a recent message of `node_id` its earliest time."""
-        for address, asked in self._asked.items():
-            report = self._report_at(address)
-            age = report.last_contact_seconds.get(node_id) if report else None
-            if age is not None and age < _RECENT_SECONDS:
-                yield asked - age
+    def _recent_contacts(self, node_id: int, *, probes: bool = True) -> Iterator[float]:
+        """Yield the earliest time of each recent message of `node_id` that a member has.
 
-    def _is_heard(self, node_id: int) -> bool:
+        Probes do not wait for a slow disk, but they do not show that their sender leads.
+        """
+        for address, asked in self._asked.items():
+            if (report := self._report_at(address)) is None:
+                continue
+            limit = causes.RECENT_TIMEOUTS * max(report.election_timeout, _MAX_LAG_SECONDS)
+            probe = report.last_probe_seconds.get(node_id) if probes else None
+            for age in (report.last_contact_seconds.get(node_id), probe):
+                if age is not None and age < limit:
+                    yield asked - age
+
+    def _is_heard(self, node_id: int, *, probes: bool = True) -> bool:
         """Return True if a member has sent messages to another one since it does not answer here.
 
         A recent message is not sufficient: the member may have stopped a moment ago.
         """
         peer = self._membership.peers.get(node_id)
         failed = self._failed.get(peer.address) if peer else None
-        return failed is not None and any(at > failed for at in self._recent_contacts(node_id))
+        contacts = self._recent_contacts(node_id, probes=probes)
+        return failed is not None and any(at > failed for at in contacts)
 
     def is_complete(self, now: float) -> bool:
         """Return True if enough responses have arrived for a first status."""
@@ -272,11 +265,18 @@ class Observations:
         if not needed <= self._results.keys():
             return False
         silent = (i for i, p in peers.items() if i not in reports and p.address in self._failed)
-        if any([*self._recent_contacts(i)] and not self._is_heard(i) for i in silent):
-            return False  # the next reports show whether it has stopped
+        for i in silent:
+            probes = all(report.leader_id != i for report in reports.values())
+            if [*self._recent_contacts(i, probes=probes)] and not self._is_heard(i, probes=probes):
+                return False  # the next reports show whether it has stopped
         if self.leader() is None or not any(map(self._is_behind, reports.values())):
             return True
-        return now - self._commits[0][0] >= _MAX_LAG_SECONDS
+        return now - self._commits[0][0] >= self._max_lag()
+
+    def _max_lag(self) -> float:
+        """Return the seconds that a member has for an entry. It may wait for two usual flushes."""
+        flushes = [report.health.disk_seconds or 0 for report in self.reports().values()]
+        return _MAX_LAG_SECONDS + 2 * median_low(flushes or [0])
 
     def _is_behind(self, report: NodeReport) -> bool:
         return bool(self._commits) and report.applied < self._commits[0][1]
@@ -290,7 +290,8 @@ class Observations:
         for row in members:
             if (row.error or not leader) and (row.last_contact_seconds or 0) > max_contact:
                 row.last_contact_seconds = None
-        problems = sorted(self._problems(members, now), key=lambda problem: problem.is_warning)
+        found = self._problems(members, now)
+        problems = causes.with_causes(found, reports, self._membership, self._leader_id())
         earlier, self._starts = self._starts, {}
         for problem in problems:
             key = problem.kind, problem.node_id
@@ -412,6 +413,12 @@ class Observations:
             text = "has a node of another cluster at its address: stop that node"
         elif isinstance(result, CertificateRejected) and result.has_expired:
             text = "has an expired certificate: renew it, and do not restart the node"
+        elif self._is_heard(node_id) and self._only_sends(node_id):
+            text = (
+                f"{node} sends messages, but answers neither the leader nor this machine: check "
+                "its firewall and its MTU in the direction to it"
+            )
+            return ClusterProblem("no contact", node_id, text)
         elif self._leader_id() and self._is_heard(node_id):
             what = "secret or certificate" if isinstance(result, CertificateRejected) else "network"
             text = f"the cluster works; this machine cannot reach {node}: check the {what} here"
@@ -419,12 +426,20 @@ class Observations:
         elif isinstance(result, CertificateRejected):
             text = "and this machine have different secrets or certificates: compare them"
         elif self._leader_id() and not self.leader():
-            # Followers have no regular contact to each other.
+            # Its link to the members that answer can be cut.
             text = "does not answer, and can still run: ask from a machine that reaches the leader"
             seconds = None
         else:
-            text = "does not answer: start it, or check its machine and its network"
+            text = "does not answer: start it, or check for a frozen process or a network failure"
         return ClusterProblem("no answer", node_id, f"{node} {text}", seconds)
+
+    def _only_sends(self, node_id: int) -> bool:
+        """For a member whose messages arrive: return True if it answers no probe of the leader."""
+        leader = self.leader()
+        if leader is None or node_id in leader.health.links:
+            return False
+        is_probed = leader.probing_seconds > causes.CUT_TIMEOUTS * leader.election_timeout
+        return is_probed and node_id in leader.last_probe_seconds
 
     def _missing_leader(self, reports: dict[int, NodeReport]) -> ClusterProblem:
         latest = max(reports.values(), key=lambda report: (report.term, report.leader_id))
@@ -484,11 +499,16 @@ class Observations:
                 # A member that starts, or whose disk hangs, sends no responses either.
                 is_running = report.running_state is RunningState.RUNNING
                 if self._is_cut_off(report) and is_running and not _has_problem(report, "disk"):
-                    node, other = self._label(i), self._label(leader_id)
-                    text = f"{node} has no contact with the leader {other}: {_CHECK_LINK}"
+                    text = f"{self._label(i)} has no contact with the leader "
+                    text += self._label(leader_id)
+                    rest = [r for j, r in reports.items() if j not in (i, leader_id)]
+                    if rest and all(causes.cut_seconds(report, other) for other in rest):
+                        text += " and the other members"
                     ages = [report.without_leader_seconds]
                     if leader := reports.get(leader_id):
                         ages.append(leader.last_contact_seconds.get(i))
+                        text += causes.direction(report, leader, self._membership)
+                    text += f": {CHECK_LINK}"
                     yield ClusterProblem("no contact", i, text, max(a or 0 for a in ages) or None)
             return
         # Without a leader, only voters exchange messages.
@@ -497,7 +517,7 @@ class Observations:
             lost = [j for j in voters if j > i and _have_no_contact(reports[i], reports[j])]
             if lost:
                 others = " and ".join(map(self._label, lost))
-                text = f"{self._label(i)} has no contact with {others}: {_CHECK_LINK}"
+                text = f"{self._label(i)} has no contact with {others}: {CHECK_LINK}"
                 yield ClusterProblem("no contact", i, text)
 
     def _is_cut_off(self, report: NodeReport) -> bool:
@@ -506,7 +526,10 @@ class Observations:
         if leader is None:
             return report.leader_id != self._leader_id()
         follows = (report.leader_id, report.term) == (leader.node_id, leader.term)
-        return not follows or _has_problem(leader, f"node {report.node_id}")
+        # The leader updates its problems only once a second.
+        contact = leader.last_contact_seconds.get(report.node_id)
+        is_silent = contact is None or contact > leader.election_timeout
+        return not follows or (is_silent and _has_problem(leader, f"node {report.node_id}"))
 
     def _replication_problems(self, leader: NodeReport) -> Iterator[ClusterProblem]:
         voters = len(self._membership.peers) - len(self._membership.conf_state.learners)
@@ -522,7 +545,7 @@ class Observations:
             elif self._is_behind(report):
                 text = (
                     f"{node} is behind: it has applied {report.applied:,} of {leader.committed:,} "
-                    "entries. If the lag does not shrink, check its disk, CPU and network"
+                    "entries. If the lag does not shrink, check its disk, CPU, network and MTU"
                 )
                 yield ClusterProblem("behind", i, text)
 
@@ -558,7 +581,7 @@ def _own_problems(report: NodeReport, node: str) -> Iterator[ClusterProblem]:
         yield ClusterProblem("not running", i, f"{node} is {report.running_state}: see its log")
     repeated = {"leader", *(f"node {n}" for n in report.membership.peers)}
     for own in report.problems:
-        if own.kind not in repeated:
+        if own.kind not in repeated and not own.kind.removeprefix("warning: ").startswith(DEGRADED):
             has_ended = own.kind == "event loop"  # otherwise the node would not answer
             is_warning = has_ended or own.is_warning
             yield ClusterProblem(own.kind, i, f"{node}: {own.text}", own.seconds, is_warning)

@@ -35,7 +35,8 @@ from raftify.monitoring import ANSWER_TIMEOUT
 from raftify.raft.peers import Address
 
 if TYPE_CHECKING:
-    from raftify.monitoring.cluster_status import ClusterProblem, ClusterStatus, MemberStatus
+    from raftify.monitoring.causes import ClusterProblem
+    from raftify.monitoring.cluster_status import ClusterStatus, MemberStatus
 
 _EPILOG: Final = """\
 exit codes:

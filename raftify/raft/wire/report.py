@@ -21,6 +21,8 @@ _Difference = Annotated[float, -1e12, 1e12]
 _Days = Annotated[float, -4e4, 1e7]
 #: Maximum length of a mapping. A reader opens a connection to each member that a report names.
 _MAX_ITEMS: Final = 1024
+#: Begins the kind of a problem that is a degradation of the node itself.
+DEGRADED: Final = "degraded "
 
 
 class RunningState(StrEnum):
@@ -66,8 +68,8 @@ class ReportedEvent:
     Attributes:
         kind: of a problem "leader", "node ID", "event loop", "state machine", "disk" or
             "storage quota"; of a change "election" or "membership"; of a degradation "disk",
-            "event loop", "state machine", "network", "link" or "clock". A warning begins with
-            "warning: ".
+            "event loop", "state machine", "network", "link" or "clock". A node's own degradation is
+            also a problem, such as "degraded disk". A warning begins with "warning: ".
         text: a description for operators.
         seconds: time since its start. It is an age, because the reader's clock may differ.
         number: the term of an election, the log index of a membership change, or the id of a
@@ -236,6 +238,8 @@ class NodeReport(Metrics):
         leader_seconds: on the leader, the time since it was elected.
         leader_changes: terms in which this node has seen a leader.
         last_contact_seconds: by member, the time since its last message.
+        last_probe_seconds: likewise for probes, which do not wait for the member's disk.
+        probing_seconds: for this time, it has sent one probe per `election_timeout` (seconds).
         events: the last elections and membership changes.
         health: its measurements of the disk, the event loop, the state machine and the links.
         degraded: the members that it finds much slower than others, also itself.
@@ -262,6 +266,9 @@ class NodeReport(Metrics):
     without_leader_seconds: _Seconds | None = None
     leader_changes: int = 0
     last_contact_seconds: Mapping[int, _Seconds | None] = field(default_factory=dict)
+    last_probe_seconds: Mapping[int, _Seconds] = field(default_factory=dict)
+    probing_seconds: _Seconds = 0.0
+    election_timeout: Annotated[float, 1e-9, 4e9] = 1.0
     events: tuple[ReportedEvent, ...] = ()
     health: MemberHealth = field(default_factory=MemberHealth)
     degraded: tuple[ReportedEvent, ...] = ()

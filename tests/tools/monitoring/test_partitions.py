@@ -1,20 +1,25 @@
-"""What an operator sees during partitions (issue 32). Runs in virtual time."""
+"""What an operator sees during partial failures (issue 32). Runs in virtual time."""
 
 from __future__ import annotations
 
 import asyncio
+import re
+from collections.abc import AsyncIterator, Callable
+from contextlib import asynccontextmanager, suppress
 from unittest.mock import patch
 
 import pytest
 
+from raftify.errors import RaftifyError
 from raftify.monitoring.cluster_status import ClusterStatus
 from raftify.monitoring.poller import ClusterPoller
 from raftify.monitoring.prometheus import _samples
 from raftify.raft.transport.interface import Health
-from raftify.testing.simulation import SimulatedCluster, SimulatedNode
+from raftify.testing.simulation import LinkConditions, SimulatedCluster, SimulatedNode
 from raftify.testing.simulation.network.network import Host
 from raftify.testing.simulation.network.rpc import SimulatedRemote
-from tests.support.simulation import simulated
+from tests.support.machines import PlainTally
+from tests.support.simulation import FEW_HEARTBEATS, simulated
 
 OPERATOR = "operator"
 
@@ -26,14 +31,20 @@ async def roles(cluster: SimulatedCluster) -> list[SimulatedNode]:
     return sorted(cluster.running(), key=lambda node: not node.leads)
 
 
-async def status_of(cluster: SimulatedCluster) -> ClusterStatus:
+@asynccontextmanager
+async def poller_of(cluster: SimulatedCluster) -> AsyncIterator[ClusterPoller]:
     def connect(address: str, _config: object) -> SimulatedRemote:
         return SimulatedRemote(cluster.network, Host(OPERATOR, None), address)
 
     addresses = [node.address for node in cluster.nodes.values()]
     with patch("raftify.monitoring.poller.connect", connect):
         async with ClusterPoller(addresses, cluster.config, timeout=1) as poller:
-            return await poller.status()
+            yield poller
+
+
+async def status_of(cluster: SimulatedCluster) -> ClusterStatus:
+    async with poller_of(cluster) as poller:
+        return await poller.status()
 
 
 def label(node: SimulatedNode) -> str:
@@ -98,6 +109,141 @@ async def test_a_follower_that_is_cut_off_is_one_problem(
     (problem,) = (await status_of(cluster)).problems
     assert f"{label(follower)} has no contact with the leader {label(leader)}" in problem.text
     assert problem.seconds == pytest.approx(15, abs=3)
+    assert "and the other members" in problem.text
+    ends = (leader, follower) if sends else (follower, leader)
+    direction = "in the direction from {} to {}".format(*map(label, ends))
+    assert direction in problem.text if sends or receives else "direction" not in problem.text
+
+
+@simulated(raft_config=FEW_HEARTBEATS)
+async def test_a_member_that_receives_nothing_is_not_the_fault_of_the_operator(
+    cluster: SimulatedCluster,
+) -> None:
+    """In the simulation, a cut in one direction would also end the member's own connections."""
+    _, _, follower = await roles(cluster)
+    await asyncio.sleep(3)
+    cluster.network.cut(OPERATOR, follower.name)
+    for node in cluster.running():
+        cluster.network.set_link(node.name, follower.name, LinkConditions(loss=1))
+    await asyncio.sleep(13)
+    (problem,) = (await status_of(cluster)).problems
+    assert (problem.kind, problem.node_id) == ("no contact", follower.id)
+    assert "MTU" in problem.text
+
+
+@pytest.mark.parametrize("both_ways", [False, True])
+@simulated(raft_config=FEW_HEARTBEATS)
+async def test_a_cut_link_between_followers_is_a_warning(
+    cluster: SimulatedCluster, both_ways: bool
+) -> None:
+    _, one, two = await roles(cluster)
+    await asyncio.sleep(2)
+    cluster.network.cut(two.name, one.name, both_ways=both_ways)
+    await asyncio.sleep(8)
+    status = await status_of(cluster)
+    (problem,) = status.problems
+    assert (status.healthy, problem.kind, problem.node_id) == (True, "link", None)
+    assert problem.text.startswith(f"the link between {label(one)} and {label(two)} is cut")
+    assert (f"from {label(two)} to {label(one)}" in problem.text) != both_ways
+
+
+@simulated(raft_config=FEW_HEARTBEATS)
+async def test_the_links_of_a_restarted_member_are_not_cut(cluster: SimulatedCluster) -> None:
+    follower = (await roles(cluster))[2]
+    follower.crash()
+    await asyncio.sleep(8)
+    follower.start()
+    await follower.raft.wait_for_leader()
+    assert not (await status_of(cluster)).problems
+
+
+@simulated(tick_interval=4.0)
+async def test_rare_heartbeats_show_that_a_member_runs(cluster: SimulatedCluster) -> None:
+    leader, *_ = await roles(cluster)
+    cluster.network.cut(OPERATOR, leader.name, both_ways=True)
+    async with poller_of(cluster) as poller:
+        await asyncio.sleep(6)
+        for _ in range(5):
+            assert [p.kind for p in (await poller.status()).problems] == ["unreachable"]
+            await asyncio.sleep(1)
+
+
+def repeat(first: Callable[[], None], then: Callable[[], None], times: tuple[float, float]) -> None:
+    """Alternate for 15 s."""
+    for number in range(int(15 / sum(times))):
+        asyncio.get_running_loop().call_later(number * sum(times), first)
+        asyncio.get_running_loop().call_later(number * sum(times) + times[0], then)
+
+
+async def write(cluster: SimulatedCluster, seconds: float) -> None:
+    now = asyncio.get_running_loop().time
+    end = now() + seconds
+    async with cluster.client() as client:
+        while now() < end:
+            with suppress(RaftifyError):
+                await client.propose(b"%f" % now(), timeout=0.5)
+            await asyncio.sleep(0.25)
+
+
+def flap(node: SimulatedNode) -> None:
+    network = node.cluster.network
+    repeat(lambda: network.isolate(node.name), network.heal, (2, 2))
+
+
+def set_links(node: SimulatedNode, conditions: LinkConditions) -> None:
+    for other in ("n1", "n2", "n3"):
+        node.cluster.network.set_link(node.name, other, conditions)
+        node.cluster.network.set_link(other, node.name, conditions)
+
+
+#: How each fault begins, and the kind of its problem.
+CAUSES: dict[str, tuple[Callable[[SimulatedNode], object], str]] = {
+    "slow disk": (lambda node: setattr(node, "disk_latency", 0.5), "disk"),
+    "hanging disk": (SimulatedNode.stall, "disk"),
+    "stuck apply": (lambda node: node.stall(disk=False), "state machine"),
+    "starved": (lambda node: repeat(node.pause, node.resume, (0.19, 0.02)), "event loop"),
+    "clock": (lambda node: setattr(node.runtime, "wall_clock_offset", -60), "clock"),
+    "delay": (lambda node: set_links(node, LinkConditions(delay=0.15)), "network"),
+    "loss": (lambda node: set_links(node, LinkConditions(loss=0.3)), "network"),
+    "flapping": (flap, "network"),
+    "frozen": (SimulatedNode.pause, "no answer"),
+}
+
+
+async def status_under_load(cluster: SimulatedCluster, seconds: float) -> ClusterStatus:
+    writing = asyncio.create_task(write(cluster, seconds + 2))
+    await asyncio.sleep(seconds)
+    status = await status_of(cluster)
+    await writing
+    return status
+
+
+@pytest.mark.parametrize("node_id", [1, 3], ids=["leader", "follower"])
+@pytest.mark.parametrize("name", CAUSES)
+@simulated(machine=PlainTally, raft_config=FEW_HEARTBEATS)
+async def test_each_fault_is_one_line_with_the_member_and_the_cause(
+    cluster: SimulatedCluster, name: str, node_id: int
+) -> None:
+    (inject, kind), node = CAUSES[name], cluster.nodes[node_id]
+    await roles(cluster)
+    await write(cluster, 2)
+    inject(node)
+    problems = (await status_under_load(cluster, 13)).problems
+    node.unstall()
+    node.resume()
+    assert [(problem.kind, problem.node_id) for problem in problems] == [(kind, node_id)]
+    assert label(node) in problems[0].text
+
+
+@simulated(raft_config=FEW_HEARTBEATS)
+async def test_slow_disks_on_all_members_are_a_warning(cluster: SimulatedCluster) -> None:
+    for node in await roles(cluster):
+        node.disk_latency = 0.6
+    status = await status_under_load(cluster, 12)
+    assert status.healthy, [problem.text for problem in status.problems]
+    (problem,) = status.problems
+    assert problem.kind == "slow cluster"
+    assert re.search(r"a flush takes \d.* m?s\. Check their disks", problem.text)
 
 
 @simulated()

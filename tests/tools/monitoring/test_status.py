@@ -86,6 +86,42 @@ def test_a_lag_with_a_known_cause_has_no_line_of_its_own(kind: str) -> None:
     assert texts(observe(changed)) == ["n:2 (node 2): stuck"]
 
 
+def degraded(kind: str, node_id: int, text: str = "text") -> dict[str, object]:
+    return event(kind, 5, text) | {"number": node_id}
+
+
+LINK = degraded("link", 1, "the link between n:1 (node 1) and n:3 (node 3) loses messages")
+
+
+@pytest.mark.parametrize(
+    ("views", "changes", "expected"),
+    [
+        ([LINK], {}, [("link", None)]),
+        ([LINK], {"applied": 3}, [("link", 3)]),
+        ([LINK, degraded("network", 3)], {"leader_id": 0}, [("network", 3)]),
+        ([degraded("network", 1)], {"applied": 3}, [("network", 1)]),
+        ([degraded("disk", 1)], {"applied": 3}, [("disk", 1), ("behind", 3)]),
+        ([degraded("warning: network", 3)], {"applied": 3}, [("behind", 3), ("network", 3)]),
+        ([degraded("state machine", 3), degraded("disk", 3)], {}, [("disk", 3)]),
+        ([degraded("event loop", 3)], None, [("event loop", 3)]),
+        ([LINK], None, [("no answer", 3)]),
+        ([degraded("disk", 7)], {}, []),
+    ],
+)
+def test_a_cause_replaces_only_its_consequences(
+    views: list[object], changes: dict[str, object] | None, expected: list[object]
+) -> None:
+    observed = observe(report(1, degraded=views[:1]), report(2, degraded=views))
+    observed.record("n:3", REFUSED if changes is None else report(3, **changes), 0)
+    assert [(p.kind, p.node_id) for p in observed.status(0).problems] == expected
+
+
+def test_a_member_knows_best_why_its_state_machine_waits() -> None:
+    own = [event("state machine", 20, "no space"), event("degraded state machine", 5)]
+    changed = report(2, problems=own, degraded=[degraded("state machine", 2)])
+    assert texts(observe(changed)) == ["n:2 (node 2): no space"]
+
+
 def test_a_wrong_secret_is_named_once() -> None:
     observed = Observations(["n:1", "n:2", "n:3"])
     for address in ("n:2", "n:3"):

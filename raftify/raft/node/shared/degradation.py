@@ -11,6 +11,7 @@ from itertools import combinations
 from statistics import median_low
 from typing import Final, Literal, NamedTuple
 
+from raftify.errors.text import format_seconds as _time
 from raftify.raft.peers import Membership, label_of
 from raftify.raft.wire.report import LinkHealth, MemberHealth
 
@@ -151,9 +152,3 @@ def _of_clocks(members: Mapping[int, MemberHealth], known: Membership) -> Iterat
                 f"{_time(seconds)}, so timers run at a wrong time while it leads: check NTP"
             )
             yield Degradation(node_id, "clock", text, is_warning=True)
-
-
-def _time(seconds: float) -> str:
-    if seconds < 1:
-        return f"{1000 * seconds:.{int(seconds < 0.01)}f} ms"
-    return f"{seconds:,.{int(seconds < 10)}f} s"

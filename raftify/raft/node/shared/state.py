@@ -310,6 +310,9 @@ class PeerActivity:
         #: Likewise, the `program_version` of each member. None after its connection has failed.
         self.program_versions: dict[int, bytes | None] = {}
         self.reconnects: Counter[int] = Counter()
+        #: When the last probe of each member arrived, and since when this node sends its own.
+        self.last_probes: dict[int, float] = {}
+        self.probing_since: float | None = None
         self._is_connected: dict[int, bool] = {}
 
     def record_disconnect(self, node_id: int) -> None:

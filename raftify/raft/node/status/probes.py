@@ -108,6 +108,7 @@ class HealthProbes:
         """After a pause of this process, both ends start again. Its links were not the cause."""
         if self._last_tick is not None and now - max(self._last_tick, self._epoch) > self._interval:
             self._epoch, self._links = now, {}
+            self._context.activity.probing_since = None
 
     def _exchange(self, now: float) -> None:
         context, state = self._context, self._state
@@ -125,6 +126,7 @@ class HealthProbes:
         context.health.update(members | {own_id: own}, known, now)
         if state.running is not RunningState.RUNNING or own_id not in known.peers:
             return
+        context.activity.probing_since = context.activity.probing_since or now
         messages = []
         for node_id in sorted(known.peers.keys() - {own_id}):
             link = self._links.get(node_id)
@@ -158,6 +160,7 @@ class HealthProbes:
             return
         now = asyncio.get_running_loop().time()
         self._check_pause(now)
+        self._context.activity.last_probes[node_id] = now
         link = self._links.get(node_id)
         if link is not None and probe == link.probe:
             return  # a duplicate

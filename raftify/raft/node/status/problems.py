@@ -11,7 +11,7 @@ from raftify.core.types import INVALID_ID
 from raftify.raft.node.apply.runner import StateMachineRunner
 from raftify.raft.node.shared.context import NodeContext
 from raftify.raft.peers import label_of
-from raftify.raft.wire.report import RunningState
+from raftify.raft.wire.report import DEGRADED, RunningState
 
 #: Seconds between two checks.
 _CHECK_INTERVAL: Final = 1.0
@@ -23,6 +23,8 @@ _SLOW_CALL: Final = 10.0
 _KEEP_SECONDS: Final = 60.0
 #: Seconds without a delay of the event loop after which the next one is a new problem.
 _FORGET_SECONDS: Final = 3600.0
+#: Seconds without a degradation after which its end is logged. It often returns before that.
+_QUIET_SECONDS: Final = 30.0
 #: Seconds until an unchanged problem is logged again, and the factor for the next time.
 _REPEAT_SECONDS: Final = 60.0
 _REPEAT_FACTOR: Final = 10
@@ -34,6 +36,7 @@ class _Report:
 
     next_time: float
     interval: float
+    last_seen: float = 0.0
 
 
 class HealthMonitor:
@@ -52,6 +55,7 @@ class HealthMonitor:
         config = context.config
         self._state = context.state
         self._activity = context.activity
+        self._health = context.health
         self._logger = context.logger
         self._runner = runner
         self._disk_stalled_for = disk_stalled_for
@@ -130,6 +134,9 @@ class HealthMonitor:
         is_running = state.running is RunningState.RUNNING
         if is_running and state.membership.is_member(state.node_id):
             found |= self._problems_of_cluster(now)
+        for each, start in self._health.degraded.items():
+            if each.node_id == state.node_id:
+                found["warning: " * each.is_warning + DEGRADED + each.kind] = each.text, start
         return found
 
     def _problems_of_state(self) -> dict[str, str]:
@@ -183,16 +190,15 @@ class HealthMonitor:
     def _log(self, found: Mapping[str, str], now: float) -> None:
         label = self._state.label
         for kind, text in found.items():
-            report = self._reports.get(kind)
-            if report is None:
-                self._reports[kind] = _Report(now + _REPEAT_SECONDS, _REPEAT_SECONDS)
-            elif now >= report.next_time:
-                report.interval *= _REPEAT_FACTOR
+            report = self._reports.setdefault(kind, _Report(now, _REPEAT_SECONDS))
+            report.last_seen = now
+            if now >= report.next_time:
                 report.next_time = now + report.interval
-            else:
-                continue
-            self._logger.warning("%s: %s", label, text)
+                report.interval *= _REPEAT_FACTOR
+                self._logger.warning("%s: %s", label, text)
         for kind in self._reports.keys() - found.keys() - {"event loop"}:
+            if DEGRADED in kind and now - self._reports[kind].last_seen < _QUIET_SECONDS:
+                continue
             del self._reports[kind]
             subject = kind.removeprefix("warning: ")
             self._logger.info("%s: the problem with the %s has ended", label, subject)

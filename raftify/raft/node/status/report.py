@@ -82,14 +82,14 @@ def node_report(
         last_contact_seconds={
             i: activity.last_contact_seconds(i, now) for i in state.membership.peers
         },
+        last_probe_seconds={
+            i: now - at for i, at in activity.last_probes.items() if i in state.membership.peers
+        },
+        probing_seconds=0.0 if activity.probing_since is None else now - activity.probing_since,
+        election_timeout=context.config.election_timeout,
         events=timeline.events(now),
         health=context.health.members.get(state.node_id, MemberHealth()),
-        degraded=tuple(
-            ReportedEvent(
-                "warning: " * each.is_warning + each.kind, each.text, now - at, each.node_id
-            )
-            for each, at in context.health.degraded.items()
-        ),
+        degraded=_degraded(context, now),
         persisted=status.persisted,
         committed_as_leader=state.committed_as_leader,
         log_bytes=log_bytes,
@@ -108,6 +108,13 @@ def node_report(
             name: LatencyHistogram(tuple(each.counts), each.sum)
             for name, each in context.latencies.histograms.items()
         },
+    )
+
+
+def _degraded(context: NodeContext, now: float) -> tuple[ReportedEvent, ...]:
+    return tuple(
+        ReportedEvent("warning: " * each.is_warning + each.kind, each.text, now - at, each.node_id)
+        for each, at in context.health.degraded.items()
     )
 
 

@@ -7,6 +7,7 @@ import logging
 import re
 import time
 from pathlib import Path
+from typing import Any, cast
 
 import pytest
 
@@ -14,7 +15,7 @@ from raftify.raft.node.status import problems
 from raftify.testing.simulation import SimulatedCluster
 from tests.support.local_cluster import LocalCluster
 from tests.support.machines import Tally
-from tests.support.simulation import simulated
+from tests.support.simulation import FEW_HEARTBEATS, simulated
 
 LOG = logging.getLogger("tests.health")
 
@@ -91,6 +92,24 @@ async def test_a_new_member_is_not_reported_immediately(
     await asyncio.sleep(5)
     (text,) = warnings(caplog, "n9:7000 (node 9) has not responded for")
     assert text.endswith((" 5 s", " 6 s"))
+
+
+@simulated(logger=LOG, raft_config=FEW_HEARTBEATS)
+async def test_a_member_logs_its_own_degradation_once_and_then_its_end(
+    cluster: SimulatedCluster, caplog: pytest.LogCaptureFixture
+) -> None:
+    caplog.set_level(logging.INFO, LOG.name)
+    node = cluster.nodes[3]
+    for offset in (60, 0, 60, 0):
+        cast("Any", node.runtime).wall_clock_offset = offset
+        await asyncio.sleep(7)
+        kinds = [problem.kind for problem in node.raft.metrics().problems]
+        assert kinds == ["warning: degraded clock"] * bool(offset)
+    (text,) = warnings(caplog, "")
+    assert text.startswith(f"node 3: the wall clock of {node.address} (node 3) differs")
+    assert "has ended" not in caplog.text
+    await asyncio.sleep(30)
+    assert caplog.text.count("node 3: the problem with the degraded clock has ended") == 1
 
 
 class Hanging(Tally):
