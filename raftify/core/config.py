@@ -55,7 +55,8 @@ class RaftConfig:
             heartbeat.
         batch_append: add new entries to an append message that is still queued.
         priority: if two logs are equally up to date, a node rejects candidates with a lower
-            priority than its own.
+            priority than its own. `Raft` also prefers a high priority in a transfer, and its
+            leader transfers leadership to a higher priority if its own is negative.
         max_uncommitted_size: maximum size of uncommitted proposals at the leader. Further proposals
             are dropped.
         max_committed_size_per_ready: maximum size of the committed entries in one Ready.
@@ -132,6 +133,8 @@ class RaftConfig:
     def _value_errors(self) -> Iterator[str]:
         if self.id == INVALID_ID:
             yield "id must not be 0"
+        if not -(1 << 63) <= self.priority < 1 << 63:
+            yield "priority must fit into a signed integer of 64 bits"
         for name in ("id", "applied", "max_size_per_msg", "max_committed_size_per_ready"):
             if getattr(self, name) < 0:
                 yield f"{name} must not be negative"

@@ -1,12 +1,24 @@
-"""Lets the message of a timeout name the caller's timeout, not the time that a step had left."""
+"""Relates the timeout of a step, which had only the remaining time, to that of its caller."""
 
 from __future__ import annotations
 
 import re
 from collections.abc import Iterator
 from contextlib import contextmanager
+from typing import Final
 
 from raftify.errors import DeadlineExceeded, NoLeader, RaftifyError
+
+#: A node ends a call a moment before the caller's deadline, and so does a member that forwards it.
+_LAST_SECONDS: Final = 0.25
+
+
+def has_used_timeout(error: Exception, seconds_left: float) -> bool:
+    """Return True if an attempt has ended at the caller's deadline, so it must be the last one.
+
+    The request may have blocked the leader. Another attempt could only block the next one.
+    """
+    return isinstance(error, DeadlineExceeded) and seconds_left < _LAST_SECONDS
 
 
 def name_timeout(error: Exception, timeout: float) -> None:

@@ -121,6 +121,7 @@ class Pipeline:
         #: It is never reset, so that no two executions have the same id.
         self._counter = itertools.count(1)
         self._job: asyncio.Future[Batch] | None = None
+        self._time_limit: _TimeLimit | None = None
         self._role_check: asyncio.TimerHandle | None = None
         self._is_leading = False
         #: The overlay has changes that may never be applied.
@@ -227,7 +228,24 @@ class Pipeline:
             self._is_leading = False
             self._requeue_refused()
             self._appended = []
+            self._keep_blocking_requests()
             self._refuse_queued(NotLeader())
+
+    def _keep_blocking_requests(self) -> None:
+        """Do not send a command that exceeds its time limit to the next leader.
+
+        Its caller gets a timeout, because only an entry can make the failure final.
+        """
+
+        def release(call: _Call, _job: object) -> None:
+            if not call[1].failure:
+                _fail([call], NotLeader())
+
+        if self._job is not None and self._time_limit is not None:
+            slow = self._time_limit.slow_request
+            for call in [call for call in self._queue if call[1].failure or call[1] is slow]:
+                self._queue.remove(call)
+                self._job.add_done_callback(partial(release, call))
 
     def _has_started(self) -> bool:
         head, recoveries = self._replica.head, self._replica.entry_recoveries
@@ -288,7 +306,7 @@ class Pipeline:
             self._restore_id,
         )
         future = self._job = self._runner.run(job)
-        _TimeLimit(self._definition, self._runner, future, requests)
+        self._time_limit = _TimeLimit(self._definition, self._runner, future, requests)
         await asyncio.wait([future])  # the job and its time limit continue if `lead` is cancelled
         if future.cancelled():
             return None
@@ -394,8 +412,14 @@ class _TimeLimit:
         self._timer = future.get_loop().call_later(_CHECK_INTERVAL, self._check)
         future.add_done_callback(self._end)
 
+    @property
+    def slow_request(self) -> Request | None:
+        """The request that was running at both of the last two checks."""
+        return self._requests[self._position] if self._seconds and self._position != IDLE else None
+
     def _end(self, future: asyncio.Future[Batch]) -> None:
         self._timer.cancel()
+        self._requests, self._position = [], IDLE
         if not future.cancelled():
             future.exception()  # after the end of `lead`, asyncio would log it
 

@@ -6,7 +6,6 @@ A member with another shape would drop the fields that it does not know, without
 from __future__ import annotations
 
 import asyncio
-import itertools
 from collections.abc import Awaitable, Callable, Iterator
 from contextlib import suppress
 from functools import lru_cache, partial
@@ -208,7 +207,7 @@ class ShapeSwitch:
         self._refusal = ""
         #: The state on which the transaction of the switch has failed, and the reason.
         self._failure: tuple[EntryId, str] | None = None
-        self._next_trial = 0.0
+        self._next_trial, self._trials = 0.0, 0
         self._timer = asyncio.get_running_loop().call_later(_WARNING_INTERVAL, self._warn)
 
     def _stored(self) -> _Stored | None:
@@ -253,7 +252,7 @@ class ShapeSwitch:
     ) -> None:
         """Return when the leader may store its shape. `refuse` fails the waiting requests."""
         try:
-            for attempt in itertools.count():
+            while True:
                 # A store that is being rebuilt has an earlier shape, or none.
                 while not self._replica.is_usable:  # noqa: ASYNC110 - it has no event
                     await asyncio.sleep(_CHECK_INTERVAL)
@@ -266,14 +265,13 @@ class ShapeSwitch:
                 versions = {i: reported[i] for group in groups for i in group if i in reported}
                 self._refusal = ""
                 if able := self._able_members(stored.shape, versions):
-                    with suppress(RaftifyError):
-                        await self._raft.transfer_leader(able[attempt % len(able)])
+                    await leadership.transfer(able)
                 elif all(versions.values()) and _is_quorum(groups, [*versions]):
                     same = [i for i, v in versions.items() if name_of(v) == self._shape.name]
                     self._refusal = self._reason(stored.obstacles, groups, same)
                     if not self._refusal:
                         return
-                    if await self._try_another_member(stored.shape, groups, versions, attempt):
+                    if await self._try_another_member(leadership, stored.shape, groups, versions):
                         continue
                     self._replica.warn("shape", self._refusal)
                     refuse(error := UnsupportedCommand(self._refusal))
@@ -290,7 +288,11 @@ class ShapeSwitch:
         return [i for i, version in versions.items() if name_of(version) == stored.name]
 
     async def _try_another_member(
-        self, stored: Shape, groups: list[tuple[int, ...]], versions: dict[int, bytes], attempt: int
+        self,
+        leadership: Leadership,
+        stored: Shape,
+        groups: list[tuple[int, ...]],
+        versions: dict[int, bytes],
     ) -> bool:
         """Hand leadership to a voter that may be able to execute or to switch. Return True if so.
 
@@ -311,8 +313,10 @@ class ShapeSwitch:
         if not others or now < self._next_trial:
             return False
         self._next_trial = now + _TRIAL_INTERVAL
-        with suppress(RaftifyError):
-            await self._raft.transfer_leader(others[attempt % len(others)])
+        # Voters with one release decide alike, so each release has its turn.
+        releases, self._trials = sorted({versions[i] for i in others}), self._trials + 1
+        release = releases[self._trials % len(releases)]
+        await leadership.transfer([i for i in others if versions[i] == release])
         return True
 
     def _reason(self, obstacles: Obstacles, groups: list[tuple[int, ...]], same: list[int]) -> str:

@@ -392,7 +392,7 @@ class Raft(MembershipChanges, ServiceCalls, Generic[Machine_co]):
 
         The program continues, also inside an `async with` block. The end of the block calls `quit`.
 
-        A leader first transfers leadership to the most up-to-date voter, which takes a few round
+        A leader first transfers leadership to a voter that has caught up, which takes a few round
         trips and at most two election timeouts. Without a suitable voter it stops immediately.
         The node then takes a snapshot for its next start, within `Config.shutdown_timeout`.
         Returns when the port, the threads and the storage are released. Pending calls fail with
@@ -725,7 +725,7 @@ class Raft(MembershipChanges, ServiceCalls, Generic[Machine_co]):
         If the call is cancelled, the transfer may still happen.
 
         Args:
-            node_id: the new leader; by default the most up-to-date active voter.
+            node_id: the new leader; by default a healthy voter that has caught up.
             timeout: seconds; by default `Config.conf_change_request_timeout`.
 
         Raises:

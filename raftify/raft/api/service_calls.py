@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Collection
 from typing import Any
 
 from raftify.errors import ConfigError, RaftifyError, is_retryable
@@ -64,6 +65,21 @@ class Leadership:
             NodeStopped: the node has stopped.
         """
         await self._node.state.wait_forever_until(lambda: not self.is_transferring)
+
+    async def transfer(self, among: Collection[int]) -> None:
+        """Try once to transfer leadership to the best voter in `among`; see `Raft.transfer_leader`.
+
+        A failure is ignored, and the next call prefers another voter. The call has no effect after
+        the end of `term`. If it is cancelled, the transfer may still happen.
+
+        Raises:
+            ConfigError: `among` is not a collection of node ids.
+        """
+        if not isinstance(among, Collection) or not all(type(i) is int for i in among):
+            raise ConfigError(f"among must be a collection of node ids, not {short_repr(among)}")
+        self._node.state.check_loop()
+        if self._node.state.term == self.term:
+            await self._node.transfer.transfer_to_best(among=among)
 
     def versions(self) -> dict[int, bytes]:
         """Return the `program_version` of each reachable member, also of this one, by its id.

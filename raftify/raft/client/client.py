@@ -418,7 +418,7 @@ class RaftServiceClient(MembershipChanges):
         """Transfer leadership to the voter `node_id`; return the id of the new leader.
 
         Args:
-            node_id: by default the most up-to-date active voter.
+            node_id: by default a healthy voter that has caught up.
 
         Raises:
             TransferRejected: the node cannot become leader, or no other voter is active.

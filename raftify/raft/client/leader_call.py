@@ -22,7 +22,7 @@ from raftify.errors import (
     RaftifyError,
     is_retryable,
 )
-from raftify.errors.timeouts import name_timeout
+from raftify.errors.timeouts import has_used_timeout, name_timeout
 from raftify.raft.client.endpoints import PROBE_TIMEOUT, EndpointTracker
 from raftify.raft.transport.interface import RemoteNode
 
@@ -115,6 +115,9 @@ class LeaderCall:
             if not self._repeatable:
                 endpoints.forget_leader(address)
                 raise_outcome_unknown(error, address)
+            if has_used_timeout(error, self._time_left()):
+                endpoints.forget_leader(address)
+                raise self._deadline_error() from error
         # The client waits until an overloaded leader has capacity. After any PeerRejected, another
         # address may still accept the client.
         elif not (is_retryable(error) or isinstance(error, Overloaded | PeerRejected)):

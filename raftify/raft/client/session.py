@@ -17,7 +17,7 @@ from raftify.errors import (
     TransportError,
 )
 from raftify.errors.arguments import seconds
-from raftify.errors.timeouts import name_timeout
+from raftify.errors.timeouts import has_used_timeout, name_timeout
 from raftify.raft.client.payloads import payload
 from raftify.raft.sessions import NO_RESULT, OPEN_ENTRY, REQUEST, SESSION_PREFIX
 from raftify.raft.state_machine import AbstractLogEntry
@@ -128,7 +128,7 @@ class Session:
     ) -> bytes:
         """Propose an entry again whose outcome is unknown."""
         delay, attempts = _FIRST_DELAY, 1
-        while _time_left(deadline) > delay:
+        while (left := _time_left(deadline)) > delay and not has_used_timeout(last_error, left):
             if attempts == max_attempts:
                 raise OutcomeUnknown(
                     f"no result after {attempts} attempts; the request takes effect once or "

@@ -82,8 +82,8 @@ class Config:
             requests.
         shutdown_timeout: maximum time that `quit` waits for each of these: running tasks, pending
             disk writes, the snapshot of the stop, and the threads.
-        disk_stall_timeout: a leader steps down if a disk write takes longer than this, so that a
-            node with a working disk can take over.
+        disk_stall_timeout: a disk hangs if a write takes longer than this. A leader with such a
+            disk transfers its leadership also to a slow voter, and without a hold-down.
         commit_broadcast_delay: time after the last commit until an idle leader broadcasts the
             commit index. Under load the next append carries the index, which halves the number of
             messages. 0 broadcasts every commit immediately, as raft-rs does. Reads by `read_index`

@@ -34,6 +34,7 @@ from raftify.raft.node.apply.persistence import PersistentState
 from raftify.raft.node.apply.reads import ReadBatcher
 from raftify.raft.node.apply.runner import StateMachineRunner
 from raftify.raft.node.apply.state_comparison import StateComparison
+from raftify.raft.node.leader.automatic_transfer import AutomaticTransfer
 from raftify.raft.node.leader.leader_client import LeaderClient
 from raftify.raft.node.leader.leader_transfer import LeaderTransfer
 from raftify.raft.node.loop.catch_up import CatchUpPacer
@@ -208,7 +209,8 @@ class RaftNode(Generic[Machine_co]):
         """Create the parts that work together with other nodes."""
         context, runner = self.context, self._runner
         leader = self.leader = LeaderClient(context)
-        transfer = self._transfer = LeaderTransfer(context)
+        transfer = self.transfer = LeaderTransfer(context)
+        self.automatic_transfer = AutomaticTransfer(context, transfer)
         self.reads = ReadBatcher(context, leader, runner)
         self._comparison = StateComparison(context, runner, self._applier, leader, transfer)
         self._persistent = PersistentState(context, runner, self._applier, transfer)
@@ -248,8 +250,15 @@ class RaftNode(Generic[Machine_co]):
             self._writer,
             lambda: self._snapshots.applied_bytes,
             self._cpu_clock,
+            self._can_serve,
         )
         self._raft_loop.on_probe = self._probes.receive
+
+    def _can_serve(self) -> bool:
+        machine = self._runner.persistent
+        is_usable = not self._runner.is_wrong and (machine is None or machine.is_usable)
+        is_leaving = self.state.is_quitting or self.state.pending_leave_calls
+        return is_usable and not (is_leaving or self._turns.is_busy or self.quota.problem())
 
     def _create_services(self) -> None:
         """Create the parts that answer callers and peers."""
@@ -262,7 +271,7 @@ class RaftNode(Generic[Machine_co]):
             runner=self._runner,
             service=self.service,
             membership=self._membership,
-            transfer=self._transfer,
+            transfer=self.transfer,
             snapshots=self._snapshots,
             turns=self._turns,
             backups=BackupSource(context, self._runner, self._snapshots, self.leader),
@@ -348,7 +357,7 @@ class RaftNode(Generic[Machine_co]):
         self.state.is_quitting = True
         try:
             if handover and self.state.running is RunningState.RUNNING:
-                await self._transfer.transfer_before_shutdown()
+                await self.transfer.transfer_before_shutdown()
         finally:
             self._stop.set()
         await self._finished.wait()
@@ -425,9 +434,12 @@ class RaftNode(Generic[Machine_co]):
             self._joining.on_tick,
             self._clock.on_tick,
             self.service.on_tick,
+            self.api.on_tick,
             self._comparison.on_tick,
             self._persistent.on_tick,
             self._probes.on_tick,
+            self.transfer.on_tick,
+            self.automatic_transfer.on_tick,
             self._health.on_tick,
             self.context.latencies.on_tick,
             self._timeline.on_tick,
@@ -441,7 +453,7 @@ class RaftNode(Generic[Machine_co]):
             "finder": run_ticker(_FINDER_INTERVAL, (self._finder.on_tick,)),
         }
         if self.quota.is_enabled:
-            coroutines["quota"] = self.quota.run(self._transfer)
+            coroutines["quota"] = self.quota.run(self.transfer)
         check = self.storage.directory_check()
         if check is not None:
             coroutines["directory-check"] = watch_log_directory(

@@ -193,7 +193,7 @@ class NodeApi(Protocol):
     async def transfer_leader(self, to: int, *, timeout: float) -> int:
         """Transfer leadership to the voter `to`; return the id of the new leader.
 
-        If `to` is 0, the leader selects the voter with the most up-to-date log.
+        If `to` is 0, the leader selects a healthy voter that has caught up.
         """
         ...
 

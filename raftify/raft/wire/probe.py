@@ -14,7 +14,7 @@ from raftify.core.types import Message, MessageType
 from raftify.errors import MalformedMessage
 from raftify.raft.wire.report import LinkHealth, MemberHealth
 
-_HEADER: Final = Struct("<Q8d?H")
+_HEADER: Final = Struct("<Q8d?qH")
 _LINK: Final = Struct("<Q3dI")
 _UNKNOWN: Final = -1.0
 _LIMIT: Final = 1e11
@@ -46,8 +46,8 @@ def is_probe(message: Message) -> bool:
 def encode_probe(probe: Probe, from_id: int, to: int) -> Message:
     health = probe.health
     disk = _UNKNOWN if health.disk_seconds is None else health.disk_seconds
-    own = disk, health.loop_seconds, health.cpu_share, health.blocked_seconds, health.leads_last
-    data = _HEADER.pack(*probe[:5], *own, len(health.links))
+    own = disk, health.loop_seconds, health.cpu_share, health.blocked_seconds
+    data = _HEADER.pack(*probe[:5], *own, health.can_lead, health.priority, len(health.links))
     for node_id, link in health.links.items():
         times = link.round_trip_seconds, link.slow_round_trip_seconds, link.clock_seconds
         data += _LINK.pack(node_id, *times, link.reconnects)
@@ -58,7 +58,7 @@ def decode_probe(message: Message) -> Probe:
     """Ignore further bytes, which a later release can add. Raises MalformedMessage."""
     data = message.context
     try:
-        number, *numbers, leads_last, count = _HEADER.unpack_from(data)
+        number, *numbers, can_lead, priority, count = _HEADER.unpack_from(data)
         links = [_LINK.unpack_from(data, _HEADER.size + i * _LINK.size) for i in range(count)]
     except StructError:
         raise MalformedMessage(f"the probe of node {message.from_} is incomplete") from None
@@ -71,7 +71,8 @@ def decode_probe(message: Message) -> Probe:
         loop,
         cpu,
         blocked,
-        leads_last,
+        can_lead,
+        priority,
         {link[0]: LinkHealth(*link[1:]) for link in links},
     )
     return Probe(number, sent, wall_clock, echo, held, health)

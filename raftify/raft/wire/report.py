@@ -19,6 +19,7 @@ from raftify.raft.peers import Membership
 _Seconds = Annotated[float, -1, 4e9]
 _Difference = Annotated[float, -1e12, 1e12]
 _Days = Annotated[float, -4e4, 1e7]
+_Signed = Annotated[int, -(1 << 63), 1 << 63]
 #: Maximum length of a mapping. A reader opens a connection to each member that a report names.
 _MAX_ITEMS: Final = 1024
 #: Begins the kind of a problem that is a degradation of the node itself.
@@ -206,8 +207,10 @@ class MemberHealth:
             runs. None without recent writes.
         loop_seconds: the typical delay of a timer of its event loop.
         cpu_share: the cores that its process uses.
-        blocked_seconds: the age of a call of the state machine behind which entries wait.
-        leads_last: it leads only if no other voter can.
+        blocked_seconds: the age of a call of the state machine behind which entries or reads wait.
+        can_lead: its state is usable and up to date, its disk has space, and it takes no long
+            snapshot.
+        priority: its `RaftConfig.priority`.
         links: by member, if that one answers.
     """
 
@@ -215,7 +218,8 @@ class MemberHealth:
     loop_seconds: float = 0.0
     cpu_share: float = 0.0
     blocked_seconds: float = 0.0
-    leads_last: bool = False
+    can_lead: bool = True
+    priority: _Signed = 0
     links: Mapping[int, LinkHealth] = field(default_factory=dict)
 
 
@@ -377,8 +381,8 @@ def _checked(value: Any, hint: Any, path: str) -> Any:
 def _scalar(value: Any, kind: Any, arguments: tuple[Any, ...]) -> object:
     """Return None if `value` is not valid."""
     if kind in (Annotated, float):
-        low, high = arguments[1:] or (0, 1e18)
-        return float(value) if type(value) in (int, float) and low <= value <= high else None
+        number, low, high = arguments or (float, 0, 1e18)
+        return number(value) if type(value) in (int, number) and low <= value <= high else None
     if issubclass(kind, Enum):
         return kind.__members__.get(str(value).upper())
     if type(value) is not kind or (kind is int and not 0 <= value < 1 << 64):

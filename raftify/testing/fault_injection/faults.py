@@ -6,6 +6,7 @@ supervisor restarts nodes that a fault has stopped.
 
 from __future__ import annotations
 
+import asyncio
 from dataclasses import replace
 from random import Random
 
@@ -278,26 +279,42 @@ async def slow_disk(context: RunContext, random: Random) -> None:
 
 
 async def stalled_disk(context: RunContext, random: Random) -> None:
-    """Block the disk of a node for some time. A leader must step down."""
+    """Block the disk of a node for some time. A leader must transfer its leadership."""
     node = _pick_node(context, random)
     began, start_count = context.now, node.start_count
     node.stall()
     await sleep_until_end(context, random.choice([0.3, random.uniform(1, 10)]))
     machine = context.machine_of(node)
-    if node.start_count == start_count and machine.timing_fault_until < began:
-        _check_stepped_down(context, node)
+
+    def must_transfer() -> bool:
+        is_same = node.start_count == start_count and machine.timing_fault_until < began
+        return is_same and _ignores_stalled_disk(context, node)
+
+    if must_transfer():
+        await asyncio.sleep(3 * context.cluster.config_of(node).tick_interval)
+        if must_transfer():
+            context.fail(f"{node} keeps its leadership although only its own disk is stalled")
     node.unstall()
 
 
-def _check_stepped_down(context: RunContext, node: SimulatedNode) -> None:
-    """Fail the run if `node` is still leader although its disk is stalled for too long."""
-    config = context.cluster.config_of(node)
-    max_stall = config.disk_stall_timeout + 3 * config.tick_interval
-    stalled_for = node.write_stalled_seconds()
-    is_only_voter = len(node.runtime.state.membership.conf_state.voters) == 1
-    is_expected = not is_only_voter and not node.paused
-    if stalled_for > max_stall and is_expected and node.raft.is_leader():
-        context.fail(f"{node} is still leader after its disk stalled for {stalled_for:.1f} s")
+def _ignores_stalled_disk(context: RunContext, node: SimulatedNode) -> bool:
+    """Return True if `node` leads healthy voters with a stalled disk, and has tried no transfer."""
+    max_stall = context.cluster.config_of(node).disk_stall_timeout
+    if node.paused or node.write_stalled_seconds() <= max_stall or not node.raft.is_leader():
+        return False
+    runtime = node.runtime
+    conf, health = runtime.state.membership.conf_state, runtime.context.health
+    others = {*conf.voters, *conf.voters_outgoing} - {node.id}
+    timeout = runtime.config.election_timeout
+    return (
+        len(conf.voters) > 2
+        and not (
+            conf.voters_outgoing or runtime.state.is_quitting or runtime.automatic_transfer.attempts
+        )
+        and any(found[:2] == (node.id, "disk") for found in health.degraded)
+        and all(i in health.members and not health.is_suspect(i) for i in others)
+        and all((node.last_contact_seconds(i) or 0) < timeout / 2 for i in others)
+    )
 
 
 async def full_disk(context: RunContext, random: Random) -> None:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import sys
-from contextlib import closing, suppress
+from contextlib import closing, nullcontext, suppress
 from typing import Any
 
 import pytest
@@ -14,6 +14,7 @@ from raftify import State, command
 from raftify.core.types import Entry
 from raftify.errors import (
     CommandFailed,
+    DeadlineExceeded,
     NodeStopped,
     OutcomeUnknown,
     QuotaExceeded,
@@ -81,6 +82,23 @@ async def test_a_call_that_stops_each_leader_ends_after_three_attempts(members: 
         await call
     assert (await balance(members), RUNS) == (0, [])
     await client.client.close()
+
+
+@pytest.mark.parametrize("is_stuck", [False, True])
+@replicated(Ledger)
+async def test_a_command_that_blocks_a_former_leader_does_not_reach_the_next_one(
+    members: Members, is_stuck: bool
+) -> None:
+    leader, follower, _ = await roles_with_sessions(members)
+    work = asyncio.create_task(members.call(follower, Ledger.work, 99.0 if is_stuck else 1.0))
+    await members.cluster.until(lambda: bool(RUNS))
+    waiting = asyncio.create_task(members.call(follower, Ledger.deposit, 1))
+    await asyncio.sleep(0.2)
+    await leader.raft.transfer_leader()
+    assert await asyncio.wait_for(waiting, 0.5) == 1
+    with pytest.raises(DeadlineExceeded) if is_stuck else nullcontext():
+        await work
+    assert RUNS.count("work") == (1 if is_stuck else 2)
 
 
 @pytest.mark.parametrize("stays_alive", [False, True])

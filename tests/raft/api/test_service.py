@@ -201,6 +201,18 @@ async def test_the_program_sees_a_transfer_and_its_end(cluster: SimulatedCluster
     await asyncio.gather(transfer, return_exceptions=True)
 
 
+@simulated(machine=Journal)
+async def test_the_program_limits_the_targets_of_a_transfer(cluster: SimulatedCluster) -> None:
+    first, _, third = cluster.running()
+    term = first.raft.metrics().term
+    with pytest.raises(ConfigError, match="collection of node ids"):
+        await first.call(lambda raft: raft.leadership(term).transfer(2))  # type: ignore[arg-type]  # invalid
+    await first.call(lambda raft: raft.leadership(term + 1).transfer([2, 3]))
+    assert first.leads
+    await first.call(lambda raft: raft.leadership(term).transfer([3, 9]))
+    assert third.leads
+
+
 @simulated(0, machine=Journal)
 async def test_the_leader_knows_the_versions_and_prefers_its_own(
     cluster: SimulatedCluster, monkeypatch: pytest.MonkeyPatch

@@ -30,7 +30,7 @@ from raftify.raft.sessions import (
     file_header,
     split_snapshot,
 )
-from raftify.testing.simulation import SimulatedCluster, SimulatedNode
+from raftify.testing.simulation import SimulatedCluster, SimulatedNode, virtual_time
 from tests.support.machines import Tally
 from tests.support.simulation import follower, simulated, tally
 
@@ -119,6 +119,23 @@ async def test_a_retry_after_the_expiry_is_not_applied(cluster: SimulatedCluster
     with pytest.raises(SessionExpired):
         await call
     assert await session.propose(b"a") == b"a:3"
+
+
+@virtual_time
+async def test_an_attempt_that_the_node_ends_before_the_deadline_is_the_last_one() -> None:
+    """The request may have blocked the leader, and would block the next one."""
+    attempts = []
+
+    async def send(entry: bytes, *, timeout: float) -> bytes:
+        if entry.endswith(b"poison"):
+            attempts.append(entry)
+            await asyncio.sleep(timeout - 0.1)
+            raise DeadlineExceeded("late")
+        return (1).to_bytes(8)
+
+    with pytest.raises(DeadlineExceeded, match="once or never"):
+        await Session(send, 10).propose(b"poison")
+    assert len(attempts) == 1
 
 
 @simulated()

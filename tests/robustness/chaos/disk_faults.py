@@ -61,7 +61,7 @@ async def map_full(context: RunContext) -> None:
 
 
 async def disk_stalled(context: RunContext) -> None:
-    """Block log writes of a node for longer than `disk_stall_timeout`. A leader must step down."""
+    """Block log writes of a node for some seconds. A leader must transfer its leadership."""
     victim = await context.leader_or_any()
     await victim.node.call("stall", True)
     await context.wait(*FAULT_SECONDS)
@@ -70,7 +70,7 @@ async def disk_stalled(context: RunContext) -> None:
 
 
 async def disk_frozen(context: RunContext) -> None:
-    """Freeze the file system of a node, so that all writes hang. A leader must step down."""
+    """Freeze the file system of a node, so that all writes hang. A leader must be replaced."""
     victim = await context.leader_or_any()
     # The freeze ends automatically. It is long enough for an election on a busy machine.
     frozen = asyncio.create_task(victim.volume.freeze(2 * FAULT_SECONDS[1]))

@@ -111,10 +111,7 @@ class PersistentState:
             return
         self._applier.wake()
         if self._state.is_leader and (self._transferring is None or self._transferring.done()):
-            voters = set(self._state.membership.conf_state.voters)
-            self._transferring = asyncio.create_task(
-                self._transfer.transfer_unless_recent(timeout=float("inf"), among=voters)
-            )
+            self._transferring = asyncio.create_task(self._transfer.transfer_unless_recent())
             self._context.background.add(self._transferring, "transfer leadership")
 
     async def close(self, log_bytes: int) -> None:

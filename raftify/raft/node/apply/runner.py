@@ -87,6 +87,8 @@ class StateMachineRunner:
         self.has_own_files = self.persistent is not None
         #: The state differs from the correct one. No snapshot is taken of it.
         self.is_wrong = False
+        #: The number of reads that wait for the running call.
+        self.waiting_reads = 0
         self.sessions = SessionTable(state_machine)
         self._may_read = asyncio.Event()
         self._may_read.set()
@@ -205,9 +207,13 @@ class StateMachineRunner:
         call = self._call
         return (call.name, now - call.start) if self._lock.locked() else ("", 0.0)
 
-    def _set_call(self, name: str) -> None:
-        now = asyncio.get_running_loop().time()
-        self._call = StateMachineCall(self.state_machine, name, now)
+    @property
+    def running(self) -> StateMachineCall | None:
+        return self._call if self._lock.locked() else None
+
+    def _set_call(self, name: str, query: bytes | None = None) -> None:
+        call = StateMachineCall(self.state_machine, name, asyncio.get_running_loop().time())
+        self._call, call.query, call.task = call, query, asyncio.current_task()
 
     def _run(
         self, function: Callable[P, T], *args: P.args, **kwargs: P.kwargs
@@ -472,6 +478,7 @@ class StateMachineRunner:
             clock, query = self._worker.clock, self.state_machine.query
             end = clock() + _QUERY_SECONDS
             for data in queries:
+                self._call.query = data
                 try:
                     result: object = query(data)
                 except Exception as error:  # noqa: BLE001 - passed to the caller
@@ -519,15 +526,16 @@ class StateMachineRunner:
         await self._may_read.wait()
         return await self._read("encode", machine.snapshot if is_coroutine else machine.encode)
 
-    async def _read(self, operation: str, method: Callable[..., object], *args: object) -> bytes:
+    async def _read(self, operation: str, method: Callable[..., object], *args: bytes) -> bytes:
         """Call a method that does not change the state. Its exceptions do not stop the node."""
         try:
             if inspect.iscoroutinefunction(method):
-                async with self._lock:
-                    self._check_consistent()
-                    self._set_call(operation)
+                await self._begin_read(operation, *args)
+                try:
                     with self._call:
                         result: object = await method(*args)
+                finally:
+                    self._lock.release()
             else:
                 result = await self._read_on_thread(operation, method, *args)
         except NodeStopped:
@@ -550,22 +558,34 @@ class StateMachineRunner:
         failure.__cause__ = result
         return failure
 
-    async def _read_on_thread(self, operation: str, method: Callable[..., T], *args: object) -> T:
+    async def _read_on_thread(self, operation: str, method: Callable[..., T], *args: bytes) -> T:
         """Call `method` on the thread, and hold the lock until it has returned.
 
         The call continues on the thread if its caller is cancelled. Without the lock, a coroutine
         of the state machine could then run at the same time.
         """
-        await self._lock.acquire()
+        await self._begin_read(operation, *args)
         try:
-            self._check_consistent()
-            self._set_call(operation)
             future = self._run(method, *args)
         except BaseException:
             self._lock.release()
             raise
         future.add_done_callback(self._on_read)
         return await asyncio.shield(future)
+
+    async def _begin_read(self, operation: str, query: bytes | None = None) -> None:
+        """Take the lock, which the caller must release."""
+        self.waiting_reads += 1
+        try:
+            await self._lock.acquire()
+        finally:
+            self.waiting_reads -= 1
+        try:
+            self._check_consistent()
+        except BaseException:
+            self._lock.release()
+            raise
+        self._set_call(operation, query)
 
     def _on_read(self, future: asyncio.Future[T]) -> None:
         self._lock.release()

@@ -347,16 +347,14 @@ class StateComparison:
         self._runner.hold_reads()
         self._logger.error("%s waits for the snapshot of a leader: %s", state.label, error)
         await self._set_diverged(has_diverged=True)
-        deadline, transfers = Deadline(self._config.snapshot_timeout), 0
+        deadline = Deadline(self._config.snapshot_timeout)
         while not applier.has_snapshot:
             if not deadline.remaining():
                 raise error
             if not state.is_leader:
                 await self._request_snapshot()
-            elif others := sorted({*state.membership.conf_state.voters} - {state.node_id}):
-                # Each voter in turn, because the best one may have a wrong state, too.
-                await self._transfer.transfer_to_best(among={others[transfers % len(others)]})
-                transfers += 1
+            else:
+                await self._transfer.transfer_to_best()
             with suppress(DeadlineExceeded):
                 await state.wait_until(
                     lambda: applier.has_snapshot, timeout=_REQUEST_INTERVAL, what="the snapshot"

@@ -3,17 +3,25 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable
+from collections import deque
+from collections.abc import Callable, Collection
 from contextlib import suppress
+from typing import Final
 
 from raftify.concurrency.tasks import Deadline
 from raftify.core.types import INVALID_ID
 from raftify.errors import RaftifyError, TransferRejected
 from raftify.raft.node.shared.context import NodeContext
+from raftify.raft.peers import label_of
+from raftify.raft.wire.report import MemberHealth
+
+#: Election timeouts for which a voter is not ready after a transfer to it has failed.
+_FAILURE_MEMORY: Final = 10
+_NO_PROBE: Final = MemberHealth()
 
 
 class LeaderTransfer:
-    """Transfers leadership to a given voter or to the most up-to-date one, and waits for it."""
+    """Transfers leadership to a given voter or to the best one, and waits for it."""
 
     def __init__(self, context: NodeContext) -> None:
         config = context.config
@@ -26,11 +34,73 @@ class LeaderTransfer:
         self._transfer_timeout = 2 * config.election_timeout
         self._min_interval = config.conf_change_request_timeout
         self._no_transfer_before = 0.0
+        self._health = context.health
+        self._failure_memory = _FAILURE_MEMORY * config.election_timeout
+        self._not_ready_until: dict[int, float] = {}
+        #: The commit index at each tick of the last half of an election timeout.
+        self._commits = deque([0], maxlen=config.raft_config.election_tick // 2 + 1)
+
+    def on_tick(self) -> None:
+        self._commits.append(self._state.committed)
+
+    # -- the target -------------------------------------------------------------------------
+
+    def choose(self, among: Collection[int] | None = None, *, has_snapshot: int = 0) -> int:
+        """Return the best active voter, if given, of those in `among`. Return 0 if there is none.
+
+        Each transfer without a given target uses this order: ready, with this node's
+        `program_version` (another release may be unable to serve yet), healthy, by priority.
+
+        Args:
+            has_snapshot: a member that has just finished a snapshot, and caught up. Its last probe
+                can be older. It needs no snapshot soon, so it is the first of equal voters.
+        """
+        matched = {i: at for i, at in self.active_voters().items() if among is None or i in among}
+
+        def rank(node_id: int) -> tuple[int, ...]:
+            return (
+                self.is_ready(node_id, ignore_probe=node_id == has_snapshot),
+                self._activity.has_own_version(node_id),
+                not self._health.is_suspect(node_id),
+                self._health.members.get(node_id, _NO_PROBE).priority,
+                node_id == has_snapshot,
+                matched[node_id],
+                -node_id,
+            )
+
+        voters = self._state.membership.conf_state.voters  # without the outgoing ones
+        return max((i for i in matched if i in voters), key=rank, default=INVALID_ID)
+
+    def is_ready(self, node_id: int, *, ignore_probe: bool = False) -> bool:
+        """Return True if a member has caught up, and could serve as the leader now."""
+        progress, now = self._raw.progress(node_id), asyncio.get_running_loop().time()
+        return (
+            progress is not None
+            and progress.matched >= self._commits[0]
+            and now >= self._not_ready_until.get(node_id, now)
+            and (ignore_probe or self._health.members.get(node_id, _NO_PROBE).can_lead)
+        )
+
+    def active_voters(self) -> dict[int, int]:
+        """Return the other active voters with the last entry that each has acknowledged."""
+        conf, own_id = self._state.membership.conf_state, self._state.node_id
+        return {
+            i: progress.matched
+            for i, progress in self._raw.status().progress.items()
+            if i != own_id and (i in conf.voters or i in conf.voters_outgoing)
+            if not self._activity.is_inactive(i)
+        }  # fmt: skip
+
+    def healthy_voters(self) -> set[int]:
+        """Return the other active voters that are not much slower than other members."""
+        return {i for i in self.active_voters() if not self._health.is_suspect(i)}
+
+    # -- the transfer -----------------------------------------------------------------------
 
     async def transfer(self, to: int, *, timeout: float) -> int:
         """Transfer leadership to voter `to`; return its id when it leads.
 
-        With `to` 0, choose the most up-to-date active voter.
+        With `to` 0, use `choose`.
 
         Raises:
             TransferRejected: `to` is not a voter, or did not become leader within one election
@@ -39,25 +109,24 @@ class LeaderTransfer:
         """
         if to == self._state.node_id and self._state.is_leader:
             return to
-        return await self._transfer(
-            lambda: to or self._most_up_to_date(self._active_voters()), timeout
-        )
+        return await self._transfer(lambda: to or self.choose(), timeout)
 
     async def transfer_to_best(
-        self, *, timeout: float | None = None, among: set[int] | None = None
+        self, *, timeout: float | None = None, among: Collection[int] | None = None
     ) -> None:
-        """Before this leader stops or is removed, transfer leadership to avoid a pause.
+        """Transfer leadership to `choose(among)`, if this node leads.
 
-        Choose the most up-to-date active voter, if given, of those in `among`. Make one attempt of
-        at most `timeout` seconds, and ignore a failure.
+        Make one attempt of at most `timeout` seconds, and ignore a failure.
         """
         if not self._state.is_leader:
             return
         limit = self._transfer_timeout if timeout is None else min(self._transfer_timeout, timeout)
         with suppress(RaftifyError):
-            await self._transfer(lambda: self._most_up_to_date(self._active_voters(among)), limit)
+            await self._transfer(lambda: self.choose(among), limit)
 
-    async def transfer_unless_recent(self, *, timeout: float, among: set[int]) -> None:
+    async def transfer_unless_recent(
+        self, *, timeout: float | None = None, among: Collection[int] | None = None
+    ) -> None:
         """Like `transfer_to_best`, but at most once per `Config.conf_change_request_timeout`.
 
         If several nodes leave at the same time, each would transfer leadership to the next, and
@@ -73,49 +142,37 @@ class LeaderTransfer:
 
         Otherwise the new leader would accept proposals that it cannot commit.
         """
-        voters = self._state.membership.conf_state.voters
-        if self._state.is_leader and len(self._active_voters()) > len(voters) // 2:
+        if self._state.is_leader and self._raw.has_quorum(self.active_voters()):
             await self.transfer_to_best()
-
-    def _active_voters(self, among: set[int] | None = None) -> dict[int, int]:
-        """Return the other active voters with the last entry that each has acknowledged."""
-        voters, own_id = self._state.membership.conf_state.voters, self._state.node_id
-        return {
-            i: progress.matched
-            for i, progress in self._raw.status().progress.items()
-            if i in voters and i != own_id and (among is None or i in among)
-            if not self._activity.is_inactive(i)
-        }  # fmt: skip
-
-    def _most_up_to_date(self, matched: dict[int, int]) -> int:
-        """Prefer this node's `program_version`: another release may be unable to serve yet."""
-        if not matched:
-            raise TransferRejected(
-                "no other voter was active within the last election timeout, so none can become "
-                "leader: start or add one first"
-            )
-        return max(matched, key=lambda i: (self._activity.has_own_version(i), matched[i], -i))
 
     async def _transfer(self, choose: Callable[[], int], timeout: float) -> int:
         state = self._state
 
         def start(future: asyncio.Future[int], _deadline: float) -> None:
-            to = choose()
+            if not (to := choose()):
+                raise TransferRejected(
+                    "no other voter was active within the last election timeout, so none can "
+                    "become leader: start or add one first"
+                )
             if to not in state.membership.conf_state.voters:
-                raise TransferRejected(f"node {to} is not a voter, so it cannot lead")
+                raise TransferRejected(
+                    f"{label_of(state.membership, to)} is not a voter, so it cannot lead"
+                )
             self._raw.transfer_leader(to)
             future.set_result(to)
 
         deadline = Deadline(timeout)
         to = await self._executor.submit(start, timeout)
+        target = label_of(state.membership, to)
         await state.wait_until(
             lambda: state.leader_id == to or not self._raw.lead_transferee,
             timeout=deadline.remaining(),
-            what=f"the transfer to node {to}",
+            what=f"the transfer to {target}",
         )
         if state.leader_id == state.node_id:
+            self._not_ready_until[to] = asyncio.get_running_loop().time() + self._failure_memory
             raise TransferRejected(
-                f"node {to} did not become leader within one election timeout: check that it is "
+                f"{target} did not become leader within one election timeout: check that it is "
                 "running and has caught up"
             )
         await state.wait_until(
@@ -124,5 +181,6 @@ class LeaderTransfer:
             what="the election after the transfer",
         )
         if state.leader_id != to:
-            raise TransferRejected(f"node {state.leader_id} was elected instead of node {to}")
+            elected = label_of(state.membership, state.leader_id)
+            raise TransferRejected(f"{elected} was elected instead of {target}")
         return to

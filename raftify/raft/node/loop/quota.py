@@ -145,7 +145,7 @@ class StorageQuota:
             elif loop.time() - had_space_at >= _TRANSFER_SECONDS:
                 others = self._peers_with(max(self._wanted, 1))
                 if self._raw.has_quorum(others):
-                    await transfer.transfer_unless_recent(timeout=float("inf"), among=others)
+                    await transfer.transfer_unless_recent(among=others)
 
     async def measure(self) -> None:
         """Measure the space on the storage thread. Raises StorageError."""

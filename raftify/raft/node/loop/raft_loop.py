@@ -178,7 +178,6 @@ class RaftLoop:
         now = asyncio.get_running_loop().time()
         self._requests.expire(now)
         self._conf_changes.waiters.expire(now)
-        self._step_down_if_disk_stalled(now)
         self._broadcaster.on_tick(now)
         # A storage that raised LogTemporarilyUnavailable does not report when it has the entries,
         # so the core reads them again at every tick. Without such entries the call has no effect.
@@ -187,14 +186,6 @@ class RaftLoop:
         if enabled.tick:
             elect = enabled.elect and not self._state.rival_uid
             self._raw.tick(heartbeat=enabled.heartbeat, elect=elect)
-
-    def _step_down_if_disk_stalled(self, now: float) -> None:
-        # Heartbeats do not need the disk. Without this check, a leader with a stalled disk would
-        # continue to lead, but could not commit anything (hashicorp/raft#503).
-        stalled = self._writer.stalled_for(now)
-        if stalled > self._config.disk_stall_timeout and self._raw.role is Role.LEADER:
-            self._logger.error("disk write stalled for %.1f s: stepping down", stalled)
-            self._raw.step_down()
 
     # -- requests of other parts of the node ------------------------------------------------
 

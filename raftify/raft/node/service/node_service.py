@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable
+from typing import Final
 
 from raftify.concurrency.tasks import Deadline
 from raftify.core.types import Message, Snapshot
@@ -28,6 +29,9 @@ from raftify.raft.node.start.discovery import Discovery
 from raftify.raft.node.start.first_membership import initialize
 from raftify.raft.peers import ClusterView, DiscoveryAnswer, Membership, Peers
 from raftify.raft.wire.report import NodeReport
+
+#: A time of the event loop that has passed. It marks the queries that `on_tick` has ended.
+_ENDED: Final = -1.0
 
 
 class NodeService:
@@ -66,6 +70,8 @@ class NodeService:
         self._turns = turns
         self._discovery = discovery
         self._report = report
+        #: The time limits of the linearizable queries that need the state machine.
+        self._queries: dict[asyncio.Timeout, bytes] = {}
         # Other parts implement these calls completely.
         self.request = service.request
         self.read_stream = service.read_stream
@@ -101,14 +107,34 @@ class NodeService:
     async def query(self, data: bytes, *, timeout: float, stale: bool = False) -> bytes:
         if not isinstance(data, bytes):
             raise ConfigError(f"a query must be bytes, not {type(data).__name__}")
+        limit = asyncio.timeout(timeout)
         try:
-            async with asyncio.timeout(timeout):
+            async with limit:
                 if not stale:
                     index = await self.read_index(timeout=timeout)
+                    self._queries[limit] = data
                     await self._state.wait_for_applied(index, timeout=timeout)
+                    if self._service.has_queries:  # they do not wait for the state machine
+                        self._queries.pop(limit, None)
                 return await self._service.query(data)
         except TimeoutError:
+            if limit.when() == _ENDED:
+                raise self._executor.not_leader() from None
             raise DeadlineExceeded(f"no response to the query within {timeout:g} s") from None
+        finally:
+            self._queries.pop(limit, None)
+
+    def on_tick(self) -> None:
+        """Send the waiting queries of a former leader to the next one, because it may be stuck.
+
+        The running query and its copies stay, because they could block the next leader, too.
+        """
+        if self._queries and not self._state.is_leader:
+            running = self._runner.running
+            queries, self._queries = self._queries, {}
+            for limit, data in queries.items():
+                if not limit.expired() and (running is None or running.query != data):
+                    limit.reschedule(_ENDED)
 
     # -- the first membership, and discovery ------------------------------------------------
 

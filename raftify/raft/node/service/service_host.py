@@ -57,7 +57,7 @@ class ServiceHost:
         self._config = config = context.config
         self._runner = runner
         self._service: Service | None = None
-        self._has_queries = False
+        self.has_queries = False
         has_certificate = config.tls is not None and config.tls.node_name
         name = context.state.name if has_certificate else ""
         #: The caller of this node's program.
@@ -76,7 +76,7 @@ class ServiceHost:
     def serve(self, service: Service, *, queries: bool) -> None:
         if self._service is not None:
             raise ConfigError("this node has a service already: call `serve` only once")
-        self._service, self._has_queries, self._is_starting = service, queries, False
+        self._service, self.has_queries, self._is_starting = service, queries, False
         self._state.notify()
 
     def on_tick(self) -> None:
@@ -193,7 +193,7 @@ class ServiceHost:
         """Return the response of the service, or without one that of the state machine."""
         if self._is_starting and not self._has_machine_query():
             await self._state.wait_forever_until(lambda: not self._is_starting)
-        if self._service is None or not self._has_queries:
+        if self._service is None or not self.has_queries:
             return await self._runner.query(data)
         try:
             return await self._service.query(data)

@@ -17,6 +17,10 @@ from raftify.raft.wire.report import LinkHealth, MemberHealth
 
 #: A "link" is between two members. All other kinds belong to one member.
 Kind = Literal["disk", "event loop", "state machine", "network", "link", "clock"]
+#: The kinds that delay all writes while the member leads.
+SLOW_LEADER: Final = ("disk", "event loop", "state machine", "network")
+#: Seconds after which a call of the state machine is stuck, whatever the other members do.
+STUCK_SECONDS: Final = 10.0
 
 _FACTOR: Final = 5
 #: The floors, in seconds.
@@ -64,7 +68,7 @@ class ClusterHealth:
 
     def is_suspect(self, node_id: int) -> bool:
         """Return True if the last comparison has found that a member would be a slow leader."""
-        return any(i == node_id and kind not in ("link", "clock") for i, kind in self._found)
+        return any(i == node_id and kind in SLOW_LEADER for i, kind in self._found)
 
 
 def degradations(members: Mapping[int, MemberHealth], known: Membership) -> Iterator[Degradation]:
@@ -92,7 +96,7 @@ def _of_member(own: MemberHealth, others: list[MemberHealth]) -> Iterator[tuple[
         yield "event loop", text
     if own.blocked_seconds > _BLOCKED + _FACTOR * min(other.blocked_seconds for other in others):
         text = (
-            f"has a stuck state machine: one call has delayed new entries for "
+            f"has a stuck state machine: one call has delayed all others for "
             f"{_time(own.blocked_seconds)}. Its log has the stack"
         )
         yield "state machine", text

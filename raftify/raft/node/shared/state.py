@@ -3,11 +3,15 @@
 from __future__ import annotations
 
 import asyncio
+import sys
 from collections import Counter
 from collections.abc import Callable
 from contextvars import ContextVar
 from dataclasses import dataclass
 from heapq import heappop, heappush
+from threading import get_ident
+from traceback import walk_stack
+from types import FrameType
 from typing import Final, ParamSpec, Self, TypeVar
 
 from raftify.core.types import INVALID_ID, Role
@@ -33,6 +37,10 @@ class StateMachineCall:
         self.start = start
         #: False while the call yields to other code.
         self.is_active = False
+        #: For reports of a stuck call: the running query, the caller, and the id of its thread.
+        self.query: bytes | None = None
+        self.task: asyncio.Task[object] | None = None
+        self.thread_id = 0
 
     def __enter__(self) -> Self:
         self._token = _CURRENT_CALL.set(self)
@@ -45,8 +53,21 @@ class StateMachineCall:
 
     def run(self, function: Callable[P, T], *args: P.args, **kwargs: P.kwargs) -> T:
         """Call `function` in this call, on the current thread."""
+        self.thread_id = get_ident()
         with self:
             return function(*args, **kwargs)
+
+    def stack(self) -> list[FrameType]:
+        """Return the frames of the call's thread or coroutine, the innermost first."""
+        if self.thread_id:
+            frame = sys._current_frames().get(self.thread_id)
+            return [each for each, _ in walk_stack(frame)] if frame else []
+        frames: list[FrameType] = []
+        awaited: object = self.task and self.task.get_coro()
+        while frame := getattr(awaited, "cr_frame", None):
+            frames.insert(0, frame)
+            awaited = getattr(awaited, "cr_await", None)
+        return frames
 
 
 _CURRENT_CALL: Final[ContextVar[StateMachineCall | None]] = ContextVar("call", default=None)

@@ -58,6 +58,8 @@ class SnapshotTurns:
         self._last_finished = 0
         #: Ends this node's current or last turn.
         self._keeping: asyncio.Task[None] | None = None
+        #: This node waits for its turn, or takes a snapshot that may be long.
+        self.is_busy = False
         self._holder = 0
         self._turn_end = self._held_until = 0.0
         #: When each member has last asked, in the order in which they began to ask.
@@ -119,14 +121,16 @@ class SnapshotTurns:
         seconds = runner.snapshot_seconds
         if seconds is None and is_urgent:
             seconds = runner.snapshot_pause or 0.0
-        if seconds is None or seconds > self._limit:
-            await self._wait_for_turn(is_urgent=is_urgent)
         is_finished = asyncio.Event()
-        self._keeping = asyncio.create_task(self._keep_turn(is_finished))
-        self._background.add(self._keeping, "end the turn for a snapshot")
         try:
+            if seconds is None or seconds > self._limit:
+                self.is_busy = True
+                await self._wait_for_turn(is_urgent=is_urgent)
+            self._keeping = asyncio.create_task(self._keep_turn(is_finished))
+            self._background.add(self._keeping, "end the turn for a snapshot")
             yield
         finally:
+            self.is_busy = False
             is_finished.set()
 
     @property
@@ -164,11 +168,11 @@ class SnapshotTurns:
         )
 
     async def _transfer_leadership(self) -> None:
-        """Prefer the member with the newest snapshot: it does not need another one soon."""
-        if self._last_finished and self._activity.has_own_version(self._last_finished):
-            await self._leader_transfer.transfer_to_best(among={self._last_finished})
-        if self._state.is_leader:
-            await self._leader_transfer.transfer_to_best()
+        """A pause is better than a degraded leader. The second attempt chooses another voter."""
+        transfer = self._leader_transfer
+        for _ in range(2 if self._last_finished else 1):
+            to = transfer.choose(transfer.healthy_voters(), has_snapshot=self._last_finished)
+            await transfer.transfer_to_best(among={to})
 
     def _expected_pause(self, *, is_urgent: bool) -> float:
         pauses = [self._runner.snapshot_pause, self._reported_pause]

@@ -59,6 +59,7 @@ class HealthProbes:
     Args:
         applied_bytes: returns the total size of the applied entries.
         cpu_clock: returns the CPU seconds of this process.
+        can_serve: returns False while this node would transfer a leadership that it gets.
     """
 
     def __init__(
@@ -68,6 +69,7 @@ class HealthProbes:
         writer: LogWriter,
         applied_bytes: Callable[[], int],
         cpu_clock: Callable[[], float],
+        can_serve: Callable[[], bool],
     ) -> None:
         self._context = context
         self._state = context.state
@@ -75,6 +77,9 @@ class HealthProbes:
         self._writer = writer
         self._applied_bytes = applied_bytes
         self._cpu_clock = cpu_clock
+        self._can_serve = can_serve
+        #: The commit index at the end of the last round.
+        self._committed = 0
         self._tick_interval = context.config.tick_interval
         self._interval = context.config.election_timeout
         self._links: dict[int, _Link] = {}
@@ -138,7 +143,9 @@ class HealthProbes:
     def _measure(self, now: float) -> MemberHealth:
         state, reconnects = self._state, self._context.activity.reconnects
         name, seconds = self._runner.current_call(now)
-        is_blocking = state.committed > state.applied and name not in _LONG_CALLS
+        is_awaited = state.committed > state.applied or self._runner.waiting_reads
+        is_blocking = is_awaited and name not in _LONG_CALLS
+        has_applied, self._committed = state.applied >= self._committed, state.committed
         delay, share = median_low(self._rounds)
         oldest = now - _LINK_ROUNDS * self._interval
         return MemberHealth(
@@ -146,6 +153,8 @@ class HealthProbes:
             loop_seconds=delay,
             cpu_share=share,
             blocked_seconds=seconds if is_blocking else 0.0,
+            can_lead=has_applied and name != "restore" and self._can_serve(),
+            priority=self._context.config.raft_config.priority,
             links={
                 i: link.health(reconnects[i])
                 for i, link in self._links.items()

@@ -10,6 +10,7 @@ from typing import Final
 from raftify.core.types import INVALID_ID
 from raftify.raft.node.apply.runner import StateMachineRunner
 from raftify.raft.node.shared.context import NodeContext
+from raftify.raft.node.shared.degradation import STUCK_SECONDS
 from raftify.raft.peers import label_of
 from raftify.raft.wire.report import DEGRADED, RunningState
 
@@ -17,8 +18,11 @@ from raftify.raft.wire.report import DEGRADED, RunningState
 _CHECK_INTERVAL: Final = 1.0
 #: A condition is a problem if it lasts this many election timeouts. An election takes one or two.
 _ELECTION_TIMEOUTS: Final = 5
-#: Seconds after which a call of the state machine or a disk write is reported.
+#: Seconds after which a disk write is reported.
 _SLOW_CALL: Final = 10.0
+#: The log has the innermost frames of a stuck call, and the first bytes of its query.
+_STACK_FRAMES: Final = 12
+_QUERY_BYTES: Final = 32
 #: Seconds for which a blocked event loop is reported.
 _KEEP_SECONDS: Final = 60.0
 #: Seconds without a delay of the event loop after which the next one is a new problem.
@@ -72,6 +76,9 @@ class HealthMonitor:
         self._delay, self._delay_end = 0.0, float("-inf")
         self._logged_delay = 0.0
         self._reports: dict[str, _Report] = {}
+        self._health = context.health
+        #: The start of the last call of the state machine whose stack was logged.
+        self._logged_call: float | None = None
 
     def without_leader_seconds(self, now: float) -> float | None:
         return None if self._state.leader_id else now - (self._last_leader or now)
@@ -95,6 +102,28 @@ class HealthMonitor:
             self._next_check = now + _CHECK_INTERVAL
             state.problems = self._find(now)
             self._log({kind: text for kind, (text, _) in state.problems.items()}, now)
+            self._log_stuck_call(now)
+
+    def _log_stuck_call(self, now: float) -> None:
+        """Log the stack of a call once. Clients can read `problems`, so it is not part of them."""
+        state, call = self._state, self._runner.running
+        if call is None or call.start == self._logged_call:
+            return
+        is_degraded = any(d[:2] == (state.node_id, "state machine") for d in self._health.degraded)
+        if now - call.start <= (_CHECK_INTERVAL if is_degraded else STUCK_SECONDS):
+            return
+        self._logged_call, what = call.start, f"`{call.name}`"
+        if call.name == "apply":
+            what += f" of entry {max(self._runner.state_machine.entry_index, state.applied + 1)}"
+        elif (query := call.query) is not None:
+            what += f" of {len(query)} bytes that begin with {query[:_QUERY_BYTES]!r}"
+        stack = "; called from ".join(
+            f"{frame.f_code.co_filename}, line {frame.f_lineno}, in {frame.f_code.co_name}"
+            for frame in call.stack()[:_STACK_FRAMES]
+        )
+        self._logger.warning(
+            "%s: %s has run for %.1f s, and is at %s", state.label, what, now - call.start, stack
+        )
 
     def _find(self, now: float) -> dict[str, tuple[str, float]]:
         """Return a description and the start of each current problem, by its kind."""
@@ -114,7 +143,7 @@ class HealthMonitor:
                 "the state has diverged, and the node waits for a leader's snapshot",
                 self._first_seen("state machine", now),
             )
-        elif seconds > _SLOW_CALL:
+        elif seconds > STUCK_SECONDS:
             found["state machine"] = (
                 (
                     f"`{name}` of the state machine has not returned for {seconds:.0f} s, and no "

@@ -9,10 +9,14 @@ from typing import Any, cast
 
 import pytest
 
+from raftify.core.types import ConfState
 from raftify.errors import TransferRejected
 from raftify.raft.config import Config
 from raftify.raft.node.leader.leader_transfer import LeaderTransfer
 from raftify.raft.node.shared.context import NodeContext
+from raftify.raft.node.shared.degradation import ClusterHealth
+from raftify.raft.peers import Membership
+from raftify.raft.wire.report import MemberHealth
 
 CONFIG = Config()
 TRANSFER_TIMEOUT = 2 * CONFIG.election_timeout
@@ -33,21 +37,59 @@ class RejectingExecutor:
         raise TransferRejected("rejected by the test")
 
 
-def make_transfer(executor: RejectingExecutor, matched: dict[int, int] = MATCHED) -> LeaderTransfer:
+def make_transfer(
+    executor: RejectingExecutor,
+    matched: dict[int, int] = MATCHED,
+    members: dict[int, MemberHealth] | None = None,
+    *,
+    committed: int = 0,
+) -> LeaderTransfer:
     progress = {i: SimpleNamespace(matched=at) for i, at in matched.items()}
     raw = SimpleNamespace(
         status=lambda: SimpleNamespace(progress=progress),
+        progress=progress.get,
         transfer_leader=lambda to: None,
     )
-    conf = SimpleNamespace(voters=(1, 2, 3, 4, 6))
-    state = SimpleNamespace(is_leader=True, node_id=1, membership=SimpleNamespace(conf_state=conf))
+    membership = Membership(conf_state=ConfState(voters=(1, 2, 3, 4, 6)))
+    state = SimpleNamespace(is_leader=True, node_id=1, membership=membership, committed=committed)
     activity = SimpleNamespace(
         is_inactive=lambda node_id: node_id == 6, has_own_version=lambda _: True
     )
+    health = ClusterHealth()
+    health.update({1: MemberHealth(0.001), **(members or {})}, membership, 0)
     context = SimpleNamespace(
-        state=state, raw=raw, activity=activity, config=CONFIG, loop_executor=executor
+        state=state,
+        raw=raw,
+        activity=activity,
+        health=health,
+        config=CONFIG,
+        loop_executor=executor,
     )
-    return LeaderTransfer(cast("NodeContext", context))
+    transfer = LeaderTransfer(cast("NodeContext", context))
+    for _ in range(CONFIG.raft_config.election_tick):
+        transfer.on_tick()
+    return transfer
+
+
+SLOW, LAST = MemberHealth(disk_seconds=1), MemberHealth(priority=-1)
+
+
+@pytest.mark.parametrize(
+    ("members", "chosen"),
+    [
+        ({2: SLOW}, 3),
+        ({2: LAST}, 3),
+        ({3: MemberHealth(priority=1)}, 3),
+        ({2: SLOW, 3: LAST}, 3),
+        ({2: MemberHealth(can_lead=False), 3: SLOW}, 3),
+        ({2: LAST, 3: LAST, 4: MemberHealth(priority=1)}, 2),
+    ],
+)
+async def test_the_target_is_ready_then_healthy_then_preferred(
+    members: dict[int, MemberHealth], chosen: int
+) -> None:
+    """Node 4 has not caught up."""
+    assert make_transfer(RejectingExecutor(), members=members, committed=7).choose() == chosen
 
 
 @pytest.mark.parametrize(

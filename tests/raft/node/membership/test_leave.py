@@ -24,10 +24,10 @@ ADD, REMOVE = ConfChangeType.ADD_NODE, ConfChangeType.REMOVE_NODE
 
 
 def disable_leader_transfer(leader: SimulatedNode) -> None:
-    async def no_transfer(*, timeout: float, among: set[int]) -> None:
+    async def no_transfer(**_: object) -> None:
         """Do nothing, as if the transfer had timed out."""
 
-    leader.runtime._transfer.transfer_unless_recent = no_transfer  # type: ignore[method-assign]
+    leader.runtime.transfer.transfer_unless_recent = no_transfer  # type: ignore[method-assign]
 
 
 @simulated(2)

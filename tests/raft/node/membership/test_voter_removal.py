@@ -284,10 +284,10 @@ async def test_leave_joint_transfers_leadership_if_it_removes_the_leader(
     cluster: SimulatedCluster,
 ) -> None:
     leader, (other, *_) = await leader_and_followers(cluster)
-    leader_transfer = leader.runtime._transfer
+    leader_transfer = leader.runtime.transfer
     transfer = leader_transfer.transfer_unless_recent
 
-    async def no_transfer(*, timeout: float, among: set[int]) -> None:
+    async def no_transfer(**_: object) -> None:
         """Do nothing, as if the leader transfer had failed."""
 
     leader_transfer.transfer_unless_recent = no_transfer  # type: ignore[method-assign]

@@ -123,7 +123,7 @@ async def test_one_interruption_is_no_degradation(cluster: Cluster, fault: str) 
 
 
 def test_a_probe_is_checked() -> None:
-    health = MemberHealth(None, 0.1, 0.2, 0.3, True, {7: LinkHealth(0.4, 0.5, -0.6, 8)})
+    health = MemberHealth(None, 0.1, 0.2, 0.3, False, -5, {7: LinkHealth(0.4, 0.5, -0.6, 8)})
     probe = Probe(9, 1.0, 2e9, -1.0, 0.0, health)
     message = encode_probe(probe, 1, 2)
     assert decode_probe(replace(message, context=message.context + b"more")) == probe

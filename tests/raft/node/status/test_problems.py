@@ -14,7 +14,7 @@ import pytest
 from raftify.raft.node.status import problems
 from raftify.testing.simulation import SimulatedCluster
 from tests.support.local_cluster import LocalCluster
-from tests.support.machines import Tally
+from tests.support.machines import PlainTally, Tally
 from tests.support.simulation import FEW_HEARTBEATS, simulated
 
 LOG = logging.getLogger("tests.health")
@@ -128,7 +128,22 @@ async def test_a_hanging_apply_is_reported(
     await asyncio.sleep(20)
     (text,) = warnings(caplog, "`apply` of the state machine has not returned for 1")
     assert "no entry is applied meanwhile" in text
+    (text,) = warnings(caplog, f"`apply` of entry {leader.raft.metrics().last_index} has run for 1")
+    assert "test_problems.py, line" in text
     leader.crash()
+
+
+@simulated(machine=PlainTally, logger=LOG)
+async def test_a_degraded_follower_logs_its_stuck_entry_at_once(
+    cluster: SimulatedCluster, caplog: pytest.LogCaptureFixture
+) -> None:
+    await cluster.converge()
+    cluster.nodes[2].stall(disk=False)
+    await cluster.nodes[1].raft.propose(b"x")
+    await asyncio.sleep(6)
+    index = cluster.nodes[1].raft.metrics().last_index
+    assert len(warnings(caplog, f"`apply` of entry {index} has run for")) == 1
+    cluster.nodes[2].unstall()
 
 
 @simulated(logger=LOG)

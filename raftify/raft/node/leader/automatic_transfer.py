@@ -1,0 +1,108 @@
+"""AutomaticTransfer: moves leadership away from a degraded or unwanted leader (decision 43)."""
+
+from __future__ import annotations
+
+import asyncio
+import math
+from collections import deque
+from typing import Final
+
+from raftify.raft.node.leader.leader_transfer import LeaderTransfer
+from raftify.raft.node.shared.context import NodeContext
+from raftify.raft.node.shared.degradation import SLOW_LEADER, STUCK_SECONDS, Degradation
+from raftify.raft.peers import label_of
+from raftify.raft.wire.report import MemberHealth
+
+#: These times are numbers of election timeouts. A degradation must last for a hold-down, whose
+#: length depends on the number of degraded leaders that were replaced within `_MEMORY`.
+_HOLD_DOWNS: Final = (0, 5, 15, 45, 135, 405)
+_MEMORY: Final = 1800
+#: After this time, the probes of the others are not older than the start of the leadership.
+_FRESH_PROBES: Final = 2.5
+#: The longest time between two attempts. A failed one stops writes for an election timeout.
+_MAX_RETRY: Final = 32
+
+
+class AutomaticTransfer:
+    """Transfers leadership if this leader is degraded, or has a negative priority.
+
+    Each member counts the changes of the leader itself, so the next leader knows the hold-down.
+    """
+
+    def __init__(self, context: NodeContext, transfer: LeaderTransfer) -> None:
+        self._context = context
+        self._state = context.state
+        self._health = context.health
+        self._transfer = transfer
+        self._unit = context.config.election_timeout
+        self._priority = context.config.raft_config.priority
+        self._last_leader = 0
+        #: When a degraded leader was replaced.
+        self._moves: deque[float] = deque(maxlen=len(_HOLD_DOWNS) - 1)
+        self._next_attempt, self._retry = -math.inf, 1
+        self.attempts = 0
+
+    def on_tick(self) -> None:
+        state, now = self._state, asyncio.get_running_loop().time()
+        if state.leader_id and state.leader_id != self._last_leader:
+            if self._health.is_suspect(self._last_leader):
+                self._moves.append(now)
+            self._last_leader = state.leader_id
+        is_leaving = state.is_quitting or self._context.raw.lead_transferee
+        if not state.is_leader or is_leaving or now < self._next_attempt:
+            return
+        for found, since in self._health.degraded.items():
+            if found.node_id == state.node_id and found.kind in SLOW_LEADER:
+                self._leave_degraded(found, since, now)
+                return
+        if self._priority < 0:
+            self._leave_to_preferred(now)
+
+    def _hold_down(self, now: float) -> float:
+        return self._unit * _HOLD_DOWNS[sum(now - at < _MEMORY * self._unit for at in self._moves)]
+
+    def _leave_degraded(self, found: Degradation, since: float, now: float) -> None:
+        context, members = self._context, self._health.members
+        own = members[found.node_id]
+        if (
+            own.blocked_seconds > STUCK_SECONDS
+            or (own.disk_seconds or 0) > context.config.disk_stall_timeout
+        ):
+            # No write ends here, so a slow or distant voter is better, too.
+            quorum = self._transfer.active_voters().keys() & members.keys()
+            among = {i for i in quorum if 2 * _stall(members[i]) < _stall(own)}
+        elif now - max(since, context.activity.leader_since) >= self._hold_down(now):
+            quorum = among = self._transfer.healthy_voters() & members.keys()
+        else:
+            return
+        if context.raw.has_quorum(quorum) and (to := self._transfer.choose(among)):
+            target = label_of(self._state.membership, to)
+            context.logger.warning("transferring leadership to %s: %s", target, found.text)
+            self._start(to, now)
+
+    def _leave_to_preferred(self, now: float) -> None:
+        context, members = self._context, self._health.members
+        if now - context.activity.leader_since < _FRESH_PROBES * self._unit + self._hold_down(now):
+            return
+        among = {
+            i
+            for i in self._transfer.healthy_voters() & members.keys()
+            if members[i].priority > self._priority
+            if self._transfer.is_ready(i) and context.activity.has_own_version(i)
+        }
+        if to := self._transfer.choose(among):
+            target = label_of(self._state.membership, to)
+            context.logger.info("transferring leadership to %s: it has a higher priority", target)
+            self._start(to, now)
+
+    def _start(self, to: int, now: float) -> None:
+        self.attempts += 1
+        is_repeated = now - self._next_attempt < _MAX_RETRY * self._unit
+        self._retry = min(2 * self._retry, _MAX_RETRY) if is_repeated else 2
+        self._next_attempt = now + self._retry * self._unit
+        task = asyncio.create_task(self._transfer.transfer_to_best(among={to}))
+        self._context.background.add(task, "transfer leadership")
+
+
+def _stall(health: MemberHealth) -> float:
+    return max(health.disk_seconds or 0, health.blocked_seconds)

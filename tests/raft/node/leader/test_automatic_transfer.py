@@ -1,0 +1,314 @@
+"""Leadership moves away from a degraded or unwanted leader, but not back and forth."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import re
+import threading
+from collections.abc import AsyncIterator, Callable
+from contextlib import asynccontextmanager, suppress
+from dataclasses import dataclass, field, replace
+from itertools import pairwise
+from pathlib import Path
+from random import Random
+
+import pytest
+
+from raftify.errors import DeadlineExceeded, LeadershipLost, RaftifyError
+from raftify.raft.client import create_client
+from raftify.testing.simulation import LinkConditions, SimulatedCluster, SimulatedNode
+from tests.support.local_cluster import LocalCluster
+from tests.support.machines import PlainTally, Tally
+from tests.support.simulation import FEW_HEARTBEATS, simulated, until
+
+LOGGER = logging.getLogger("test.transfer")
+
+
+@dataclass
+class Load:
+    """The times at which the writes of a client have succeeded, and their durations."""
+
+    ends: list[float] = field(default_factory=list)
+    seconds: list[float] = field(default_factory=list)
+
+    @property
+    def gap(self) -> float:
+        return max(b - a for a, b in pairwise(self.ends))
+
+
+@asynccontextmanager
+async def writing(cluster: SimulatedCluster, pause: float = 0.25) -> AsyncIterator[Load]:
+    load = Load()
+
+    async def write() -> None:
+        while True:
+            start = cluster.now
+            with suppress(RaftifyError):
+                await client.propose(b"%f" % start)
+                load.ends.append(cluster.now)
+                load.seconds.append(cluster.now - start)
+            await asyncio.sleep(pause)
+
+    async with cluster.client() as client:
+        task = asyncio.create_task(write())
+        await asyncio.sleep(3)
+        try:
+            yield load
+        finally:
+            task.cancel()
+            await asyncio.wait([task])
+            for node in cluster.running():
+                node.unstall()
+
+
+def leader_id(cluster: SimulatedCluster) -> int:
+    return next((node.id for node in cluster.running() if node.raft.is_leader()), 0)
+
+
+def elections(cluster: SimulatedCluster) -> int:
+    """Return the number of terms after the first one."""
+    return max(node.runtime.state.leader_changes for node in cluster.running()) - 1
+
+
+def delay_links(node: SimulatedNode) -> None:
+    for other in ("n2", "n3"):
+        node.cluster.network.set_link(node.name, other, LinkConditions(delay=0.15))
+        node.cluster.network.set_link(other, node.name, LinkConditions(delay=0.15))
+
+
+def starve(node: SimulatedNode) -> None:
+    for number in range(55):
+        asyncio.get_running_loop().call_later(number * 0.21, node.pause)
+        asyncio.get_running_loop().call_later(number * 0.21 + 0.19, node.resume)
+
+
+#: The fault, a part of its message, and the longest time without a write.
+FAULTS: dict[str, tuple[Callable[[SimulatedNode], object], str, float]] = {
+    "flush of 0.5 s": (lambda node: setattr(node, "disk_latency", 0.5), "slow disk", 2),
+    "flush of 3 s": (lambda node: setattr(node, "disk_latency", 3.0), "slow disk", 3.6),
+    "hanging disk": (lambda node: node.stall(), "slow disk", 3.6),
+    "stuck apply": (lambda node: node.stall(disk=False), "stuck state machine", 4.6),
+    "starved": (starve, "is starved", 2),
+    "distant": (delay_links, "the network of", 2),
+}
+
+
+@pytest.mark.parametrize("name", FAULTS)
+@simulated(machine=PlainTally, raft_config=FEW_HEARTBEATS, logger=LOGGER)
+async def test_a_degraded_leader_transfers_once(
+    cluster: SimulatedCluster, name: str, caplog: pytest.LogCaptureFixture
+) -> None:
+    inject, cause, max_gap = FAULTS[name]
+    async with writing(cluster) as load:
+        inject(cluster.nodes[1])
+        await asyncio.sleep(10)
+        assert max(load.seconds[-3:]) < 0.05
+        await asyncio.sleep(2)
+    assert load.gap < max_gap
+    assert elections(cluster) == 1
+    (line,) = [r for r in caplog.records if "transferring leadership" in r.getMessage()]
+    assert line.levelno == logging.WARNING
+    assert f"(node {leader_id(cluster)}): " in line.getMessage()
+    assert cause in line.getMessage()
+
+
+@pytest.mark.parametrize("case", ["all are slow", "two are slow", "one is down"])
+@simulated(raft_config=FEW_HEARTBEATS)
+async def test_the_leader_stays_without_a_healthy_majority(
+    cluster: SimulatedCluster, case: str
+) -> None:
+    async with writing(cluster):
+        if case == "one is down":
+            cluster.nodes[3].crash()
+            cluster.nodes[1].stall()
+        for node_id in {"all are slow": (1, 2, 3), "two are slow": (1, 2)}.get(case, ()):
+            cluster.nodes[node_id].disk_latency = 0.4
+        await asyncio.sleep(12)
+        assert (leader_id(cluster), elections(cluster)) == (1, 0)
+
+
+@simulated(raft_config=FEW_HEARTBEATS)
+async def test_a_hanging_leader_transfers_although_a_voter_is_slow(
+    cluster: SimulatedCluster,
+) -> None:
+    cluster.nodes[2].disk_latency = 0.2
+    async with writing(cluster) as load:
+        cluster.nodes[1].stall()
+        await asyncio.sleep(9)
+    assert leader_id(cluster) == 3
+    assert 5 < load.gap < 7.5
+
+
+@simulated(5, raft_config=FEW_HEARTBEATS)
+async def test_a_leader_transfers_during_a_membership_change_that_it_cannot_persist(
+    cluster: SimulatedCluster,
+) -> None:
+    """Its first target was demoted, which only the other members know."""
+    old = cluster.nodes[1]
+    async with writing(cluster):
+        old.stall()
+        change = asyncio.create_task(old.raft.change_config(add_learners=[2], timeout=20))
+        await cluster.until(lambda: leader_id(cluster) > 2, 6)
+        with pytest.raises(LeadershipLost):
+            await change
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("fault", ["half of the time", "near the limit"])
+@simulated(raft_config=FEW_HEARTBEATS)
+async def test_noisy_disks_cause_few_transfers(cluster: SimulatedCluster, fault: str) -> None:
+    random = Random(1)
+    async with writing(cluster, 0.5):
+        for _ in range(25):
+            for node in cluster.running():
+                slow = 0.3 if fault == "half of the time" else random.uniform(0.04, 0.1)
+                node.disk_latency = random.choice([0.001, slow])
+            await asyncio.sleep(4)
+    assert elections(cluster) <= 2
+
+
+@simulated(raft_config=FEW_HEARTBEATS)
+async def test_a_fault_that_follows_the_leader_moves_it_ever_more_rarely(
+    cluster: SimulatedCluster,
+) -> None:
+    """Each leader's disk is overloaded. The hold-downs are 0, 5, 15 and 45 s."""
+    async with writing(cluster, 0.5):
+        for _ in range(60):
+            for node in cluster.running():
+                node.disk_latency = 0.3 if node.raft.is_leader() else 0.001
+            await asyncio.sleep(1)
+    assert elections(cluster) == 3
+
+
+class Searching(PlainTally):
+    """A query is the seconds that it takes."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.queries: list[bytes] = []
+
+    async def query(self, data: bytes) -> bytes:
+        self.queries.append(data)
+        await asyncio.sleep(float(data))
+        return data
+
+
+@simulated(machine=Searching, raft_config=FEW_HEARTBEATS)
+async def test_repeated_slow_queries_succeed_and_move_the_leader_once(
+    cluster: SimulatedCluster,
+) -> None:
+    async with writing(cluster, 0.5), cluster.client() as client:
+        for _ in range(4):
+            assert await client.query(b"4.5") == b"4.5"
+            await asyncio.sleep(2)
+    assert elections(cluster) == 1
+
+
+@simulated(machine=Searching, raft_config=FEW_HEARTBEATS, logger=LOGGER)
+async def test_waiting_queries_move_to_the_next_leader_but_the_stuck_one_does_not(
+    cluster: SimulatedCluster[Searching], caplog: pytest.LogCaptureFixture
+) -> None:
+    """There are no writes, so only reads wait for the state machine."""
+    async with cluster.client(timeout=15) as client:
+        stuck = [asyncio.create_task(client.query(b"999")) for _ in range(2)]
+        await cluster.until(lambda: bool(cluster.nodes[1].machine.queries))
+        assert await client.query(b"0", timeout=5) == b"0"
+        for call in stuck:
+            with pytest.raises(DeadlineExceeded):
+                await call
+    assert [node.id for node in cluster.running() if b"999" in node.machine.queries] == [1]
+    (line,) = [text for text in caplog.messages if "has run for" in text]
+    assert "`query` of 3 bytes that begin with b'999' has run for" in line
+    assert re.search(r"test_automatic_transfer.py, line \d+, in query", line)
+
+
+@simulated(machine=PlainTally, raft_config=FEW_HEARTBEATS)
+async def test_calls_do_not_wait_for_the_stuck_apply_of_a_former_leader(
+    cluster: SimulatedCluster[Tally], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(PlainTally, "query", lambda machine, _: " ".join(machine.order).encode())
+    old, other = cluster.nodes[1], cluster.nodes[2]
+    async with cluster.client() as client, asyncio.timeout(5):
+        session = client.session()
+        await session.propose(b"first")
+        old.stall(disk=False)
+        repeated = asyncio.create_task(session.propose(b"a"))
+        await cluster.until(lambda: "a" in other.machine.order)
+        calls = old.raft.propose(b"b"), other.raft.propose(b"c"), client.query(b"")
+        local, forwarded, read = await asyncio.gather(*calls, return_exceptions=True)
+        assert await repeated == b"a:1"
+    assert (type(local), type(forwarded)) == (LeadershipLost, LeadershipLost)
+    assert read == b"first a b c"
+    old.unstall()
+
+
+@pytest.mark.real
+@pytest.mark.long
+async def test_a_query_that_blocks_a_thread_blocks_only_one_member(
+    tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    """The node ends a call before the client's deadline. The client repeated it in that time."""
+    release, blocked = threading.Event(), list[Tally]()
+
+    class Blocking(PlainTally):
+        def query(self, data: bytes) -> bytes:
+            blocked.append(self)
+            release.wait(60)
+            return b""
+
+    async with LocalCluster(tmp_path, Blocking) as cluster:
+        await cluster.static(3)
+        try:
+            async with create_client(cluster.nodes[1].address, timeout=20) as client:
+                session = client.session()
+                await session.propose(b"a")
+                poison = asyncio.create_task(client.query(b"poison", timeout=5))
+                await until(lambda: bool(blocked), 5)
+                await session.propose(b"b")
+                with pytest.raises(DeadlineExceeded):
+                    await poison
+                await session.propose(b"c")
+        finally:
+            release.set()
+    assert len(blocked) == 1
+    (line,) = [text for text in caplog.messages if "b'poison' has run for" in text]
+    assert re.search(r"wait; called from \S+test_automatic_transfer.py, line \d+, in query", line)
+
+
+@simulated(raft_config=FEW_HEARTBEATS)
+async def test_a_hanging_leader_does_not_wait_for_the_hold_down(cluster: SimulatedCluster) -> None:
+    async with writing(cluster, 0.5):
+        for limit in (4, 8, 8, 8):
+            node = await cluster.leader()
+            node.stall()
+            await cluster.until(lambda: leader_id(cluster) not in (0, node.id), limit)  # noqa: B023 - called at once
+            node.unstall()
+            await asyncio.sleep(3)
+
+
+async def make_last(cluster: SimulatedCluster, node: SimulatedNode) -> None:
+    await node.stop()
+    node.config = replace(cluster.config, raft_config=replace(FEW_HEARTBEATS, priority=-1))
+    node.start()
+    await cluster.converge()
+
+
+@simulated(raft_config=FEW_HEARTBEATS)
+async def test_a_voter_with_a_negative_priority_leads_only_if_no_other_can(
+    cluster: SimulatedCluster,
+) -> None:
+    first, small, third = cluster.nodes.values()
+    await make_last(cluster, small)
+    async with writing(cluster, 0.5):
+        assert await first.raft.transfer_leader() == third.id
+        await third.raft.transfer_leader(small.id)
+        await cluster.until(lambda: leader_id(cluster) in (first.id, third.id), 3)
+        third.crash()
+        first.disk_latency = 0.2
+        await cluster.leader()
+        await small.raft.transfer_leader(small.id)
+        await asyncio.sleep(12)
+        assert leader_id(cluster) == small.id
+        third.start()
+        await cluster.until(lambda: leader_id(cluster) == third.id, 5)
