@@ -13,6 +13,7 @@ import io
 import json
 import sys
 from asyncio.subprocess import Process
+from collections.abc import Sequence
 from contextlib import AsyncExitStack
 from pathlib import Path
 from typing import Any, Self
@@ -23,13 +24,16 @@ from tests.support.programs import end, program, read_until, start_python
 
 
 class CliProcess:
-    """A process that runs one command at a time."""
+    """A process that runs one command at a time. `under` is an argument of `start_python`."""
 
-    def __init__(self) -> None:
+    def __init__(self, under: Sequence[str] = ()) -> None:
+        self._under = under
         self._process: asyncio.subprocess.Process | None = None
 
     async def __aenter__(self) -> Self:
-        self._process = await start_python("-W", "error", "-m", __name__, stderr=None, COLUMNS="80")
+        self._process = await start_python(
+            "-W", "error", "-m", __name__, stderr=None, under=self._under, COLUMNS="80"
+        )
         return self
 
     async def __aexit__(self, *_: object) -> None:

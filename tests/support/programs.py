@@ -7,7 +7,7 @@ import contextlib
 import os
 import signal
 from asyncio.subprocess import PIPE, STDOUT, Process
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Iterable
 from contextlib import asynccontextmanager
 from pathlib import Path
 from typing import IO, Any
@@ -21,19 +21,24 @@ needs_proc = pytest.mark.skipif(not Path("/proc/self/cmdline").exists(), reason=
 
 
 async def start_python(
-    *arguments: str, cwd: Path = TOP, stderr: int | IO[bytes] | None = STDOUT, **environment: str
+    *arguments: str,
+    cwd: Path = TOP,
+    stderr: int | IO[bytes] | None = STDOUT,
+    under: Iterable[str] = (),
+    **environment: str,
 ) -> Process:
     """Start `python arguments...` with pipes for its input and output. The caller must end it.
 
     By default, the output includes the errors. With `stderr=None`, pytest captures them. Further
-    keyword arguments are added to the environment. The process is a fork (see `forked_python`).
+    keyword arguments are added to the environment. The process is a fork (see `forked_python`),
+    unless it runs `under` another command, such as `nsenter`.
     """
     # If the tests run in the background, they ignore SIGINT, and a child would inherit this. With a
     # handler in the parent, the child starts with the default action.
     previous = signal.signal(signal.SIGINT, signal.default_int_handler)
     try:
         return await asyncio.create_subprocess_exec(
-            *PYTHON, *arguments, stdin=PIPE, stdout=PIPE, stderr=stderr, cwd=cwd,
+            *under, *PYTHON, *arguments, stdin=PIPE, stdout=PIPE, stderr=stderr, cwd=cwd,
             env={**os.environ, "COLUMNS": "120", **environment}, limit=LINE_BYTES,
         )  # fmt: skip
     finally:

@@ -51,6 +51,8 @@ class LinkConditions:
         corrupt: probability that one bit of a packet is flipped.
         bytes_per_second: bandwidth; None for no limit. Packets wait if the link is busy, and are
             lost if too much data waits.
+        max_packet_bytes: larger packets are lost, as with a wrong MTU. Their connection then
+            transmits nothing more, as with TCP, until the sender gives it up.
     """
 
     delay: float = 0.0003
@@ -60,6 +62,11 @@ class LinkConditions:
     reorder: float = 0.0
     corrupt: float = 0.0
     bytes_per_second: float | None = None
+    max_packet_bytes: int | None = None
+
+    def is_too_large(self, packet: bytes) -> bool:
+        """Return True if the link loses `packet` because of its size."""
+        return self.max_packet_bytes is not None and len(packet) > self.max_packet_bytes
 
     def __str__(self) -> str:
         """Return the values that differ from the defaults, or "healthy"."""
@@ -236,12 +243,13 @@ class SimulatedNetwork:
     ) -> bool:
         """Send one packet of a stream. `arrive` is called with its data once, twice or never.
 
-        Returns False if the link is cut. A real sender would detect this only after a timeout.
+        Returns False if the link is cut or the packet is too large. A real sender would detect this
+        only after a timeout.
         """
         link, random, loop = self.link(source.name, port.name), self.random, self.loop
         packet = self.record_sent(source.name, port.name, what, data)
-        if link.cut:
-            self.record_lost(source.name, port.name, packet, "cut")
+        if why := link.blocks(data):
+            self.record_lost(source.name, port.name, packet, why)
             return False
         conditions = link.conditions
         full = link.is_full(loop.now)
@@ -335,6 +343,10 @@ class Link:
         self.busy_until = 0.0
         self.last_arrival = 0.0
 
+    def blocks(self, packet: bytes) -> str:
+        """Return why `packet` can never pass, or an empty string."""
+        return "cut" if self.cut else "too large" if self.conditions.is_too_large(packet) else ""
+
     def is_full(self, now: float) -> bool:
         """Return True if so much data waits that the link drops new packets."""
         return self.busy_until - now > _MAX_QUEUE_SECONDS
@@ -425,10 +437,10 @@ class _Request:
         forward = network.link(source.name, port.name)
         backward = network.link(port.name, source.name)
         packet = network.record_sent(source.name, port.name, self._what, data)
-        if forward.cut or backward.cut:
+        if why := forward.blocks(data) or backward.blocks(b""):
             # An existing connection accepts the request, but a new one cannot be established.
             sent = network.random.random() < 0.5
-            network.record_lost(source.name, port.name, packet, "cut")
+            network.record_lost(source.name, port.name, packet, why)
             self._fail_after(network.draw_timeout(), "no response", sent=sent)
             return
         full = forward.is_full(network.loop.now)
@@ -458,8 +470,8 @@ class _Request:
         packet = network.record_sent(port.name, source.name, what, response)
         lost = link.conditions.loss and network.random.random() < link.conditions.loss
         lost = lost or link.is_full(network.loop.now)
-        if link.cut or lost:
-            network.record_lost(port.name, source.name, packet, "cut" if link.cut else "loss")
+        if (why := link.blocks(response)) or lost:
+            network.record_lost(port.name, source.name, packet, why or "loss")
             self._fail_after(network.draw_timeout(), "the response was lost", sent=True)
             return
         delay = link.delay_for(network.loop.now, len(response), network.random)

@@ -230,10 +230,14 @@ class _PeerStream:
             return
         while len(self._queue):
             batch = self._queue.take(_BATCH_BYTES)
+            if connection.is_stalled:
+                continue
             data, port = pack_batch(batch), connection.port
             text = ", ".join([_describe(message) for message in batch])
             if not self.network.send(self.host, port, data, text, connection.arrive):
                 connection.close_after_timeout()
+                link = self.network.link(self.host.name, port.name)
+                connection.is_stalled = link.conditions.is_too_large(data)
 
     def _connect(self) -> None:
         if self._connecting or self._retry_scheduled:
@@ -340,6 +344,8 @@ class _Connection:
         self._sender = sender
         self.network = sender.network
         self._close_callback = self.network.add_close_callback(port, self._on_port_closed)
+        #: Nothing arrives after a packet that was too large.
+        self.is_stalled = False
         self._is_timing_out = False
         self._rejected = False
         # Batches that arrived while the receiving node's queue was full; None if it is not.
