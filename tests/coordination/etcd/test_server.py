@@ -293,7 +293,7 @@ async def test_a_large_read_does_not_wait_for_all_those_of_another_caller() -> N
     node = Mock(read=AsyncMock(side_effect=ResultTooLarge("")), stale=lambda: Mock(read=read))
     node.raft.services().config = Config()
     member = EtcdMember(node, Mock())
-    flood, other = (EtcdCall(member, Mock(turn=asyncio.Lock()), None) for _ in range(2))
+    flood, other = (EtcdCall(member, AsyncMock(turn=asyncio.Lock()), None) for _ in range(2))
     await asyncio.gather(*(flood.read(Mock()) for _ in range(50)), other.read(regular := Mock()))
     assert order.index(regular) == 1
 
@@ -434,7 +434,7 @@ async def test_only_a_backlog_of_renewals_drops_repetitions(leases: int, respons
     receive = AsyncMock(side_effect=[*(pb.LeaseKeepAliveRequest(ID=i) for i in ids * 3), None])
     call = Mock(receive=receive, send=AsyncMock(), header=lambda _: None)
     call.writer().call = AsyncMock(return_value=LeaseInfo(1, 1, 10, 10))
-    call.context.wait_for_room, call.context.writes = AsyncMock(), asyncio.Semaphore(8)
+    call.context = AsyncMock(writes=asyncio.Semaphore(8), keep=Mock())
     await kv.keep_alive(call, None)
     assert [each.args[0].ID for each in call.send.await_args_list] == ids * responses
     assert call.member.batcher.throttle.called == (responses == 1)

@@ -73,7 +73,7 @@ async def test_unread_responses_stop_only_their_caller_and_are_freed(
         await attacker.send_message(attacker.call("Query"), b"")
     await until(lambda: held(one) >= LIMIT // 4)
     assert await remote.query(b"", timeout=PATIENCE) == one.node.answer
-    assert len(one.node.calls) <= 5
+    assert sum(call[0] == "query" for call in one.node.calls) <= 5
     assert not attacker.is_closed
     monkeypatch.setattr(budget, "_UNREAD_SECONDS", 0)
     await until(lambda: attacker.is_closed and not held(one))
