@@ -269,9 +269,6 @@ class FakeService(FakeRemote):
         """Do not forward the call: these nodes do not know each other."""
         return await send(self, timeout)
 
-    async def catch_up(self, *, timeout: float) -> None:
-        await self.read_index(timeout=timeout)
-
     async def check_health(self) -> Health:
         return Health("", "", "")
 

@@ -291,12 +291,8 @@ class LeaderApi(Protocol):
         """
         ...
 
-    async def catch_up(self, *, timeout: float) -> None:
-        """Wait until this node has applied the leader's read index. Raises as `forward` does."""
-        ...
-
     def propose(self, data: bytes, *, timeout: float) -> asyncio.Future[bytes]:
-        """Like `forward`, for a proposal.
+        """Do the same for a proposal.
 
         If this node has just lost leadership, the future may fail with NotLeader.
         """

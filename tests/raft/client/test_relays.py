@@ -209,24 +209,6 @@ class SlowQuery(Tally):
         return b"late"
 
 
-class NamedTally(PlainTally):
-    async def query(self, data: bytes) -> bytes:
-        return b"%d %d" % (id(self), len(self.order))
-
-
-@simulated(machine=NamedTally)
-async def test_a_relay_answers_a_query_itself_after_it_has_caught_up(
-    cluster: SimulatedCluster[Tally],
-) -> None:
-    """The leader cannot limit the clients of other members, so it must not build their results."""
-    leader, relay = await cluster.leader(), await follower(cluster)
-    async with await reach_only(cluster, relay) as client:
-        relay.stall(disk=False)
-        await leader.raft.propose(b"one")
-        asyncio.get_running_loop().call_later(2, relay.unstall)
-        assert await client.query(b"") == b"%d 1" % id(tally(relay))
-
-
 @simulated(1, machine=SlowQuery)
 async def test_a_query_can_use_the_whole_timeout(cluster: SimulatedCluster[Tally]) -> None:
     async with cluster.client(timeout=10) as client:

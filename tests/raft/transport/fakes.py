@@ -181,9 +181,6 @@ class FakeNode:
         """Process the call on this node. It does not check whether it leads."""
         return await send(self, timeout)
 
-    async def catch_up(self, *, timeout: float) -> None:
-        await self.read_index(timeout=timeout)
-
     def handshake(self, to_id: int = 0) -> Handshake:
         return replace(self.own, to_id=to_id, cluster_uid=self.cluster_cluster_uid)
 

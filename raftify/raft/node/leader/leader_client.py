@@ -10,7 +10,6 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from contextlib import asynccontextmanager, suppress
 from typing import Final, TypeVar
 
-from raftify.concurrency.tasks import Deadline
 from raftify.core.types import INVALID_ID
 from raftify.errors import (
     ConfigError,
@@ -22,7 +21,7 @@ from raftify.errors import (
     RaftifyError,
     is_retryable,
 )
-from raftify.errors.timeouts import name_timeout, naming_timeout
+from raftify.errors.timeouts import name_timeout
 from raftify.raft.node.shared.context import NodeContext
 from raftify.raft.peers import Membership
 from raftify.raft.service import Caller
@@ -199,18 +198,6 @@ class LeaderClient:
             repeatable=repeatable,
             patience=self._forward_patience,
         )
-
-    async def catch_up(self, *, timeout: float) -> None:
-        """See `LeaderApi.catch_up`."""
-        deadline = Deadline(timeout)
-        index = await self.forward(
-            lambda leader, remaining: leader.read_index(timeout=remaining),
-            timeout=timeout,
-            what="the read",
-            repeatable=True,
-        )
-        with naming_timeout(timeout):
-            await self._state.wait_for_applied(index, timeout=deadline.remaining())
 
     def propose(self, data: bytes, *, timeout: float) -> asyncio.Future[bytes]:
         """See `LeaderApi.propose`."""

@@ -26,9 +26,7 @@ from types import MappingProxyType
 from typing import Any, Final, Generic, TypeVar, get_type_hints
 
 from raftify.concurrency.stacks import format_stacks
-from raftify.concurrency.tasks import Deadline
 from raftify.errors import OutcomeUnknown, QueryFailed
-from raftify.errors.timeouts import naming_timeout
 from raftify.raft.config import Config
 from raftify.raft.peers import Membership
 from raftify.raft.transport.connection.channel import payload_limit
@@ -66,7 +64,7 @@ class Rpc(Generic[Q, A]):
             `Config.max_grpc_message_bytes`. Other requests are limited to 256 KiB.
         any_cluster: serve callers of another cluster with the same name, too.
         for_leader: only the leader can process the request. Other members forward it if a client
-            sent it. For a query they ask only for the read index.
+            sent it.
     """
 
     name: str
@@ -110,22 +108,15 @@ class Rpc(Generic[Q, A]):
             timeout = max(min(timeout, remaining - min(_DEADLINE_MARGIN, remaining / 10)), 0.0)
         elif not timeout_ms:
             timeout = getattr(config, self.default_timeout)
-        if leader is None or not self.for_leader or getattr(request, "stale", False):
-            response = await self.handler(node, request, timeout)
-        elif isinstance(request, pb.QueryRequest):
-            # The leader would build the results for the clients of all members, without limits.
-            deadline = Deadline(timeout)
-            await leader.catch_up(timeout=timeout)
-            request.stale = True
-            with naming_timeout(timeout):
-                response = await self.handler(node, request, deadline.remaining())
-        else:
+        if leader is not None and self.for_leader and not getattr(request, "stale", False):
             response = await leader.forward(
                 lambda node, remaining: self.handler(node, request, remaining),
                 timeout=timeout,
                 what=f"the call {self.name}",
                 repeatable=not self.is_mutation,
             )
+        else:
+            response = await self.handler(node, request, timeout)
         size = response.ByteSize()  # type: ignore[attr-defined]  # protobuf
         if size > payload_limit(config):
             kind = OutcomeUnknown if self.is_mutation else QueryFailed
