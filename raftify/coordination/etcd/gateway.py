@@ -26,6 +26,8 @@ _METHODS: Final = {f"/v3/{method.url}": method for method in METHODS} | {
 _HTTP_STATUS: Final = {3: 400, 4: 504, 5: 404, 7: 403, 8: 429, 9: 400, 11: 400, 12: 501, 14: 503}
 #: Larger responses are converted on a thread.
 _MAX_INLINE_BYTES: Final = 64 << 10
+#: Seconds between two such conversions. A longer one has waited for something else.
+_MAX_PAUSE: Final = 0.25
 #: aiohttp reads the chunks of a body without a pause, so many of them block the event loop.
 _MAX_CHUNKS: Final = 4096
 
@@ -97,7 +99,7 @@ class _HttpCall:
             return await asyncio.to_thread(convert)
         finally:
             # The thread holds the GIL for long times, so the event loop gets an equal time alone.
-            loop.call_later(loop.time() - start, self._conversion.release)
+            loop.call_later(min(loop.time() - start, _MAX_PAUSE), self._conversion.release)
 
 
 async def handle_request(member: EtcdMember, request: web.BaseRequest) -> web.StreamResponse:

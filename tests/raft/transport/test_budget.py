@@ -23,7 +23,7 @@ from raftify.errors import OutcomeUnknown, Overloaded
 from raftify.raft.config import Config
 from raftify.raft.transport import connect
 from raftify.raft.transport.incoming import budget, propose_server, sockets
-from raftify.raft.transport.incoming.services import ServiceCall, ServiceMethod, ServiceRouter
+from raftify.raft.transport.incoming.services import ServiceMethod, ServiceRouter
 from raftify.raft.transport.interface import RemoteNode, VerifiedCaller
 from raftify.raft.wire import raft_service_pb2 as pb
 from raftify.testing.simulation import virtual_time
@@ -73,7 +73,7 @@ async def test_unread_responses_stop_only_their_caller_and_are_freed(
         await attacker.send_message(attacker.call("Query"), b"")
     await until(lambda: held(one) >= LIMIT // 4)
     assert await remote.query(b"", timeout=PATIENCE) == one.node.answer
-    assert sum(call[0] == "query" for call in one.node.calls) <= 5
+    assert len(one.node.calls) <= 5
     assert not attacker.is_closed
     monkeypatch.setattr(budget, "_UNREAD_SECONDS", 0)
     await until(lambda: attacker.is_closed and not held(one))
@@ -123,27 +123,34 @@ async def test_only_32_cheap_requests_of_one_caller_start_in_an_iteration(
 
 
 @pytest.mark.parametrize(
-    ("gap", "calls", "flood"), [(4, 500, (0.1, 0.5)), (4, 2000, (0.1, 1.1)), (20, 500, None)]
+    ("gap", "calls", "changes"),
+    [(4, 500, [0.1, 0.5]), (4, 2500, [0.1, 1.1, 2.1, 2.5]), (20, 500, [])],
 )
-def test_a_flood_is_a_new_call_in_every_few_iterations(
-    monkeypatch: pytest.MonkeyPatch, gap: int, calls: int, flood: tuple[float, float] | None
+async def test_a_flood_is_a_new_call_of_one_caller_in_every_few_iterations(
+    monkeypatch: pytest.MonkeyPatch, gap: int, calls: int, changes: list[float]
 ) -> None:
     """A steady rate of 1,000 calls per second leaves longer gaps, unless the loop is busy."""
     due: list[tuple[float, Callable[[], None]]] = []
     loop = SimpleNamespace(now=0.0, time=lambda: loop.now)
     loop.call_later = lambda delay, *call: due.append((loop.now + delay, partial(*call)))
     loop.call_soon = partial(loop.call_later, 0)
-    monkeypatch.setattr(budget, "asyncio", SimpleNamespace(get_running_loop=lambda: loop))
-    queue, flooded = budget._CallQueue(), list[float]()
-    for iteration in range(int(1200 * gap)):
+    counted = budget.ClientBudget(Config(max_client_calls=10_000), logging.getLogger())
+    greedy, other = (counted.admit(VerifiedCaller(client_name=name), name) for name in "ab")
+    counted.close()
+    fake = SimpleNamespace(get_running_loop=lambda: loop, current_task=Mock())
+    monkeypatch.setattr(budget, "asyncio", fake)
+    found = list[float]()
+    for iteration in range(2600 * gap):
         loop.now = iteration / gap / 1000
         if iteration % gap == 0 and iteration < calls * gap:
-            queue.on_call()
+            name = "a" if iteration % (10 * gap) else "b"
+            counted.admit(VerifiedCaller(client_name=name), name)
         if due and due[0][0] <= loop.now:
             due.pop()[1]()
-        if queue.is_flooded:
-            flooded.append(loop.now)
-    assert ((flooded[0], flooded[-1]) if flooded else None) == pytest.approx(flood, abs=0.02)
+        assert not counted.queue.is_flooded_by(other.account)
+        if counted.queue.is_flooded_by(greedy.account) != len(found) % 2:
+            found.append(loop.now)
+    assert found == pytest.approx(changes, abs=0.03)
 
 
 @pytest.mark.parametrize(("is_flooded", "seconds"), [(True, 0.15), (False, 0)])
@@ -152,14 +159,36 @@ async def test_running_calls_continue_slowly_in_a_flood(
     monkeypatch: pytest.MonkeyPatch, is_flooded: bool, seconds: float
 ) -> None:
     monkeypatch.setattr(budget, "time", SimpleNamespace(perf_counter=lambda: 0.0))
+    monkeypatch.setattr(budget._CallQueue, "is_flooded_by", lambda *_: is_flooded)
     counted, loop = budget.ClientBudget(Config(), logging.getLogger()), asyncio.get_running_loop()
-    call = ServiceCall(AsyncMock(), counted.admit(VerifiedCaller(client_name="a"), "a"))
-    counted.queue.is_flooded, start = is_flooded, loop.time()
+    call, start = counted.admit(VerifiedCaller(client_name="a"), "a"), loop.time()
     for _ in range(100):
-        await call.write(b"")
+        await call.yield_to_new_calls()
         await asyncio.sleep(0)
     assert loop.time() - start == pytest.approx(seconds, abs=0.005)
     counted.close()
+
+
+async def test_only_32_queries_of_a_caller_are_forwarded_at_a_time(
+    one: Running, remote: RemoteNode, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The leader does not know their caller, so it would build all results at once."""
+    started, finish = list[bytes](), asyncio.Event()
+
+    async def query(data: bytes, **_: object) -> bytes:
+        started.append(data)
+        await finish.wait()
+        return data
+
+    monkeypatch.setattr(budget.ClientBudget, "must_wait", lambda *_: False)
+    monkeypatch.setattr(one.node, "query", query)
+    queries = asyncio.gather(*(remote.query(b"", timeout=PATIENCE) for _ in range(40)))
+    accounts = one.transport._budget._accounts
+    await until(lambda: len(started) >= 32 and any(a.calls == 40 for a in accounts.values()))
+    await remote.get_peers(timeout=PATIENCE)
+    assert len(started) == 32
+    finish.set()
+    assert len(await queries) == 40
 
 
 @pytest.mark.parametrize(("traffic", "growth"), [(200, 200), (100, 200), (200, 100)])
@@ -370,6 +399,7 @@ async def test_a_result_is_kept_if_its_proposal_was_larger(
 async def test_slow_queries_do_not_delay_the_proposals_of_their_caller(
     one: Running, remote: RemoteNode, monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    monkeypatch.setattr(budget, "_RELAYED_QUERIES", 1000)
     monkeypatch.setattr(budget, "_RESERVATION_SECONDS", 2 * PATIENCE)
     one.node.block("query")
     queries = asyncio.gather(*(remote.query(b"", timeout=PATIENCE) for _ in range(200)))

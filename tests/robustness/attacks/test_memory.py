@@ -17,7 +17,7 @@ def test_the_formula_has_the_default_settings() -> None:
     log = config.entry_cache_bytes + config.raft_config.max_uncommitted_size
     assert terms["Log"] * MIB == log + 2 * config.max_send_queue_bytes + 64 * MIB
     assert terms["Messages"] * MIB == 4 * config.max_client_bytes
-    assert terms["Calls"] == round((2 * config.max_client_calls + 3_000) * 96 / 1024)
+    assert terms["Calls"] == round(3 * config.max_client_calls * 96 / 1024)
     assert sum(terms.values()) == total
 
 

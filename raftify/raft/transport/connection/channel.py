@@ -46,8 +46,8 @@ _HANDSHAKE_MS: Final = 10_000
 _IDLE_MS: Final = 120_000
 #: Concurrent calls on one connection. gRPC queues further calls on the client.
 _STREAMS_PER_CONNECTION: Final = 256
-#: New calls that the node has not taken yet. Each further caller waits behind all of them.
-_WAITING_CALLS: Final = 4 * _STREAMS_PER_CONNECTION
+#: gRPC's first limit for new calls that the node has not taken yet.
+_MIN_WAITING_CALLS: Final = 1_000
 #: gRPC buffers this much of each call before the node reads it. It is the default of HTTP/2.
 STREAM_WINDOW_BYTES: Final = 64 * 1024
 _METADATA_BYTES: Final = 16 * 1024
@@ -76,6 +76,7 @@ def _common(config: Config) -> _Options:
 
 
 def server_options(config: Config, *, is_peer_port: bool = False) -> _Options:
+    waiting = max(config.max_client_calls, _MIN_WAITING_CALLS)
     return (
         *_common(config),
         # Otherwise a second process can bind the same port, and the kernel distributes the
@@ -89,8 +90,8 @@ def server_options(config: Config, *, is_peer_port: bool = False) -> _Options:
         ("grpc.max_connection_idle_ms", _IDLE_MS),
         ("grpc.max_concurrent_streams", _STREAMS_PER_CONNECTION),
         # By default, up to 3,000 new calls wait, also after their connection has closed.
-        ("grpc.server.max_pending_requests", _WAITING_CALLS),
-        ("grpc.server.max_pending_requests_hard_limit", _WAITING_CALLS),
+        ("grpc.server.max_pending_requests", waiting),
+        ("grpc.server.max_pending_requests_hard_limit", waiting),
         # Above the first limit calls are rejected with a growing probability, above the second
         # always.
         ("grpc.max_metadata_size", _METADATA_BYTES // 2),

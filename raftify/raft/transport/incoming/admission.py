@@ -16,7 +16,8 @@ from raftify.errors import MalformedMessage, Overloaded, RaftifyError, Transport
 from raftify.raft.transport.connection.channel import MESSAGES_METHOD
 from raftify.raft.transport.connection.rpc_errors import RpcContext, call_status
 from raftify.raft.transport.incoming.budget import ClientCall
-from raftify.raft.transport.protocol.rpcs import RPCS
+from raftify.raft.transport.protocol.handshake import wants_forwarding
+from raftify.raft.transport.protocol.rpcs import QUERY, RPCS
 from raftify.raft.wire import codec
 from raftify.raft.wire.framing import check_fields
 
@@ -132,6 +133,8 @@ class DecodeErrorInterceptor(grpc.aio.ServerInterceptor):
 
         async def respond(context: RpcContext) -> bytes:
             call = self._admit(name, context)
+            if rpc is QUERY and wants_forwarding(context.invocation_metadata()):
+                await call.wait_to_relay()
             if rpc.has_payload:
                 await call.reserve()
             request = parse(await read_single(partial(call.read_request, context.read)))

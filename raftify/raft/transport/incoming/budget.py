@@ -46,7 +46,7 @@ _SLICE_REQUESTS: Final = 32
 _MAX_PAUSE: Final = 0.25
 #: Seconds of one step of a pause. Each step takes at least one iteration.
 _PAUSE_STEP: Final = 0.001
-#: Seconds between two slices of a caller while gRPC's queue of new calls is long.
+#: Seconds between two slices of a caller while its new calls fill the queue of gRPC.
 _FLOOD_PAUSE: Final = 0.05
 #: The queue is empty after these iterations without a new call, or in a flood after these steps.
 _QUIET_ITERATIONS: Final = 16
@@ -56,6 +56,8 @@ _FLOOD_DELAY: Final = 0.1
 _FLOOD_SECONDS: Final = 1.0
 #: See `ServiceCall.writes`.
 _STREAM_WRITES: Final = 512
+#: Concurrent queries of one caller that can be forwarded. The leader builds all their results.
+_RELAYED_QUERIES: Final = 32
 #: Estimated bytes of HTTP/2 and TLS for a call, for a message, and for the pings of a second.
 _CALL_FRAMES: Final = 512
 _MESSAGE_FRAMES: Final = 128
@@ -70,27 +72,37 @@ class _CallQueue:
     """
 
     def __init__(self) -> None:
-        self.is_flooded = False
+        self._is_flooded = False
         self._taken = self._quiet = 0
-        self._is_observing = False
+        #: The new calls of each caller during an observation, which costs iterations.
+        self._calls: Counter[_Account] = Counter()
+        self._next_flood = 0.0
 
-    def on_call(self) -> None:
+    def is_flooded_by(self, account: _Account) -> bool:
+        return self._is_flooded and 4 * self._calls[account] >= self._calls.total()
+
+    def on_call(self, account: _Account) -> None:
         self._taken, self._quiet = self._taken + 1, 0
-        if not self._is_observing and self._taken % _QUIET_ITERATIONS == 0:  # it costs iterations
-            self._is_observing = True
-            self._observe(asyncio.get_running_loop().time() + _FLOOD_DELAY)
+        if self._calls:
+            self._calls[account] += 1
+        elif self._taken % _QUIET_ITERATIONS == 0:
+            self._calls[account] = 1
+            self._observe(max(asyncio.get_running_loop().time() + _FLOOD_DELAY, self._next_flood))
 
     def _observe(self, start: float) -> None:
-        """A flood ends after a time, because steps cannot tell a steady rate from a queue."""
+        """Steps cannot tell a steady rate from a queue. So an equal time follows each flood."""
         loop = asyncio.get_running_loop()
-        self._quiet += 1
-        self.is_flooded = start <= loop.time()
-        if not self.is_flooded and self._quiet <= _QUIET_ITERATIONS:
+        now, self._quiet = loop.time(), self._quiet + 1
+        self._is_flooded = start <= now
+        if not self._is_flooded and self._quiet <= _QUIET_ITERATIONS:
             loop.call_soon(self._observe, start)
-        elif self._quiet <= _QUIET_STEPS and loop.time() < start + _FLOOD_SECONDS:
+        elif self._quiet <= _QUIET_STEPS and now < start + _FLOOD_SECONDS:
             loop.call_later(_PAUSE_STEP, self._observe, start)
         else:
-            self.is_flooded = self._is_observing = False
+            if self._is_flooded:
+                self._next_flood = now + min(now - start, _FLOOD_SECONDS)
+            self._is_flooded = False
+            self._calls.clear()
 
 
 @dataclass(slots=True, eq=False)
@@ -109,6 +121,7 @@ class _Account:
     waiting: deque[tuple[asyncio.Future[None], ClientCall, float]] = field(default_factory=deque)
     turn: asyncio.Lock = field(default_factory=asyncio.Lock)
     writes: asyncio.Semaphore = field(default_factory=lambda: asyncio.Semaphore(_STREAM_WRITES))
+    relayed: asyncio.Semaphore = field(default_factory=lambda: asyncio.Semaphore(_RELAYED_QUERIES))
     #: The end of its current time slice, or 0.
     slice_end: float = 0.0
     slice_requests: int = 0
@@ -124,7 +137,7 @@ class _Account:
 
     def _pause(self, steps: int, start: float, queue: _CallQueue) -> None:
         loop = asyncio.get_running_loop()
-        limit = _MAX_PAUSE if steps > 0 else _FLOOD_PAUSE if queue.is_flooded else 0
+        limit = _MAX_PAUSE if steps > 0 else _FLOOD_PAUSE if queue.is_flooded_by(self) else 0
         if loop.time() < start + limit:
             loop.call_later(_PAUSE_STEP, self._pause, steps - 1, start, queue)
         else:
@@ -191,7 +204,7 @@ class ClientBudget:
         if account is None:
             estimate = self.config.max_grpc_message_bytes
             account = self._accounts[key] = _Account(name, bool(caller.node_id), estimate)
-        self.queue.on_call()
+        self.queue.on_call(account)
         loop, task, calls = asyncio.get_running_loop(), asyncio.current_task(), self._calls
         assert task is not None
         if self._timer is None:
@@ -436,6 +449,19 @@ class ClientCall:
         elif not self.account.is_member:
             budget.reserve(self, _RESERVATION_SECONDS)
 
+    async def wait_to_relay(self) -> None:
+        """Wait until a query may be forwarded. Raises Overloaded after `proposal_timeout`."""
+        relayed, task = self.account.relayed, asyncio.current_task()
+        assert task is not None
+        try:
+            async with asyncio.timeout(self._budget.config.proposal_timeout):
+                await relayed.acquire()
+        except TimeoutError:
+            raise Overloaded(
+                f"{_RELAYED_QUERIES} queries of this caller are running: use fewer at a time"
+            ) from None
+        task.add_done_callback(lambda _: relayed.release())
+
     async def wait_for_room(self) -> None:
         """Wait before a stream reads or builds its next message.
 
@@ -465,8 +491,8 @@ class ClientCall:
             asyncio.get_running_loop().call_soon(account.end_slice, self._budget.queue)
 
     async def yield_to_new_calls(self) -> None:
-        """Wait before further work of a running call, if many new calls wait inside gRPC."""
-        if self._budget.queue.is_flooded:
+        """Wait before further work of a running call, if its caller has many new calls waiting."""
+        if self._budget.queue.is_flooded_by(self.account):
             await self.wait_for_slice()
 
     async def read(self, read: Callable[[], Awaitable[T]]) -> T:

@@ -61,7 +61,7 @@ class ServiceCall:
         self.invocation_metadata = context.invocation_metadata
         self.peer = context.peer
         self.wait_for_room = call.wait_for_room
-        #: Await it before expensive work that no `read` or `write` precedes.
+        #: Await it before expensive work that does not directly follow a `read`.
         self.yield_to_new_calls = call.yield_to_new_calls
         #: Counts further memory of the call in bytes. A negative size releases it.
         self.keep = call.keep
@@ -79,7 +79,6 @@ class ServiceCall:
         self._call.hold_response(len(message), has_effect=self.is_write)
         await self._context.write(message)
         self._call.sent()  # not after a cancellation, because gRPC still has the message
-        await self.yield_to_new_calls()
 
 
 class ServiceMethod(NamedTuple):
