@@ -86,13 +86,49 @@ groups:
         annotations:
           summary: Writes to the log are slow
           description: Use a faster disk, or one that other programs do not use.
-      - alert: RaftifySlowCommits
-        expr: histogram_quantile(0.99, rate(raftify_commit_duration_seconds_bucket[5m])) > 0.5
+      - alert: RaftifySlowWrites
+        expr: histogram_quantile(0.99, rate(raftify_write_duration_seconds_bucket[5m])) > 0.5
         for: 10m
         labels: {severity: warning}
         annotations:
-          summary: Commits are slow
-          description: Check the load, the network and the disks of the followers.
+          summary: Callers wait long for writes
+          description: Run raftify-cli status. If it names no cause, check the load.
+      - alert: RaftifySlowReads
+        expr: histogram_quantile(0.99, rate(raftify_read_duration_seconds_bucket[5m])) > 0.5
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: Callers wait long for reads
+          description: Run raftify-cli status. If it names no cause, check the load.
+      - alert: RaftifyCallsFail
+        expr: sum by (job, cluster_id, error) (rate(raftify_call_errors_total{error=~"DeadlineExceeded|NoLeader|Overloaded|OutcomeUnknown|LeadershipLost|LocalApplyPending|QuotaExceeded"}[5m])) > 0
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: Calls fail continuously
+          description: The label error has the exception. Run raftify-cli status.
+      - alert: RaftifyMemberDegraded
+        expr: max by (job, cluster_id, peer, kind) (avg_over_time(raftify_degraded[5m])) > 0.5
+        for: 2m
+        labels: {severity: warning}
+        annotations:
+          summary: A member is much slower than the others, or has a wrong clock
+          description: Run raftify-cli status, which names the cause and the next step.
+      - alert: RaftifyReplicasDiverged
+        expr: max by (job, cluster_id) (increase(raftify_state_differences_total[1h]) + raftify_diverged) > 0
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: The states of the members differ
+          description: Search the logs for "the state machines differ".
+      # A node forgets its last backup at a restart, so Prometheus keeps the time, in `for`.
+      - alert: RaftifyNoBackup
+        expr: time() - max by (job, cluster_id) (max_over_time(raftify_last_backup_timestamp_seconds[2h])) > 3600
+        for: 25h
+        labels: {severity: warning}
+        annotations:
+          summary: No member has sent a backup for more than a day
+          description: Check the job that runs raftify-cli backup.
       - alert: RaftifyCertificateExpires
         expr: raftify_certificate_remaining_seconds < 14 * 86400
         for: 5m

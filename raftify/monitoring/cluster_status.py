@@ -49,6 +49,9 @@ class MemberStatus:
     snapshot_age_seconds: float | None = None
     version: str | None = None
     certificate_days_left: float | None = None
+    disk_seconds: float | None = None
+    loop_seconds: float | None = None
+    round_trip_seconds: float | None = None
 
 
 @dataclass(slots=True)
@@ -351,6 +354,10 @@ class Observations:
             row.data_bytes = report.log_bytes + report.snapshot_bytes
         row.snapshot_age_seconds = report.snapshot_age_seconds
         row.certificate_days_left = report.certificate_days_left
+        row.disk_seconds, row.loop_seconds = report.health.disk_seconds, report.health.loop_seconds
+        # The best link, so that the slow network of another member does not appear in this row.
+        round_trips = (link.round_trip_seconds for link in report.health.links.values())
+        row.round_trip_seconds = min(round_trips, default=None)
         return row
 
     def _problems(self, members: Sequence[MemberStatus], now: float) -> Iterator[ClusterProblem]:

@@ -190,7 +190,7 @@ async def _message_of(poller: ClusterPoller) -> str:
                 "`raftify-cli status` shows the cause"
             )
     leader = observed.leader()
-    latency = leader.latency.get("commit") if leader else None
+    writes = {i: report.latency.get("write") for i, report in observed.reports().items()}
     message = {
         "time": asyncio.get_running_loop().time(),
         "status": status,
@@ -200,7 +200,7 @@ async def _message_of(poller: ClusterPoller) -> str:
             "time": observed.time_of(leader),
             "term": leader.term,
             "committed": leader.committed,
-            "latency": latency and {"count": sum(latency.counts), "sum": latency.sum},
+            "writes": {i: {"count": sum(w.counts), "sum": w.sum} for i, w in writes.items() if w},
         },
     }
     return json.encode(message).decode()

@@ -37,6 +37,16 @@ METRICS: Final = {
     "pending_proposals": "Proposals in the log that wait for their result.",
     "peer_lag_entries": "On the leader: committed entries that the member peer_id lacks.",
     "peer_last_contact_seconds": "On the leader: time without a message of the member peer_id.",
+    "peer_round_trip_seconds": "The shortest of the last four round trips to the member peer_id.",
+    "peer_reconnects_total": "Connections to the member peer_id that were lost and opened again.",
+    "peer_clock_offset_seconds": "By how much the wall clock of the member peer_id is ahead.",
+    "disk_flush_seconds": "The median of the last three flushes, or the age of a longer one.",
+    "event_loop_delay_seconds": "The typical delay of a timer in the last seconds.",
+    "degraded": "1 while the node finds the member peer_id degraded in this kind.",
+    "diverged": "1 while the state of the node is wrong, and waits for its replacement.",
+    "state_differences_total": "Comparisons in which the node, as the leader, found a difference.",
+    "last_backup_timestamp_seconds": "When this process last sent a complete backup, or 0.",
+    "call_errors_total": "Failed calls, with the labels call (write or read) and error.",
     "problem": "1 while the node reports a problem of this kind.",
     "snapshot_failures_total": "Failed attempts to take a snapshot.",
     "snapshot_size_bytes": "Size of the latest snapshot.",
@@ -49,12 +59,17 @@ METRICS: Final = {
     "jobs_paused": "1 while the pause after a restore stops jobs or periodic commands.",
     "coordination_data_bytes": "The coordination service: size of its keys and leases in memory.",
     "coordination_quota_bytes": "The coordination service: the limit for that size.",
+    "write_duration_seconds": "From a write on this node to its response or its error.",
+    "read_duration_seconds": "From a read on this node to its response or its error.",
     "commit_duration_seconds": "On the leader: from appending a batch of entries to its commit.",
     "apply_duration_seconds": "Applying a batch of entries to the state machine.",
     "disk_sync_duration_seconds": "A synced write to the log, with the wait for its thread.",
     "snapshot_duration_seconds": "Taking and storing a snapshot.",
     "send_duration_seconds": "From queueing a batch of messages until gRPC has accepted it.",
 }
+#: These series begin at 0, because `rate` does not see the first value of a new one.
+_USUAL_ERRORS: Final = ("DeadlineExceeded", "NoLeader", "Overloaded")
+_DEGRADATIONS: Final = ("disk", "event loop", "state machine", "network", "link", "clock")
 #: Seconds for which a scrape waits for the event loops.
 _TIMEOUT: Final = 2.0
 
@@ -148,11 +163,17 @@ def _samples(health: Health, m: NodeReport) -> Iterator[_Sample]:
         "pending_proposals": m.pending_proposals,
         "snapshot_failures_total": m.snapshot_failures,
         "snapshot_size_bytes": m.snapshot_bytes,
+        "event_loop_delay_seconds": m.health.loop_seconds,
+        "diverged": m.is_diverged,
+        "state_differences_total": m.state_differences,
+        "last_backup_timestamp_seconds": m.last_backup_time,
         **{name: m.counts.get(name, 0) for name in METRICS if name.startswith("jobs_")},
         **{n: m.counts[n] for n in m.counts.keys() & METRICS if n.startswith("coordination_")},
     }
     if m.log_bytes is not None and m.available_bytes is not None:
         values["log_size_bytes"], values["quota_available_bytes"] = m.log_bytes, m.available_bytes
+    if m.health.disk_seconds is not None:
+        values["disk_flush_seconds"] = m.health.disk_seconds
     if m.certificate_days_left is not None:
         values["certificate_remaining_seconds"] = m.certificate_days_left * 86_400
     yield from ((name, "", {}, float(value)) for name, value in values.items())
@@ -160,25 +181,32 @@ def _samples(health: Health, m: NodeReport) -> Iterator[_Sample]:
     problems = {problem.kind for problem in m.problems}
     for kind in ("event loop", "state machine", "disk", "storage quota"):
         yield "problem", "", {"kind": kind.replace(" ", "_")}, float(kind in problems)
-    leading = m.leader_seconds or 0.0
-    for peer in m.peers.values():
-        labels, silence = {"peer_id": str(peer.node_id)}, peer.last_contact_seconds
-        # A new leader knows nothing of a member until it responds. It assumes its own log.
-        yield (
-            "peer_lag_entries",
-            "",
-            labels,
-            max(m.committed - (peer.matched or peer.next_idx - 1), 0),
-        )
-        yield (
-            "peer_last_contact_seconds",
-            "",
-            labels,
-            leading if silence is None else min(silence, leading),
-        )
+    for peer in m.membership.peers.values():
+        labels = {"peer_id": str(peer.node_id), "peer": peer.machine_name}
+        for name, further, value in _of_member(m, peer.node_id):
+            yield name, "", labels | further, value
+    for call, errors in m.errors.items():
+        for error, count in (dict.fromkeys(_USUAL_ERRORS, 0) | {**errors}).items():
+            yield "call_errors_total", "", {"call": call, "error": error}, count
     for kind, histogram in m.latency.items():
         name = f"{kind}_duration_seconds"
         for bound, count in zip((*BUCKETS, "+Inf"), accumulate(histogram.counts), strict=True):
             yield name, "_bucket", {"le": str(bound)}, count
         yield name, "_count", {}, sum(histogram.counts)
         yield name, "_sum", {}, histogram.sum
+
+
+def _of_member(m: NodeReport, node_id: int) -> Iterator[tuple[str, dict[str, str], float]]:
+    if peer := m.peers.get(node_id):
+        # A new leader knows nothing of a member until it responds. It assumes its own log.
+        yield "peer_lag_entries", {}, max(m.committed - (peer.matched or peer.next_idx - 1), 0)
+        leading, silence = m.leader_seconds or 0.0, peer.last_contact_seconds
+        yield "peer_last_contact_seconds", {}, leading if silence is None else min(silence, leading)
+    if link := m.health.links.get(node_id):
+        yield "peer_round_trip_seconds", {}, link.round_trip_seconds
+        yield "peer_reconnects_total", {}, link.reconnects
+        yield "peer_clock_offset_seconds", {}, link.clock_seconds
+    # The other warnings describe a distant member, which can be intended.
+    found = {e.kind.replace("warning: clock", "clock") for e in m.degraded if e.number == node_id}
+    for kind in _DEGRADATIONS:
+        yield "degraded", {"kind": kind.replace(" ", "_")}, float(kind in found)

@@ -4,8 +4,12 @@ from __future__ import annotations
 
 import asyncio
 from bisect import bisect_left
-from collections import deque
-from typing import Final
+from collections import Counter, deque
+from collections.abc import Awaitable, Iterator
+from contextlib import contextmanager
+from typing import Final, TypeVar
+
+T = TypeVar("T")
 
 #: Upper bounds of the buckets. The clock of uvloop has steps of one millisecond.
 BUCKETS: Final = (
@@ -15,6 +19,8 @@ BUCKETS: Final = (
 _DEBUG_SECONDS: Final = 10.0
 #: Further batches that wait for their commit are not measured.
 _MAX_UNCOMMITTED: Final = 1024
+#: Of the calls that begin within this number of seconds, only the first is timed.
+_SAMPLE_INTERVAL: Final = 0.001
 
 
 class Histogram:
@@ -25,9 +31,61 @@ class Histogram:
         self.sum = 0.0
 
     def observe_since(self, start: float) -> None:
-        seconds = asyncio.get_running_loop().time() - start
+        self.observe(asyncio.get_running_loop().time() - start)
+
+    def observe(self, seconds: float) -> None:
         self.counts[bisect_left(BUCKETS, seconds - 1e-7)] += 1  # tolerates rounding errors
         self.sum += seconds
+
+
+class Calls(Histogram):
+    """The writes or the reads of callers: the duration of a sample, and all errors by class.
+
+    Only the member that a caller has called records the call, so a forwarded one counts once.
+    """
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.errors: Counter[str] = Counter()
+        self.is_on = False
+        self._next_sample = float("-inf")
+
+    def sample(self, now: float) -> float | None:
+        """Return `now` if the call that begins is to be timed."""
+        if now < self._next_sample or not self.is_on:
+            return None
+        self._next_sample = now + _SAMPLE_INTERVAL
+        return now
+
+    def count(self, error: BaseException) -> None:
+        self.errors[type(error).__name__] += 1
+
+    @contextmanager
+    def measure(self) -> Iterator[None]:
+        """Record the call in the block. The most frequent calls avoid the cost of this."""
+        now = asyncio.get_running_loop().time
+        start = self.sample(now())
+        try:
+            yield
+        except BaseException as error:
+            self.count(error)
+            raise
+        finally:
+            if start is not None:
+                self.observe(now() - start)
+
+    async def measure_many(self, calls: Awaitable[list[T]]) -> list[T]:
+        """Like `measure`, for a batch that returns its errors."""
+        with self.measure():
+            results = await calls
+        if {*map(type, results)} != {bytes}:
+            self.errors.update(type(r).__name__ for r in results if isinstance(r, Exception))
+        return results
+
+    def follow(self, last: asyncio.Future[bytes]) -> None:
+        """Time a batch of calls that begins now, until its `last` one has ended."""
+        if (start := self.sample(last.get_loop().time())) is not None:
+            last.add_done_callback(lambda _: self.observe_since(start))
 
 
 class Latencies:
@@ -41,20 +99,27 @@ class Latencies:
             name: Histogram() for name in ("commit", "apply", "disk_sync", "snapshot", "send")
         }
         self.commit, self.apply, self.disk_sync, self.snapshot, self.send = self.histograms.values()
+        self.calls = {name: Calls() for name in ("write", "read")}
+        self.write, self.read = self.calls.values()
+        self.histograms |= self.calls
         #: On the leader, the last index and the time of each appended batch.
         self.uncommitted: deque[tuple[int, float]] = deque()
         self._debug_until = float("-inf")
 
     def add_exporter(self, exporter: object) -> None:
         self.exporters.add(exporter)
-        self.is_on = True
+        self._switch(is_on=True)
 
     def on_debug_call(self) -> None:
         self._debug_until = asyncio.get_running_loop().time() + _DEBUG_SECONDS
-        self.is_on = True
+        self._switch(is_on=True)
 
     def on_tick(self) -> None:
-        self.is_on = bool(self.exporters) or asyncio.get_running_loop().time() < self._debug_until
+        is_polled = asyncio.get_running_loop().time() < self._debug_until
+        self._switch(is_on=is_polled or bool(self.exporters))
+
+    def _switch(self, *, is_on: bool) -> None:
+        self.is_on = self.write.is_on = self.read.is_on = is_on
 
     def on_appended(self, index: int) -> None:
         if len(self.uncommitted) < _MAX_UNCOMMITTED:

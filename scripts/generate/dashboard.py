@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from pathlib import Path
 
 from grafana_foundation_sdk.builders import dashboard, prometheus, stat, timeseries
@@ -38,11 +39,28 @@ PLOTS = [
             "s",
             f"histogram_quantile(0.99, rate(raftify_{name}_duration_seconds_bucket{{}}[{period}]))",
         )
-        for name in ("commit", "apply", "disk_sync", "send", "snapshot")
+        for name in ("write", "read", "commit", "apply", "disk_sync", "send", "snapshot")
         for period in ["1h" if name == "snapshot" else ""]
     ),
-    ("Lag of followers, in entries", "short", "max by (peer_id) (raftify_peer_lag_entries{})"),
-    ("Last contact", "s", "max by (peer_id) (raftify_peer_last_contact_seconds{})"),
+    ("Failed calls", "ops", "sum by (call, error) (rate(raftify_call_errors_total{}[]))"),
+    ("Degraded members", "none", "max by (peer) (raftify_degraded{})"),
+    ("Disk flush", "s", "raftify_disk_flush_seconds{}"),
+    ("Event loop delay", "s", "raftify_event_loop_delay_seconds{}"),
+    ("Round trip of the best link", "s", "min by (peer) (raftify_peer_round_trip_seconds{})"),
+    (
+        "Reconnects in 15 minutes",
+        "none",
+        "sum by (peer) (round(increase(raftify_peer_reconnects_total{}[15m])))",
+    ),
+    ("Clock difference", "s", "min by (peer) (abs(raftify_peer_clock_offset_seconds{}))"),
+    ("Comparisons with different states", "none", "raftify_state_differences_total{}"),
+    (
+        "Age of the last backup",
+        "s",
+        "time() - max by (job) (max_over_time(raftify_last_backup_timestamp_seconds{}[7d]) > 0)",
+    ),
+    ("Lag of followers, in entries", "short", "max by (peer) (raftify_peer_lag_entries{})"),
+    ("Last contact", "s", "max by (peer) (raftify_peer_last_contact_seconds{})"),
     ("Log size", "bytes", "raftify_log_size_bytes{}"),
     ("Snapshot size", "bytes", "raftify_snapshot_size_bytes{}"),
     ("Space for entries", "bytes", "raftify_quota_available_bytes{}"),
@@ -62,10 +80,12 @@ PLOTS = [
 
 def target(query: str) -> prometheus.Dataquery:
     legend = "{{address}}" if "raftify_" in query else "{{instance}}"
+    if labels := re.search(r" by \((.*?)\)", query):
+        legend = " ".join(f"{{{{{label}}}}}" for label in labels[1].split(", "))
     return (
         prometheus.Dataquery()
         .expr(query.replace("{}", '{job="$job"}').replace("[]", "[$__rate_interval]"))
-        .legend_format("node {{peer_id}}" if "peer_id" in query else legend)
+        .legend_format(legend)
         .ref_id("A")
     )
 

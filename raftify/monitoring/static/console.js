@@ -4,6 +4,7 @@ const HISTORY_SECONDS = 300;
 const SILENCE_MS = 900;
 const RECONNECT_MS = 1000;
 const INDEXES = ["compacted_index", "applied", "committed", "last_index"];
+const TIMES = ["disk_seconds", "loop_seconds", "round_trip_seconds"];
 // An insecure cluster has a warning instead.
 const SECURITY = {
   loopback: "No secret. Only programs on the same machine can connect.",
@@ -28,6 +29,11 @@ function duration(seconds) {
   if (seconds === null) return "–";
   const [size, unit] = [[86400, "d"], [3600, "h"], [60, "min"]].find(([s]) => seconds >= 2 * s) ?? [1, "s"];
   return `${Math.floor(seconds / size)} ${unit}`;
+}
+
+function shortTime(seconds) {
+  if (seconds === null) return "–";
+  return seconds < 1 ? `${(seconds < 0.01 ? tenths : whole).format(1000 * seconds)} ms` : `${number(seconds)} s`;
 }
 
 function bytes(size) {
@@ -93,7 +99,7 @@ function showJobs(jobs) {
   setText($("jobs"), `Jobs: ${counts.join(", ")}${jobs?.is_paused ? ", paused" : ""}`);
 }
 
-function showMembers(members) {
+function showMembers({ members, problems }) {
   // The bars omit most of the compacted entries. Otherwise a long history would hide the log.
   const known = members.filter((member) => member.error === null);
   const end = Math.max(1, ...known.map((member) => member.last_index));
@@ -106,10 +112,14 @@ function showMembers(members) {
     kind: member.error === null ? member.role : "no answer",
     title: machine(member),
     address: `node ${member.node_id}${machine(member) === member.address ? "" : ` · ${member.address}`}`,
+    ...Object.fromEntries(TIMES.map((key) => [key, shortTime(member[key])])),
     data: bytes(member.data_bytes),
     snapshot: duration(member.snapshot_age_seconds),
   })));
   rows.forEach((row, i) => {
+    for (const time of row.querySelectorAll("[data-cause]")) {
+      time.classList.toggle("slow", problems.some(({ kind, node_id }) => kind === time.dataset.cause && node_id === members[i].node_id));
+    }
     let from = start;
     for (const part of row.querySelectorAll(".bar i")) {
       const to = Math.max(from, members[i][part.className]);
@@ -124,11 +134,16 @@ function addSample(sample, time) {
   if (sample && sample.term === previous?.term) {
     const seconds = sample.time - previous.time;
     if (seconds < 0.9) return;
-    const count = sample.latency?.count - previous.latency?.count;
+    let [count, sum] = [0, 0];
+    for (const [id, now] of Object.entries(sample.writes)) {
+      const before = previous.writes[id];
+      // The counters of a restarted member begin again.
+      if (now.count > before?.count && now.sum >= before.sum) [count, sum] = [count + now.count - before.count, sum + now.sum - before.sum];
+    }
     points.push({
       time,
       throughput: Math.max(sample.committed - previous.committed, 0) / seconds,
-      latency: count > 0 ? (1000 * (sample.latency.sum - previous.latency.sum)) / count : undefined,
+      latency: count > 0 ? (1000 * sum) / count : undefined,
     });
   } else if (previous) {
     points.push({ time });
@@ -174,7 +189,7 @@ function onMessage({ data }) {
   setText($("security"), SECURITY[status.security] ?? "");
   $("security").hidden = !SECURITY[status.security];
   showJobs(status.jobs);
-  showMembers(status.members);
+  showMembers(status);
   showList("events", events.reverse().map(([at, kind, text]) => ({ kind, text, time: clock(at) })));
   showPlot("throughput", time);
   showPlot("latency", time);

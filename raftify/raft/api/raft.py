@@ -550,26 +550,34 @@ class Raft(MembershipChanges, ServiceCalls, Generic[Machine_co]):
         if wait_for_apply is not True:
             check_bool("wait_for_apply", wait_for_apply)
         timeout = seconds(timeout, node.config.proposal_timeout)
-        loop = node.state.check_loop()
-        if term is not None:
-            return await node.api.propose(wanted, timeout=timeout, term=check_term(term))
-        last_error = None
-        if node.state.is_leader:
-            # Optimized: the first attempt of a leader needs no closure and no further coroutine.
-            deadline = loop.time() + timeout
-            try:
-                return await node.context.queue.put_proposal(wanted, loop, deadline)
-            except RaftifyError as error:
-                if not is_retryable(error):
-                    raise
-                last_error, timeout = error, deadline - loop.time()
-        return await node.leader.call(
-            lambda leader, remaining: leader.propose(wanted, timeout=remaining),
-            timeout=timeout,
-            what="the proposal",
-            wait_for_apply=wait_for_apply,
-            last_error=last_error,
-        )
+        loop, calls = node.state.check_loop(), node.context.latencies.write
+        start = calls.sample(loop.time()) if calls.is_on else None  # optimized: `Calls.measure`
+        try:
+            if term is not None:
+                return await node.api.propose(wanted, timeout=timeout, term=check_term(term))
+            last_error = None
+            if node.state.is_leader:
+                # Optimized: the first attempt of a leader needs no closure and no coroutine.
+                deadline = loop.time() + timeout
+                try:
+                    return await node.context.queue.put_proposal(wanted, loop, deadline)
+                except RaftifyError as error:
+                    if not is_retryable(error):
+                        raise
+                    last_error, timeout = error, deadline - loop.time()
+            return await node.leader.call(
+                lambda leader, remaining: leader.propose(wanted, timeout=remaining),
+                timeout=timeout,
+                what="the proposal",
+                wait_for_apply=wait_for_apply,
+                last_error=last_error,
+            )
+        except BaseException as error:
+            calls.count(error)
+            raise
+        finally:
+            if start is not None:
+                calls.observe(loop.time() - start)
 
     async def propose_many(
         self, data: Sequence[bytes | AbstractLogEntry], *, timeout: float | None = None
@@ -585,7 +593,8 @@ class Raft(MembershipChanges, ServiceCalls, Generic[Machine_co]):
         """
         wanted = payloads(data)
         timeout = seconds(timeout, self._node.config.proposal_timeout)
-        return await self._node.leader.propose_many(wanted, timeout=timeout)
+        proposing = self._node.leader.propose_many(wanted, timeout=timeout)
+        return await self._node.context.latencies.write.measure_many(proposing)
 
     def propose_nowait(
         self, data: bytes | AbstractLogEntry, *, timeout: float | None = None
@@ -633,7 +642,8 @@ class Raft(MembershipChanges, ServiceCalls, Generic[Machine_co]):
         timeout = seconds(timeout, node.config.proposal_timeout)
         if check_bool("stale", stale):
             node.state.check_loop()
-            return await node.api.query(question, timeout=timeout, stale=True)
+            with node.context.latencies.read.measure():
+                return await node.api.query(question, timeout=timeout, stale=True)
         response: bytes = await node.reads.read(question, timeout)
         return response
 

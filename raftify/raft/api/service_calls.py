@@ -135,24 +135,32 @@ class ServiceCalls:
         """
         wanted, node = data if type(data) is bytes else payload(data, "a request"), self._node
         timeout = seconds(timeout, node.config.proposal_timeout)
-        loop = node.state.check_loop()
-        last_error = None
-        if node.state.is_leader:
-            # Optimized: the first attempt of a leader needs no closure and no further coroutine.
-            deadline = loop.time() + timeout
-            try:
-                return await node.service.request(wanted, timeout=timeout)
-            except RaftifyError as error:
-                if not is_retryable(error):
-                    raise
-                last_error, timeout = error, deadline - loop.time()
-        return await node.leader.call(
-            lambda leader, remaining: leader.request(wanted, timeout=remaining),
-            timeout=timeout,
-            what="the request",
-            wait_for_apply=True,
-            last_error=last_error,
-        )
+        loop, calls = node.state.check_loop(), node.context.latencies.write
+        start = calls.sample(loop.time()) if calls.is_on else None  # optimized: `Calls.measure`
+        try:
+            last_error = None
+            if node.state.is_leader:
+                # Optimized: the first attempt of a leader needs no closure and no coroutine.
+                deadline = loop.time() + timeout
+                try:
+                    return await node.service.request(wanted, timeout=timeout)
+                except RaftifyError as error:
+                    if not is_retryable(error):
+                        raise
+                    last_error, timeout = error, deadline - loop.time()
+            return await node.leader.call(
+                lambda leader, remaining: leader.request(wanted, timeout=remaining),
+                timeout=timeout,
+                what="the request",
+                wait_for_apply=True,
+                last_error=last_error,
+            )
+        except BaseException as error:
+            calls.count(error)
+            raise
+        finally:
+            if start is not None:
+                calls.observe(loop.time() - start)
 
     def leadership(self, term: int) -> Leadership:
         """Return the calls that only the leader of `term` can make, for `on_leader_change`.

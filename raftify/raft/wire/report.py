@@ -253,8 +253,13 @@ class NodeReport(Metrics):
             the storage quota measures them.
         counts: the `reported_counts` of the state machine. A `State` class reports its jobs here.
         queue: messages and calls that the node has not processed yet.
-        latency: for "commit", "apply", "disk_sync", "snapshot" and "send". It is measured only
-            while the node is exported or polled, because that costs time in each batch.
+        latency: for "write" and "read", from a call on this node to its response or error. Also
+            for "commit", "apply", "disk_sync", "snapshot" and "send". It is measured only while
+            the node is exported or polled, because that costs time in each batch.
+        errors: for "write" and "read", the number of failed calls by the name of the exception.
+        is_diverged: its state differs from that of the others, and is being replaced.
+        state_differences: comparisons in which this node, as the leader, found different states.
+        last_backup_time: the Unix time at which this process last sent a complete backup, or 0.
     """
 
     cluster_fingerprint: str = ""
@@ -291,6 +296,10 @@ class NodeReport(Metrics):
     counts: Mapping[str, int] = field(default_factory=dict)
     queue: int = 0
     latency: Mapping[str, LatencyHistogram] = field(default_factory=dict)
+    errors: Mapping[str, Mapping[str, int]] = field(default_factory=dict)
+    is_diverged: bool = False
+    state_differences: int = 0
+    last_backup_time: float = 0.0
     last_entries: tuple[ReportedEntry, ...] = ()
 
 

@@ -166,21 +166,93 @@ tests:
               description: Use a faster disk, or one that other programs do not use.
   - interval: 1m
     input_series:
-      - {series: 'raftify_commit_duration_seconds_bucket{job="raftify",cluster_id="good",le="0.1"}', values: '0+100x60'}
-      - {series: 'raftify_commit_duration_seconds_bucket{job="raftify",cluster_id="bad",le="0.1"}', values: '0+90x60'}
-      - {series: 'raftify_commit_duration_seconds_bucket{job="raftify",cluster_id="good",le="1.0"}', values: '0+100x60'}
-      - {series: 'raftify_commit_duration_seconds_bucket{job="raftify",cluster_id="bad",le="1.0"}', values: '0+100x60'}
-      - {series: 'raftify_commit_duration_seconds_bucket{job="raftify",cluster_id="good",le="+Inf"}', values: '0+100x60'}
-      - {series: 'raftify_commit_duration_seconds_bucket{job="raftify",cluster_id="bad",le="+Inf"}', values: '0+100x60'}
+      - {series: 'raftify_write_duration_seconds_bucket{job="raftify",cluster_id="good",le="0.1"}', values: '0+100x60'}
+      - {series: 'raftify_write_duration_seconds_bucket{job="raftify",cluster_id="bad",le="0.1"}', values: '0+90x60'}
+      - {series: 'raftify_write_duration_seconds_bucket{job="raftify",cluster_id="good",le="1.0"}', values: '0+100x60'}
+      - {series: 'raftify_write_duration_seconds_bucket{job="raftify",cluster_id="bad",le="1.0"}', values: '0+100x60'}
+      - {series: 'raftify_write_duration_seconds_bucket{job="raftify",cluster_id="good",le="+Inf"}', values: '0+100x60'}
+      - {series: 'raftify_write_duration_seconds_bucket{job="raftify",cluster_id="bad",le="+Inf"}', values: '0+100x60'}
     alert_rule_test:
-      - {alertname: RaftifySlowCommits, eval_time: 9m}
-      - alertname: RaftifySlowCommits
+      - {alertname: RaftifySlowWrites, eval_time: 9m}
+      - alertname: RaftifySlowWrites
         eval_time: 30m
         exp_alerts:
           - exp_labels: {job: raftify, cluster_id: bad, severity: warning}
             exp_annotations:
-              summary: Commits are slow
-              description: Check the load, the network and the disks of the followers.
+              summary: Callers wait long for writes
+              description: Run raftify-cli status. If it names no cause, check the load.
+  - interval: 1m
+    input_series:
+      - {series: 'raftify_read_duration_seconds_bucket{job="raftify",cluster_id="good",le="0.1"}', values: '0+100x60'}
+      - {series: 'raftify_read_duration_seconds_bucket{job="raftify",cluster_id="bad",le="0.1"}', values: '0+90x60'}
+      - {series: 'raftify_read_duration_seconds_bucket{job="raftify",cluster_id="good",le="1.0"}', values: '0+100x60'}
+      - {series: 'raftify_read_duration_seconds_bucket{job="raftify",cluster_id="bad",le="1.0"}', values: '0+100x60'}
+      - {series: 'raftify_read_duration_seconds_bucket{job="raftify",cluster_id="good",le="+Inf"}', values: '0+100x60'}
+      - {series: 'raftify_read_duration_seconds_bucket{job="raftify",cluster_id="bad",le="+Inf"}', values: '0+100x60'}
+    alert_rule_test:
+      - {alertname: RaftifySlowReads, eval_time: 9m}
+      - alertname: RaftifySlowReads
+        eval_time: 30m
+        exp_alerts:
+          - exp_labels: {job: raftify, cluster_id: bad, severity: warning}
+            exp_annotations:
+              summary: Callers wait long for reads
+              description: Run raftify-cli status. If it names no cause, check the load.
+  - interval: 1m
+    input_series:
+      - {series: 'raftify_call_errors_total{job="raftify",cluster_id="good",error="RejectEntry"}', values: '0+9x60'}
+      - {series: 'raftify_call_errors_total{job="raftify",cluster_id="good",error="NoLeader"}', values: '0x27 500x33'}
+      - {series: 'raftify_call_errors_total{job="raftify",cluster_id="bad",error="Overloaded"}', values: '0+1x60'}
+    alert_rule_test:
+      - {alertname: RaftifyCallsFail, eval_time: 9m}
+      - alertname: RaftifyCallsFail
+        eval_time: 30m
+        exp_alerts:
+          - exp_labels: {job: raftify, cluster_id: bad, error: Overloaded, severity: warning}
+            exp_annotations:
+              summary: Calls fail continuously
+              description: The label error has the exception. Run raftify-cli status.
+  - interval: 1m
+    input_series:
+      - {series: 'raftify_degraded{job="raftify",cluster_id="good",peer="n1",kind="disk"}', values: '0x27 1 1 0x30'}
+      - {series: 'raftify_degraded{job="raftify",cluster_id="bad",peer="n1",kind="network"}', values: '1x27 0 1x30'}
+    alert_rule_test:
+      - {alertname: RaftifyMemberDegraded, eval_time: 1m}
+      - alertname: RaftifyMemberDegraded
+        eval_time: 30m
+        exp_alerts:
+          - exp_labels: {job: raftify, cluster_id: bad, peer: n1, kind: network, severity: warning}
+            exp_annotations:
+              summary: A member is much slower than the others, or has a wrong clock
+              description: Run raftify-cli status, which names the cause and the next step.
+  - interval: 1m
+    input_series:
+      - {series: 'raftify_state_differences_total{job="raftify",cluster_id="good"}', values: '0x60'}
+      - {series: 'raftify_diverged{job="raftify",cluster_id="good"}', values: '0x60'}
+      - {series: 'raftify_state_differences_total{job="raftify",cluster_id="bad"}', values: '0x5 1x55'}
+      - {series: 'raftify_diverged{job="raftify",cluster_id="bad"}', values: '0x60'}
+    alert_rule_test:
+      - {alertname: RaftifyReplicasDiverged, eval_time: 6m}
+      - alertname: RaftifyReplicasDiverged
+        eval_time: 30m
+        exp_alerts:
+          - exp_labels: {job: raftify, cluster_id: bad, severity: critical}
+            exp_annotations:
+              summary: The states of the members differ
+              description: Search the logs for "the state machines differ".
+  - interval: 5m  # "good" restarts directly after its backup at 20 h
+    input_series:
+      - {series: 'raftify_last_backup_timestamp_seconds{job="raftify",cluster_id="good"}', values: '0x239 72000 0x200'}
+      - {series: 'raftify_last_backup_timestamp_seconds{job="raftify",cluster_id="bad"}', values: '0x11 3600x430'}
+    alert_rule_test:
+      - {alertname: RaftifyNoBackup, eval_time: 26h}
+      - alertname: RaftifyNoBackup
+        eval_time: 30h
+        exp_alerts:
+          - exp_labels: {job: raftify, cluster_id: bad, severity: warning}
+            exp_annotations:
+              summary: No member has sent a backup for more than a day
+              description: Check the job that runs raftify-cli backup.
   - interval: 1m
     input_series:
       - {series: 'raftify_certificate_remaining_seconds{job="raftify",cluster_id="good"}', values: '1300000-60x60'}

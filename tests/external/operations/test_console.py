@@ -20,7 +20,7 @@ from raftify.raft.peers import Address
 from tests.external.operations.browser import open_page
 from tests.support.cli_process import Servers
 from tests.support.ports import free_address
-from tests.support.reports import report
+from tests.support.reports import event, report
 from tests.support.states import Bank
 
 pytestmark = pytest.mark.real
@@ -88,6 +88,29 @@ async def test_a_leader_out_of_reach_and_a_long_term(monkeypatch: pytest.MonkeyP
         term = page.locator("[data-text=term]").last
         await expect(term).to_have_text("1,000,000,014")
         assert await term.evaluate("e => e.clientHeight < 30 && e.scrollWidth <= e.clientWidth")
+        await check_layouts(page)
+
+
+async def test_a_degraded_member(monkeypatch: pytest.MonkeyPatch) -> None:
+    text = "n:3 (node 3) has a slow disk: a flush takes 520 ms, and 2.1 ms on another member"
+    link = {"round_trip_seconds": 0.0004, "slow_round_trip_seconds": 0.001}
+    links = {9: link | {"clock_seconds": 0, "reconnects": 0}}
+
+    def connect(address: str, _config: Config) -> AsyncMock:
+        node, i = AsyncMock(), int(address[-1])
+        health = {"disk_seconds": 0.52 if i == 3 else 0.0021, "loop_seconds": 0.001, "links": links}
+        degraded = [event("disk", 20, text) | {"number": 3}]
+        node.inspect.return_value = report(i, health=health, degraded=degraded)
+        return node
+
+    monkeypatch.setattr("raftify.monitoring.poller.connect", connect)
+    address = Address(free_address())
+    async with serve_console(address, ["n:2"], Config()), open_page() as page:
+        await page.goto(f"http://{address}/")
+        await expect(page.locator("#problems li")).to_contain_text([text])
+        await expect(page.locator(".slow")).to_have_text(["disk flush 520 ms"])
+        times = page.locator(".times").first
+        await expect(times).to_have_text("disk flush 2.1 ms loop delay 1 ms round trip 0.4 ms")
         await check_layouts(page)
 
 

@@ -88,6 +88,11 @@ async def test_all_queries_have_results_and_a_lost_majority_is_noticed(tmp_path:
         async with connect([*ports], config=client) as cluster:
             for number in range(100):
                 await cluster.map("numbers", int).set("last", number)
+                await cluster.map("numbers", int).get("last")
+        await run(
+            Path(sys.executable).with_name("raftify-cli"), "backup", ",".join(ports),
+            tmp_path / "backup", "--certs", authority.issue("operator", "admin"),
+        )  # fmt: skip
         panels = json.loads(dashboard.FILE.read_text())["panels"]
         await expect(*(target["expr"] for panel in panels for target in panel["targets"]))
         await expect(*re.findall(r"expr: (.*) (?:==|<|>) ", RULES.read_text()))

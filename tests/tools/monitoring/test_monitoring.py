@@ -174,7 +174,7 @@ async def test_the_console_uses_the_certificate_of_its_node(tmp_path: Path) -> N
             page = await session.ws_connect(f"http://{http}/live")
             while (
                 not (sample := (await page.receive_json())["sample"])
-                or not sample["latency"]["count"]
+                or not sample["writes"]["1"]["count"]
             ):
                 await raft.propose(b"x")
             assert "raftify_certificate_remaining_seconds{" in (await get(http, "/metrics"))[1]

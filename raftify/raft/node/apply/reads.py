@@ -46,6 +46,7 @@ class ReadBatcher:
         self._state = context.state
         self._background = context.background
         self._limit = context.config.max_pending_requests
+        self._calls = context.latencies.read
         self._leader = leader
         self._runner = runner
         #: None if the queries are answered together, on the state machine's thread.
@@ -62,9 +63,11 @@ class ReadBatcher:
 
     async def read(self, query: bytes | None, timeout: float) -> Any:
         """Return the result of `Raft.query` or, without a query, of `Raft.read_index`."""
-        loop = self._state.check_loop()
+        loop, calls = self._state.check_loop(), self._calls
         if self._waiting >= self._limit:
-            raise Overloaded(f"{self._limit} reads are pending already; retry more slowly")
+            with calls.measure():
+                raise Overloaded(f"{self._limit} reads are pending already; retry more slowly")
+        start = calls.sample(loop.time()) if calls.is_on else None  # optimized: `Calls.measure`
         batch = self._open.get(timeout // _TIMEOUT_STEP) or self._open_batch(timeout)
         future, answer = loop.create_future(), self._answer
         if query is None or answer is not None:
@@ -81,8 +84,14 @@ class ReadBatcher:
             async with asyncio.timeout_at(batch.deadline):
                 return await answer(query)
         except TimeoutError:
+            calls.errors[DeadlineExceeded.__name__] += 1
             raise DeadlineExceeded(f"no response to the query within {timeout:g} s") from None
+        except BaseException as error:
+            calls.count(error)
+            raise
         finally:
+            if start is not None:
+                calls.observe(loop.time() - start)
             self._waiting -= 1
             batch.waiting -= 1
             if not batch.waiting:

@@ -153,6 +153,7 @@ class StateComparison:
         else:
             result = f"The next comparison decides, because the nodes {missing} did not answer"
         if len(counts) > 1:
+            self._state.state_differences += 1
             self._logger.error(
                 "the state machines differ at index %d: %s. %s. %s",
                 index,

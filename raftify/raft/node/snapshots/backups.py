@@ -213,6 +213,7 @@ class BackupSource:
                 "takes a new one; repeat the backup"
             ) from error
         await transfer.write(transfer.hash.digest())
+        self._state.last_backup_time = self._context.wall_clock()
         self._context.logger.info("sent a backup up to index %d", header.last_index)
 
 

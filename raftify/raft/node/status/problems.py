@@ -83,6 +83,10 @@ class HealthMonitor:
     def without_leader_seconds(self, now: float) -> float | None:
         return None if self._state.leader_id else now - (self._last_leader or now)
 
+    @property
+    def is_diverged(self) -> bool:
+        return self._runner.is_wrong
+
     def on_tick(self) -> None:
         state, now = self._state, asyncio.get_running_loop().time()
         delay = now - (self._last_tick or now) - self._tick_interval

@@ -10,7 +10,7 @@ import contextlib
 from collections import deque
 from collections.abc import Callable
 from dataclasses import dataclass, replace
-from typing import Final, TypeAlias, cast
+from typing import Any, Final, TypeAlias, cast
 
 from raftify.core.types import Entry
 from raftify.errors import Compacted, ConfigError, RaftifyError, Unavailable
@@ -79,17 +79,7 @@ def node_report(
         leader_seconds=now - activity.leader_since if state.is_leader else None,
         without_leader_seconds=health.without_leader_seconds(now),
         leader_changes=state.leader_changes,
-        last_contact_seconds={
-            i: activity.last_contact_seconds(i, now) for i in state.membership.peers
-        },
-        last_probe_seconds={
-            i: now - at for i, at in activity.last_probes.items() if i in state.membership.peers
-        },
-        probing_seconds=0.0 if activity.probing_since is None else now - activity.probing_since,
-        election_timeout=context.config.election_timeout,
         events=timeline.events(now),
-        health=context.health.members.get(state.node_id, MemberHealth()),
-        degraded=_degraded(context, now),
         persisted=status.persisted,
         committed_as_leader=state.committed_as_leader,
         log_bytes=log_bytes,
@@ -104,18 +94,32 @@ def node_report(
         pending_conf_changes=len(conf_changes.waiters),
         counts=dict(cast("AbstractStateMachine", state.state_machine).reported_counts),
         queue=len(context.queue),
-        latency={
+        is_diverged=health.is_diverged,
+        state_differences=state.state_differences,
+        last_backup_time=state.last_backup_time,
+        **_measurements(context, now),
+    )
+
+
+def _measurements(context: NodeContext, now: float) -> dict[str, Any]:
+    """Return the fields of the report that describe the speed of the node and of its links."""
+    activity, latencies, peers = context.activity, context.latencies, context.state.membership.peers
+    return {
+        "last_contact_seconds": {i: activity.last_contact_seconds(i, now) for i in peers},
+        "last_probe_seconds": {i: now - at for i, at in activity.last_probes.items() if i in peers},
+        "probing_seconds": now - (activity.probing_since or now),
+        "election_timeout": context.config.election_timeout,
+        "health": context.health.members.get(context.state.node_id, MemberHealth()),
+        "degraded": tuple(
+            ReportedEvent("warning: " * d.is_warning + d.kind, d.text, now - start, d.node_id)
+            for d, start in context.health.degraded.items()
+        ),
+        "latency": {
             name: LatencyHistogram(tuple(each.counts), each.sum)
-            for name, each in context.latencies.histograms.items()
+            for name, each in latencies.histograms.items()
         },
-    )
-
-
-def _degraded(context: NodeContext, now: float) -> tuple[ReportedEvent, ...]:
-    return tuple(
-        ReportedEvent("warning: " * each.is_warning + each.kind, each.text, now - at, each.node_id)
-        for each, at in context.health.degraded.items()
-    )
+        "errors": {name: dict(each.errors) for name, each in latencies.calls.items()},
+    }
 
 
 def last_entries(storage: StableStorage) -> tuple[ReportedEntry, ...]:

@@ -10,6 +10,7 @@ from typing import Final
 from raftify.concurrency.tasks import settle
 from raftify.errors import NodeStopped, OutcomeUnknown, RaftifyError
 from raftify.raft.config import Config
+from raftify.raft.latency import Calls
 from raftify.raft.sessions import with_owner
 from raftify.raft.transport.connection.channel import max_payload_bytes
 from raftify.raft.transport.incoming.admission import decode_request
@@ -56,6 +57,7 @@ class ProposeSession:
         caller: VerifiedCaller,
         *,
         call: ClientCall,
+        writes: Calls,
         leader: LeaderApi | None = None,
     ) -> None:
         """Create a session.
@@ -63,12 +65,14 @@ class ProposeSession:
         Args:
             message_bytes: size of the largest message that both ends accept.
             call: counts the proposals and their results, also those that outlast the stream.
+            writes: records the proposals of a client. A member records its own.
             leader: processes the proposals of a client. None: `node` does, if it leads.
         """
         self._node = node
         self._propose = (leader or node).propose
         self._request = (leader or node).request
         self._sender, self._is_member = caller.for_service(), bool(caller.node_id)
+        self._writes = Calls() if self._is_member else writes
         self._owner = owner_for(caller)
         self._default_timeout = config.proposal_timeout
         self._message_limit = max_payload_bytes(message_bytes)
@@ -166,7 +170,8 @@ class ProposeSession:
     def _submit(self, items: Sequence[pb.ProposeItem]) -> None:
         propose, default, owner = self._propose, self._default_timeout, self._owner
         if not (self._is_member or self._call.has_room or _is_small(items)):
-            refusal = error_to_wire(self._call.refusal())
+            refusal = error_to_wire(overloaded := self._call.refusal())
+            self._writes.errors[type(overloaded).__name__] += len(items)
             self._count(len(items), 0)
             self._results += [(item.request_id, refusal) for item in items]
             self._results_ready.set()
@@ -192,6 +197,7 @@ class ProposeSession:
         timer = future.get_loop().call_later(_BATCH_WAIT, self._end_batch, future)
         self._batches[future] = (requests, timer)
         future.add_done_callback(self._end_batch)
+        self._writes.follow(future)
 
     # -- results ----------------------------------------------------------------------------
 
@@ -223,9 +229,11 @@ class ProposeSession:
             else:
                 result = self._call.refusal(has_effect=True)
             change -= size
-            self._results.append(
-                (request_id, result if isinstance(result, bytes) else error_to_wire(result))
-            )
+            if isinstance(result, bytes):
+                self._results.append((request_id, result))
+            else:
+                self._results.append((request_id, error_to_wire(result)))
+                self._writes.count(result)
         self._count(0, change)
         self._call.account.proposals -= len(self._results) - before
         self._call.account.progress.set()

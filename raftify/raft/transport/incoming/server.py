@@ -307,6 +307,7 @@ class RaftServicer(RaftServiceServicer):
                     limit,
                     caller,
                     call=call,
+                    writes=self._service.latencies.write,
                     leader=self._leader_for(caller, context),
                 )
                 self._sessions.add(session)
@@ -323,13 +324,14 @@ class RaftServicer(RaftServiceServicer):
             # The caller may have lost its rights since `admission`, while the request was read.
             caller = self._authorize(rpc, context)
             check_request(self._service, rpc, request, caller)
-            return await rpc.serve(
-                self._service.api,
-                request,
-                self._config,
-                context.time_remaining(),
-                self._leader_for(caller, context),
-            )
+            with rpc.measure(self._service.latencies, caller):
+                return await rpc.serve(
+                    self._service.api,
+                    request,
+                    self._config,
+                    context.time_remaining(),
+                    self._leader_for(caller, context),
+                )
 
         return await self._run_call(rpc.name, context, self._other_calls, serve)
 

@@ -21,6 +21,7 @@ from __future__ import annotations
 import json
 import math
 from collections.abc import Awaitable, Callable, Mapping
+from contextlib import AbstractContextManager, nullcontext
 from dataclasses import asdict, dataclass, field
 from types import MappingProxyType
 from typing import Any, Final, Generic, TypeVar, get_type_hints
@@ -28,9 +29,10 @@ from typing import Any, Final, Generic, TypeVar, get_type_hints
 from raftify.concurrency.stacks import format_stacks
 from raftify.errors import OutcomeUnknown, QueryFailed
 from raftify.raft.config import Config
+from raftify.raft.latency import Latencies
 from raftify.raft.peers import Membership
 from raftify.raft.transport.connection.channel import payload_limit
-from raftify.raft.transport.interface import CallerRole, LeaderApi, NodeApi
+from raftify.raft.transport.interface import CallerRole, LeaderApi, NodeApi, VerifiedCaller
 from raftify.raft.transport.protocol.handshake import validate_unary_message
 from raftify.raft.wire import codec
 from raftify.raft.wire import raft_service_pb2 as pb
@@ -82,6 +84,12 @@ class Rpc(Generic[Q, A]):
         _node, request, _timeout, response = get_type_hints(self.handler).values()
         object.__setattr__(self, "request", request)
         object.__setattr__(self, "response", response)
+
+    def measure(self, latencies: Latencies, caller: VerifiedCaller) -> AbstractContextManager[None]:
+        """Record the write or the read of a client. A member records the calls that it forwards."""
+        if caller.node_id or not any(self is rpc for rpc in (PROPOSE, READ_INDEX, QUERY)):
+            return nullcontext()
+        return (latencies.write if self.is_mutation else latencies.read).measure()
 
     async def serve(
         self,

@@ -142,7 +142,9 @@ async def test_a_rollback_after_an_entry_ran_with_both_releases(
     elif wrong == "stop snapshot":
         await node.stop()
         start_with(node, Old)
+    assert not leader.runtime.report().state_differences
     await diverged(node)
+    assert leader.runtime.report().state_differences
     node_id = node.id
     cluster.network.isolate(node.name)
     start_with(node, Old)
@@ -151,6 +153,7 @@ async def test_a_rollback_after_an_entry_ran_with_both_releases(
         with pytest.raises(DeadlineExceeded):
             await node.raft.query(b"", stale=True, timeout=1)
         assert "waits for a leader's snapshot" in node.runtime.state.problems["state machine"][0]
+        assert node.runtime.report().is_diverged
     cluster.network.heal()
     assert await node.raft.query(b"") == b"ann"
     await order_and_compare(cluster, b"bob 50")
@@ -204,9 +207,11 @@ async def test_a_backup_keeps_the_agreed_digests(cluster: SimulatedCluster) -> N
     (entry,) = filter(agreed_state, storage.entries(2, storage.last_index() + 1))
     data, backup_id, total = b"", "", -1
     while len(data) != total:
+        assert not node.runtime.report().last_backup_time
         chunk = await node.call(partial(read_backup, node, backup_id))
         data, backup_id, total = data + chunk.data, chunk.backup_id, chunk.total_bytes or -1
     assert entry.context in data
+    assert node.runtime.report().last_backup_time
 
 
 def read_backup(node: SimulatedNode, backup_id: str, _raft: object) -> Awaitable[BackupChunk]:
