@@ -445,6 +445,8 @@ class Observations:
         leader = self.leader()
         if leader is None or node_id in leader.health.links:
             return False
+        if node_id in leader.peers and leader.peers[node_id].recent_active:
+            return False  # it has restarted, and answers heartbeats before probes
         is_probed = leader.probing_seconds > causes.CUT_TIMEOUTS * leader.election_timeout
         return is_probed and node_id in leader.last_probe_seconds
 

@@ -116,6 +116,14 @@ def test_a_cause_replaces_only_its_consequences(
     assert [(p.kind, p.node_id) for p in observed.status(0).problems] == expected
 
 
+@pytest.mark.parametrize(("is_active", "kind"), [(True, "unreachable"), (False, "no contact")])
+def test_a_member_that_answers_heartbeats_receives_messages(is_active: bool, kind: str) -> None:
+    observed, peers = observe(), progress(3, recent_active=is_active)
+    observed.record("n:3", REFUSED, 0)
+    observed.record("n:1", report(1, peers=peers, probing_seconds=60, last_probe_seconds={3: 0}), 1)
+    assert [problem.kind for problem in observed.status(1).problems] == [kind]
+
+
 def test_a_member_knows_best_why_its_state_machine_waits() -> None:
     own = [event("state machine", 20, "no space"), event("degraded state machine", 5)]
     changed = report(2, problems=own, degraded=[degraded("state machine", 2)])
