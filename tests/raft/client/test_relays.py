@@ -197,8 +197,9 @@ async def test_a_slow_leader_is_not_replaced(cluster: SimulatedCluster[Tally]) -
     leader = await cluster.leader()
     async with cluster.client(timeout=100) as client:
         await client.propose(b"before")
-        leader.stall(disk=False)
-        asyncio.get_running_loop().call_later(5, leader.unstall)
+        for node in cluster.running():  # the only slow member would transfer its leadership
+            node.stall(disk=False)
+            asyncio.get_running_loop().call_later(5, node.unstall)
         assert await client.propose(b"slow") == b"slow:1"
     assert leader.raft.is_leader()
 

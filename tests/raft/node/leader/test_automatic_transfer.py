@@ -205,15 +205,18 @@ async def test_repeated_slow_queries_succeed_and_move_the_leader_once(
     assert elections(cluster) == 1
 
 
+@pytest.mark.parametrize("relay", [None, "n1", "n2"])
 @simulated(machine=Searching, raft_config=FEW_HEARTBEATS, logger=LOGGER)
 async def test_waiting_queries_move_to_the_next_leader_but_the_stuck_one_does_not(
-    cluster: SimulatedCluster[Searching], caplog: pytest.LogCaptureFixture
+    cluster: SimulatedCluster[Searching], relay: str | None, caplog: pytest.LogCaptureFixture
 ) -> None:
     """There are no writes, so only reads wait for the state machine."""
-    async with cluster.client(timeout=15) as client:
+    async with cluster.client(name="client", timeout=15) as client:
+        for name in {"n1", "n2", "n3"} - {relay} if relay else ():
+            cluster.network.cut("client", name)
         stuck = [asyncio.create_task(client.query(b"999")) for _ in range(2)]
         await cluster.until(lambda: bool(cluster.nodes[1].machine.queries))
-        assert await client.query(b"0", timeout=5) == b"0"
+        assert await client.query(b"0", timeout=8) == b"0"
         for call in stuck:
             with pytest.raises(DeadlineExceeded):
                 await call
