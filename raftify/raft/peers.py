@@ -348,10 +348,17 @@ class Membership:
         return replace(self, index=index, blocked_names=tuple(sorted(after)))
 
 
-def label_of(membership: Membership, node_id: int) -> str:
-    """Return how messages name a member: its machine first, because ids change with repairs."""
-    peer = membership.peers.get(node_id)
-    return f"{short_line(peer.machine_name)} (node {node_id})" if peer else f"node {node_id}"
+def node_label(node_id: int, name: str, address: str = "") -> str:
+    """Return how messages name a node: its machine first, because ids change with repairs."""
+    name = name or address
+    label = f"{short_line(name)} (node {node_id})" if name else f"node {node_id}"
+    return label if address in ("", name) else f"{label} at {address}"
+
+
+def label_of(membership: Membership, node_id: int, *, with_address: bool = False) -> str:
+    """Return the `node_label` of a member. Another node has only its id."""
+    peer = membership.peers.get(node_id) or Peer(node_id, "")
+    return node_label(node_id, peer.machine_name, peer.address if with_address else "")
 
 
 def _reserve(

@@ -41,7 +41,7 @@ async def join(
     )
     if state.membership.peers and state.membership.cluster_uid != own.cluster_uid:
         raise JoinRejected(
-            f"node {state.node_id} has the data of another cluster than the one that issued the "
+            f"{state.label} has the data of another cluster than the one that issued the "
             "ticket. If the first node has lost its directory, it has created an empty cluster: "
             "stop it, and let it join the old one. To join the new cluster, use an empty directory"
         )
@@ -188,7 +188,7 @@ async def _wait_for_confirmation(node: RaftNode, deadline: Deadline) -> None:
     ):
         if not deadline.remaining():
             raise DeadlineExceeded(
-                f"node {node.state.node_id} was removed from the cluster, but a majority of the "
+                f"{node.state.label} was removed from the cluster, but a majority of the "
                 "remaining voters has not confirmed it and may still need its vote: keep the node "
                 "running, it stops after the confirmation; or leave with force=True"
             )

@@ -287,7 +287,7 @@ class Raft(MembershipChanges, ServiceCalls, Generic[Machine_co]):
             if not rejoin:
                 raise
             raise NodeRemoved(
-                f"node {node.state.node_id} was removed from the cluster while it was stopped. "
+                f"{node.state.label} was removed from the cluster while it was stopped. "
                 "Start it again: it then joins with a new id"
             ) from error
 

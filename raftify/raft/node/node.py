@@ -522,7 +522,7 @@ class RaftNode(Generic[Machine_co]):
                 try:
                     await close()
                 except Exception:
-                    self.logger.exception("node %d did not stop cleanly", self.state.node_id)
+                    self.logger.exception("%s did not stop cleanly", self.state.label)
             if self._applying is not None:
                 await self._save_state(self._applying)
             await self.context.background.end(timeout=self.config.shutdown_timeout)

@@ -169,7 +169,7 @@ async def test_invalid_requests_are_rejected(tmp_path: Path) -> None:
             await raft.transfer_leader(9)
         with pytest.raises(ConfigError, match="address"):
             await raft.change_config(ConfChangeV2(changes=(add,)), {7: "nowhere"})
-        with pytest.raises(JoinRejected, match="node 1, a member of this cluster"):
+        with pytest.raises(JoinRejected, match=r"\(node 1\), a member of this cluster"):
             await Raft.request_id(cluster.nodes[1].address, cluster.nodes[1].address)
         assert await raft.propose(b"x") == b"x:1"
 

@@ -166,7 +166,7 @@ async def test_creating_and_changing_a_real_cluster(tmp_path: Path) -> None:
             ]
         )
         async with create_client(addresses[3]) as learner:
-            with pytest.raises(ConfigError, match="node 3 is a learner"):
+            with pytest.raises(ConfigError, match=r"\(node 3\) is a learner"):
                 await learner.initialize(initial_peers)
         async with create_client(addresses[2]) as client:
             membership = await client.initialize(initial_peers)

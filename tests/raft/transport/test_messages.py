@@ -426,6 +426,6 @@ class TestLogging:
             await two.transport.stop(grace=0)
             await one.node.until(lambda: len(one.node.unreachable) >= 3)
             await one.transport.stop(grace=1)
-        lines = [(r.levelname, r.getMessage().split(":")[0]) for r in caplog.records]
-        where = "node 2 at 127.0.0.1"
+        lines = [(r.levelname, r.getMessage().split(": ")[0]) for r in caplog.records]
+        where = f"{two.address} (node 2)"
         assert lines == [("INFO", f"connected to {where}"), ("INFO", f"lost connection to {where}")]

@@ -22,6 +22,7 @@ from raftify.raft.node.apply.runner import StateMachineRunner
 from raftify.raft.node.leader.leader_client import LeaderClient
 from raftify.raft.node.leader.leader_transfer import LeaderTransfer
 from raftify.raft.node.shared.context import NodeContext
+from raftify.raft.peers import label_of
 from raftify.raft.state_machine import PersistentStateMachine
 from raftify.raft.wire.records import CompareStates, CorrectState, StateCommand, encode_command
 from raftify.raft.wire.report import RunningState
@@ -157,7 +158,10 @@ class StateComparison:
             self._logger.error(
                 "the state machines differ at index %d: %s. %s. %s",
                 index,
-                ", ".join(f"node {i} has digest {digests[i].hex()}" for i in sorted(digests)),
+                ", ".join(
+                    f"{label_of(self._state.membership, i)} has digest {digests[i].hex()}"
+                    for i in sorted(digests)
+                ),
                 result,
                 "Check their disks" if is_persistent else _CAUSES,
             )
@@ -196,9 +200,9 @@ class StateComparison:
             return
         if command.install_snapshot:
             self._logger.error(
-                "the state of node %d differed from the leader's at index %d: it installs the "
+                "the state of %s differed from the leader's at index %d: it installs the "
                 "leader's snapshot",
-                self._state.node_id,
+                self._state.label,
                 command.index,
             )
             self._runner.is_wrong = True
@@ -302,9 +306,9 @@ class StateComparison:
         until = self._config.accept_state_difference_until
         if is_accepted := index <= until <= self._storage.last_index():
             self._logger.warning(
-                "node %d accepts that its state differs from the agreed one at index %d, because "
+                "%s accepts that its state differs from the agreed one at index %d, because "
                 "of Config.accept_state_difference_until",
-                self._state.node_id, index,
+                self._state.label, index,
             )  # fmt: skip
         return is_accepted
 

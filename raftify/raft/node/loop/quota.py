@@ -14,6 +14,7 @@ from raftify.errors import QuotaExceeded, StorageFull
 from raftify.raft.node.apply.applier import EMPTY_PROPOSAL
 from raftify.raft.node.leader.leader_transfer import LeaderTransfer
 from raftify.raft.node.shared.context import NodeContext
+from raftify.raft.peers import label_of
 from raftify.raft.state_machine import PersistentStateMachine
 from raftify.raft.storage.backend import UNLIMITED, StorageSpace
 from raftify.raft.wire.records import SnapshotDescriptor, SnapshotSink
@@ -262,8 +263,8 @@ class StorageQuota:
                 raise self._exceeded(active - fitting, "see the cause in `raftify-cli status`")
 
     def _exceeded(self, node_ids: set[int], remedy: str) -> QuotaExceeded:
-        address_of = self._context.state.membership.address_of
-        nodes = ", ".join(f"node {i} at {address_of(i)}" for i in sorted(node_ids))
+        membership = self._context.state.membership
+        nodes = ", ".join(label_of(membership, i) for i in sorted(node_ids))
         return QuotaExceeded(
             f"the proposal exceeds the storage quota of {nodes}; nothing was appended. Retry "
             f"later: a snapshot may free space. If this lasts, use smaller entries, or {remedy}"

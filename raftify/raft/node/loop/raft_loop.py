@@ -18,7 +18,7 @@ from raftify.raft.node.loop.log_writer import LogWriter, WriteBehindLog
 from raftify.raft.node.loop.proposals import RequestQueue
 from raftify.raft.node.loop.quota import REPORTS, StorageQuota
 from raftify.raft.node.shared.context import NodeContext
-from raftify.raft.peers import Membership
+from raftify.raft.peers import Membership, label_of
 from raftify.raft.storage.interface import WriteBatch
 from raftify.raft.wire.probe import is_probe
 from raftify.raft.wire.records import SnapshotDescriptor
@@ -366,26 +366,24 @@ class RaftLoop:
         state.role, state.leader_id = role, leader_id
         if role is Role.LEADER:
             if not was_leader:
-                self._logger.info("node %d became leader at term %d", state.node_id, term)
+                self._logger.info("%s became leader at term %d", state.label, term)
                 self._activity.on_become_leader(asyncio.get_running_loop().time())
             return
         self._latencies.uncommitted.clear()
         if was_leader:
-            self._logger.info("node %d lost leadership at term %d", state.node_id, term)
+            self._logger.info("%s lost leadership at term %d", state.label, term)
             self._fail_requests_of_leader(term)
         elif former_leader_id and former_leader_id != leader_id:
-            self._logger.info(
-                "node %d lost leader %d at term %d", state.node_id, former_leader_id, term
-            )
+            former = label_of(state.membership, former_leader_id)
+            self._logger.info("%s lost leader %s at term %d", state.label, former, term)
         if leader_id and former_leader_id != leader_id:
-            self._logger.info(
-                "node %d follows leader %d at term %d", state.node_id, leader_id, term
-            )
+            leader = label_of(state.membership, leader_id)
+            self._logger.info("%s follows leader %s at term %d", state.label, leader, term)
 
     def _fail_requests_of_leader(self, term: int) -> None:
         def lost() -> RaftifyError:
             return LeadershipLost(
-                f"node {self._state.node_id} lost leadership (the term is now {term}) before the "
+                f"{self._state.label} lost leadership (the term is now {term}) before the "
                 "entry was applied; it may still take effect"
             )
 

@@ -37,6 +37,7 @@ from raftify.raft.peers import (
     ReservedId,
     check_machine_name,
     check_peer,
+    label_of,
     reachable_address,
 )
 from raftify.raft.wire.records import (
@@ -115,8 +116,8 @@ class MembershipService:
                 what="the promotion",
             )
         except DeadlineExceeded:
-            voters, address_of = state.membership.conf_state.voters, state.membership.address_of
-            names = ", ".join(f"node {i} at {address_of(i)}" for i in ids if i not in voters)
+            late = [i for i in ids if i not in state.membership.conf_state.voters]
+            names = ", ".join(label_of(state.membership, i, with_address=True) for i in late)
             raise DeadlineExceeded(
                 f"the new learners did not receive the log within {timeout:.1f} s: {names}. They "
                 "become voters when they have caught up. Check that they are running and that "
@@ -295,10 +296,11 @@ class MembershipService:
 
         deadline = Deadline(timeout)
         target = await self._executor.submit(get_committed, timeout)
+        member = label_of(state.membership, node_id)
         await state.wait_until(
             lambda: not (state.is_leader and missing_entries()),
             timeout=deadline.remaining(),
-            what=f"replicating {missing_entries()} missing entries to node {node_id}",
+            what=f"replicating {missing_entries()} missing entries to {member}",
         )
         if not state.is_leader:
             raise self._executor.not_leader()
@@ -327,8 +329,8 @@ class MembershipService:
                 # With an explicit identity, the machine may have lost its disk.
                 if peer.address == address == identity:
                     raise JoinRejected(
-                        f"node {peer.node_id}, a member of this cluster, has the address "
-                        f"{address}. If that machine lost its disk, remove the node first"
+                        f"{label_of(membership, peer.node_id)}, a member of this cluster, has the "
+                        f"address {address}. If that machine lost its disk, remove the node first"
                     )
             if len({*membership.reserved_ids.values()} - membership.member_ids()) >= _FREE_IDS:
                 size = len(identity.encode())

@@ -18,6 +18,7 @@ from raftify.raft.peers import (
     Peer,
     check_node_id,
     check_peer,
+    label_of,
 )
 from raftify.raft.wire.records import encode_peers
 
@@ -253,15 +254,15 @@ def check_learner_caught_up(
         lag = raw.committed - progress.matched
         if lag > max_lag:
             raise ConfChangeRejected(
-                f"learner {single.node_id} is {lag} entries behind, more than "
-                f"Config.learner_max_lag ({max_lag}): wait until it has caught up "
+                f"the learner {label_of(membership, single.node_id)} is {lag} entries behind, more "
+                f"than Config.learner_max_lag ({max_lag}): wait until it has caught up "
                 "(add_learner does), or use force=True"
             )
     for node_id in silent_learners(change, membership, raw, is_inactive):
         raise ConfChangeRejected(
-            f"learner {node_id} does not respond at {membership.address_of(node_id)}, so it cannot "
-            "become a voter: check that it is running and that the address is correct, or use "
-            "force=True"
+            f"the learner {label_of(membership, node_id, with_address=True)} does not respond, so "
+            "it cannot become a voter: check that it is running and that the address is correct, "
+            "or use force=True"
         )
 
 
@@ -294,11 +295,12 @@ def check_active_quorum(
     if spare >= 0 or spare >= _spare_voters(before, inactive):
         return
     missing = sorted(after & inactive)
+    removed, voters, silent = (_nodes(membership, ids) for ids in (before - after, after, missing))
     raise ConfChangeRejected(
-        f"without {_nodes(before - after)} the voters would be {_nodes(after)}, but "
-        f"{_nodes(missing)} {'was' if len(missing) == 1 else 'were'} inactive for an election "
+        f"without {removed} the voters would be {voters}, but "
+        f"{silent} {'was' if len(missing) == 1 else 'were'} inactive for an election "
         f"timeout, and {len(after) - len(missing)} of {len(after)} voters cannot commit. Start or "
-        f"remove {_nodes(missing)} first, or use force=True"
+        f"remove {silent} first, or use force=True"
     )
 
 
@@ -317,7 +319,7 @@ def next_feature_level(
     }
     highest = max(levels.values())
     return highest, [
-        f"node {i} at {membership.address_of(i)} "
+        f"{label_of(membership, i, with_address=True)} "
         + (f"supports only level {levels[i]}" if i in levels else "is not connected")
         for i in sorted(membership.member_ids())
         if levels.get(i) != highest
@@ -329,11 +331,9 @@ def _spare_voters(voters: set[int], inactive: set[int]) -> int:
     return len(voters - inactive) - (len(voters) // 2 + 1)
 
 
-def _nodes(ids: Iterable[int]) -> str:
-    names = [str(i) for i in sorted(ids)]
-    if len(names) == 1:
-        return f"node {names[0]}"
-    return f"nodes {', '.join(names[:-1])} and {names[-1]}"
+def _nodes(membership: Membership, ids: Iterable[int]) -> str:
+    *others, last = (label_of(membership, i) for i in sorted(ids))
+    return f"{', '.join(others)} and {last}" if others else last
 
 
 # -- after the commit -----------------------------------------------------------------------

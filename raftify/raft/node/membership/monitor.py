@@ -102,8 +102,8 @@ class MembershipMonitor:
         if not self._removal_logged:
             self._removal_logged = True
             self._logger.warning(
-                "node %d was removed; waiting for confirmation by a quorum before shutdown",
-                self._state.node_id,
+                "%s was removed; waiting for confirmation by a quorum before shutdown",
+                self._state.label,
             )
         self.contact_members()
 

@@ -10,7 +10,7 @@ from raftify.core.types import ConfChangeSingle, ConfChangeType, ConfChangeV2
 from raftify.errors import RaftifyError
 from raftify.raft.node.membership.changes import MembershipService
 from raftify.raft.node.shared.context import NodeContext
-from raftify.raft.peers import Peer
+from raftify.raft.peers import Peer, label_of, node_label
 
 #: Seconds after which a change that was rejected is repeated.
 _RETRY_DELAY: Final = 1.0
@@ -91,14 +91,15 @@ class JoiningMembers:
         singles += [ConfChangeSingle(ConfChangeType.REMOVE_NODE, i) for i in earlier]
         if await self._change(singles):
             text = f", which replaces node {earlier[0]}" if earlier else ""
-            self._logger.info("node %d is a voter now%s", node_id, text)
+            label = label_of(self._state.membership, node_id)
+            self._logger.info("%s is a voter now%s", label, text)
 
     async def _remove(self, peer: Peer, active_id: int) -> None:
         """Remove a learner that has the name of another machine, or whose old disk has returned."""
         if await self._change([ConfChangeSingle(ConfChangeType.REMOVE_NODE, peer.node_id)]):
             self._logger.warning(
-                "node %d was removed before it became a voter, because node %d of the same machine "
-                "(%s) is active", peer.node_id, active_id, peer.machine_name,
+                "%s was removed before it became a voter, because node %d of the same machine is "
+                "active", node_label(peer.node_id, peer.machine_name), active_id,
             )  # fmt: skip
 
     async def _change(self, singles: Sequence[ConfChangeSingle]) -> bool:

@@ -143,7 +143,7 @@ class VoterRemoval:
         except RaftifyError as error:
             # Even if this request was rejected, the original change is applied.
             raise LeadershipLost(
-                f"node {self._state.node_id} lost leadership after the change was applied, but "
+                f"{self._state.label} lost leadership after the change was applied, but "
                 f"before a majority of the remaining voters confirmed it: {_ADVICE} ({error})"
             ) from error
 

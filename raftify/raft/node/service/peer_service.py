@@ -28,6 +28,7 @@ from raftify.raft.node.shared.context import NodeContext
 from raftify.raft.node.snapshots.manager import SnapshotManager
 from raftify.raft.node.start.discovery import Discovery
 from raftify.raft.node.status.readiness import Readiness
+from raftify.raft.peers import label_of
 from raftify.raft.transport.interface import Handshake, check_cluster_uid
 from raftify.raft.transport.protocol.handshake import check_feature_levels
 from raftify.raft.wire.records import SnapshotDescriptor
@@ -214,7 +215,8 @@ class PeerServiceImpl:
             level = logging.WARNING
         else:
             level = logging.DEBUG
-        self._logger.log(level, "handshake rejected by node %d: %s", node_id, error)
+        peer = label_of(self._state.membership, node_id)
+        self._logger.log(level, "handshake rejected by %s: %s", peer, error)
 
     # -- snapshot files ---------------------------------------------------------------------
 

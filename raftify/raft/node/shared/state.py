@@ -16,7 +16,7 @@ from typing import Final, ParamSpec, Self, TypeVar
 
 from raftify.core.types import INVALID_ID, Role
 from raftify.errors import ConfigError, DeadlineExceeded, NodeStopped
-from raftify.raft.peers import Membership, Peer
+from raftify.raft.peers import Membership, Peer, node_label
 from raftify.raft.storage.interface import StoreIdentity
 from raftify.raft.wire.report import RunningState
 
@@ -147,8 +147,10 @@ class NodeState:
 
     @property
     def label(self) -> str:
-        """This node in messages, for example "node 3". A new node has no id yet."""
-        return f"node {self.node_id}" if self.node_id else f"the new node {self.address}"
+        """This node in messages, for example "alpha (node 3)". A new node has no id yet."""
+        own = self.membership.peers.get(self.node_id)
+        name = self.name or (own.machine_name if own else self.address)
+        return node_label(self.node_id, name) if self.node_id else f"the new node {name}"
 
     @property
     def cluster_uid(self) -> str:

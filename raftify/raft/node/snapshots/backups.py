@@ -110,7 +110,7 @@ class BackupSource:
             await self._catch_up(deadline)
             if self._runner.is_wrong:  # its snapshot may be wrong, too
                 raise Rejected(
-                    f"the state of node {state.node_id} differs from that of the other members. "
+                    f"the state of {state.label} differs from that of the other members. "
                     "Use another member, or --stale to save the data that it has"
                 )
         if len(self._transfers) >= _MAX_BACKUPS:
@@ -155,7 +155,7 @@ class BackupSource:
             )
         except (NoLeader, DeadlineExceeded) as error:
             raise Rejected(
-                f"node {state.node_id} cannot confirm that it has all acknowledged writes "
+                f"{state.label} cannot confirm that it has all acknowledged writes "
                 f"({error}). Use another member, or --stale to save the data that it has"
             ) from error
 
@@ -209,7 +209,7 @@ class BackupSource:
         except StorageCorrupted as error:
             self._snapshots.replace_corrupted(snapshot, error)
             raise StorageCorrupted(
-                f"the snapshot of node {header.node_id} is corrupted: check its disk. The node "
+                f"the snapshot of {self._state.label} is corrupted: check its disk. The node "
                 "takes a new one; repeat the backup"
             ) from error
         await transfer.write(transfer.hash.digest())

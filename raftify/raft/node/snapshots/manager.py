@@ -125,8 +125,8 @@ class SnapshotManager:
         if snapshot != self._corrupted and snapshot == self._storage.latest_snapshot():
             self._corrupted = snapshot
             self._logger.error(
-                "node %d cannot read snapshot %d and takes a new one; check the disk: %s",
-                self._state.node_id, snapshot.metadata.index, error,
+                "%s cannot read snapshot %d and takes a new one; check the disk: %s",
+                self._state.label, snapshot.metadata.index, error,
             )  # fmt: skip
             self._wake.set()
 
@@ -358,7 +358,7 @@ class SnapshotManager:
         await self._reclaim_space()
         self._bytes_before_snapshot = self._bytes_at_snapshot
         self._last_snapshot_time = asyncio.get_running_loop().time()
-        self._logger.info("node %d took a snapshot at index %d", self._state.node_id, index)
+        self._logger.info("%s took a snapshot at index %d", self._state.label, index)
         # After a heartbeat, a follower that waits for the snapshot requests it immediately.
         if self._state.is_leader:
             self._queue.put_call(self._raw.ping)

@@ -112,9 +112,9 @@ class StopSnapshot:
                 return metadata, digest, files.open_stop_snapshot()
             except StorageCorrupted:
                 self._logger.warning(
-                    "the snapshot of the last stop is corrupted, so node %d applies its log again: "
+                    "the snapshot of the last stop is corrupted, so %s applies its log again: "
                     "check the disk of %s",
-                    self._state.node_id, files.path,
+                    self._state.label, files.path,
                 )  # fmt: skip
         self._remove(files)
         return None
@@ -185,8 +185,8 @@ class StopSnapshot:
             if sinks:
                 executors.writer.run(sinks[0].abort)
         self._logger.info(
-            "node %d took a snapshot at index %d for its next start",
-            self._state.node_id, index,
+            "%s took a snapshot at index %d for its next start",
+            self._state.label, index,
         )  # fmt: skip
 
     def _metadata(self) -> SnapshotMetadata:

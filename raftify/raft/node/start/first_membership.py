@@ -111,7 +111,7 @@ def _check_members(state: NodeState, peers: Peers) -> None:
     check_initial_member(state.node_id, state.address, peers, "members")
     if state.node_id not in Membership.of(peers, index=BOOTSTRAP_INDEX).conf_state.voters:
         raise ConfigError(
-            f"node {state.node_id} is a learner in members, but only a voter can create a cluster: "
+            f"{state.label} is a learner in members, but only a voter can create a cluster: "
             "call `initialize` on one of the voters"
         )
 
@@ -129,7 +129,7 @@ def _is_same_cluster(state: NodeState, peers: Peers, cluster_uid: str) -> bool:
     if not membership.peers:
         if state.cluster_uid:
             raise JoinRejected(
-                f"node {state.node_id} has requested to join another cluster with a ticket, so it "
+                f"{state.label} has requested to join another cluster with a ticket, so it "
                 "cannot create one"
             )
         return False
@@ -138,6 +138,6 @@ def _is_same_cluster(state: NodeState, peers: Peers, cluster_uid: str) -> bool:
     }:
         return True
     raise ConfChangeRejected(
-        f"node {state.node_id} is already a member of cluster {sorted(membership.peers)}, and only "
+        f"{state.label} is already a member of cluster {sorted(membership.peers)}, and only "
         "a node without a cluster can be initialized: use change_membership"
     )

@@ -23,7 +23,7 @@ from raftify.raft.node.snapshots.manager import open_archive
 from raftify.raft.node.start.discovery import ClusterSettings
 from raftify.raft.node.start.first_membership import check_initial_member, first_membership
 from raftify.raft.node.start.restore import restore_snapshot
-from raftify.raft.peers import Address, InitialRole, Membership, Peer, ReservedId
+from raftify.raft.peers import Address, InitialRole, Membership, Peer, ReservedId, label_of
 from raftify.raft.storage.interface import StableStorage, StoreIdentity
 from raftify.raft.storage.lmdb.storage import LmdbStorage
 from raftify.raft.storage.records.directory import has_log_set_aside
@@ -100,7 +100,8 @@ def prepare_store(
         else:
             logger.info("the data directory is new: looking for the cluster")
     else:
-        logger.info("node %d resumes at index %d", owner.node_id, storage.last_index())
+        label = label_of(storage.membership(), owner.node_id)
+        logger.info("%s resumes at index %d", label, storage.last_index())
         _warn_of_unused_peers(storage.membership(), config, logger)
     if config.archive_compacted_logs:
         # Report a problem now instead of at the first compaction, possibly weeks later.

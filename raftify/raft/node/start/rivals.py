@@ -97,9 +97,9 @@ class Rivals:
     def _report(self, uid: str, answers: Mapping[str, DiscoveryAnswer], *, is_rival: bool) -> None:
         where = ", ".join(sorted(a for a, x in answers.items() if x.membership.cluster_uid == uid))
         state = self._state
-        effect = f"node {state.node_id} does not lead and accepts no writes"
+        effect = f"{state.label} does not lead and accepts no writes"
         if state.leader_id and not state.is_leader:
-            effect = f"node {state.node_id} does not become leader"
+            effect = f"{state.label} does not become leader"
         if uid in self._state.membership.predecessor_uids:
             text = f"this cluster was recovered, but old members still run at {where}: stop them"
             text += f". Until then, {effect}" if is_rival else ""
@@ -143,7 +143,7 @@ class Rivals:
             if answer is not None and own_uid in answer.membership.predecessor_uids:
                 self._on_failed(
                     PeerRejected(
-                        f"the cluster of node {self._state.node_id} was recovered at "
+                        f"the cluster of {self._state.label} was recovered at "
                         f"{peer.address} as a new cluster. Keep this data directory until "
                         "you have compared the data, and join with an empty one"
                     )

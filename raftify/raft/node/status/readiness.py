@@ -10,6 +10,7 @@ from raftify.errors import Overloaded, RaftifyError
 from raftify.raft.node.leader.leader_client import LeaderClient
 from raftify.raft.node.shared.context import NodeContext
 from raftify.raft.node.status.metrics import MetricsCollector
+from raftify.raft.peers import label_of
 from raftify.raft.transport.interface import Health, NodeApi
 from raftify.raft.wire.report import RunningState
 
@@ -83,7 +84,7 @@ class Readiness:
         if state.is_leader:
             other, silence = "a majority", self._metrics.last_quorum_contact(now)
         else:
-            other = f"leader {state.leader_id}"
+            other = f"leader {label_of(state.membership, state.leader_id)}"
             silence = self._context.activity.last_contact_seconds(state.leader_id, now)
         if silence is None or silence > _MAX_SILENCE * self._election_timeout:
             return f"the node has no contact with {other}"

@@ -21,6 +21,7 @@ from raftify.errors import (
     TransportError,
 )
 from raftify.raft.config import Config
+from raftify.raft.peers import node_label
 from raftify.raft.transport.connection.channel import (
     Dialer,
     max_payload_bytes,
@@ -145,8 +146,8 @@ class PeerStream:
     ) -> None:
         self.address = address
         self._peer_id = peer_id
-        self._name = f"node {peer_id} at {address}"
         self._handshake = service.handshake(peer_id)
+        self._name = node_label(peer_id, self._handshake.to_name, address)
         self._config = config
         self._dialer = Dialer(address, config, name=self._handshake.to_name)
         self._service = service

@@ -25,6 +25,7 @@ from raftify.errors import (
     TransportError,
 )
 from raftify.raft.config import Config
+from raftify.raft.peers import node_label
 from raftify.raft.transport.connection.channel import Dialer, max_payload_bytes
 from raftify.raft.transport.connection.rpc_errors import (
     StreamEnded,
@@ -159,6 +160,8 @@ class SnapshotSender(SnapshotQueue):
         """Send one snapshot; return True if the peer received it."""
         assert message.snapshot is not None
         index = message.snapshot.metadata.index
+        name = self._service.handshake(peer_id).to_name
+        peer = node_label(peer_id, name or self.addresses.get(peer_id, ""))
         try:
             async with asyncio.timeout(self._config.snapshot_timeout):
                 size = await self._transfer(peer_id, message, message.snapshot)
@@ -168,17 +171,17 @@ class SnapshotSender(SnapshotQueue):
             reason = "it took longer than Config.snapshot_timeout"
         except Exception:
             # The node must receive a report in any case, or it never sends another snapshot.
-            self._logger.exception("sending a snapshot to node %d failed", peer_id)
+            self._logger.exception("sending a snapshot to %s failed", peer)
             return False
         else:
             self._next_warning.pop(peer_id, None)
-            self._logger.info("sent snapshot %d to node %d (%d bytes)", index, peer_id, size)
+            self._logger.info("sent snapshot %d to %s (%d bytes)", index, peer, size)
             return True
         # Raft repeats the transfer twice a second, for example while the receiver's disk is full.
         now, level = asyncio.get_running_loop().time(), logging.DEBUG
         if now >= self._next_warning.get(peer_id, now):
             self._next_warning[peer_id], level = now + _WARNING_INTERVAL, logging.WARNING
-        self._logger.log(level, "sending snapshot %d to node %d failed: %s", index, peer_id, reason)
+        self._logger.log(level, "sending snapshot %d to %s failed: %s", index, peer, reason)
         return False
 
     async def _transfer(self, peer_id: int, message: Message, snapshot: Snapshot) -> int:

@@ -81,7 +81,7 @@ async def test_a_full_cluster_rejects_only_proposals(
     await cluster.until(lambda: is_reported(two) and is_reported(three))
     remedy = "free disk space" if sizes[0] == SMALL else "see the cause in `raftify-cli status`"
     async with cluster.client() as client:
-        with pytest.raises(QuotaExceeded, match=rf"quota of node \d at \S+:\d.* or {remedy}$"):
+        with pytest.raises(QuotaExceeded, match=rf"quota of \S+ \(node \d\).* or {remedy}$"):
             await client.propose(ENTRY)
         for node in (one, two, three):
             node.crash()

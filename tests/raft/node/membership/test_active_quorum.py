@@ -115,8 +115,10 @@ def test_replacing_voters_by_inactive_learners_is_rejected() -> None:
 def test_the_error_names_the_inactive_voters_and_the_solution() -> None:
     with pytest.raises(
         ConfChangeRejected,
-        match=r"without node 1 the voters would be nodes 2, 3, 4 and 5, but nodes 4 and 5 "
-        r"were inactive .* 2 of 4 voters cannot commit.*remove nodes 4 and 5 first, or use force",
+        match=r"without {1} the voters would be {2}, {3}, {4} and {5}, but {4} and {5} were "
+        r"inactive .* 2 of 4 voters cannot commit.*remove {4} and {5} first, or use force".format(
+            *(rf"\S+ \(node {i}\)" for i in range(6))
+        ),
     ):
         check_active_quorum(changes("-1"), members("12345"), lambda node_id: node_id > 3)
 
@@ -142,7 +144,7 @@ async def test_an_active_voter_cannot_be_removed_while_another_is_inactive(
         leader.raft.change_membership({leader.id, inactive.id}),
         leader.raft.change_membership({leader.id, inactive.id}, retain=True),
     ):
-        with pytest.raises(ConfChangeRejected, match=rf"node {inactive.id} was inactive"):
+        with pytest.raises(ConfChangeRejected, match=rf"node {inactive.id}\) was inactive"):
             await removal
     with pytest.raises(ConfChangeRejected, match="inactive"):
         await active.leave()
@@ -194,7 +196,7 @@ async def test_a_new_leader_detects_inactive_voters_after_an_election_timeout(
     inactive.crash()
     await leader.raft.transfer_leader(successor.id)
     await asyncio.sleep(INACTIVE_AFTER)
-    with pytest.raises(ConfChangeRejected, match=rf"node {inactive.id} was inactive"):
+    with pytest.raises(ConfChangeRejected, match=rf"node {inactive.id}\) was inactive"):
         await successor.raft.change_config(remove=[leader.id])
 
 

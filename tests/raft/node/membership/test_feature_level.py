@@ -60,7 +60,7 @@ async def test_the_level_is_raised_when_all_members_are_connected(
     absent = await follower(cluster)
     absent.crash()
     leader = await cluster.leader()
-    with pytest.raises(UnsupportedFeatureLevel, match=f"node {absent.id} at .* is not connected"):
+    with pytest.raises(UnsupportedFeatureLevel, match=rf"node {absent.id}\) is not connected"):
         await leader.raft.raise_feature_level()
     assert membership(leader).feature_level == MAX_FEATURE_LEVEL
     absent.start()
@@ -103,7 +103,7 @@ async def test_nodes_of_an_older_release_are_rejected_after_the_step(
     check(old)
     with monkeypatch.context() as patch:
         patch.setattr(service, "check_handshake", lambda h: check(old if h == current else h))
-        with pytest.raises(UnsupportedFeatureLevel, match=f"node {other.id} at .* only level 1"):
+        with pytest.raises(UnsupportedFeatureLevel, match=rf"node {other.id}\) .* only level 1"):
             await leader.raft.raise_feature_level()
     service.check_handshake(current)
     await leader.raft.raise_feature_level()

@@ -48,7 +48,7 @@ async def test_add_learner_waits_until_the_node_has_caught_up(tmp_path: Path) ->
 
 
 async def test_add_learner_without_a_running_node(node: LocalNode) -> None:
-    with pytest.raises(DeadlineExceeded, match="missing entries to node 2"):
+    with pytest.raises(DeadlineExceeded, match=r"missing entries to \S+ \(node 2\)"):
         await node.raft.add_learner(2, free_address(), timeout=0.5)
     assert node.raft.metrics().membership.conf_state.learners == (2,)
     membership = await node.raft.add_learner(3, free_address(), blocking=False)
@@ -65,7 +65,9 @@ async def test_a_learner_that_lags_is_promoted_only_with_force(tmp_path: Path) -
         await first_node.raft.add_learner(2, free_address(), blocking=False)
         for number in range(20):
             await first_node.raft.propose(f"e{number}".encode())
-        with pytest.raises(ConfChangeRejected, match=r"learner 2 is \d+ entries behind"):
+        with pytest.raises(
+            ConfChangeRejected, match=r"learner \S+ \(node 2\) is \d+ entries behind"
+        ):
             await first_node.raft.change_membership({1, 2})
         with pytest.raises(ConfChangeRejected, match="behind"):
             await first_node.raft.change_config(add=[2])

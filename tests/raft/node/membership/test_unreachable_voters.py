@@ -22,7 +22,7 @@ def test_an_unreachable_new_voter_stays_a_learner() -> None:
 
     async def scenario(cluster: SimulatedCluster[Journal]) -> None:
         (node,) = await cluster.start(1)
-        with pytest.raises(DeadlineExceeded, match=r"not receive the log .*: node 2 at wrong:1"):
+        with pytest.raises(DeadlineExceeded, match=r"not receive the log .*: wrong:1 \(node 2\)"):
             await node.raft.change_config(add={2: "wrong:1"}, timeout=10)
         assert node.runtime.state.membership.conf_state.voters == (1,)
         assert await can_write(node)
@@ -36,7 +36,7 @@ def test_an_unreachable_learner_is_not_promoted() -> None:
     async def scenario(cluster: SimulatedCluster[Journal]) -> None:
         (node,) = await cluster.start(1)
         await node.raft.add_learner(2, "wrong:1", blocking=False)
-        with pytest.raises(ConfChangeRejected, match="learner 2 does not respond at wrong:1"):
+        with pytest.raises(ConfChangeRejected, match=r"wrong:1 \(node 2\) does not respond"):
             await node.raft.change_config(add=[2])
         assert await can_write(node)
 
@@ -54,7 +54,7 @@ def test_an_unreachable_voter_is_not_added_with_a_joint_configuration(transition
 
     async def scenario(cluster: SimulatedCluster[Journal]) -> None:
         (node,) = await cluster.start(1)
-        with pytest.raises(DeadlineExceeded, match="missing entries to node 2"):
+        with pytest.raises(DeadlineExceeded, match=r"missing entries to \S+ \(node 2\)"):
             await node.raft.change_config(change, timeout=10)
         assert node.runtime.state.membership.conf_state.voters == (1,)
         assert await can_write(node)

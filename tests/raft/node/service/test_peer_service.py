@@ -29,7 +29,8 @@ async def test_the_removal_of_a_leaving_node_is_not_a_warning(
     logged = [
         (r.levelno, r.getMessage()) for r in caplog.records if "rejected by" in r.getMessage()
     ]
-    assert logged == [(logging.INFO, "handshake rejected by node 2: node 1 was removed")]
+    peer = f"{cluster.nodes[2].address} (node 2)"
+    assert logged == [(logging.INFO, f"handshake rejected by {peer}: node 1 was removed")]
 
 
 @simulated(2, logger=LOGGER)

@@ -52,9 +52,9 @@ async def test_waiting_fails_if_the_node_stopped_or_runs_on_another_event_loop()
     await asyncio.sleep(0)
     state.running = RunningState.STOPPED
     state.notify()
-    with pytest.raises(NodeStopped, match="node 1 is stopped"):
+    with pytest.raises(NodeStopped, match=r"\(node 1\) is stopped"):
         await waiting
-    with pytest.raises(NodeStopped, match="node 1 is stopped"):
+    with pytest.raises(NodeStopped, match=r"\(node 1\) is stopped"):
         await state.wait_until(lambda: True, timeout=5, what="this")
     state = make_state()
     state.loop = asyncio.new_event_loop()

@@ -328,7 +328,7 @@ def test_the_log_of_a_first_start(caplog: pytest.LogCaptureFixture) -> None:
         assert (d.id, voters(a)) == (4, {"n1", "n2", "n3", "n4"})
         assert [r.message for r in caplog.records if r.levelno > logging.INFO] == []
         texts = " ".join(r.message for r in caplog.records)
-        for text in ("creating a cluster of n1:7000, n2:7000, n3:7000", "node 4 is a voter now"):
+        for text in ("creating a cluster of n1:7000, n2:7000, n3:7000", "(node 4) is a voter now"):
             assert text in texts
         a.crash()
         set_known([a], [a])

@@ -11,6 +11,7 @@ from typing import Any, cast
 
 import pytest
 
+from raftify import Peer, Peers
 from raftify.raft.node.status import problems
 from raftify.testing.simulation import SimulatedCluster
 from tests.support.local_cluster import LocalCluster
@@ -42,7 +43,7 @@ async def test_a_lost_quorum_is_reported_once_and_then_rarely(
         node.crash()
     await asyncio.sleep(15)
     (text,) = warnings(caplog, "this node has had no leader for")
-    assert text.startswith(f"node {survivor.id}: ")
+    assert text.startswith(f"{survivor.address} (node {survivor.id}): ")
     assert all(f"{node.address} (node {node.id})" in text for node in others)
     assert len(survivor.raft.metrics().problems) == 1
     await asyncio.sleep(170)
@@ -64,7 +65,7 @@ async def test_a_follower_that_is_cut_off_logs_one_line(
     follower = next(node for node in cluster.running() if node is not leader)
     cluster.network.isolate(follower.name)
     await asyncio.sleep(30)
-    (text,) = warnings(caplog, f"node {follower.id}: ")
+    (text,) = warnings(caplog, f"(node {follower.id}): ")
     assert "either this node is cut off, or the others are down" in text
 
 
@@ -106,10 +107,11 @@ async def test_a_member_logs_its_own_degradation_once_and_then_its_end(
         kinds = [problem.kind for problem in node.raft.metrics().problems]
         assert kinds == ["warning: degraded clock"] * bool(offset)
     (text,) = warnings(caplog, "")
-    assert text.startswith(f"node 3: the wall clock of {node.address} (node 3) differs")
+    label = f"{node.address} (node 3)"
+    assert text.startswith(f"{label}: the wall clock of {label} differs")
     assert "has ended" not in caplog.text
     await asyncio.sleep(30)
-    assert caplog.text.count("node 3: the problem with the degraded clock has ended") == 1
+    assert caplog.text.count("(node 3): the problem with the degraded clock has ended") == 1
 
 
 class Hanging(Tally):
@@ -180,3 +182,20 @@ async def test_a_blocked_event_loop_is_reported(
         (problem,) = metrics.problems
         assert re.match(r"the event loop was blocked for (0\.9|1\.\d) s", problem.text)
         assert problem.text in caplog.text
+
+
+@simulated(logger=LOG)
+async def test_the_log_names_the_machine_first(
+    cluster: SimulatedCluster, caplog: pytest.LogCaptureFixture
+) -> None:
+    caplog.set_level(logging.INFO, LOG.name)
+    old = await cluster.leader()
+    async with cluster.client() as client:
+        await client.set_peers(
+            Peers(Peer(n.id, n.address, name=f"m{n.id}") for n in cluster.running())
+        )
+    await cluster.wait_applied()
+    old.crash()
+    new = await cluster.leader()
+    assert f"m{new.id} (node {new.id}) became leader at term " in caplog.text
+    assert f"m{new.id} (node {new.id}) lost leader m{old.id} (node {old.id}) at" in caplog.text

@@ -6,6 +6,7 @@ import asyncio
 import itertools
 import logging
 import os
+import re
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any
@@ -99,7 +100,7 @@ class TestPeers:
             await wait_until_unreachable(two, one, times=4)
         (complaint,) = [r for r in caplog.records if "TLS connection" in r.getMessage()]
         assert complaint.levelno >= logging.WARNING
-        assert "TLS connection to node 1" in caplog.text
+        assert re.search(r"TLS connection to \S+ \(node 1\)", caplog.text)
         assert "is not valid for ca_cert" in caplog.text
         assert one.node.received == []
 
@@ -116,7 +117,7 @@ class TestPeers:
         )
         with caplog.at_level(logging.WARNING, LOGGER.name):
             await wait_until_unreachable(two, one, times=2)
-        assert "TLS connection to node 1" in caplog.text
+        assert re.search(r"TLS connection to \S+ \(node 1\)", caplog.text)
         assert "the node may have rejected the certificate" in caplog.text
         assert one.node.received == []
 
