@@ -26,25 +26,29 @@ from raftify.raft.storage.records.directory import (
 )
 
 
-class Voter(NamedTuple):
+class Member(NamedTuple):
     node_id: int
     name: str
     address: str
 
 
-def voter_sets(membership: Membership) -> list[list[Voter]]:
+def _members(membership: Membership, ids: Sequence[int]) -> list[Member]:
+    peers = membership.peers
+    return [Member(i, peers[i].machine_name, str(peers[i].address)) for i in ids]
+
+
+def voter_sets(membership: Membership) -> list[list[Member]]:
     """Return the sets that need a majority: the voters, and the outgoing ones if there are any."""
-    conf, peers = membership.conf_state, membership.peers
-    return [
-        [Voter(i, peers[i].machine_name, str(peers[i].address)) for i in ids]
-        for ids in (conf.voters, conf.voters_outgoing)
-        if ids
-    ]
+    conf = membership.conf_state
+    return [_members(membership, ids) for ids in (conf.voters, conf.voters_outgoing) if ids]
 
 
 @dataclass(frozen=True, slots=True)
 class LogSummary:
-    """The output of `recover --last-entry --json`. `index` is 0 if the machine has no data.
+    """The output of `recover --last-entry --json`.
+
+    `index` is 0 if the path has no data. The machine can still have data: the path can be wrong, or
+    the disk not mounted.
 
     `term` belongs to the last entry. `node_term` is that of the hard state, and can be higher.
     """
@@ -55,7 +59,8 @@ class LogSummary:
     node_id: int = 0
     cluster_uid: str = ""
     is_running: bool = False
-    voters: Sequence[Sequence[Voter]] = ()
+    voters: Sequence[Sequence[Member]] = ()
+    learners: Sequence[Member] = ()
 
     @classmethod
     def of(cls, path: Path) -> LogSummary:
@@ -74,6 +79,7 @@ class LogSummary:
                         cluster_uid=log.membership.cluster_uid,
                         is_running=_is_locked(path),
                         voters=voter_sets(log.membership),
+                        learners=_members(log.membership, log.membership.conf_state.learners),
                     )
         return cls()
 
@@ -84,14 +90,15 @@ class LogSummary:
             values = json.loads(line)
             numbers = (int(values[key]) for key in ("term", "index", "node_term", "node_id"))
             term, index, node_term, node_id = numbers
-            voters = [[Voter(int(i), str(n), str(a)) for i, n, a in s] for s in values["voters"]]
+            sets = (*values["voters"], values["learners"])
+            *voters, learners = ([Member(int(i), str(n), str(a)) for i, n, a in s] for s in sets)
             uid, is_running = str(values["cluster_uid"]), values["is_running"] is not False
         except (ValueError, TypeError, KeyError):
             raise Rejected(
                 f"{source} is not the output of `recover --last-entry --json`, so this log is "
                 "unknown: repeat that command"
             ) from None
-        return cls(term, index, node_term, node_id, uid, is_running, voters)
+        return cls(term, index, node_term, node_id, uid, is_running, voters, learners)
 
 
 def _is_empty(path: Path) -> bool:
@@ -120,14 +127,21 @@ def add_set_aside(commands: Commands) -> None:
         "rename the data directory of a stopped node, so that it starts without data",
         _set_aside,
         details="The new name is DATA_DIR.old-TIME. Do not move it back: the node could vote with "
-        "an old log. The command also accepts a corrupted log, and does nothing without data.",
+        "an old log. The command also accepts a corrupted log.",
     )
     command.add_argument("path", type=Path, metavar="DATA_DIR", help="log directory of the node")
     command.add_argument("--force", action="store_true", help="also after CommittedLogConflict")
+    command.add_argument(
+        "--ignore-missing", action="store_true", help="accept that DATA_DIR does not exist"
+    )
 
 
 def _set_aside(arguments: argparse.Namespace, _decoders: Decoders) -> None:
     path: Path = arguments.path.absolute()
+    if not (path.exists() or arguments.ignore_missing):
+        raise Rejected(
+            f"{path} does not exist: check the path and the disk, or add --ignore-missing"
+        )
     if _is_empty(path):
         print_result({"path": None}, f"{path} has no data", raw=arguments.raw)
         return

@@ -25,8 +25,8 @@ from raftify.raft.wire.report import RunningState
 if TYPE_CHECKING:
     from raftify.monitoring.cluster_status import Observations
 
-#: The kinds of problems with which a member may not store or apply entries.
-_FAULTS: Final = ("disk", "state machine", "storage quota")
+#: The kinds of problems with which a member may not store entries, apply them, or run commands.
+_FAULTS: Final = ("disk", "state machine", "storage quota", "shape", "shape of a dict")
 _CHECK_INTERVAL: Final = 0.1
 
 
@@ -42,15 +42,12 @@ def add_member_checks(members: Commands) -> None:
     _add_options(can_stop)
     can_stop.set_defaults(needs_all_members=True)  # for ProfileParser
     can_stop.add_argument("names", nargs="+", metavar="NAME", help="machine name or id")
-    can_stop.add_argument(
-        "--ignore-missing", action="store_true", help="accept names that no member has"
-    )
     replace = add_command(
         members,
         "replace",
         "remove members when the new machines have become voters",
         _replace,
-        details="Start the nodes on the new machines first. The command can be repeated.",
+        details="Start the nodes on the new machines first.",
         changes=True,
     )
     _add_options(replace)
@@ -65,6 +62,9 @@ def _add_options(parser: argparse.ArgumentParser) -> None:
         type=positive_seconds,
         metavar="SECONDS",
         help="wait at most this long until it is safe (default: --timeout)",
+    )
+    parser.add_argument(
+        "--ignore-missing", action="store_true", help="accept names that no member has"
     )
 
 
@@ -84,7 +84,9 @@ def _fault(observed: Observations, node_id: int, since: float, committed: int) -
     follows = (report.leader_id, report.term) == (leader.node_id, leader.term)
     if not follows or contact is None or observed.time_of(leader) - contact <= since:
         return "has no contact with the leader"
-    for problem in report.problems:
+    # The comparison with other members finds a hanging disk or state machine much earlier.
+    degraded = (d for r in observed.reports().values() for d in r.degraded if d.number == node_id)
+    for problem in (*report.problems, *degraded):
         if problem.kind in _FAULTS:
             return f"has a problem with its {problem.kind}"
     return "is behind" if report.applied < committed else ""
@@ -135,11 +137,16 @@ async def _wait_until_safe(
                 first, since = leader, now()
 
 
+def _check_members(membership: Membership, names: Iterable[str], *, ignore_missing: bool) -> None:
+    if missing := " ".join(name for name in names if not _ids(membership, [name])):
+        if not ignore_missing:
+            raise Rejected(f"not a member: {missing}. See `member list`, or add --ignore-missing")
+        print_warning(f"not a member: {missing}")
+
+
 def _can_stop(arguments: argparse.Namespace, _decoders: Decoders) -> None:
     membership = asyncio.run(_wait_until_safe(arguments, arguments.names))
-    missing = [name for name in arguments.names if not _ids(membership, [name])]
-    if missing and not arguments.ignore_missing:
-        raise Rejected(f"not a member: {' '.join(missing)}. See `member list`")
+    _check_members(membership, arguments.names, ignore_missing=arguments.ignore_missing)
     text = f"a majority works without {' '.join(arguments.names)}"
     print_result({"can_stop": arguments.names}, text, raw=arguments.raw)
 
@@ -150,8 +157,10 @@ def _replace(arguments: argparse.Namespace, _decoders: Decoders) -> None:
 
     async def replace() -> Membership:
         membership = await _wait_until_safe(arguments, arguments.old, arguments.new)
-        for name in (name for name in arguments.old if not _ids(membership, [name])):
-            print_warning(f"{name} is not a member")
+        # If all voters are named, an unknown name hides none of them: the command is repeated.
+        named = _ids(membership, [*arguments.old, *arguments.new])
+        ignore_missing = arguments.ignore_missing or named >= {*membership.conf_state.voters}
+        _check_members(membership, arguments.old, ignore_missing=ignore_missing)
         if not (ids := _ids(membership, arguments.old)):
             return membership
         async with open_client(arguments) as client:

@@ -13,8 +13,9 @@ from pathlib import Path
 from raftify.cli.format import Decoders
 from raftify.cli.options import Commands, add_address, add_command, log_index, open_poller
 from raftify.cli.output import ProgressReport, print_result, print_warning
-from raftify.cli.repair.directory import LogSummary, Voter, voter_sets
+from raftify.cli.repair.directory import LogSummary, Member, voter_sets
 from raftify.errors import ConfigError, Rejected
+from raftify.raft.peers import fingerprint
 from raftify.raft.storage.history.backup_file import read_backup
 from raftify.raft.storage.log_state import MAX_RECOVERED_TERM, RECOVERY_TERM_STEP
 from raftify.raft.wire.report import NodeReport
@@ -33,13 +34,6 @@ def add_new_cluster_checks(commands: Commands) -> None:
     )
     add_address(survivor, timeout=5)
     _add_logs(survivor)
-    survivor.add_argument(
-        "--lost",
-        nargs="*",
-        default=[],
-        metavar="NAME",
-        help="all voters whose data is permanently lost",
-    )
     restore = add_command(
         commands,
         "check-restore",
@@ -69,6 +63,13 @@ def _add_logs(parser: argparse.ArgumentParser) -> None:
         nargs="+",
         metavar="LOG",
         help="a file with the name of a machine and its output of `recover --last-entry --json`",
+    )
+    parser.add_argument(
+        "--lost",
+        nargs="*",
+        default=[],
+        metavar="NAME",
+        help="all machines whose data is permanently lost, or that never had any",
     )
 
 
@@ -103,12 +104,8 @@ def _ask(arguments: argparse.Namespace, others: Iterable[str] = ()) -> list[Node
     return asyncio.run(ask())
 
 
-def _is_named(voter: Voter, names: Iterable[str]) -> bool:
+def _is_named(voter: Member, names: Iterable[str]) -> bool:
     return not {voter.name, voter.address, voter.address.rpartition(":")[0]}.isdisjoint(names)
-
-
-def _names(voters: Iterable[Voter]) -> str:
-    return " ".join(sorted({voter.name for voter in voters}))
 
 
 def _check_no_leader(logs: Logs, reports: Sequence[NodeReport]) -> None:
@@ -118,11 +115,24 @@ def _check_no_leader(logs: Logs, reports: Sequence[NodeReport]) -> None:
             peer = report.membership.peers.get(report.leader_id)
             name = peer.machine_name if peer else f"node {report.leader_id}"
             raise Rejected(f"the cluster has a leader, {name}")
-    answering = {report.node_id for report in reports}
-    if silent := [n for n, log in logs.items() if log.is_running and log.node_id not in answering]:
+    answering = {(report.cluster_fingerprint, report.node_id) for report in reports}
+    running = {n: (fingerprint(x.cluster_uid), x.node_id) for n, x in logs.items() if x.is_running}
+    if silent := [name for name, node in running.items() if node not in answering]:
         raise Rejected(
             f"it is unknown whether the cluster has a leader: the node runs on {' '.join(silent)}, "
             "but does not answer this machine. Check ADDR, the secret and the network, or stop it"
+        )
+
+
+def _check_lost(logs: Logs, lost: Sequence[str], others: Iterable[Member] = ()) -> None:
+    """Raise Rejected unless the operator has named `others`, and the machines without data."""
+    unknown = {name for name, log in logs.items() if not log.index and name not in lost}
+    unknown |= {member.name for member in others if not _is_named(member, [*lost, *unknown])}
+    if unknown:
+        raise Rejected(
+            f"there is no log of {' '.join(sorted(unknown))}, which may have newer writes. Check "
+            "DATA_DIR. If the data is permanently lost, and not only unmounted or unreachable, "
+            "name these machines in --lost"
         )
 
 
@@ -137,22 +147,19 @@ def _survivor(arguments: argparse.Namespace, _decoders: Decoders) -> None:
             f"{best} and {' '.join(others)} have logs of different clusters. If `recover` has "
             "already run, start that node. Otherwise pass only the files of one cluster"
         )
-    voters = [voter for each in newest.voters for voter in each]
-    reports = _ask(arguments, (voter.address for voter in voters))
+    # A learner can have the newest log.
+    members = [member for each in (*newest.voters, newest.learners) for member in each]
+    reports = _ask(arguments, (member.address for member in members))
     _check_no_leader(logs, reports)
     compared = {log.node_id for log in with_data.values()}
     if omitted := [report.address for report in reports if report.node_id not in compared]:
         raise Rejected(
             f"the node at {', '.join(omitted)} has data, which may be newer: add its LOG"
         )
-    lost = [voter for voter in voters if voter.node_id not in compared]
+    lost = [member for member in members if member.node_id not in compared]
     if all(2 * sum(voter in lost for voter in each) < len(each) for each in newest.voters):
         raise Rejected("a majority has its data: start the nodes, check the secret and the network")
-    if unknown := [voter for voter in lost if not _is_named(voter, arguments.lost)]:
-        raise Rejected(
-            f"there is no log of {_names(unknown)}, which may have newer writes. If the data is "
-            "permanently lost, and not only unmounted or unreachable, name these machines in --lost"
-        )
+    _check_lost(logs, arguments.lost, lost)
     values = {"name": best, "term": newest.term, "index": newest.index}
     print_result(values, best, raw=arguments.raw)
 
@@ -164,8 +171,9 @@ def _check_restore(arguments: argparse.Namespace, _decoders: Decoders) -> None:
     reports = _ask(arguments)
     try:
         _check_no_leader(logs, reports)
+        _check_lost(logs, arguments.lost)
         sets = logs[_newest(logs)].voters or voter_sets(header.snapshot.membership)
-        _check_majority_is_known(sets, logs, reports)
+        _check_majority_is_known(sets, logs, reports, arguments.lost)
     except Rejected as error:
         if not arguments.force:
             raise Rejected(
@@ -191,14 +199,15 @@ def _read_history(path: Path) -> list[LogSummary]:
 
 
 def _check_majority_is_known(
-    sets: Sequence[Sequence[Voter]], logs: Logs, reports: Sequence[NodeReport]
+    sets: Sequence[Sequence[Member]], logs: Logs, reports: Sequence[NodeReport], lost: Sequence[str]
 ) -> None:
     """Raise Rejected if the voters without a log and a report could have elected a leader."""
-    known = {log.node_id for log in logs.values()} | {report.node_id for report in reports}
+    known = {log.node_id for log in logs.values()}
+    names = [*logs, *lost, *(report.address for report in reports)]
     for voters in sets:
-        unknown = [v for v in voters if v.node_id not in known and not _is_named(v, logs)]
+        unknown = [v for v in voters if v.node_id not in known and not _is_named(v, names)]
         if 2 * len(unknown) > len(voters):
             raise Rejected(
                 "it is unknown whether the cluster has a leader: there is no LOG and no answer of "
-                f"{_names(unknown)}"
+                f"{' '.join(sorted({voter.name for voter in unknown}))}"
             )

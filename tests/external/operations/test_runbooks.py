@@ -266,6 +266,7 @@ def test_restore_a_backup(cluster: Cluster) -> None:
     cluster.site.acknowledged.write_text(saved)
     cluster.lose_disks(*cluster.nodes[:4])
     wait_until(lambda: "no leader" in cluster.shell("! raftify-cli status"), "no leader")
+    cluster.refuses("Restore a backup", "there is no log of node4,", LOST="node1 node2 node3")
     cluster.shell("ssh node1 'cat /dev/zero > /var/lib/raftify/dump'", code=1)
     cluster.refuses("Restore a backup", "No space left")
     cluster.lose_disks("node1")
@@ -291,7 +292,7 @@ def test_move_to_new_machines(cluster: Cluster) -> None:
         cluster.shell("ssh node2 systemctl kill -s KILL raftify")
         fault = 'ssh() { [[ $* != node1*disable* ]] && command ssh "$@"; }\n'
         assert "DONE" not in cluster.shell(fault + script(move), code=1)
-        assert "node3 is not a member" in cluster.runs(script(move))
+        assert "not a member: node1 node2 node3" in cluster.runs(script(move))
         for node in cluster.nodes:
             cluster.site.machines[node].run("systemctl is-active raftify", code=3)
         cluster.nodes = new

@@ -14,9 +14,10 @@ from unittest.mock import AsyncMock, patch
 import pytest
 
 from raftify.cli.main import main
-from raftify.cli.repair.directory import LogSummary, Voter
+from raftify.cli.repair.directory import LogSummary, Member
 from raftify.concurrency.stacks import format_stacks
 from raftify.errors import PeerUnreachable
+from raftify.raft.peers import fingerprint
 from raftify.raft.wire.report import NodeReport
 from raftify.testing.simulation.loop import SimulatedLoop
 from tests.support.reports import event, report
@@ -26,13 +27,15 @@ Nodes = dict[str, NodeReport]
 Run = Callable[..., tuple[int, str]]
 PEERS = {i: {"address": f"{name}:1", "name": name} for i, name in enumerate("abc", 1)}
 MEMBERS = {"index": 7, "voters": [1, 2, 3], "peers": PEERS}
-VOTERS = [Voter(i, name, f"{name}:1") for i, name in enumerate("abc", 1)]
+VOTERS = [Member(i, name, f"{name}:1") for i, name in enumerate("abc", 1)]
 EMPTY = LogSummary()
+HANGING, STUCK = (event(kind, 3) | {"number": 3} for kind in ("disk", "state machine"))
 
 
 def node(i: int, **changes: object) -> Nodes:
     address = PEERS[i]["address"]
     values = {"membership": MEMBERS, "address": address, "last_contact_seconds": {2: 0, 3: 0}}
+    values["cluster_fingerprint"] = fingerprint("old")
     return {address: report(i, **(values | changes))}
 
 
@@ -89,6 +92,10 @@ def run(
         (HEALTHY | node(1, last_contact_seconds={3: 60}), "b", "c has no contact"),
         (HEALTHY | node(3, running_state="stopping"), "b", "c is stopping"),
         (HEALTHY | node(3, problems=[event("disk", 20)]), "b", "c has a problem with its disk"),
+        (HEALTHY | node(3, problems=[event("shape", 1)]), "b", "c has a problem with its shape"),
+        (HEALTHY | node(1, degraded=[HANGING]), "b", "c has a problem with its disk"),
+        (HEALTHY | node(3, degraded=[STUCK]), "b", "c has a problem with its state machine"),
+        (HEALTHY | node(1, degraded=[HANGING]), "c", ""),
         (HEALTHY | node(1, membership=MEMBERS | {"voters": [1, 2]}), "b", "2 voters are needed"),
         (HEALTHY | node(1, membership=MEMBERS | {"voters_outgoing": [2]}), "b", "not finished"),
     ],
@@ -109,7 +116,11 @@ def test_replace_removes_only_from_the_membership_that_it_has_checked(run: Run) 
             assert (code, f"not yet a working voter: {new}" in output) == (1, True)
         assert run("member replace a:1 --old b --new 2", HEALTHY)[0] == 1
         assert run("member replace a:1 --old b --new a", node(1) | node(2))[0] == 1
-        assert run("member replace a:1 --old gone --new c", HEALTHY)[0] == 0
+        for old in ("typo", "b typo"):
+            code, output = run(f"member replace a:1 --old {old} --new c", HEALTHY)
+            assert (code, "not a member: typo" in output) == (1, True)
+        assert run("member replace a:1 --old gone --new c --ignore-missing", HEALTHY)[0] == 0
+        assert run("member replace a:1 --old gone --new a b c", HEALTHY)[0] == 0
         change.assert_not_called()
         assert run("member replace a:1 --old b --new c", node(1) | node(3))[0] == 0
     change.assert_called_once_with(remove=[2], if_index=7, timeout=5)
@@ -140,7 +151,7 @@ def test_a_host_without_its_port_is_not_a_missing_member(run: Run) -> None:
 
 
 def test_the_survivor_has_the_highest_term_and_then_the_highest_index(run: Run) -> None:
-    five = [[*VOTERS, Voter(4, "d", "d:1"), Voter(5, "e:1", "e:1")]]
+    five = [[*VOTERS, Member(4, "d", "d:1"), Member(5, "e:1", "e:1")]]
     a, command = log(1, node_term=8, voters=five), "survivor a:1 LOGS --lost c d e"
     assert run(command, {}, a=a, b=log(2, term=3, index=5, voters=five)) == (0, "b\n")
     assert run(command, {}, b=log(2, index=8, voters=five), a=a, c=EMPTY) == (0, "a\n")
@@ -156,6 +167,9 @@ def test_the_survivor_has_the_highest_term_and_then_the_highest_index(run: Run) 
         (node(2, leader_id=0), {"a": log(1)}, "the node at b:1 has data"),
         ({}, {"a": log(1), "b": log(2)}, "a majority has its data"),
         ({}, {"a": EMPTY, "b": log(2)}, "no log of a,"),
+        ({}, {"a": log(1), "d": EMPTY}, "no log of d,"),
+        ({}, {"a": log(1, learners=[Member(4, "d", "d:1")])}, "no log of d,"),
+        ({}, {"a": log(1, learners=[Member(4, "d", "d:1")]), "d": log(4, index=8)}, ""),
         ({}, {"a": EMPTY}, "no machine has data"),
         ({}, {"a": log(1), "b": log(2, cluster_uid="new")}, "different clusters"),
     ],
@@ -172,7 +186,7 @@ def test_a_failed_remote_command_is_not_an_empty_disk(run: Run, content: str) ->
     assert (code, "this log is unknown" in output) == (1, True)
 
 
-RESTORE = "check-restore a:1 backup LOGS --history history"
+RESTORE = "check-restore a:1 backup LOGS --history history --lost a b"
 
 
 @pytest.mark.parametrize(
@@ -182,7 +196,15 @@ RESTORE = "check-restore a:1 backup LOGS --history history"
         # Only the operator's machine cannot reach the cluster.
         ({}, {"a": log(1, is_running=True), "b": log(2), "c": log(3)}, "unknown whether"),
         ({}, {"a": log(1)}, "no answer of b c"),
-        ({}, {"other": EMPTY}, "no answer of a:1 b:1"),
+        ({}, {"lost": EMPTY}, "no answer of a:1 b:1"),
+        # Also, DATA_DIR is wrong.
+        ({}, {"a": EMPTY, "b": EMPTY, "c": EMPTY}, "no log of a b c,"),
+        # ADDR leads to a node of another cluster, which has the same id.
+        (
+            node(2, leader_id=0),
+            {"a": log(1, cluster_uid="x"), "b": log(2, cluster_uid="x", is_running=True)},
+            "the node runs on b,",
+        ),
     ],
 )
 def test_a_restore_needs_force_unless_there_is_certainly_no_leader(
@@ -190,7 +212,7 @@ def test_a_restore_needs_force_unless_there_is_certainly_no_leader(
 ) -> None:
     Path("backup").write_bytes(sample())
     Path("history").touch()
-    command = RESTORE.replace("a:1", "b:1")
+    command = "check-restore b:1 backup LOGS --history history --lost lost"
     code, output = run(command, nodes, **logs)
     assert (code, message in output) == (1, True)
     code, output = run(f"{command} --force", nodes, **logs)
@@ -223,7 +245,9 @@ def test_a_restore_exceeds_all_known_terms(run: Run) -> None:
 
 def test_only_the_data_of_a_stopped_node_is_set_aside(run: Run, tmp_path: Path) -> None:
     data, command = tmp_path / "data", "set-aside data"
-    assert run(command, {}) == (0, f"{data} has no data\n")
+    code, output = run(command, {})
+    assert (code, "does not exist" in output) == (1, True)
+    assert run(f"{command} --ignore-missing", {}) == (0, f"{data} has no data\n")
     create_survivor(data)
     assert "not the data directory" in run("set-aside .", {})[1]
     storage = open_storage(data)
