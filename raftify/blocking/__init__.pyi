@@ -165,6 +165,7 @@ class Raft(Generic[Machine_co]):
         *,
         metadata: bytes = ...,
         blocking: bool = True,
+        if_index: int | None = None,
         timeout: float | None = None,
     ) -> Membership: ...
     def add_peer(
@@ -212,6 +213,7 @@ class Raft(Generic[Machine_co]):
         *,
         retain: bool = False,
         force: bool = False,
+        if_index: int | None = None,
         timeout: float | None = None,
     ) -> Membership: ...
     def get_cluster_size(self) -> int: ...
@@ -326,6 +328,7 @@ class RaftServiceClient:
         *,
         metadata: bytes = ...,
         blocking: bool = True,
+        if_index: int | None = None,
         timeout: float | None = None,
     ) -> Membership: ...
     def add_peer(
@@ -357,6 +360,7 @@ class RaftServiceClient:
         *,
         retain: bool = False,
         force: bool = False,
+        if_index: int | None = None,
         timeout: float | None = None,
     ) -> Membership: ...
     def close(self) -> None: ...

@@ -18,7 +18,7 @@ from ipaddress import IPv4Address, IPv6Address
 from typing import Final
 
 from raftify.core.types import ConfState
-from raftify.errors import ConfigError
+from raftify.errors import ConfChangeRejected, ConfigError
 from raftify.errors.text import short_line
 
 #: The feature levels that this release supports, each with the first release that has it. See
@@ -346,6 +346,15 @@ class Membership:
         before = set(self.blocked_names)
         after = before.difference(names) if unblock else before.union(names)
         return replace(self, index=index, blocked_names=tuple(sorted(after)))
+
+
+def check_index(membership: Membership, expected: int) -> None:
+    """Raise ConfChangeRejected if a change is meant for another membership. 0 accepts any."""
+    if expected not in (0, membership.index):
+        raise ConfChangeRejected(
+            f"the membership has the index {membership.index}, not {expected}: it was changed "
+            "meanwhile. Read it again, and check whether the change is still right"
+        )
 
 
 def node_label(node_id: int, name: str, address: str = "") -> str:

@@ -18,6 +18,7 @@ from raftify.cli.options import (
     add_group,
     id_or_name,
     ids_of,
+    log_index,
     node_id,
     open_client,
     open_poller,
@@ -32,6 +33,7 @@ from raftify.cli.output import (
     print_warning,
 )
 from raftify.cli.repair.members import add_member_checks
+from raftify.core.types import ConfChangeV2
 from raftify.errors import ConfChangeRejected, ConfigError, RaftifyError
 from raftify.errors.text import printable
 from raftify.raft.client import RaftServiceClient
@@ -99,12 +101,14 @@ def add_member(commands: Commands) -> None:
         metavar="ID=HOST:PORT",
         help="machine name or id of a member, and its new address",
     )
-    _add_change(
+    leave = _add_change(
         members,
         "leave-joint",
         "leave a joint configuration that was entered with an explicit transition",
         _leave_joint,
     )
+    for command in (promote, demote, change, leave):
+        _add_if_index(command)
     _add_change(
         members,
         "raise-feature-level",
@@ -120,7 +124,9 @@ def _add_removal_commands(members: Commands) -> None:
     )
     _add_ids(remove)
     _add_force(remove)
-    remove.add_argument(
+    exclusive = remove.add_mutually_exclusive_group()  # blocking is a change of its own
+    _add_if_index(exclusive)
+    exclusive.add_argument(
         "--block", action="store_true", help="also block their machines, so that they cannot return"
     )
     for name, purpose in (
@@ -162,6 +168,7 @@ def _add_new_member_commands(members: Commands) -> None:
     learner.add_argument(
         "--no-wait", action="store_true", help="do not wait until the learner has caught up"
     )
+    _add_if_index(learner)
 
 
 def _add_change(
@@ -218,6 +225,15 @@ def _check_unique(members: Sequence[object]) -> None:
 def _add_ids(parser: argparse.ArgumentParser) -> None:
     parser.add_argument(
         "ids", type=id_or_name, nargs="+", metavar="ID", help="machine name or id of a member"
+    )
+
+
+def _add_if_index(parser: argparse._ActionsContainer) -> None:
+    parser.add_argument(
+        "--if-index",
+        type=log_index,
+        metavar="INDEX",
+        help="fail unless the membership still has this index, which `member list` shows",
     )
 
 
@@ -290,17 +306,20 @@ async def _add_learner(client: RaftServiceClient, arguments: argparse.Namespace)
         peer.address,
         metadata=arguments.metadata.encode(errors="surrogateescape"),
         blocking=not arguments.no_wait,
+        if_index=arguments.if_index,
     )
 
 
 async def _promote(client: RaftServiceClient, arguments: argparse.Namespace) -> Membership:
     ids = await _member_ids(client, arguments.ids)
-    return await client.change_config(add=ids, force=arguments.force)
+    return await client.change_config(add=ids, force=arguments.force, if_index=arguments.if_index)
 
 
 async def _demote(client: RaftServiceClient, arguments: argparse.Namespace) -> Membership:
     ids = await _member_ids(client, arguments.ids)
-    return await client.change_config(add_learners=ids, force=arguments.force)
+    return await client.change_config(
+        add_learners=ids, force=arguments.force, if_index=arguments.if_index
+    )
 
 
 async def _member_ids(client: RaftServiceClient, members: Sequence[int | str]) -> list[int]:
@@ -339,7 +358,9 @@ async def _remove(client: RaftServiceClient, arguments: argparse.Namespace) -> M
         membership = await client.block_machines(sorted(names))
         # A machine has two ids while it replaces a lost disk.
         ids = sorted({*ids, *(i for i, p in membership.peers.items() if p.machine_name in names)})
-    return await client.change_config(remove=ids, force=arguments.force)
+    return await client.change_config(
+        remove=ids, force=arguments.force, if_index=arguments.if_index
+    )
 
 
 async def _block(client: RaftServiceClient, arguments: argparse.Namespace) -> Membership:
@@ -358,7 +379,9 @@ async def _block(client: RaftServiceClient, arguments: argparse.Namespace) -> Me
 async def _change(client: RaftServiceClient, arguments: argparse.Namespace) -> Membership:
     _check_unique(arguments.members)
     voters = [v if isinstance(v, Peer) else await _id(client, v) for v in arguments.members]
-    return await client.change_membership(voters, retain=arguments.retain, force=arguments.force)
+    return await client.change_membership(
+        voters, retain=arguments.retain, force=arguments.force, if_index=arguments.if_index
+    )
 
 
 async def _update(client: RaftServiceClient, arguments: argparse.Namespace) -> Membership:
@@ -368,8 +391,8 @@ async def _update(client: RaftServiceClient, arguments: argparse.Namespace) -> M
     return (await client.get_cluster_view()).membership
 
 
-async def _leave_joint(client: RaftServiceClient, _arguments: argparse.Namespace) -> Membership:
-    return await client.leave_joint()
+async def _leave_joint(client: RaftServiceClient, arguments: argparse.Namespace) -> Membership:
+    return await client.change_config(ConfChangeV2(), if_index=arguments.if_index)
 
 
 async def _raise_feature_level(

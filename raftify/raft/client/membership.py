@@ -26,6 +26,7 @@ from raftify.raft.peers import (
     Membership,
     Peer,
     Peers,
+    check_index,
     check_machine_name,
     check_node_id,
     check_peer,
@@ -164,6 +165,13 @@ def _checked_members(members: Members) -> list[Peer | int]:
     return named
 
 
+def _checked_index(if_index: int | None) -> int:
+    """Return the expected index of the membership, or 0 for any."""
+    if if_index is not None and (type(if_index) is not int or not 0 < if_index < 1 << 64):
+        raise ConfigError(f"if_index must be the index of a membership, not {if_index!r:.60}")
+    return if_index or 0
+
+
 def _ids(ids: Iterable[int]) -> list[int]:
     return cast("list[int]", as_list("a list of ids", ids))
 
@@ -226,6 +234,7 @@ class MembershipChanges(ABC):
         *,
         retain: bool = False,
         force: bool = False,
+        if_index: int | None = None,
         timeout: float | None = None,
     ) -> Membership:
         """Make exactly these nodes the voters; return the new membership.
@@ -241,6 +250,7 @@ class MembershipChanges(ABC):
             retain: keep the other voters as learners instead of removing them.
             force: promote learners regardless of their lag, and remove voters even if the remaining
                 active voters cannot form a quorum. Commits may then wait for missing voters.
+            if_index: see `change_config`.
 
         Raises:
             ConfigError, PendingConfChange, ConfChangeRejected, JoinRejected, NoLeader,
@@ -256,9 +266,21 @@ class MembershipChanges(ABC):
         voters = voters if isinstance(voters, Mapping) else list(voters)
         # Check the arguments before the search for a leader.
         membership_change(ConfState(), voters, retain=retain)
+        if expected := _checked_index(if_index):
+            # Only one step, because a later one could undo the change of another caller.
+            check_index(read := await self._present_membership(timeout, confirmed=True), expected)
+            only = membership_change(read.conf_state, voters, retain=retain) or ConfChangeV2()
+            with naming_timeout(timeout):
+                return await self.change_config(
+                    only, force=force, if_index=expected, timeout=deadline.remaining(minimum=0.001)
+                )
+        return await self._reach_voters(voters, timeout, retain=retain, force=force)
 
-        remaining = partial(deadline.remaining, minimum=0.001)
-
+    async def _reach_voters(
+        self, voters: Members, timeout: float, *, retain: bool, force: bool
+    ) -> Membership:
+        """Change the membership until exactly `voters` vote."""
+        remaining = partial(Deadline(timeout).remaining, minimum=0.001)
         pending: LocalApplyPending | None = None
 
         async def execute(change: ConfChangeV2) -> Membership:
@@ -322,6 +344,7 @@ class MembershipChanges(ABC):
         *,
         metadata: bytes = b"",
         blocking: bool = True,
+        if_index: int | None = None,
         timeout: float | None = None,
     ) -> Membership:
         """Add a learner, which receives the log and does not vote; return the membership.
@@ -330,6 +353,7 @@ class MembershipChanges(ABC):
             address: `host:port` of the node, which should be running.
             metadata: any bytes about the node, replicated with the membership.
             blocking: wait until the learner has caught up. Otherwise return as soon as it is added.
+            if_index: see `change_config`.
 
         Raises:
             ConfigError, PendingConfChange, ConfChangeRejected, JoinRejected, NoLeader,
@@ -340,7 +364,9 @@ class MembershipChanges(ABC):
         deadline = Deadline(timeout)
         check_bool("blocking", blocking)
         peer = Peer(node_id, address, metadata=metadata)
-        membership = await self.change_config(conf_change(add_learners=[peer]), timeout=timeout)
+        membership = await self.change_config(
+            add_learners=[peer], if_index=if_index, timeout=timeout
+        )
         if blocking:
             with naming_timeout(timeout):
                 await self.wait_for_member(node_id, timeout=deadline.remaining(minimum=0.001))
@@ -442,11 +468,10 @@ class MembershipChanges(ABC):
             named = [*decode_peers(wanted.context), *Peers(peers).values()]
             wanted = ConfChangeV2(wanted.transition, wanted.changes, encode_peers(named))
         check_bool("force", force)
-        if if_index is not None and (type(if_index) is not int or not 0 < if_index < 1 << 64):
-            raise ConfigError(f"if_index must be the index of a membership, not {if_index!r:.60}")
+        expected = _checked_index(if_index)
         return await self._ask_leader(
             lambda leader, remaining: leader.change_config(
-                wanted, timeout=remaining, force=force, if_index=if_index or 0
+                wanted, timeout=remaining, force=force, if_index=expected
             ),
             timeout=self._change_timeout(timeout),
             what="the configuration change",

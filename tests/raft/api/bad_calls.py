@@ -32,6 +32,7 @@ _MEMBERSHIP: Final[Table] = {
         "voters": "voters",
         "retain": "flag",
         "force": "flag",
+        "if_index": "if_index",
         "timeout": "timeout",
     },
     "add_learner": {
@@ -39,6 +40,7 @@ _MEMBERSHIP: Final[Table] = {
         "address": "address",
         "metadata": "metadata",
         "blocking": "flag",
+        "if_index": "if_index",
         "timeout": "timeout",
     },
     "wait_for_member": {"node_id": "node_id", "timeout": "timeout"},

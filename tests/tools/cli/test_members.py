@@ -43,8 +43,9 @@ async def test_create_and_change_a_cluster(tmp_path: Path, cli: CliProcess) -> N
         )
         assert learner["learners"] == [3, 4]
         assert nodes[0].raft.get_peers()[4].metadata == b"rack 7"
-        assert (await cli.run_json("member", "promote", one, 3, 4))["voters"] == [1, 2, 3, 4]
-        demoted = await cli.run_json("member", "demote", one, 2)
+        promoted = await cli.run_json("member", "promote", one, 3, 4)
+        assert promoted["voters"] == [1, 2, 3, 4]
+        demoted = await cli.run_json("member", "demote", one, 2, "--if-index", promoted["index"])
         assert (demoted["voters"], demoted["learners"]) == ([1, 3, 4], [2])
         changed = await cli.run_json("member", "change", one, 2, 3, "--retain")
         assert (changed["voters"], changed["learners"]) == ([2, 3], [1, 4])
@@ -142,6 +143,11 @@ async def test_rejected_commands_change_nothing(tmp_path: Path, cli: CliProcess)
         for number in range(20):
             await leader.raft.propose(f"e{number}".encode())
         assert "entries behind" in await cli.run_rejected("member", "promote", address, 2)
+        changes = ("add-learner 3=a:1", "promote 2 --force", "demote 2", "remove 2", "change 1")
+        for verb, *members in map(str.split, (*changes, "leave-joint")):
+            condition = f"--if-index={before.index}"
+            error = await cli.run_rejected("member", verb, address, *members, condition)
+            assert "was changed meanwhile" in error
         code, out, err = await cli.run("member", "update", address, "9=a:1")
         assert (code, out) == (EXIT_USAGE, "")
         assert "addresses of members, and [9] are not members" in err
@@ -167,6 +173,7 @@ async def test_rejected_commands_change_nothing(tmp_path: Path, cli: CliProcess)
         (("member", "add-learner", "a:1", "2=\x1b[2J:1"), "address"),
         (("member", "promote", "a:1", "-1"), "'-1' is not a whole number"),
         (("member", "remove", "a:1"), "required: ID"),
+        (("member", "remove", "a:1", "2", "--block", "--if-index=3"), "not allowed with"),
         (("member", "demote", "a:1", "0"), "node ids start at 1"),
         (("member", "change", "a:1", "1", "1"), "occurs twice"),
         (("member", "update", "a:1", "2=b:1", "2=c:1"), "2 occurs twice"),

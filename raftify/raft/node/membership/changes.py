@@ -35,6 +35,7 @@ from raftify.raft.peers import (
     Membership,
     Peer,
     ReservedId,
+    check_index,
     check_machine_name,
     check_peer,
     label_of,
@@ -130,7 +131,8 @@ class MembershipService:
         """Do the same as `change_config`, but add new voters immediately."""
 
         def propose(future: asyncio.Future[Membership], deadline: float) -> None:
-            self._check_index(if_index)
+            # While another change is pending, the core rejects this one.
+            check_index(self._state.membership, if_index)
             if not force:
                 self._check_conf_change(change)
             self._propose_conf_change(change, future, deadline)
@@ -141,7 +143,7 @@ class MembershipService:
             await self._wait_for_learners(change, timeout)
         before = self._state.membership
         if self._removal.removes_leader(change, before):
-            self._check_index(if_index)
+            check_index(before, if_index)
             if not force:
                 self._check_conf_change(change)
             await self._removal.transfer_leadership(change, before, timeout=deadline.remaining())
@@ -187,14 +189,6 @@ class MembershipService:
             timeout=timeout,
             what="the new leader's first commit",
         )
-
-    def _check_index(self, expected: int) -> None:
-        """Reject a change for another membership. The core rejects it while a change is pending."""
-        if expected not in (0, index := self._state.membership.index):
-            raise ConfChangeRejected(
-                f"the membership has the index {index}, not {expected}: it was changed meanwhile. "
-                "Read it again, and check whether the change is still right"
-            )
 
     def _check_conf_change(self, change: ConfChangeV2) -> None:
         """Reject a change after which the cluster could not commit, or only slowly."""

@@ -48,3 +48,28 @@ async def test_the_condition_survives_the_transfer_of_a_removed_leader(
     index = leader.raft.metrics().membership.index
     after = await one.raft.change_config(remove=[leader.id], if_index=index)
     assert set(after.conf_state.voters) == {one.id, two.id}
+
+
+@simulated()
+async def test_a_set_of_voters_and_a_learner_can_have_a_condition(
+    cluster: SimulatedCluster,
+) -> None:
+    leader, (one, two) = await others(cluster)
+    index = leader.raft.metrics().membership.index
+    first, second = await asyncio.gather(
+        *(
+            leader.raft.change_membership([leader.id, n.id], retain=True, if_index=index)
+            for n in (one, two)
+        ),
+        return_exceptions=True,
+    )
+    assert not isinstance(first, BaseException)
+    assert isinstance(second, ConfChangeRejected)
+    assert first.conf_state.learners == (two.id,)
+    for voters in ([leader.id, one.id], [leader.id]):
+        with pytest.raises(ConfChangeRejected, match="changed meanwhile"):
+            await one.raft.change_membership(voters, if_index=index)
+    with pytest.raises(ConfChangeRejected, match="changed meanwhile"):
+        await one.raft.add_learner(9, "new:1", if_index=index)
+    same = await one.raft.change_membership([leader.id, one.id], if_index=first.index)
+    assert same.index == first.index
