@@ -70,15 +70,21 @@ from __future__ import annotations
 
 from typing import Any
 
-from raftify.errors.text import short_line
+from raftify.errors.text import IN_TIME, short_line
 
 
 class RaftifyError(Exception):
     """Base class of all exceptions that raftify raises on purpose."""
 
+    #: The seconds that the message names; see `raftify.errors.timeouts`.
+    _timeout: float | None = None
+
     def __str__(self) -> str:
+        text = super().__str__()
+        if self._timeout is not None:
+            text = text.replace(IN_TIME, f"within {self._timeout:g} s")
         # Many messages contain text from other programs.
-        return short_line(super().__str__(), max_bytes=16_000)
+        return short_line(text, max_bytes=16_000)
 
 
 class ConfigError(RaftifyError, ValueError):

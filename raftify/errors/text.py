@@ -10,6 +10,8 @@ from typing import Any, Final, cast
 #: the status details, where a byte can take three.
 _MAX_ERROR_BYTES: Final = 1000
 _MAX_LOG_BYTES: Final = 4000
+#: Stands for the caller's timeout in a message. It is readable for clients in other languages.
+IN_TIME: Final = "within the timeout"
 
 
 def printable(text: str) -> str:

@@ -1,13 +1,19 @@
-"""Relates the timeout of a step, which had only the remaining time, to that of its caller."""
+"""Relates the timeout of a step, which had only the remaining time, to that of its caller.
+
+A message has `IN_TIME` in place of the number, and `str` inserts the timeout of the error. An
+error is sent and quoted as `without_timeout(error)`, so that the outermost call decides.
+"""
 
 from __future__ import annotations
 
-import re
 from collections.abc import Iterator
 from contextlib import contextmanager
-from typing import Final
+from typing import Final, TypeVar
 
 from raftify.errors import DeadlineExceeded, NoLeader, RaftifyError
+from raftify.errors.text import IN_TIME
+
+E = TypeVar("E", bound=Exception)
 
 #: A node ends a call a moment before the caller's deadline, and so does a member that forwards it.
 _LAST_SECONDS: Final = 0.25
@@ -21,13 +27,22 @@ def has_used_timeout(error: Exception, seconds_left: float) -> bool:
     return isinstance(error, DeadlineExceeded) and seconds_left < _LAST_SECONDS
 
 
-def name_timeout(error: Exception, timeout: float) -> None:
-    """Put the caller's `timeout` into the message of a step that had only the remaining time."""
-    if not isinstance(error, DeadlineExceeded | NoLeader):
-        return
-    # The first limit is that of the step. Other ones can be fixed limits in quoted errors.
-    if found := re.search(r"within [\d.e+-]+ s\b", text := str(error)):
-        error.args = (text.replace(found[0], f"within {timeout:g} s"), *error.args[1:])
+def timed_out(problem: str, timeout: float, details: str = "") -> DeadlineExceeded:
+    """Return an error with the message "`problem` within `timeout` s`details`"."""
+    return name_timeout(DeadlineExceeded(f"{problem} {IN_TIME}{details}"), timeout)
+
+
+def name_timeout(error: E, timeout: float) -> E:
+    """Give the caller's `timeout` to the error of a step that had only the remaining time."""
+    if isinstance(error, DeadlineExceeded | NoLeader):
+        error._timeout = timeout
+    return error
+
+
+def without_timeout(error: BaseException) -> str:
+    """Return the message with `IN_TIME` in place of the number."""
+    has_timeout = isinstance(error, RaftifyError) and error._timeout is not None
+    return str(error.args[0] if has_timeout else error)
 
 
 @contextmanager

@@ -13,7 +13,8 @@ from typing import Final, cast
 
 from raftify.concurrency.tasks import Deadline
 from raftify.concurrency.threads import MACHINE_THREAD, InterruptibleExecutor, ThreadWorker
-from raftify.errors import ConfigError, DeadlineExceeded, NodeStopped, StorageError
+from raftify.errors import ConfigError, NodeStopped, StorageError
+from raftify.errors.timeouts import timed_out
 from raftify.objects.caller import R, S, StateCaller
 from raftify.objects.jobs.effect_runs import EffectRuns
 from raftify.objects.jobs.operation import OPERATE_PREFIX, checked_step, report_jobs
@@ -235,4 +236,4 @@ class Member(StateCaller[S]):
         except TimeoutError:
             if not limit.expired():
                 raise  # from the function
-            raise DeadlineExceeded(f"the read {name} did not end within {timeout:g} s") from None
+            raise timed_out(f"the read {name} did not end", timeout) from None

@@ -78,7 +78,11 @@ def test_the_example_file_and_variables_give_the_same_settings(tmp_path: Path) -
 def messages(node: ast.AST) -> Iterator[str]:
     """Yield all strings except docstrings, with … for each inserted value."""
     if isinstance(node, ast.JoinedStr):
-        yield "".join(str(v.value) if isinstance(v, ast.Constant) else "…" for v in node.values)
+        inserted = {"{IN_TIME}": "within … s"}
+        yield "".join(
+            str(v.value) if isinstance(v, ast.Constant) else inserted.get(ast.unparse(v), "…")
+            for v in node.values
+        )
     elif isinstance(node, ast.Constant) and isinstance(node.value, str):
         yield re.sub(r"%[.\d]*[dfrs]", "…", node.value)
     elif not (isinstance(node, ast.Expr) and isinstance(node.value, ast.Constant)):

@@ -29,6 +29,7 @@ from raftify.errors import (
 )
 from raftify.errors.arguments import as_list, check_bool, text
 from raftify.errors.arguments import seconds as checked_seconds
+from raftify.errors.timeouts import name_timeout, naming_timeout, without_timeout
 from raftify.raft.client.endpoints import PROBE_TIMEOUT, Connect, EndpointTracker
 from raftify.raft.client.leader_call import LeaderCall, NodeRequest
 from raftify.raft.client.membership import MembershipChanges, first_members
@@ -531,7 +532,8 @@ class RaftServiceClient(MembershipChanges):
             await endpoints.ask(address, seconds)
         remaining = max(deadline - asyncio.get_running_loop().time(), 0.001)
         try:
-            return await operation(endpoints.node(address), remaining)
+            with naming_timeout(seconds):
+                return await operation(endpoints.node(address), remaining)
         except PeerRejected:
             # If the cluster was recovered, the search lets the next call use the recovered one.
             endpoints.forget_leader(address)
@@ -567,7 +569,8 @@ class RaftServiceClient(MembershipChanges):
         except DeadlineExceeded as error:
             if not repeatable or what in str(error):  # the leader's own message
                 raise
-            raise DeadlineExceeded(f"{what}: {error}") from error
+            named = DeadlineExceeded(f"{what}: {without_timeout(error)}")
+            raise name_timeout(named, timeout) from error
         if isinstance(result, Membership):
             self._endpoints.learn_membership(result)
         return result

@@ -10,7 +10,6 @@ from typing import Final, NoReturn, TypeVar
 
 from raftify.concurrency.backoff import MAX_DELAY, Backoff
 from raftify.errors import (
-    DeadlineExceeded,
     LeaderTransferring,
     NodeStopped,
     NoLeader,
@@ -22,7 +21,8 @@ from raftify.errors import (
     RaftifyError,
     is_retryable,
 )
-from raftify.errors.timeouts import has_used_timeout, name_timeout
+from raftify.errors.text import IN_TIME
+from raftify.errors.timeouts import has_used_timeout, name_timeout, timed_out
 from raftify.raft.client.endpoints import PROBE_TIMEOUT, EndpointTracker
 from raftify.raft.transport.interface import RemoteNode
 
@@ -105,10 +105,8 @@ class LeaderCall:
     async def handle_error(self, error: RaftifyError, address: str) -> None:
         """Wait until the next attempt after `error` from `address`, or raise the error."""
         endpoints = self._endpoints
-        if isinstance(error, DeadlineExceeded):
-            name_timeout(error, self._timeout)
         endpoints.record_answer(address, error)
-        self._last_error = error
+        self._last_error = name_timeout(error, self._timeout)
         if isinstance(error, OutcomeUnknown | NodeStopped):
             if isinstance(error, NodeStopped):
                 endpoints.mark_stopping(address)
@@ -168,9 +166,11 @@ class LeaderCall:
             case Overloaded() | LeaderTransferring() as error:
                 return type(error)(f"{error} (still so after {self._timeout:g} s of retries)")
             case OutcomeUnknown() | NodeStopped():
-                return DeadlineExceeded(f"no response within {self._timeout:g} s: {answers}")
+                return timed_out("no response", self._timeout, f": {answers}")
             case _:
-                return NoLeader(f"found no leader within {self._timeout:g} s: {answers}")
+                return name_timeout(
+                    NoLeader(f"found no leader {IN_TIME}: {answers}"), self._timeout
+                )
 
 
 def raise_outcome_unknown(error: RaftifyError, address: str) -> NoReturn:

@@ -17,7 +17,7 @@ from raftify.errors import (
     TransportError,
 )
 from raftify.errors.arguments import seconds
-from raftify.errors.timeouts import has_used_timeout, name_timeout
+from raftify.errors.timeouts import has_used_timeout, name_timeout, without_timeout
 from raftify.raft.client.payloads import payload
 from raftify.raft.sessions import NO_RESULT, OPEN_ENTRY, REQUEST, SESSION_PREFIX
 from raftify.raft.state_machine import AbstractLogEntry
@@ -150,7 +150,8 @@ class Session:
                     f"the request cannot be repeated, and may still take effect: {error}"
                 ) from error
         raise DeadlineExceeded(
-            f"no result before the deadline; the request takes effect once or never: {last_error}"
+            "no result before the deadline; the request takes effect once or never: "
+            + without_timeout(last_error)
         ) from last_error
 
     async def _open(self, deadline: float) -> None:

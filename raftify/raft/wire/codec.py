@@ -27,6 +27,7 @@ from raftify.core.types import (
 )
 from raftify.errors import MalformedMessage, NodeRemoved, NotLeader, PeerRejected, RaftifyError
 from raftify.errors.text import short_line
+from raftify.errors.timeouts import without_timeout
 from raftify.raft.wire import eraftpb_pb2 as epb
 from raftify.raft.wire import raft_service_pb2 as pb
 
@@ -354,7 +355,7 @@ def error_to_wire(error: BaseException) -> pb.Error:
     if not isinstance(error, RaftifyError):
         return pb.Error(kind=RaftifyError.__name__, message="internal error; see the node's log")
     kind = next(c for c in type(error).__mro__ if _ERROR_CLASSES.get(c.__name__) is c)
-    text = short_line(str(error))
+    text = short_line(without_timeout(error))
     if isinstance(error, NotLeader):
         return pb.Error(
             kind=kind.__name__,

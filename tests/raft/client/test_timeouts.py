@@ -5,10 +5,13 @@ from __future__ import annotations
 import asyncio
 import re
 from collections.abc import Awaitable
+from copy import copy
 
 import pytest
 
-from raftify.errors import RaftifyError
+from raftify.errors import NoLeader, RaftifyError
+from raftify.errors.timeouts import name_timeout, timed_out
+from raftify.raft.wire.codec import decode_error, encode_error
 from raftify.testing.simulation import SimulatedCluster, virtual_time
 from tests.support.fake_cluster import FakeCluster
 from tests.support.machines import PlainTally, Tally
@@ -44,6 +47,17 @@ async def test_later_steps_name_the_timeout_of_the_caller(cluster: SimulatedClus
             each.apply_latency = 20
         await seconds_in_error(client.propose(b"b", timeout=1))
         assert await seconds_in_error(client.query(b"a", timeout=3)) == {"3"}
+        assert await seconds_in_error(client.query(b"a", timeout=3, stale=True)) == {"3"}
+
+
+def test_only_the_timeout_of_a_step_is_replaced_also_across_the_wire() -> None:
+    fixed = "; no connection within 2 s"
+    error = timed_out("no result", 0.0470527, fixed)
+    assert str(error) == f"no result within 0.0470527 s{fixed}"
+    received = decode_error(encode_error(error))
+    assert str(received) == f"no result within the timeout{fixed}"
+    assert str(copy(name_timeout(received, 3))) == f"no result within 3 s{fixed}"
+    assert str(name_timeout(NoLeader(fixed), 3)) == fixed
 
 
 @virtual_time

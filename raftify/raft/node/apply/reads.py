@@ -11,7 +11,7 @@ from functools import partial
 from typing import Any, Final
 
 from raftify.errors import DeadlineExceeded, Overloaded, QueryFailed
-from raftify.errors.timeouts import naming_timeout
+from raftify.errors.timeouts import naming_timeout, timed_out
 from raftify.raft.node.apply.runner import StateMachineRunner
 from raftify.raft.node.leader.leader_client import LeaderClient
 from raftify.raft.node.shared.context import NodeContext
@@ -85,7 +85,7 @@ class ReadBatcher:
                 return await answer(query)
         except TimeoutError:
             calls.errors[DeadlineExceeded.__name__] += 1
-            raise DeadlineExceeded(f"no response to the query within {timeout:g} s") from None
+            raise timed_out("no response to the query", timeout) from None
         except BaseException as error:
             calls.count(error)
             raise

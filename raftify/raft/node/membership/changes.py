@@ -16,6 +16,7 @@ from raftify.errors import (
     JoinRejected,
     UnsupportedFeatureLevel,
 )
+from raftify.errors.timeouts import timed_out
 from raftify.raft.node.loop.conf_applier import ConfChangeApplier
 from raftify.raft.node.loop.quota import StorageQuota
 from raftify.raft.node.membership.checks import (
@@ -119,10 +120,11 @@ class MembershipService:
         except DeadlineExceeded:
             late = [i for i in ids if i not in state.membership.conf_state.voters]
             names = ", ".join(label_of(state.membership, i, with_address=True) for i in late)
-            raise DeadlineExceeded(
-                f"the new learners did not receive the log within {timeout:.1f} s: {names}. They "
-                "become voters when they have caught up. Check that they are running and that "
-                "their addresses are correct, or remove them"
+            raise timed_out(
+                "the new learners did not receive the log",
+                timeout,
+                f": {names}. They become voters when they have caught up. Check that they are "
+                "running and that their addresses are correct, or remove them",
             ) from None
 
     async def execute_change(

@@ -10,10 +10,10 @@ from raftify.concurrency.tasks import Deadline
 from raftify.core.types import Message, Snapshot
 from raftify.errors import (
     ConfigError,
-    DeadlineExceeded,
     PeerRejected,
     SnapshotTemporarilyUnavailable,
 )
+from raftify.errors.timeouts import timed_out
 from raftify.raft.node.apply.runner import StateMachineRunner
 from raftify.raft.node.apply.state_comparison import StateComparison
 from raftify.raft.node.leader.leader_transfer import LeaderTransfer
@@ -120,7 +120,7 @@ class NodeService:
         except TimeoutError:
             if limit.when() == _ENDED:
                 raise self._executor.not_leader() from None
-            raise DeadlineExceeded(f"no response to the query within {timeout:g} s") from None
+            raise timed_out("no response to the query", timeout) from None
         finally:
             self._queries.pop(limit, None)
 
@@ -179,9 +179,7 @@ class NodeService:
             async with asyncio.timeout_at(deadline.at):
                 snapshot = await self._snapshots.request()
         except TimeoutError:
-            raise DeadlineExceeded(
-                f"the snapshot was not finished within {timeout:g} s; it continues"
-            ) from None
+            raise timed_out("the snapshot was not finished", timeout, "; it continues") from None
         if snapshot is None:
             raise SnapshotTemporarilyUnavailable(
                 "a membership change is being applied, or a snapshot is being received: try again"
@@ -202,9 +200,7 @@ class NodeService:
             async with asyncio.timeout(timeout):
                 compacted_index = await self._snapshots.purge(index)
         except TimeoutError:
-            raise DeadlineExceeded(
-                f"the log compaction was not finished within {timeout:g} s"
-            ) from None
+            raise timed_out("the log compaction was not finished", timeout) from None
         self._state.notify()
         return compacted_index
 
@@ -238,6 +234,4 @@ class NodeService:
             async with asyncio.timeout(timeout):
                 return await self._runner.encode()
         except TimeoutError:
-            raise DeadlineExceeded(
-                f"the state machine was not encoded within {timeout:g} s"
-            ) from None
+            raise timed_out("the state machine was not encoded", timeout) from None

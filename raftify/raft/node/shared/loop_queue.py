@@ -21,6 +21,7 @@ from raftify.errors import (
     ProposalTooLarge,
     RaftifyError,
 )
+from raftify.errors.timeouts import timed_out
 from raftify.raft.node.shared.state import NodeState
 
 T = TypeVar("T")
@@ -246,8 +247,8 @@ class RaftLoopExecutor:
             async with asyncio.timeout_at(deadline):
                 return await future
         except TimeoutError:
-            raise DeadlineExceeded(
-                f"the request was not processed within {timeout:g} s; it may still take effect"
+            raise timed_out(
+                "the request was not processed", timeout, "; it may still take effect"
             ) from None
         finally:
             self._pending.pop(future, None)

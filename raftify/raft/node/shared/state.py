@@ -15,7 +15,8 @@ from types import FrameType
 from typing import Final, ParamSpec, Self, TypeVar
 
 from raftify.core.types import INVALID_ID, Role
-from raftify.errors import ConfigError, DeadlineExceeded, NodeStopped
+from raftify.errors import ConfigError, NodeStopped
+from raftify.errors.timeouts import timed_out
 from raftify.raft.peers import Membership, Peer, node_label
 from raftify.raft.storage.interface import StoreIdentity
 from raftify.raft.wire.report import RunningState
@@ -266,7 +267,7 @@ class NodeState:
             async with asyncio.timeout(timeout):
                 await self._wait(condition)
         except TimeoutError:
-            raise DeadlineExceeded(f"{what} did not happen within {timeout:g} s") from None
+            raise timed_out(f"{what} did not happen", timeout) from None
 
     async def wait_for_applied(self, index: int, *, timeout: float) -> None:
         """Wait until the state machine has applied entry `index`. Raises as `wait_until` does."""
@@ -281,9 +282,7 @@ class NodeState:
             async with asyncio.timeout(timeout):
                 await future
         except TimeoutError:
-            raise DeadlineExceeded(
-                f"applying up to index {index} did not happen within {timeout:g} s"
-            ) from None
+            raise timed_out(f"applying up to index {index} did not happen", timeout) from None
         finally:
             del waiters[future]
             if not waiters:

@@ -20,6 +20,7 @@ from raftify.errors import (
     StorageCorrupted,
     Unavailable,
 )
+from raftify.errors.timeouts import timed_out
 from raftify.raft.node.apply.applier import (
     FETCH_RETRY_INTERVAL,
     agreed_state,
@@ -95,7 +96,7 @@ class BackupSource:
             async with asyncio.timeout_at(deadline.at):
                 item = await transfer.chunks.get()
         except TimeoutError:
-            raise DeadlineExceeded(f"the node read no data within {timeout:.1f} s") from None
+            raise timed_out("the node read no data", timeout) from None
         transfer.chunks.task_done()
         if isinstance(item, RaftifyError):
             raise item
