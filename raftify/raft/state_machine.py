@@ -93,7 +93,8 @@ class AbstractStateMachine(ABC):
     name_in_errors: str = ""
     #: Problems for `raftify-cli status` and the log, by a short name such as "cache". To change
     #: them, assign another mapping, because the node reads it on another thread.
-    #: With a name that begins with "warning: ", the cluster stays healthy.
+    #: With a name that begins with "warning: ", the cluster stays healthy. A name that the node
+    #: uses itself, such as "disk", is reported as "program's disk".
     problems: Mapping[str, str] = MappingProxyType({})
     #: Numbers for `NodeReport.counts`, by name. They must not be negative. Assign them likewise.
     reported_counts: Mapping[str, int] = MappingProxyType({})

@@ -24,6 +24,7 @@ from raftify.cli.options import (
     client_config,
     log_index,
     positive_seconds,
+    with_port,
 )
 from raftify.cli.output import (
     ProgressReport,
@@ -109,7 +110,13 @@ def add_backup(commands: Commands) -> None:
     add = restore.add_argument
     add("path", type=Path, metavar="FILE", help="a file that `backup` has written")
     add("--data-dir", type=Path, required=True, metavar="DIR", help="missing or empty")
-    add("--address", required=True, metavar="HOST:PORT", help="of the node that will use DIR")
+    add(
+        "--address",
+        required=True,
+        type=with_port,
+        metavar="HOST[:PORT]",
+        help="of the node that will use DIR",
+    )
     add("--backend", choices=("lmdb", "rocksdb"), default="lmdb", help="default: lmdb")
     add(
         "--earlier-restores",

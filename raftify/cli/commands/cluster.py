@@ -42,8 +42,8 @@ from raftify.raft.wire.report import describe_membership
 
 #: Default time limit of changes in seconds. It includes elections and the catch-up of a learner.
 _CHANGE_TIMEOUT: Final = 30.0
-#: Seconds that `member list` waits for the problems of each member.
-_PROBE_TIMEOUT: Final = 2.0
+#: Seconds to wait for the machine names in a message. Without them, it is still correct.
+_NAMES_TIMEOUT: Final = 2.0
 #: Default time limit of `snapshot` in seconds. After it, the node still completes the snapshot.
 _SNAPSHOT_TIMEOUT: Final = 600.0
 
@@ -54,8 +54,7 @@ T = TypeVar("T")
 # -- member ------------------------------------------------------------------------------------
 
 
-def add_member(commands: Commands) -> None:
-    members = add_group(commands, "member", "show or change the members of a cluster")
+def _add_list(members: Commands) -> None:
     listing = add_command(
         members,
         "list",
@@ -64,15 +63,18 @@ def add_member(commands: Commands) -> None:
         details="Without a leader, any node responds, and its list may be out of date. The command "
         "fails if a member reports a problem, such as unreachable members.",
     )
-    add_address(listing, timeout=_CHANGE_TIMEOUT)
+    add_address(listing, timeout=5)
+
+
+def add_member(commands: Commands) -> None:
+    members = add_group(commands, "member", "show or change the members of a cluster")
+    _add_list(members)
     add_member_checks(members)
     _add_new_member_commands(members)
     promote = _add_change(members, "promote", "promote learners to voters", _promote)
-    _add_ids(promote)
-    _add_force(promote)
     demote = _add_change(members, "demote", "demote voters to learners", _demote)
-    _add_ids(demote)
-    _add_force(demote)
+    for command in (promote, demote):
+        _add_ids(command)
     _add_removal_commands(members)
     change = _add_change(
         members,
@@ -92,7 +94,9 @@ def add_member(commands: Commands) -> None:
         "--retain", action="store_true", help="demote the other voters to learners instead"
     )
     change.set_defaults(needs_all_members=True)  # for ProfileParser
-    _add_force(change)
+    for command in (promote, demote, change):
+        _add_force(command)
+        _add_if_index(command)
     update = _add_change(members, "update", "change the addresses of members", _update)
     update.add_argument(
         "members",
@@ -107,8 +111,7 @@ def add_member(commands: Commands) -> None:
         "leave a joint configuration that was entered with an explicit transition",
         _leave_joint,
     )
-    for command in (promote, demote, change, leave):
-        _add_if_index(command)
+    _add_if_index(leave)
     _add_change(
         members,
         "raise-feature-level",
@@ -201,7 +204,7 @@ async def _named(client: RaftServiceClient, text: str) -> str:
     """Add the machine names to the node ids in `text`, if a member answers."""
     if re.search(r"\bnode \d", text):
         with suppress(RaftifyError):
-            view = await client.get_cluster_view(timeout=_PROBE_TIMEOUT)
+            view = await client.get_cluster_view(timeout=_NAMES_TIMEOUT)
             return with_names(text, view.membership)
     return text
 
@@ -269,7 +272,7 @@ def _list(arguments: argparse.Namespace, _decoders: Decoders) -> None:
     async def ask() -> tuple[ClusterView, list[str]]:
         async with open_client(arguments) as client:
             view = await client.get_cluster_view()
-            async with open_poller(arguments, client.addresses(), _PROBE_TIMEOUT) as poller:
+            async with open_poller(arguments, client.addresses(), arguments.timeout) as poller:
                 await poller.status()
         # Unlike `status`, this command ignores members that only this machine cannot reach.
         reports = sorted(poller.observations.reports().items())

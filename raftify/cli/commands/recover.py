@@ -9,7 +9,7 @@ from pathlib import Path
 from typing import Final
 
 from raftify.cli.format import Decoders
-from raftify.cli.options import Commands, add_command
+from raftify.cli.options import Commands, add_command, with_port
 from raftify.cli.output import key_value_table, make_console, print_json, print_result
 from raftify.cli.repair.directory import LogSummary
 from raftify.errors import NotALogDirectory, Rejected
@@ -47,8 +47,8 @@ def add_recover(commands: Commands) -> None:
     recover.add_argument("path", type=Path, metavar="DATA_DIR", help="log directory of the node")
     recover.add_argument(
         "--address",
-        default="",
-        metavar="HOST:PORT",
+        type=with_port,
+        metavar="HOST[:PORT]",
         help="new address of the node (default: its previous one)",
     )
     recover.add_argument(

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import argparse
 import asyncio
+import faulthandler
 import os
 import signal
 import sys
@@ -135,6 +136,8 @@ def _serve(arguments: argparse.Namespace, _decoders: Decoders) -> None:
             "this data with `raftify-cli recover`; see docs/operations/recovery.md. It stopped "
             f"with CommittedLogConflict: {conflict.read_text('utf-8', 'replace')}"
         )
+    # Unlike `bug-report`, this works while the event loop is blocked.
+    faulthandler.register(signal.SIGUSR1, file=2)
     # First, because the module may configure logging.
     state = None if arguments.state is None else import_callable(arguments.state)
     configure_logs(level, as_json=as_json)

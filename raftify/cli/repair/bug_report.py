@@ -16,12 +16,15 @@ from raftify.cli.options import Commands, add_address, add_command, client_confi
 from raftify.cli.output import print_result, print_warning
 from raftify.errors import ConfigError, RaftifyError
 from raftify.raft.transport.outgoing.remote_node import GrpcRemoteNode
-from raftify.raft.wire.report import NodeReport
+from raftify.raft.wire.report import NodeReport, is_problem_of_node
 from raftify.version import VERSION
 
-#: The problems that raftify describes itself. The texts of a state machine can quote its data.
-_OWN_KINDS: Final = ("leader", "event loop", "disk", "storage quota")
+#: The texts of a state machine can quote its data.
 _OMITTED: Final = "(text omitted)"
+_BLOCKED: Final = (
+    "if its event loop is blocked, send SIGUSR1 to the process of `raftify-cli serve`, which then "
+    "logs its stacks. For another program, use `py-spy dump`: the signal would end it"
+)
 
 
 def add_bug_report(commands: Commands) -> None:
@@ -38,8 +41,7 @@ def add_bug_report(commands: Commands) -> None:
 
 def _without_user_data(report: NodeReport) -> NodeReport:
     problems = tuple(
-        p if p.kind in _OWN_KINDS or p.kind.startswith("node ") else replace(p, text=_OMITTED)
-        for p in report.problems
+        p if is_problem_of_node(p.kind) else replace(p, text=_OMITTED) for p in report.problems
     )
     return replace(report, problems=problems, failure=report.failure and _OMITTED, last_entries=())
 
@@ -49,8 +51,8 @@ async def _stacks(arguments: argparse.Namespace, address: str) -> list[str]:
     try:
         return (await node.read_stacks(timeout=arguments.timeout)).splitlines()
     except RaftifyError as error:
-        print_warning(f"the stacks of {address} are missing: {error}")
-        return [f"error: {error}"]
+        print_warning(f"the stacks of {address} are missing: {error}; {_BLOCKED}")
+        return [f"error: {error}", _BLOCKED]
     finally:
         await node.close()
 

@@ -26,6 +26,12 @@ _MAX_ITEMS: Final = 1024
 DEGRADED: Final = "degraded "
 
 
+def is_problem_of_node(kind: str) -> bool:
+    """Return True for the kinds of problems that the node describes, and no state machine."""
+    has_prefix = kind.startswith(("node ", DEGRADED, f"warning: {DEGRADED}"))
+    return has_prefix or kind in ("leader", "event loop", "disk", "storage quota")
+
+
 class RunningState(StrEnum):
     """The phases of a node, from `Raft.bootstrap` to the stop. The last two are final."""
 

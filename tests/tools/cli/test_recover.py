@@ -80,7 +80,7 @@ def test_the_address_can_change(tmp_path: Path, capsys: Capture) -> None:
     assert recover_json(capsys, tmp_path, "--address", "10.0.0.9:7171")["address"] == (
         "10.0.0.9:7171"
     )
-    assert main(["recover", str(tmp_path), "--yes", "--address", "10.0.0.9"]) == EXIT_USAGE
+    assert main(["recover", str(tmp_path), "--yes", "--address", "no/where"]) == EXIT_USAGE
     assert "host:port" in capsys.readouterr().err
 
 

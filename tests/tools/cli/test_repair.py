@@ -143,6 +143,30 @@ def test_a_number_that_is_an_id_and_another_name_is_rejected(run: Run, command: 
     assert (code, "2 can be 2 (node 1) at a:1 or b (node 2) at b:1" in output) == (1, True)
 
 
+@pytest.mark.usefixtures("run")
+def test_member_list_waits_as_long_as_its_timeout_for_problems() -> None:
+    async def inspect(*, timeout: float) -> NodeReport:
+        await asyncio.sleep(min(timeout, 8))
+        if timeout < 8:
+            raise PeerUnreachable("too slow")
+        return node(1, problems=[event("disk", 20, "slow disk")])["a:1"]
+
+    opened = AsyncMock()
+    client = opened.__aenter__.return_value
+    client.get_cluster_view.return_value, client.addresses = HEALTHY["a:1"], lambda: ["a:1"]
+    with (
+        patch("raftify.cli.commands.cluster.open_client", return_value=opened),
+        patch("raftify.monitoring.poller.connect", return_value=AsyncMock(inspect=inspect)),
+    ):
+        assert main(["member", "list", "a:1", "--timeout=10"]) == 1
+
+
+def test_recover_and_restore_use_the_default_port(run: Run) -> None:
+    Path("backup").write_bytes(sample())
+    assert "one:7171" in run("restore backup --data-dir data --address one", {})[1]
+    assert "two:7171" in run("recover data --yes --address two", {})[1]
+
+
 def test_a_host_without_its_port_is_not_a_missing_member(run: Run) -> None:
     members = MEMBERS | {"peers": PEERS | {2: {"address": "host:7171"}}}
     nodes = node(1, membership=members) | {"host:7171": node(2, membership=members)["b:1"]}
@@ -269,14 +293,23 @@ def test_a_bug_report_has_no_user_data(run: Run) -> None:
         return format_stacks()
 
     problems = [event("state machine", 1, "private"), event("disk", 1, "slow disk")]
-    nodes = node(1, events=[event("election", 5)]) | node(2, problems=problems, failure="private")
-    remote = AsyncMock(read_stacks=read_stacks)
-    with patch("raftify.cli.repair.bug_report.GrpcRemoteNode", return_value=remote):
-        assert run("bug-report a:1 file", nodes) == (0, "Saved file\n")
+    nodes = node(1, events=[event("election", 5)], health={"disk_seconds": 3}, degraded=[HANGING])
+    nodes |= node(2, problems=problems, failure="private")
+
+    def remote(address: str, *_: object, **__: object) -> AsyncMock:
+        silent = AsyncMock(side_effect=PeerUnreachable("silent"))
+        return AsyncMock(read_stacks=read_stacks if address in nodes else silent)
+
+    with patch("raftify.cli.repair.bug_report.GrpcRemoteNode", remote):
+        code, output = run("bug-report a:1 file", nodes)
+    assert (code, output.startswith("Saved file\nwarning: the stacks of c:1")) == (0, True)
     assert run("bug-report a:1 file", nodes)[0] == 2
     text = Path("file").read_text()
     assert ("private" in text, "slow disk" in text, "refused" in text) == (False, True, True)
     saved = json.loads(text)
     assert (len(saved["reports"]), saved["events"][0]["kind"]) == (2, "election")
+    (first,) = (each for each in saved["reports"] if each["node_id"] == 1)
+    assert (first["health"]["disk_seconds"], first["degraded"]) == (3, [HANGING])
+    assert "SIGUSR1" in saved["stacks"]["c:1"][-1]
     assert "thread MainThread:" in saved["stacks"]["a:1"]
     assert any(line.endswith(" _collect") for line in saved["stacks"]["a:1"])

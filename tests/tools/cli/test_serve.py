@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import logging
+import signal
 import subprocess
 import sys
 from datetime import datetime
@@ -43,6 +44,8 @@ async def test_a_start_a_stop_and_the_exit_codes(tmp_path: Path, cli: CliProcess
         RAFTIFY_TICK_INTERVAL="0.01",
     ) as server:  # fmt: skip
         assert "became leader" in await read_until(server, f"alpha (node 1) serves {BANK} at ")
+        server.send_signal(signal.SIGUSR1)
+        await read_until(server, " in _serve")
         async with Client(Bank, cluster=address) as client:
             assert await client.call(Bank.deposit, "ann", 5) == 5
         for arguments, expected, message in [

@@ -12,7 +12,7 @@ from raftify.raft.node.apply.runner import StateMachineRunner
 from raftify.raft.node.shared.context import NodeContext
 from raftify.raft.node.shared.degradation import STUCK_SECONDS
 from raftify.raft.peers import label_of
-from raftify.raft.wire.report import DEGRADED, RunningState
+from raftify.raft.wire.report import DEGRADED, RunningState, is_problem_of_node
 
 #: Seconds between two checks.
 _CHECK_INTERVAL: Final = 1.0
@@ -173,7 +173,11 @@ class HealthMonitor:
         return found
 
     def _problems_of_state(self) -> dict[str, str]:
-        found, machine = dict(self._runner.state_machine.problems), self._runner.persistent
+        found = {
+            f"program's {kind}" if is_problem_of_node(kind) else kind: text
+            for kind, text in self._runner.state_machine.problems.items()
+        }
+        machine = self._runner.persistent
         if machine is not None and (cause := machine.lack_of_space):
             found["state machine"] = f"no entry is applied until there is disk space: {cause}"
         elif damage := self._runner.damage:

@@ -199,3 +199,13 @@ async def test_the_log_names_the_machine_first(
     new = await cluster.leader()
     assert f"m{new.id} (node {new.id}) became leader at term " in caplog.text
     assert f"m{new.id} (node {new.id}) lost leader m{old.id} (node {old.id}) at" in caplog.text
+
+
+@simulated(1)
+async def test_a_program_cannot_report_in_the_name_of_the_node(cluster: SimulatedCluster) -> None:
+    """A bug report keeps the texts of the node, and `status` hides some of them."""
+    raft = (await cluster.leader()).raft
+    raft.state_machine().problems = dict.fromkeys(["disk", "leader", "node 1", "cache"], "private")
+    metrics = await raft.wait(5).until(lambda metrics: bool(metrics.problems))
+    kinds = {problem.kind for problem in metrics.problems}
+    assert kinds == {"program's disk", "program's leader", "program's node 1", "cache"}
