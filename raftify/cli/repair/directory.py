@@ -26,18 +26,18 @@ from raftify.raft.storage.records.directory import (
 )
 
 
-class Member(NamedTuple):
+class LoggedMember(NamedTuple):
     node_id: int
     name: str
     address: str
 
 
-def _members(membership: Membership, ids: Sequence[int]) -> list[Member]:
+def _members(membership: Membership, ids: Sequence[int]) -> list[LoggedMember]:
     peers = membership.peers
-    return [Member(i, peers[i].machine_name, str(peers[i].address)) for i in ids]
+    return [LoggedMember(i, peers[i].machine_name, str(peers[i].address)) for i in ids]
 
 
-def voter_sets(membership: Membership) -> list[list[Member]]:
+def voter_sets(membership: Membership) -> list[list[LoggedMember]]:
     """Return the sets that need a majority: the voters, and the outgoing ones if there are any."""
     conf = membership.conf_state
     return [_members(membership, ids) for ids in (conf.voters, conf.voters_outgoing) if ids]
@@ -59,8 +59,8 @@ class LogSummary:
     node_id: int = 0
     cluster_uid: str = ""
     is_running: bool = False
-    voters: Sequence[Sequence[Member]] = ()
-    learners: Sequence[Member] = ()
+    voters: Sequence[Sequence[LoggedMember]] = ()
+    learners: Sequence[LoggedMember] = ()
 
     @classmethod
     def of(cls, path: Path) -> LogSummary:
@@ -91,7 +91,9 @@ class LogSummary:
             numbers = (int(values[key]) for key in ("term", "index", "node_term", "node_id"))
             term, index, node_term, node_id = numbers
             sets = (*values["voters"], values["learners"])
-            *voters, learners = ([Member(int(i), str(n), str(a)) for i, n, a in s] for s in sets)
+            *voters, learners = (
+                [LoggedMember(int(i), str(n), str(a)) for i, n, a in s] for s in sets
+            )
             uid, is_running = str(values["cluster_uid"]), values["is_running"] is not False
         except (ValueError, TypeError, KeyError):
             raise Rejected(

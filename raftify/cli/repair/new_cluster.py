@@ -13,7 +13,7 @@ from pathlib import Path
 from raftify.cli.format import Decoders
 from raftify.cli.options import Commands, add_address, add_command, log_index, open_poller
 from raftify.cli.output import ProgressReport, print_result, print_warning
-from raftify.cli.repair.directory import LogSummary, Member, voter_sets
+from raftify.cli.repair.directory import LoggedMember, LogSummary, voter_sets
 from raftify.errors import ConfigError, Rejected
 from raftify.raft.peers import fingerprint
 from raftify.raft.storage.history.backup_file import read_backup
@@ -104,7 +104,7 @@ def _ask(arguments: argparse.Namespace, others: Iterable[str] = ()) -> list[Node
     return asyncio.run(ask())
 
 
-def _is_named(voter: Member, names: Iterable[str]) -> bool:
+def _is_named(voter: LoggedMember, names: Iterable[str]) -> bool:
     return not {voter.name, voter.address, voter.address.rpartition(":")[0]}.isdisjoint(names)
 
 
@@ -124,7 +124,7 @@ def _check_no_leader(logs: Logs, reports: Sequence[NodeReport]) -> None:
         )
 
 
-def _check_lost(logs: Logs, lost: Sequence[str], others: Iterable[Member] = ()) -> None:
+def _check_lost(logs: Logs, lost: Sequence[str], others: Iterable[LoggedMember] = ()) -> None:
     """Raise Rejected unless the operator has named `others`, and the machines without data."""
     unknown = {name for name, log in logs.items() if not log.index and name not in lost}
     unknown |= {member.name for member in others if not _is_named(member, [*lost, *unknown])}
@@ -199,7 +199,10 @@ def _read_history(path: Path) -> list[LogSummary]:
 
 
 def _check_majority_is_known(
-    sets: Sequence[Sequence[Member]], logs: Logs, reports: Sequence[NodeReport], lost: Sequence[str]
+    sets: Sequence[Sequence[LoggedMember]],
+    logs: Logs,
+    reports: Sequence[NodeReport],
+    lost: Sequence[str],
 ) -> None:
     """Raise Rejected if the voters without a log and a report could have elected a leader."""
     known = {log.node_id for log in logs.values()}

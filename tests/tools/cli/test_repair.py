@@ -14,7 +14,7 @@ from unittest.mock import AsyncMock, patch
 import pytest
 
 from raftify.cli.main import main
-from raftify.cli.repair.directory import LogSummary, Member
+from raftify.cli.repair.directory import LoggedMember, LogSummary
 from raftify.concurrency.stacks import format_stacks
 from raftify.errors import PeerUnreachable
 from raftify.raft.peers import fingerprint
@@ -27,7 +27,7 @@ Nodes = dict[str, NodeReport]
 Run = Callable[..., tuple[int, str]]
 PEERS = {i: {"address": f"{name}:1", "name": name} for i, name in enumerate("abc", 1)}
 MEMBERS = {"index": 7, "voters": [1, 2, 3], "peers": PEERS}
-VOTERS = [Member(i, name, f"{name}:1") for i, name in enumerate("abc", 1)]
+VOTERS = [LoggedMember(i, name, f"{name}:1") for i, name in enumerate("abc", 1)]
 EMPTY = LogSummary()
 HANGING, STUCK = (event(kind, 3) | {"number": 3} for kind in ("disk", "state machine"))
 
@@ -175,7 +175,7 @@ def test_a_host_without_its_port_is_not_a_missing_member(run: Run) -> None:
 
 
 def test_the_survivor_has_the_highest_term_and_then_the_highest_index(run: Run) -> None:
-    five = [[*VOTERS, Member(4, "d", "d:1"), Member(5, "e:1", "e:1")]]
+    five = [[*VOTERS, LoggedMember(4, "d", "d:1"), LoggedMember(5, "e:1", "e:1")]]
     a, command = log(1, node_term=8, voters=five), "survivor a:1 LOGS --lost c d e"
     assert run(command, {}, a=a, b=log(2, term=3, index=5, voters=five)) == (0, "b\n")
     assert run(command, {}, b=log(2, index=8, voters=five), a=a, c=EMPTY) == (0, "a\n")
@@ -192,8 +192,8 @@ def test_the_survivor_has_the_highest_term_and_then_the_highest_index(run: Run) 
         ({}, {"a": log(1), "b": log(2)}, "a majority has its data"),
         ({}, {"a": EMPTY, "b": log(2)}, "no log of a,"),
         ({}, {"a": log(1), "d": EMPTY}, "no log of d,"),
-        ({}, {"a": log(1, learners=[Member(4, "d", "d:1")])}, "no log of d,"),
-        ({}, {"a": log(1, learners=[Member(4, "d", "d:1")]), "d": log(4, index=8)}, ""),
+        ({}, {"a": log(1, learners=[LoggedMember(4, "d", "d:1")])}, "no log of d,"),
+        ({}, {"a": log(1, learners=[LoggedMember(4, "d", "d:1")]), "d": log(4, index=8)}, ""),
         ({}, {"a": EMPTY}, "no machine has data"),
         ({}, {"a": log(1), "b": log(2, cluster_uid="new")}, "different clusters"),
     ],
