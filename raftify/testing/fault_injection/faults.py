@@ -271,11 +271,14 @@ async def _wait_for_crash(context: RunContext, node: SimulatedNode, start_count:
 
 
 async def slow_disk(context: RunContext, random: Random) -> None:
-    """Slow down the disk writes of a node."""
-    node = _pick_node(context, random)
-    node.disk_latency = random.choice([0.01, 0.1, 0.5])
+    """Slow down the disk writes of a node, or sometimes of all nodes."""
+    nodes = context.cluster.running() if random.random() < 0.2 else [_pick_node(context, random)]
+    seconds = random.choice([0.01, 0.1, 0.5, 2.0])
+    for node in nodes:
+        node.disk_latency = seconds
     await sleep_until_end(context, random.uniform(1, 6))
-    node.disk_latency = 0.001
+    for node in nodes:
+        node.disk_latency = 0.001
 
 
 async def stalled_disk(context: RunContext, random: Random) -> None:

@@ -17,6 +17,7 @@ from raftify.raft.node.loop.conf_applier import ConfChangeApplier
 from raftify.raft.node.loop.log_writer import LogWriter, WriteBehindLog
 from raftify.raft.node.loop.proposals import RequestQueue
 from raftify.raft.node.loop.quota import REPORTS, StorageQuota
+from raftify.raft.node.loop.slow_disks import SlowDisks
 from raftify.raft.node.shared.context import NodeContext
 from raftify.raft.peers import Membership, label_of
 from raftify.raft.storage.interface import WriteBatch
@@ -85,6 +86,7 @@ class RaftLoop:
         self._quota = quota
         self._pacer = pacer
         self._broadcaster = broadcaster
+        self._slow_disks = SlowDisks(context, writer)
         self._raw = context.raw
         self._config = context.config
         self._state = context.state
@@ -183,7 +185,7 @@ class RaftLoop:
         # so the core reads them again at every tick. Without such entries the call has no effect.
         self._raw.on_entries_fetched()
         enabled = self._state.runtime_config
-        if enabled.tick:
+        if enabled.tick and not self._slow_disks.skips_tick(self._leader_term):
             elect = enabled.elect and not self._state.rival_uid
             self._raw.tick(heartbeat=enabled.heartbeat, elect=elect)
 
@@ -285,6 +287,7 @@ class RaftLoop:
             _InFlightReady(ready.number, ready.persisted_messages, snapshot, membership)
         )
         self._quota.on_ready(ready.number, ready.persisted_messages)
+        self._slow_disks.on_ready(ready)
         self._log.add_in_flight(ready.number, snapshot, ready.entries)
         self._writer.submit(
             ready.number,
@@ -329,6 +332,7 @@ class RaftLoop:
             return
         self._log.remove_in_flight(number)
         self._raw.on_persist_ready(number)
+        self._slow_disks.on_persisted(number)
         while self._in_flight and self._in_flight[0].number <= number:
             _, messages, snapshot, membership = self._in_flight.popleft()
             if membership is not None:

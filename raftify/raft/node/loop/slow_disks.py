@@ -1,0 +1,104 @@
+"""SlowDisks: keeps and elects a leader while a flush takes longer than the election timeout."""
+
+from __future__ import annotations
+
+import asyncio
+from dataclasses import replace
+from typing import Final
+
+from raftify.core.ready import Ready
+from raftify.core.types import INVALID_INDEX, Message, MessageType, Role
+from raftify.raft.node.loop.log_writer import LogWriter
+from raftify.raft.node.shared.context import NodeContext
+
+#: Flushes before a voter responds: the one that is in progress, and that of its vote.
+_FLUSHES_PER_VOTE: Final = 2
+
+
+class SlowDisks:
+    """Keeps the time of flushes out of the timeouts of the core. Only RaftLoop calls this class.
+
+    The core holds back all messages of a follower or candidate until its earlier writes are
+    durable. With slow disks, each leader would fail its quorum check, and each election would time
+    out. A write that exceeds `Config.disk_stall_timeout` is not slow: its disk has failed.
+    """
+
+    def __init__(self, context: NodeContext, writer: LogWriter) -> None:
+        self._context = context
+        self._raw = context.raw
+        self._config = context.config
+        self._writer = writer
+        self._term_and_vote = (context.raw.term, context.raw.vote)
+        #: The Ready that writes them, or 0 if they are durable. The start and the duration of that.
+        self._vote_number, self._vote_start, self._vote_seconds = 0, 0.0, 0.0
+        self._ticks_to_skip = 0.0
+        self._last_leader_id = 0
+
+    def on_ready(self, ready: Ready) -> None:
+        """Record a change of the term or the vote. Respond to heartbeats during a slow write."""
+        if ready.hs is not None and (ready.hs.term, ready.hs.vote) != self._term_and_vote:
+            self._term_and_vote = (ready.hs.term, ready.hs.vote)
+            self._vote_number, self._vote_start = ready.number, asyncio.get_running_loop().time()
+        if ready.persisted_messages and not self._vote_number:
+            seconds = self._writer.stalled_for(asyncio.get_running_loop().time())
+            if self._config.tick_interval < seconds < self._config.disk_stall_timeout:
+                self._respond_early(ready.persisted_messages)
+
+    def _respond_early(self, messages: list[Message]) -> None:
+        """Send copies of the heartbeat responses that confirm only the term, which is durable.
+
+        That is sufficient for the quorum check and for reads (thesis section 6.4). The copies have
+        no commit index (see `cap_reported_commit`), and ask for no appends, which would fill the
+        memory. The originals follow after the write.
+        """
+        copies = [
+            replace(message, commit=INVALID_INDEX, pause_appends=True)
+            for message in messages
+            if message.msg_type is MessageType.HEARTBEAT_RESPONSE
+        ]
+        if copies:
+            self._context.transport.send(copies)
+
+    def on_persisted(self, number: int) -> None:
+        """Record that the Readies up to `number` are durable."""
+        if 0 < self._vote_number <= number:
+            self._vote_number = 0
+            self._vote_seconds = asyncio.get_running_loop().time() - self._vote_start
+
+    def skips_tick(self, leader_term: int) -> bool:
+        """Return True if the core must not count this tick, because an election waits for disks.
+
+        The timer stops while this node writes its vote. Then it runs more slowly, so that the
+        random part of the timeout grows, too. Otherwise votes could be split again and again.
+
+        Args:
+            leader_term: the last term in which this node has known a leader.
+        """
+        raw = self._raw
+        self._last_leader_id = raw.leader_id or self._last_leader_id
+        if raw.leader_id or raw.term == leader_term or raw.role is Role.PRE_CANDIDATE:
+            self._ticks_to_skip = 0.0
+            return False
+        if self._vote_number:
+            return True
+        if self._ticks_to_skip >= 1:
+            self._ticks_to_skip -= 1
+            return True
+        if raw.vote:
+            flush = max(self._vote_seconds, self._flush_of_quorum())
+            flush = min(flush, self._config.disk_stall_timeout)
+            self._ticks_to_skip += _FLUSHES_PER_VOTE * flush / self._config.election_timeout
+        return False
+
+    def _flush_of_quorum(self) -> float:
+        """Return the seconds in which the fastest quorum flushes; 0 if no quorum sends probes.
+
+        The former leader counts last, because it has probably failed after its last probe.
+        """
+        times = {i: health.disk_seconds or 0 for i, health in self._context.health.members.items()}
+        quorum = []
+        for node_id in sorted(times, key=lambda i: (i == self._last_leader_id, times[i])):
+            quorum.append(node_id)
+            if self._raw.has_quorum(quorum):
+                return max(times[i] for i in quorum)
+        return 0.0

@@ -1,0 +1,91 @@
+"""Clusters in which a flush takes longer than the election timeout, in virtual time (issue 32)."""
+
+from __future__ import annotations
+
+import asyncio
+from dataclasses import replace
+
+import pytest
+
+from raftify.testing.simulation import SimulatedCluster
+from tests.support.lifecycle import Journal, add_machines, set_known, start, voters, with_machines
+from tests.support.simulation import FEW_HEARTBEATS, follower, simulated
+
+
+@pytest.mark.parametrize("seconds", [0.5, 2, 3])
+@simulated(raft_config=FEW_HEARTBEATS)
+async def test_the_leader_stays_and_calls_succeed(
+    cluster: SimulatedCluster, seconds: float
+) -> None:
+    leader, other = await cluster.leader(), await follower(cluster)
+    await cluster.wait_applied()
+    term = leader.runtime.state.term
+    for node in cluster.running():
+        node.disk_latency = seconds
+    async with cluster.client() as client:
+        assert await client.session().propose(b"a") == b"a:1"
+        writing = asyncio.create_task(other.raft.propose(b"b"))
+        await asyncio.sleep(0.1)
+        await client.read_index(timeout=0.7)  # it does not wait for the write
+        assert await writing == b"b:1"
+    assert {node.runtime.state.term for node in cluster.running()} == {term}
+    assert leader.leads
+
+
+@pytest.mark.parametrize(("seconds", "pre_vote"), [(2, True), (3, True), (2, False)])
+@simulated(0)
+async def test_a_crashed_leader_is_replaced(
+    cluster: SimulatedCluster, seconds: float, pre_vote: bool
+) -> None:
+    cluster.config = replace(cluster.config, raft_config=replace(FEW_HEARTBEATS, pre_vote=pre_vote))
+    leader, *others = await cluster.start(3, first_leader=1)
+    await cluster.wait_applied()
+    for node in others:
+        node.disk_latency = seconds
+    term = leader.runtime.state.term
+    leader.crash()
+    assert await others[0].raft.propose(b"a", timeout=20 if pre_vote else 60) == b"a:1"
+    if pre_vote:
+        assert others[0].runtime.state.term == term + 1
+
+
+@simulated(raft_config=FEW_HEARTBEATS)
+async def test_a_fast_candidate_waits_for_a_slow_voter(cluster: SimulatedCluster) -> None:
+    leader, fast, slow = cluster.running()
+    await cluster.wait_applied()
+    slow.disk_latency = 3.0
+    slow.raft.runtime_config.elect = False
+    for entry in (b"a", b"b"):
+        await slow.raft.propose(entry)
+    term = leader.runtime.state.term
+    leader.crash()
+    assert await fast.raft.propose(b"c", timeout=20) == b"c:1"
+    assert fast.runtime.state.term == term + 1
+
+
+@with_machines()
+async def test_a_cluster_is_created_and_joined(cluster: SimulatedCluster[Journal]) -> None:
+    *founders, late = machines = add_machines(cluster, "ABCD", known="ABC")
+    for machine in machines:
+        machine.disk_latency = 2.0
+    await start(*founders, timeout=30)
+    set_known([late], machines)
+    await start(late, timeout=40)
+    assert len(voters(late)) == 4
+
+
+@simulated(raft_config=FEW_HEARTBEATS, disk_stall_timeout=2.0)
+async def test_a_follower_with_a_stalled_disk_becomes_inactive(cluster: SimulatedCluster) -> None:
+    """Until then, its responses to heartbeats do not make the leader send further entries."""
+    leader, stalled = await cluster.leader(), await follower(cluster)
+    await cluster.wait_applied()
+    stalled.stall()
+    await leader.raft.propose(b"a")
+    leader.runtime.context.raw.adjust_max_inflight_msgs(stalled.id, 1)
+    await leader.raft.propose(b"b")
+    await asyncio.sleep(1.8)
+    assert (leader.last_contact_seconds(stalled.id) or 0) < 0.5
+    assert stalled.raft.metrics().last_index == leader.raft.metrics().last_index - 1
+    await asyncio.sleep(1.5)
+    assert (leader.last_contact_seconds(stalled.id) or 0) > 1
+    stalled.unstall()
