@@ -36,6 +36,15 @@ _CAN_BE_ZERO: Final = frozenset(
 )
 #: Settings that are stored as absolute paths.
 _PATHS: Final = frozenset(["log_dir", "compacted_log_dir", "bootstrap_from_snapshot"])
+#: Options of the core that a node cannot use, with the reason.
+_ONLY_FOR_CORE: Final = {
+    "applied": "the node finds the applied index itself",
+    "disable_proposal_forwarding": "a node always forwards calls; `propose(term=...)` prevents it",
+    "max_apply_unpersisted_log_limit": (
+        "a node applies only entries that are on its disk. A leader with a slow disk transfers its "
+        "leadership automatically"
+    ),
+}
 _SECRET_KEYS: Final = ("secret", "secret_file")
 _MAX: Final = (1 << 63) - 1
 _ERROR_PREFIX: Final = "invalid configuration: "
@@ -56,7 +65,7 @@ class Config:
 
     Attributes:
         raft_config: options of the Raft algorithm, such as `election_tick`, `pre_vote` and
-            `read_only_option`.
+            `read_only_option`. Those that only `RawNode` can use are rejected.
         cluster_id: name of the cluster, the same on all nodes. Nodes with different names reject
             each other. Set it if several clusters run in one network.
         initial_peers: all initial members, including this node, to create a cluster without
@@ -385,7 +394,11 @@ class Config:
         settings: object = self.raft_config
         if not isinstance(settings, RaftConfig):
             return [f"raft_config must be a RaftConfig, not {settings!r}"]
-        problems = []
+        problems = [
+            f"raft_config: {name} has no effect in a node, so remove it: {reason}"
+            for name, reason in _ONLY_FOR_CORE.items()
+            if getattr(settings, name)
+        ]
         try:
             # `Raft.bootstrap` sets the id and the applied index later.
             replace(settings, id=1, applied=0).validate()

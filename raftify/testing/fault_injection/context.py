@@ -137,9 +137,7 @@ def draw_node_config(random: Random, run_config: RunConfig) -> Config:
         skip_bcast_commit=random.random() < 0.3,
         batch_append=random.random() < 0.3,
         priority=pick([0, 0, 0, 1, 5]),
-        max_apply_unpersisted_log_limit=pick([0, 0, 0, 100]),
         max_waiting_reads=pick([1, 4096]),
-        disable_proposal_forwarding=random.random() < 0.2,
     )
     return Config(
         raft_config=raft,

@@ -150,6 +150,9 @@ def test_all_problems_are_reported_together(tmp_path: Path) -> None:
         ("lmdb_map_size = true", "lmdb_map_size must be a whole number, not True"),
         ("tick_interval = [1]", "tick_interval must be a number"),
         ("[raft_config]\nelection_tick = 1", "election_tick must be greater than heartbeat_tick"),
+        ("[raft_config]\nmax_apply_unpersisted_log_limit = 9", "no effect.*transfers its leader"),
+        ("[raft_config]\ndisable_proposal_forwarding = true", "forwarding has no effect"),
+        ("[raft_config]\napplied = 5", "applied has no effect"),
         ("a = ", "is not valid TOML"),
     ],
 )

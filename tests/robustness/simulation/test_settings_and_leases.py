@@ -43,7 +43,7 @@ def test_random_settings_are_valid_and_cover_all_options() -> None:
         for seed in range(60)
     ]
     rafts = [config.raft_config for config in configs]
-    assert {raft.disable_proposal_forwarding for raft in rafts} == {True, False}
+    assert {raft.batch_append for raft in rafts} == {True, False}
     assert len({raft.election_tick for raft in rafts}) == 3
     assert {bool(raft.min_election_tick) for raft in rafts} == {True, False}
     assert {bool(raft.max_election_tick) for raft in rafts} == {True, False}

@@ -90,7 +90,6 @@ class RaftLoop:
         self._raw = context.raw
         self._config = context.config
         self._state = context.state
-        self._storage = context.storage
         self._queue = context.queue
         self._not_leader = context.loop_executor.not_leader
         self._transport = context.transport
@@ -318,12 +317,7 @@ class RaftLoop:
         # when the membership contains it (decision 2).
         self._state.conf_applied_index = max(self._state.conf_applied_index, index)
         self._raw.advance_apply_to(index)
-        self._advance_applier()
-
-    def _advance_applier(self) -> None:
-        # With `max_apply_unpersisted_log_limit`, entries may be committed before they are durable
-        # on this node.
-        self._applier.advance_to(min(self._state.conf_applied_index, self._storage.last_index()))
+        self._applier.advance_to(self._state.conf_applied_index)
 
     def _process_persisted(self) -> None:
         """Complete the Readies that are durable now."""
@@ -342,7 +336,6 @@ class RaftLoop:
                 self._advance_applied(snapshot.metadata.index)
             if messages:
                 self._transport.send(messages)
-        self._advance_applier()
 
     # -- changes of the published state -----------------------------------------------------
 

@@ -76,9 +76,10 @@ def prepare_store(
         StorageIdentityMismatch: the storage belongs to another node or cluster.
         StorageCopied: the storage was copied or restored from a backup.
         ConfigError: `initial_peers` does not contain this node at this address, or
-            `bootstrap_from_snapshot` is set and the storage has a log.
+            `bootstrap_from_snapshot` is set and the storage has a log, or a setting has no effect.
         StorageError: the storage or the log archive cannot be opened.
     """
+    _check_settings_have_effect(storage, node_id, config)
     _check_not_copied(storage)
     owner = storage.identity()
     if owner is not None:
@@ -106,6 +107,22 @@ def prepare_store(
     if config.archive_compacted_logs:
         # Report a problem now instead of at the first compaction, possibly weeks later.
         open_archive(config, storage)
+
+
+def _check_settings_have_effect(storage: StableStorage, node_id: int, config: Config) -> None:
+    if config.raft_config.id not in (INVALID_ID, node_id):
+        raise ConfigError(
+            "raft_config.id has no effect, so remove it: a node has the id that was passed to "
+            "Raft.bootstrap, or that its cluster has assigned"
+        )
+    if not isinstance(storage, RecordStorage):
+        return
+    for name in ("lmdb_map_size", "entry_cache_bytes"):
+        if getattr(config, name) not in (getattr(Config, name), getattr(storage.config, name)):
+            raise ConfigError(
+                f"{name} has no effect, because the storage was opened without it: pass the same "
+                f"Config to {type(storage).__name__}.create"
+            )
 
 
 def _has_no_log_and_no_vote(storage: StableStorage) -> bool:
@@ -139,6 +156,8 @@ def open_backend(name: str, path: Path, config: Config | None = None) -> RecordS
         return LmdbStorage.create(path, config)
     if name != "rocksdb":
         raise ConfigError(f"backend must be 'lmdb' or 'rocksdb', not {name!r:.60}")
+    if config is not None and config.lmdb_map_size != Config.lmdb_map_size:
+        raise ConfigError("lmdb_map_size has no effect with RocksDB, which can use the whole disk")
     try:
         from raftify.raft.storage.rocksdb import RocksDbStorage  # noqa: PLC0415 - optional extra
     except ImportError as error:

@@ -98,6 +98,7 @@ class RecordStorage(StableStorage):
         self._files = directory.files
         self._file_identity = directory.file_identity
         self._logger = logger
+        self.config = config
         self._cache_bytes = config.entry_cache_bytes
         self._reserve_bytes = config.storage_reserve_bytes
         self._write_lock = threading.Lock()

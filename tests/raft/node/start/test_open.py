@@ -9,7 +9,7 @@ from typing import Any
 
 import pytest
 
-from raftify import Config, Peers, Raft
+from raftify import Config, LmdbStorage, Peers, Raft, RaftConfig
 from raftify.concurrency.tasks import InterruptedBlock
 from raftify.errors import (
     ConfigError,
@@ -46,6 +46,7 @@ VALID: dict[str, Any] = {"address": "127.0.0.1:7171", "cluster": ["127.0.0.1:717
         ({"config": {}}, "config must be a Config"),
         ({"config": Config(initial_peers=Peers({1: "a:1"}))}, "initial_peers has no effect"),
         ({"config": Config(log_dir="elsewhere")}, "log_dir has no effect"),
+        ({"config": Config(lmdb_map_size=1 << 30), "backend": "rocksdb"}, "size has no effect"),
     ],
 )
 async def test_invalid_arguments(wrong: dict[str, Any], message: str, tmp_path: Path) -> None:
@@ -55,6 +56,15 @@ async def test_invalid_arguments(wrong: dict[str, Any], message: str, tmp_path: 
         async with Raft.open(Tally(), **{**VALID, "data_dir": data_dir, **wrong}):
             raise AssertionError("the node was started")
     assert not data_dir.exists()
+
+
+@pytest.mark.parametrize(
+    "setting",
+    [{"lmdb_map_size": 1 << 30}, {"entry_cache_bytes": 0}, {"raft_config": RaftConfig(id=2)}],
+)
+def test_bootstrap_rejects_settings_without_effect(setting: dict[str, Any], tmp_path: Path) -> None:
+    with pytest.raises(ConfigError, match=f"{next(iter(setting))}.* has no effect"):
+        Raft.bootstrap(1, "127.0.0.1:1", LmdbStorage.create(tmp_path), Tally(), Config(**setting))
 
 
 async def test_the_state_machine_is_checked(tmp_path: Path) -> None:
