@@ -78,7 +78,8 @@ class Peer:
             is in `Membership.conf_state`.
         name: identifies the machine when its address or its disk changes. If it is empty, the
             current address is the name; see `machine_name`.
-        is_joining: True for a learner that the leader promotes when it has caught up.
+        is_joining: True for a learner that the leader promotes when it has caught up. If its
+            `initial_role` is `LEARNER`, the leader only resets this value.
         peer_address: `host:port` of a separate port for the members; empty if there is none.
     """
 
@@ -90,6 +91,10 @@ class Peer:
     name: str = ""
     is_joining: bool = False
     peer_address: str = ""
+
+    def _joined(self) -> Peer:
+        """Return this peer without the values that matter only until it is a complete member."""
+        return replace(self, is_joining=False, initial_role=InitialRole.VOTER)
 
     @property
     def machine_name(self) -> str:
@@ -228,7 +233,7 @@ class Membership:
             conf_state=ConfState(voters=voters, learners=learners),
             # The log and the snapshots do not contain initial roles. If they stayed here, the
             # membership would differ between a running node and one that has restarted.
-            peers={i: replace(peer, initial_role=InitialRole.VOTER) for i, peer in peers.items()},
+            peers={i: peer._joined() for i, peer in peers.items()},
             max_id=max(peers, default=0),
             cluster_uid=cluster_uid,
             feature_level=MAX_FEATURE_LEVEL,
@@ -294,7 +299,7 @@ class Membership:
         peers = dict(self.peers)
         peers.update((peer.node_id, peer) for peer in added)
         peers = {
-            i: replace(peer, is_joining=peer.is_joining and i not in voters)
+            i: peer if peer.is_joining and i not in voters else peer._joined()
             for i, peer in sorted(peers.items())
             if i in members
         }

@@ -294,7 +294,7 @@ class Raft(MembershipChanges, ServiceCalls, Generic[Machine_co]):
     async def ready(self, *, timeout: float | None = None) -> None:
         """Wait until this node belongs to a cluster with a leader and has caught up.
 
-        A node that joins is a voter then.
+        A node that joins is a voter then, unless it has `Config.learner`.
 
         Args:
             timeout: seconds; by default `Config.snapshot_timeout`.

@@ -71,6 +71,8 @@ class Config:
         initial_peers: all initial members, including this node, to create a cluster without
             joining. The value must be the same on all nodes, because it determines the first
             membership. It is used only if the log is empty.
+        learner: a node of `Raft.open` enters its cluster as a learner and stays one: it has all
+            data, but no vote. It creates no cluster. An operator can promote it.
         secret: created by `raftify-cli secret`. It encrypts and authenticates all connections, and
             each program that has it has all rights. With a list, all are accepted and the first is
             used, so that the secret can be changed without downtime. If `secret`, `tls` and
@@ -173,6 +175,7 @@ class Config:
     raft_config: RaftConfig = field(default_factory=RaftConfig)
     cluster_id: str = "default"
     initial_peers: Peers | None = None
+    learner: bool = False
     secret: Secrets | None = field(default=None, repr=False)
     tls: TlsConfig | None = None
     insecure: bool = False
@@ -386,7 +389,7 @@ class Config:
         ]
         return problems + [
             f"{name} must be True or False, not {value!r:.20}"
-            for name in ("archive_compacted_logs", "insecure")
+            for name in ("archive_compacted_logs", "insecure", "learner")
             if not isinstance(value := getattr(self, name), bool)
         ]
 

@@ -70,6 +70,7 @@ from raftify.raft.node.status.probes import HealthProbes
 from raftify.raft.node.status.problems import HealthMonitor
 from raftify.raft.node.status.readiness import Readiness
 from raftify.raft.node.status.report import NodeTimeline, last_entries, node_report
+from raftify.raft.peers import InitialRole
 from raftify.raft.state_machine import Machine_co
 from raftify.raft.storage.interface import StableStorage, WriteBatch
 from raftify.raft.transport.interface import RemoteNode, Transport
@@ -132,6 +133,7 @@ class RaftNode(Generic[Machine_co]):
             raise ConfigError("the storage was not initialized")
         state = NodeState(identity, address, self.storage.membership(), cluster.name)
         state.state_machine, state.peer_address = self.state_machine, cluster.peer_address
+        state.initial_role = InitialRole.LEARNER if self.config.learner else InitialRole.VOTER
         state.program_version = self.state_machine.program_version
         return state
 

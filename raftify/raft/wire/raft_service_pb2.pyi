@@ -104,7 +104,7 @@ class SnapshotDescriptor(_message.Message):
     def __init__(self, file_id: _Optional[str] = ..., size_bytes: _Optional[int] = ..., crc32: _Optional[int] = ..., membership: _Optional[_Union[Membership, _Mapping]] = ..., pause_ms: _Optional[int] = ...) -> None: ...
 
 class Peer(_message.Message):
-    __slots__ = ("node_id", "address", "store_id", "metadata", "name", "is_joining", "peer_address")
+    __slots__ = ("node_id", "address", "store_id", "metadata", "name", "is_joining", "peer_address", "stays_learner")
     NODE_ID_FIELD_NUMBER: _ClassVar[int]
     ADDRESS_FIELD_NUMBER: _ClassVar[int]
     STORE_ID_FIELD_NUMBER: _ClassVar[int]
@@ -112,6 +112,7 @@ class Peer(_message.Message):
     NAME_FIELD_NUMBER: _ClassVar[int]
     IS_JOINING_FIELD_NUMBER: _ClassVar[int]
     PEER_ADDRESS_FIELD_NUMBER: _ClassVar[int]
+    STAYS_LEARNER_FIELD_NUMBER: _ClassVar[int]
     node_id: int
     address: str
     store_id: str
@@ -119,7 +120,8 @@ class Peer(_message.Message):
     name: str
     is_joining: bool
     peer_address: str
-    def __init__(self, node_id: _Optional[int] = ..., address: _Optional[str] = ..., store_id: _Optional[str] = ..., metadata: _Optional[bytes] = ..., name: _Optional[str] = ..., is_joining: bool = ..., peer_address: _Optional[str] = ...) -> None: ...
+    stays_learner: bool
+    def __init__(self, node_id: _Optional[int] = ..., address: _Optional[str] = ..., store_id: _Optional[str] = ..., metadata: _Optional[bytes] = ..., name: _Optional[str] = ..., is_joining: bool = ..., peer_address: _Optional[str] = ..., stays_learner: bool = ...) -> None: ...
 
 class Reservation(_message.Message):
     __slots__ = ("identity", "node_id")

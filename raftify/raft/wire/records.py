@@ -222,6 +222,7 @@ def peer_to_wire(peer: Peer) -> pb.Peer:
         name=peer.name,
         is_joining=peer.is_joining,
         peer_address=peer.peer_address,
+        stays_learner=peer.initial_role is InitialRole.LEARNER,
     )
 
 
@@ -234,6 +235,7 @@ def peer_from_wire(wire: pb.Peer) -> Peer:
         name=wire.name,
         is_joining=wire.is_joining,
         peer_address=wire.peer_address,
+        initial_role=InitialRole.LEARNER if wire.stays_learner else InitialRole.VOTER,
     )
 
 

@@ -14,6 +14,7 @@ from raftify.raft.node.shared.state import PeerActivity
 from raftify.raft.peers import (
     MAX_FEATURE_LEVEL,
     MIN_FEATURE_LEVEL,
+    InitialRole,
     Membership,
     Peer,
     check_node_id,
@@ -171,7 +172,11 @@ def learners_first(change: ConfChangeV2, membership: Membership) -> ConfChangeV2
             not membership.is_member(single.node_id) or membership.peers[single.node_id].is_joining
         )
     }
-    peers = [replace(p, is_joining=is_joining) for p in added_peers(change) if p.node_id in new]
+    peers = [
+        replace(peer, is_joining=is_joining, initial_role=InitialRole.VOTER)
+        for peer in added_peers(change)
+        if peer.node_id in new
+    ]
     singles = (ConfChangeSingle(ConfChangeType.ADD_LEARNER_NODE, i) for i in sorted(new))
     return ConfChangeV2(changes=tuple(singles), context=encode_peers(peers)) if new else None
 

@@ -4,13 +4,15 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Sequence
+from dataclasses import replace
 from typing import Final
 
 from raftify.core.types import ConfChangeSingle, ConfChangeType, ConfChangeV2
 from raftify.errors import RaftifyError
 from raftify.raft.node.membership.changes import MembershipService
 from raftify.raft.node.shared.context import NodeContext
-from raftify.raft.peers import Peer, label_of, node_label
+from raftify.raft.peers import InitialRole, Peer, label_of, node_label
+from raftify.raft.wire.records import encode_peers
 
 #: Seconds after which a change that was rejected is repeated.
 _RETRY_DELAY: Final = 1.0
@@ -20,7 +22,8 @@ class JoiningMembers:
     """Promotes learners with `Peer.is_joining` to voters.
 
     A node becomes a voter only after it has received the log: an unreachable voter could stop the
-    cluster. If the machine has lost its disk, the same change removes its old id.
+    cluster. If the machine has lost its disk, the same change removes its old id. A node with
+    `Config.learner` replaces its old id, too, but is not promoted.
     """
 
     def __init__(self, context: NodeContext, membership: MembershipService) -> None:
@@ -58,7 +61,10 @@ class JoiningMembers:
             if active is not None:
                 work = self._remove(peer, active)
             elif self._has_caught_up(node_id) and all(map(self._is_inactive, earlier)):
-                work = self._promote(node_id, earlier)
+                if peer.initial_role is InitialRole.LEARNER:
+                    work = self._keep_learner(peer, earlier)
+                else:
+                    work = self._promote(node_id, earlier)
             else:
                 continue
             self._task = asyncio.create_task(work)
@@ -94,6 +100,14 @@ class JoiningMembers:
             label = label_of(self._state.membership, node_id)
             self._logger.info("%s is a voter now%s", label, text)
 
+    async def _keep_learner(self, peer: Peer, earlier: Sequence[int]) -> None:
+        """Remove an earlier id of the learner's machine. If there is none, end its join."""
+        if earlier:
+            await self._change([ConfChangeSingle(ConfChangeType.REMOVE_NODE, earlier[0])])
+        else:
+            single = ConfChangeSingle(ConfChangeType.ADD_LEARNER_NODE, peer.node_id)
+            await self._change([single], encode_peers([replace(peer, is_joining=False)]))
+
     async def _remove(self, peer: Peer, active_id: int) -> None:
         """Remove a learner that has the name of another machine, or whose old disk has returned."""
         if await self._change([ConfChangeSingle(ConfChangeType.REMOVE_NODE, peer.node_id)]):
@@ -102,9 +116,9 @@ class JoiningMembers:
                 "active", node_label(peer.node_id, peer.machine_name), active_id,
             )  # fmt: skip
 
-    async def _change(self, singles: Sequence[ConfChangeSingle]) -> bool:
+    async def _change(self, singles: Sequence[ConfChangeSingle], peers: bytes = b"") -> bool:
         """Change the membership. Return False if this leader or the next one must try again."""
-        change = ConfChangeV2(changes=tuple(singles))
+        change = ConfChangeV2(changes=tuple(singles), context=peers)
         try:
             await self._membership.execute_change(change, timeout=self._timeout)
         except RaftifyError as error:

@@ -7,7 +7,7 @@ import sys
 from collections import Counter
 from collections.abc import Callable
 from contextvars import ContextVar
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from heapq import heappop, heappush
 from threading import get_ident
 from traceback import walk_stack
@@ -17,7 +17,7 @@ from typing import Final, ParamSpec, Self, TypeVar
 from raftify.core.types import INVALID_ID, Role
 from raftify.errors import ConfigError, NodeStopped
 from raftify.errors.timeouts import timed_out
-from raftify.raft.peers import Membership, Peer, node_label
+from raftify.raft.peers import InitialRole, Membership, Peer, node_label
 from raftify.raft.storage.interface import StoreIdentity
 from raftify.raft.wire.report import RunningState
 
@@ -101,6 +101,8 @@ class NodeState:
         self.name = name
         #: `Peer.peer_address` of this node, from its settings.
         self.peer_address = ""
+        #: The role with which this node enters a cluster; see `Config.learner`.
+        self.initial_role = InitialRole.VOTER
         #: For a node without a membership: True if the members of its cluster have its store id.
         self.expects_proof = False
         #: What a node without a leader waits for, for messages to the user.
@@ -169,7 +171,8 @@ class NodeState:
     def own_peer(self) -> Peer:
         """Return this node as a peer. Its id is 0 if it has none yet."""
         store_id, port = self.identity.store_id, self.peer_address
-        return Peer(self.node_id, self.address, store_id, name=self.name, peer_address=port)
+        peer = Peer(self.node_id, self.address, store_id, name=self.name, peer_address=port)
+        return replace(peer, initial_role=self.initial_role)
 
     def has_machine(self, name: str) -> bool:
         """Return True if the machine `name` is a member, or its removal is not on disk yet."""

@@ -145,8 +145,15 @@ class ClusterFinder:
             self._wait_for_leader(state.membership, answers, state.node_id)
 
     def _check_settings(self) -> None:
-        """Log once if the settings do not protect this node from creating a second cluster."""
+        """Log once if the settings allow a second cluster, or contradict this node's role."""
         state = self._state
+        is_voter = state.node_id in state.membership.conf_state.voters
+        if self._context.config.learner and is_voter and not self._has_warned:
+            self._has_warned = True
+            self._logger.warning(
+                "the setting `learner` has no effect, because this node is a voter: remove it, or "
+                "run `raftify-cli member demote`"
+            )
         is_alone = self._settings.addresses == (state.address,)
         if is_alone and len(state.membership.peers) > 1 and not self._has_warned:
             self._has_warned = True
@@ -256,6 +263,8 @@ class ClusterFinder:
                 f"and run `raftify-cli recover {self._context.storage.path}`. To start without "
                 "data, use an empty directory"
             )
+        elif self._context.config.learner:
+            self._wait_for("a cluster to join. It must not create one, because it is a learner")
         elif not settings.can_create:
             self._wait_for(
                 "a cluster to join. It must not create one, because `create` is False, or because "
@@ -504,7 +513,7 @@ class ClusterFinder:
         )
 
     async def _join(self, leader: DiscoveryAnswer) -> None:
-        """Ask the leader to add this node as a learner. The leader promotes it later."""
+        """Ask the leader to add this node as a learner. `JoiningMembers` completes the join."""
         state = self._state
         is_new = self.discovery.is_new()
         if is_new:

@@ -59,9 +59,11 @@ def with_ids(nodes: Iterable[Peer], initial_peers: Peers | None) -> list[Peer]:
     """Return the members that the new `nodes` become.
 
     Without `initial_peers`, the ids are 1, 2 and so on, in the order of the machine names.
+    Learners are last, because the first node creates the cluster.
     """
     if initial_peers is None:
         ordered = sorted(nodes, key=lambda peer: (peer.machine_name, peer.store_id))
+        ordered.sort(key=lambda peer: peer.initial_role is InitialRole.LEARNER)
         return [replace(peer, node_id=i) for i, peer in enumerate(ordered, start=1)]
     found = {peer.node_id: peer for peer in nodes}
     return [

@@ -115,6 +115,8 @@ def _check_settings_have_effect(storage: StableStorage, node_id: int, config: Co
             "raft_config.id has no effect, so remove it: a node has the id that was passed to "
             "Raft.bootstrap, or that its cluster has assigned"
         )
+    if config.learner and node_id != INVALID_ID:
+        raise ConfigError("learner has no effect with Raft.bootstrap: use Raft.open or add_learner")
     if not isinstance(storage, RecordStorage):
         return
     for name in ("lmdb_map_size", "entry_cache_bytes"):

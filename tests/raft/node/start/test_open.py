@@ -60,7 +60,12 @@ async def test_invalid_arguments(wrong: dict[str, Any], message: str, tmp_path: 
 
 @pytest.mark.parametrize(
     "setting",
-    [{"lmdb_map_size": 1 << 30}, {"entry_cache_bytes": 0}, {"raft_config": RaftConfig(id=2)}],
+    [
+        {"lmdb_map_size": 1 << 30},
+        {"entry_cache_bytes": 0},
+        {"raft_config": RaftConfig(id=2)},
+        {"learner": True},
+    ],
 )
 def test_bootstrap_rejects_settings_without_effect(setting: dict[str, Any], tmp_path: Path) -> None:
     with pytest.raises(ConfigError, match=f"{next(iter(setting))}.* has no effect"):

@@ -1,0 +1,73 @@
+"""Nodes of `Raft.open` that stay learners (`Config.learner`), in virtual time."""
+
+from __future__ import annotations
+
+import asyncio
+from dataclasses import replace
+
+import pytest
+
+from raftify.errors import DeadlineExceeded
+from raftify.testing.simulation import SimulatedCluster
+from tests.support.lifecycle import (
+    Journal,
+    Machine,
+    add_machines,
+    can_write,
+    start,
+    voters,
+    with_machines,
+)
+from tests.support.simulation import membership
+
+
+async def check_learner(learner: Machine, leader: Machine) -> None:
+    assert await can_write(learner)
+    await asyncio.sleep(1)  # a promotion would start at the next tick
+    known = membership(leader)
+    assert (known.conf_state.voters, known.conf_state.learners) == ((leader.id,), (learner.id,))
+    assert not any(peer.is_joining for peer in known.peers.values())
+    assert learner.machine.entries == leader.machine.entries
+
+
+@pytest.mark.parametrize("is_listed", [True, False], ids=["at the first start", "added later"])
+@with_machines()
+async def test_it_stays_a_learner_after_a_restart_and_a_lost_disk(
+    cluster: SimulatedCluster[Journal], is_listed: bool
+) -> None:
+    learner, voter = add_machines(cluster, "AB", known="AB" if is_listed else "B")
+    learner.config = replace(cluster.config, learner=True)
+    await start(learner, voter)
+    await check_learner(learner, voter)
+    first_id = learner.id
+    learner.crash()
+    await start(learner)
+    await check_learner(learner, voter)
+    assert learner.id == first_id
+    learner.wipe()
+    await start(learner)
+    await check_learner(learner, voter)
+    assert learner.id != first_id
+    await voter.raft.change_config(add=[learner.id])
+    assert voters(voter) == {learner.name, voter.name}
+
+
+@with_machines()
+async def test_it_creates_no_cluster(cluster: SimulatedCluster[Journal]) -> None:
+    (learner,) = add_machines(cluster, "A")
+    learner.config = replace(cluster.config, learner=True)
+    with pytest.raises(DeadlineExceeded, match="must not create one, because it is a learner"):
+        await start(learner, timeout=6)
+
+
+@with_machines()
+async def test_a_voter_that_lost_its_disk_can_return_as_a_learner(
+    cluster: SimulatedCluster[Journal],
+) -> None:
+    *others, machine = machines = add_machines(cluster)
+    await start(*machines)
+    machine.wipe()
+    machine.config = replace(cluster.config, learner=True)
+    await start(machine)
+    assert voters(machine) == {other.name for other in others}
+    assert membership(machine).conf_state.learners == (machine.id,)
