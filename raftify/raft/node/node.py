@@ -45,6 +45,7 @@ from raftify.raft.node.loop.log_writer import LogWriter, WriteBehindLog
 from raftify.raft.node.loop.proposals import RequestQueue
 from raftify.raft.node.loop.quota import StorageQuota
 from raftify.raft.node.loop.raft_loop import RaftLoop
+from raftify.raft.node.loop.slow_disks import SlowDisks
 from raftify.raft.node.membership.changes import MembershipService
 from raftify.raft.node.membership.monitor import MembershipMonitor
 from raftify.raft.node.membership.promotion import JoiningMembers
@@ -204,6 +205,7 @@ class RaftNode(Generic[Machine_co]):
             requests=self._requests,
             quota=self.quota,
             pacer=CatchUpPacer(context),
+            slow_disks=SlowDisks(context, self._writer),
             broadcaster=self._broadcaster,
         )
 

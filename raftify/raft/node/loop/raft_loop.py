@@ -77,6 +77,7 @@ class RaftLoop:
         quota: StorageQuota,
         pacer: CatchUpPacer,
         broadcaster: CommitBroadcaster,
+        slow_disks: SlowDisks,
     ) -> None:
         self._log = log
         self._writer = writer
@@ -86,7 +87,7 @@ class RaftLoop:
         self._quota = quota
         self._pacer = pacer
         self._broadcaster = broadcaster
-        self._slow_disks = SlowDisks(context, writer)
+        self._slow_disks = slow_disks
         self._raw = context.raw
         self._config = context.config
         self._state = context.state

@@ -65,10 +65,10 @@ async def test_a_fast_candidate_waits_for_a_slow_voter(cluster: SimulatedCluster
 
 @with_machines()
 async def test_a_cluster_is_created_and_joined(cluster: SimulatedCluster[Journal]) -> None:
-    *founders, late = machines = add_machines(cluster, "ABCD", known="ABC")
+    *first, late = machines = add_machines(cluster, "ABCD", known="ABC")
     for machine in machines:
         machine.disk_latency = 2.0
-    await start(*founders, timeout=30)
+    await start(*first, timeout=30)
     set_known([late], machines)
     await start(late, timeout=40)
     assert len(voters(late)) == 4
