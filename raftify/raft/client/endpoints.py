@@ -23,7 +23,7 @@ from raftify.raft.config import Config
 from raftify.raft.peers import Address, ClusterView, Membership
 from raftify.raft.transport.interface import Handshake, RemoteNode
 
-#: Seconds after which a question is asked again. The first one stays open while a caller waits.
+#: Seconds for which a question stays open at least. It stays open longer while a caller waits.
 PROBE_TIMEOUT: Final = 1.0
 #: Seconds without a response after which the client does not wait for a silent node alone. It asks
 #: the other nodes, too.
@@ -109,6 +109,10 @@ class EndpointTracker:
         self._node_ids: dict[str, int] = {}
         #: The tasks in progress. A question to a node has its address as the key.
         self._tasks: dict[str, asyncio.Task[object]] = {}
+        #: By address: the time from which the pending question may have been lost.
+        self._overdue_at: dict[str, float] = {}
+        #: The seconds that the last answer of a leader has taken. It decreases while calls end.
+        self._leader_delay = 0.0
         self._calls = CallCount()
         #: The latest time of the event loop until which a caller waits for a leader.
         self._deadline = 0.0
@@ -143,7 +147,7 @@ class EndpointTracker:
             self._loop = loop
         self._tasks, self._calls, self._deadline = {}, CallCount(), 0.0
         self.leader, self.leader_address, self.silent = None, "", None
-        for times in (self._answers, self._views, self._stopping, self._retired):
+        for times in (self._answers, self._views, self._stopping, self._retired, self._overdue_at):
             times.clear()
 
     # -- addresses and connections ----------------------------------------------------------
@@ -334,13 +338,16 @@ class EndpointTracker:
             TransportError: the client is closed.
         """
         self._check_open()
-        self._deadline = max(self._deadline, asyncio.get_running_loop().time() + timeout)
+        self._wait_for_answers(timeout)
         search = self._tasks.get("search") or self._start("search", self._ask_all())
         # The search continues if this caller is cancelled: others may wait for it.
         await asyncio.wait({search}, timeout=timeout)
         if search.done() and not search.cancelled():
             search.result()
         return self.leader
+
+    def _wait_for_answers(self, seconds: float) -> None:
+        self._deadline = max(self._deadline, asyncio.get_running_loop().time() + seconds)
 
     def _patience(self) -> float:
         """Return the seconds for which an answer is still of use to a caller."""
@@ -350,13 +357,24 @@ class EndpointTracker:
         """Ask `address`, and return its pending questions. There are at most two.
 
         The first one waits for a slow node. The second one is short, because a node that has
-        started again never answers the first one.
+        started again never answers the first one. It is asked late: gRPC needs several iterations
+        of a node's event loop to accept a call, so each question delays all callers of a slow node.
         """
+        now = asyncio.get_running_loop().time()
         if address not in self._tasks:
-            return [self._start(address, self.ask(address, self._patience()))]
+            seconds = self._patience()
+            self._overdue_at[address] = now + min(seconds / 2, self._config.request_timeout)
+            self._start(address, self.ask(address, seconds))
+        if self._is_answer_expected(address):
+            return [self._tasks[address]]
         if (again := f"again {address}") not in self._tasks:
             self._start(again, self.ask(address, PROBE_TIMEOUT))
+            self._overdue_at[address] = now + self._config.request_timeout
         return [self._tasks[address], self._tasks[again]]
+
+    def _is_answer_expected(self, address: str) -> bool:
+        now = asyncio.get_running_loop().time()
+        return address in self._tasks and now < self._overdue_at.get(address, now)
 
     async def _ask_all(self) -> None:
         """Ask all addresses, including those in the answers, until a node says that it leads.
@@ -369,7 +387,7 @@ class EndpointTracker:
         """
         asked: dict[asyncio.Task[object], str] = {}
         waiting: set[asyncio.Task[object]] = set()
-        followers: list[str] = []
+        followers: dict[str, str] = {}  # with the address of their leader
         has_answer = has_leader = False
 
         def ask_new(addresses: Iterable[str]) -> None:
@@ -393,12 +411,16 @@ class EndpointTracker:
                     has_answer = True
                     has_leader = has_leader or view.leader_id != 0
                     if view.leader_id not in (0, view.node_id):
-                        followers.append(asked[question])
+                        followers[asked[question]] = view.leader_address
                     ask_new((*self.addresses(), *_readable(view.leader_address)))
         await self._close_retired()
         if self.leader is None:
-            for address in followers:
-                if f"relay {address}" not in self._tasks:
+            for address, leader in followers.items():
+                # The test of a relay is another call to the leader.
+                answer = self._answers.get(leader)
+                has_failed = self.silent is not None or (answer and answer.error)
+                is_slow = self._is_answer_expected(leader) and not has_failed
+                if not is_slow and f"relay {address}" not in self._tasks:
                     self._start(f"relay {address}", self._try_relay(address))
             if not has_leader:
                 self._follow_recovery()
@@ -436,6 +458,8 @@ class EndpointTracker:
             f"names node {view.leader_id} as leader" if view.leader_id else "knows of no leader",
         )
         leads = view.leader_id != 0 and view.node_id == view.leader_id
+        if leads:
+            self._leader_delay = asyncio.get_running_loop().time() - asked_at
         if leads and (self.leader is None or self._uses_relay()):
             # Use the address that just worked. The membership may have another one.
             self.set_leader(address)
@@ -488,13 +512,20 @@ class EndpointTracker:
         try:
             if self.silent is not None:
                 await self._replace(*self.silent, calls)
+            silence = 0.0
             while calls.started != calls.ended:
                 ended = calls.ended
                 await asyncio.sleep(SILENCE)
                 leader, address = self.leader, self.leader_address
                 if leader is None or ended != calls.ended or ended == calls.started:
+                    silence, self._leader_delay = 0.0, self._leader_delay / 2
                     continue
-                if await self.ask(address, SILENCE) is None:
+                if (silence := silence + SILENCE) < self._leader_delay:
+                    continue  # the leader was slow before, and a question would delay its calls
+                silence = 0.0
+                self._wait_for_answers(2 * self._config.request_timeout)
+                done, _ = await asyncio.wait(self._questions(address), timeout=SILENCE)
+                if not any(question.result() for question in done):
                     if self.leader is leader:  # else a call to it has failed meanwhile
                         self.forget_leader(address)
                         self.silent = leader, address
@@ -528,14 +559,19 @@ class EndpointTracker:
 
         A deposed leader may still believe that it leads. A relay may forward to `address`.
         """
-        try:
-            await node.read_index(timeout=PROBE_TIMEOUT)
+
+        async def names_other() -> bool:
             view = await node.get_peers(timeout=PROBE_TIMEOUT)
+            is_other = view.leader_id not in (INVALID_ID, self._node_ids.get(address))
+            return is_other and view.leader_address != address
+
+        try:
+            if not await names_other():
+                return False  # a read index would be another call to the silent leader
+            await node.read_index(timeout=PROBE_TIMEOUT)
+            return await names_other()
         except RaftifyError:
             return False
-        return view.leader_id not in (INVALID_ID, self._node_ids.get(address)) and (
-            view.leader_address != address
-        )
 
     # -- close ------------------------------------------------------------------------------
 

@@ -94,7 +94,8 @@ class Config:
         shutdown_timeout: maximum time that `quit` waits for each of these: running tasks, pending
             disk writes, the snapshot of the stop, and the threads.
         disk_stall_timeout: a disk hangs if a write takes longer than this. A leader with such a
-            disk transfers its leadership also to a slow voter, and without a hold-down.
+            disk transfers its leadership also to a slow voter, and without a hold-down. Such a
+            follower stops responding to heartbeats, and elections do not wait for it.
         commit_broadcast_delay: time after the last commit until an idle leader broadcasts the
             commit index. Under load the next append carries the index, which halves the number of
             messages. 0 broadcasts every commit immediately, as raft-rs does. Reads by `read_index`

@@ -23,6 +23,7 @@ from raftify.raft.transport.connection.rpc_errors import (
 )
 from raftify.raft.transport.connection.tls import channel_credentials, files_of, version_of
 from raftify.raft.transport.connection.trust import revocations_of, uses_tls, verify_server
+from raftify.raft.transport.connection.wakeups import reading_all_wakeups
 from raftify.raft.wire import raft_service_pb2 as pb
 from raftify.raft.wire.raft_service_pb2_grpc import (
     RaftServiceServicer,
@@ -173,12 +174,13 @@ def open_channel(address: str, config: Config, *, dns_name: str = "") -> grpc.ai
     except ConfigError as error:
         raise PeerUnreachable(f"cannot connect: {error}") from error
     tls, options = config.tls, channel_options(config)
-    if tls is None:
-        channel = grpc.aio.insecure_channel(address, options=options)
-    else:
-        if name := dns_name or tls.server_name_override:
-            options = (*options, ("grpc.ssl_target_name_override", name))
-        channel = grpc.aio.secure_channel(address, channel_credentials(tls), options=options)
+    with reading_all_wakeups():
+        if tls is None:
+            channel = grpc.aio.insecure_channel(address, options=options)
+        else:
+            if name := dns_name or tls.server_name_override:
+                options = (*options, ("grpc.ssl_target_name_override", name))
+            channel = grpc.aio.secure_channel(address, channel_credentials(tls), options=options)
     _in_use.add(channel)
     return channel
 
@@ -189,7 +191,8 @@ def create_server(
     """Return a new server without a port."""
     check_process()
     options = server_options(config, is_peer_port=is_peer_port)
-    server = grpc.aio.server(interceptors=interceptors, options=options)
+    with reading_all_wakeups():
+        server = grpc.aio.server(interceptors=interceptors, options=options)
     _in_use.add(server)
     return server
 

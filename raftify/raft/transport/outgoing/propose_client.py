@@ -187,8 +187,10 @@ class ProposalStream:
         limit = (LIMIT_KEY, str(self._config.max_grpc_message_bytes))
         call = stub.ProposeStream(metadata=(*self.metadata, limit))
         reading: asyncio.Task[None] | None = None
+        # A new stream to a slow node would wait behind all its other calls again.
+        patience = self._unsent[-1][1] - self._loop.time() if self._unsent else 0
         try:
-            async with asyncio.timeout(self._config.request_timeout):
+            async with asyncio.timeout(max(patience, self._config.request_timeout)):
                 answer = await call.initial_metadata()
             if is_accepted(answer):
                 self._max_bytes = negotiated_message_bytes(
