@@ -15,8 +15,9 @@ from random import Random
 
 import pytest
 
-from raftify.errors import DeadlineExceeded, LeadershipLost, RaftifyError
+from raftify.errors import ConfigError, DeadlineExceeded, LeadershipLost, RaftifyError
 from raftify.raft.client import create_client
+from raftify.raft.config import Config
 from raftify.testing.simulation import LinkConditions, SimulatedCluster, SimulatedNode
 from tests.support.local_cluster import LocalCluster
 from tests.support.machines import PlainTally, Tally
@@ -162,10 +163,12 @@ async def test_noisy_disks_cause_few_transfers(cluster: SimulatedCluster, fault:
     async with writing(cluster, 0.5):
         for _ in range(25):
             for node in cluster.running():
-                slow = 0.3 if fault == "half of the time" else random.uniform(0.04, 0.1)
+                slow = 0.3 if node.raft.is_leader() else 0.001
+                if fault == "near the limit":
+                    slow = random.uniform(0.04, 0.1)
                 node.disk_latency = random.choice([0.001, slow])
             await asyncio.sleep(4)
-    assert elections(cluster) <= 2
+    assert 1 <= elections(cluster) <= 3
 
 
 @simulated(raft_config=FEW_HEARTBEATS)
@@ -303,7 +306,11 @@ async def test_a_voter_with_a_negative_priority_leads_only_if_no_other_can(
 ) -> None:
     first, small, third = cluster.nodes.values()
     await make_last(cluster, small)
+    with pytest.raises(ConfigError, match="priority must fit"):
+        Config(raft_config=replace(FEW_HEARTBEATS, priority=1 << 63))
     async with writing(cluster, 0.5):
+        async with cluster.client(small.address) as client:
+            assert (await client.inspect()).health.priority == -1
         assert await first.raft.transfer_leader() == third.id
         await third.raft.transfer_leader(small.id)
         await cluster.until(lambda: leader_id(cluster) in (first.id, third.id), 3)
