@@ -64,18 +64,24 @@ class AutomaticTransfer:
     def _leave_degraded(self, found: Degradation, since: float, now: float) -> None:
         context, members = self._context, self._health.members
         own = members[found.node_id]
-        if (
-            own.blocked_seconds > STUCK_SECONDS
-            or (own.disk_seconds or 0) > context.config.disk_stall_timeout
-        ):
-            # No write ends here, so a slow or distant voter is better, too.
-            quorum = self._transfer.active_voters().keys() & members.keys()
-            among = {i for i in quorum if 2 * _stall(members[i]) < _stall(own)}
+        is_hanging = (own.disk_seconds or 0) > context.config.disk_stall_timeout
+        if is_hanging or own.blocked_seconds > STUCK_SECONDS:
+            # No write ends here, so a slow voter is better, too. The target can also get the votes
+            # of members that this leader does not reach.
+            active = self._transfer.active_voters().keys() & members.keys()
+            among = {i for i in active if 2 * _stall(members[i]) < _stall(own)}
+            quorum = active.union(*(members[i].links for i in among)) - {found.node_id}
         elif now - max(since, context.activity.leader_since) >= self._hold_down(now):
             quorum = among = self._transfer.healthy_voters() & members.keys()
         else:
             return
-        if context.raw.has_quorum(quorum) and (to := self._transfer.choose(among)):
+        if not context.raw.has_quorum(quorum) or not (to := self._transfer.choose(among)):
+            return
+        if is_hanging and not self._transfer.is_ready(to):
+            # The target may need this disk to catch up. Heartbeats would prevent an election.
+            context.logger.warning("stepping down, because no voter is ready: %s", found.text)
+            context.queue.put_call(context.raw.step_down)
+        else:
             target = label_of(self._state.membership, to)
             context.logger.warning("transferring leadership to %s: %s", target, found.text)
             self._start(to, now)

@@ -15,6 +15,7 @@ from random import Random
 
 import pytest
 
+from raftify.core.raw_node import RawNode
 from raftify.errors import ConfigError, DeadlineExceeded, LeadershipLost, RaftifyError
 from raftify.raft.client import create_client
 from raftify.raft.config import Config
@@ -122,6 +123,7 @@ async def test_the_leader_stays_without_a_healthy_majority(
     async with writing(cluster):
         if case == "one is down":
             cluster.nodes[3].crash()
+            await asyncio.sleep(8)  # node 2 reports its link for ten rounds
             cluster.nodes[1].stall()
         for node_id in {"all are slow": (1, 2, 3), "two are slow": (1, 2)}.get(case, ()):
             cluster.nodes[node_id].disk_latency = 0.4
@@ -139,6 +141,22 @@ async def test_a_hanging_leader_transfers_although_a_voter_is_slow(
         await asyncio.sleep(9)
     assert leader_id(cluster) == 3
     assert 5 < load.gap < 7.5
+
+
+@pytest.mark.parametrize("can_transfer", [True, False])
+@simulated(raft_config=FEW_HEARTBEATS)
+async def test_a_hanging_leader_is_replaced_although_it_reaches_only_one_voter(
+    cluster: SimulatedCluster, monkeypatch: pytest.MonkeyPatch, can_transfer: bool
+) -> None:
+    """The other two reach each other, but that voter refuses an election while it has a leader."""
+    if not can_transfer:
+        monkeypatch.setattr(RawNode, "transfer_leader", lambda *_: None)
+    async with writing(cluster):
+        cluster.network.cut("n1", "n3", both_ways=True)
+        await asyncio.sleep(4)
+        cluster.nodes[1].stall()
+        await cluster.until(lambda: leader_id(cluster) > 1, 7 if can_transfer else 12)
+        assert await (await cluster.leader()).raft.propose(b"x") == b"x:1"
 
 
 @simulated(5, raft_config=FEW_HEARTBEATS)
