@@ -13,6 +13,7 @@ from raftify.raft.node.shared.context import NodeContext
 
 #: Flushes before a voter responds: the one that is in progress, and that of its vote.
 _FLUSHES_PER_VOTE: Final = 2
+_PRE_VOTES: Final = (MessageType.REQUEST_PRE_VOTE, MessageType.REQUEST_PRE_VOTE_RESPONSE)
 
 
 class SlowDisks:
@@ -35,29 +36,33 @@ class SlowDisks:
         self._last_leader_id = 0
 
     def on_ready(self, ready: Ready) -> None:
-        """Record a change of the term or the vote. Respond to heartbeats during a slow write."""
+        """Record a change of the term or the vote. Send some messages during a slow write."""
         if ready.hs is not None and (ready.hs.term, ready.hs.vote) != self._term_and_vote:
             self._term_and_vote = (ready.hs.term, ready.hs.vote)
             self._vote_number, self._vote_start = ready.number, asyncio.get_running_loop().time()
         if ready.persisted_messages and not self._vote_number:
             seconds = self._writer.stalled_for(asyncio.get_running_loop().time())
             if self._config.tick_interval < seconds < self._config.disk_stall_timeout:
-                self._respond_early(ready.persisted_messages)
+                self._send_early(ready.persisted_messages)
 
-    def _respond_early(self, messages: list[Message]) -> None:
-        """Send copies of the heartbeat responses that confirm only the term, which is durable.
+    def _send_early(self, messages: list[Message]) -> None:
+        """Send what confirms only the term, which is durable. Modifies `messages`.
 
-        That is sufficient for the quorum check and for reads (thesis section 6.4). The copies have
-        no commit index (see `cap_reported_commit`), and ask for no appends, which would fill the
-        memory. The originals follow after the write.
+        Copies of heartbeat responses are sufficient for the quorum check and for reads (thesis
+        section 6.4). They have no commit index (see `cap_reported_commit`), and ask for no appends,
+        which would fill the memory. The originals follow after the write.
+
+        A pre-vote promises nothing. If pre-votes waited, several nodes would win them together.
         """
-        copies = [
+        early = [message for message in messages if message.msg_type in _PRE_VOTES]
+        messages[:] = [message for message in messages if message.msg_type not in _PRE_VOTES]
+        early += [
             replace(message, commit=INVALID_INDEX, pause_appends=True)
             for message in messages
             if message.msg_type is MessageType.HEARTBEAT_RESPONSE
         ]
-        if copies:
-            self._context.transport.send(copies)
+        if early:
+            self._context.transport.send(early)
 
     def on_persisted(self, number: int) -> None:
         """Record that the Readies up to `number` are durable."""

@@ -7,6 +7,8 @@ from dataclasses import replace
 
 import pytest
 
+from raftify.core.types import Role
+from raftify.errors import DeadlineExceeded
 from raftify.testing.simulation import SimulatedCluster
 from tests.support.lifecycle import Journal, add_machines, set_known, start, voters, with_machines
 from tests.support.simulation import FEW_HEARTBEATS, follower, simulated
@@ -47,6 +49,21 @@ async def test_a_crashed_leader_is_replaced(
     assert await others[0].raft.propose(b"a", timeout=20 if pre_vote else 60) == b"a:1"
     if pre_vote:
         assert others[0].runtime.state.term == term + 1
+
+
+@simulated(raft_config=FEW_HEARTBEATS)
+async def test_pre_votes_do_not_wait_for_a_write(cluster: SimulatedCluster) -> None:
+    """Otherwise both followers would win the pre-vote after it, and split the votes."""
+    leader, *others = cluster.running()
+    await cluster.wait_applied()
+    for node in others:
+        node.stall()
+    with pytest.raises(DeadlineExceeded):
+        await leader.raft.propose(b"a", timeout=0.1)
+    leader.crash()
+    await asyncio.sleep(3)
+    assert [node.runtime.state.role for node in others].count(Role.CANDIDATE) == 1
+    cluster.heal()
 
 
 @simulated(raft_config=FEW_HEARTBEATS)
