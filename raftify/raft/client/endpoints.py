@@ -12,6 +12,7 @@ from raftify.concurrency.tasks import settle
 from raftify.core.types import INVALID_ID
 from raftify.errors import (
     ConfigError,
+    DeadlineExceeded,
     PeerRejected,
     PeerUnreachable,
     PermissionDenied,
@@ -365,16 +366,22 @@ class EndpointTracker:
             seconds = self._patience()
             self._overdue_at[address] = now + min(seconds / 2, self._config.request_timeout)
             self._start(address, self.ask(address, seconds))
-        if self._is_answer_expected(address):
+        if now < self._overdue_at[address]:
             return [self._tasks[address]]
         if (again := f"again {address}") not in self._tasks:
             self._start(again, self.ask(address, PROBE_TIMEOUT))
             self._overdue_at[address] = now + self._config.request_timeout
         return [self._tasks[address], self._tasks[again]]
 
-    def _is_answer_expected(self, address: str) -> bool:
-        now = asyncio.get_running_loop().time()
-        return address in self._tasks and now < self._overdue_at.get(address, now)
+    def _may_be_unreachable(self, leader: str) -> bool:
+        """Return False if the leader is probably only slow. The test of a relay would delay it.
+
+        gRPC's pings do not need the event loop of a node, so only a broken connection fails.
+        """
+        answer = self._answers.get(leader)
+        has_failed = answer and answer.error and not isinstance(answer.error, DeadlineExceeded)
+        was_fast = self.silent is not None and self._leader_delay < SILENCE
+        return bool(has_failed or self._relays) or was_fast or leader not in self._tasks
 
     async def _ask_all(self) -> None:
         """Ask all addresses, including those in the answers, until a node says that it leads.
@@ -416,11 +423,7 @@ class EndpointTracker:
         await self._close_retired()
         if self.leader is None:
             for address, leader in followers.items():
-                # The test of a relay is another call to the leader.
-                answer = self._answers.get(leader)
-                has_failed = self.silent is not None or (answer and answer.error)
-                is_slow = self._is_answer_expected(leader) and not has_failed
-                if not is_slow and f"relay {address}" not in self._tasks:
+                if self._may_be_unreachable(leader) and f"relay {address}" not in self._tasks:
                     self._start(f"relay {address}", self._try_relay(address))
             if not has_leader:
                 self._follow_recovery()
