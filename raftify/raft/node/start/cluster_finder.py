@@ -438,7 +438,7 @@ class ClusterFinder:
             self._wait_level = logging.WARNING if needs_operator else logging.INFO
         if reason and now >= self._log_at:
             self._log_at = now + _LOG_INTERVAL
-            self._logger.log(self._wait_level, "%s waits for %s", state.address, reason)
+            self._logger.log(self._wait_level, "%s waits for %s", state.label, reason)
             self._wait_level = logging.WARNING
 
     # -- actions ----------------------------------------------------------------------------
