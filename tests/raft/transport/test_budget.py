@@ -131,7 +131,8 @@ async def test_a_flood_is_a_new_call_of_one_caller_in_every_few_iterations(
 ) -> None:
     """A steady rate of 1,000 calls per second leaves longer gaps, unless the loop is busy."""
     due: list[tuple[float, Callable[[], None]]] = []
-    loop = SimpleNamespace(now=0.0, time=lambda: loop.now)
+    loop = SimpleNamespace(now=0.0)
+    loop.time = lambda: loop.now
     loop.call_later = lambda delay, *call: due.append((loop.now + delay, partial(*call)))
     loop.call_soon = partial(loop.call_later, 0)
     counted = budget.ClientBudget(Config(max_client_calls=10_000), logging.getLogger())
