@@ -21,6 +21,10 @@ _MEMORY: Final = 1800
 _FRESH_PROBES: Final = 2.5
 #: The longest time between two attempts. A failed one stops writes for an election timeout.
 _MAX_RETRY: Final = 32
+#: The time after the third attempt in a row. A leader whose disk hangs makes no further one.
+_LAST_RETRY: Final = 8
+#: A suspect voter counts as healthy if it is this many times faster than a stalled leader.
+_MUCH_FASTER: Final = 5
 
 
 class AutomaticTransfer:
@@ -64,27 +68,38 @@ class AutomaticTransfer:
     def _leave_degraded(self, found: Degradation, since: float, now: float) -> None:
         context, members = self._context, self._health.members
         own = members[found.node_id]
+        active = self._transfer.active_voters().keys() & members.keys()
         is_hanging = (own.disk_seconds or 0) > context.config.disk_stall_timeout
         if is_hanging or own.blocked_seconds > STUCK_SECONDS:
             # No write ends here, so a slow voter is better, too. The target can also get the votes
             # of members that this leader does not reach.
-            active = self._transfer.active_voters().keys() & members.keys()
             among = {i for i in active if 2 * _stall(members[i]) < _stall(own)}
             quorum = active.union(*(members[i].links for i in among)) - {found.node_id}
         elif now - max(since, context.activity.leader_since) >= self._hold_down(now):
-            quorum = among = self._transfer.healthy_voters() & members.keys()
+            among = self._transfer.healthy_voters() & members.keys()
+            if found.kind in ("disk", "state machine"):
+                # A distant voter is always suspect.
+                among |= {i for i in active if _MUCH_FASTER * _delay(members[i]) < _stall(own)}
+            quorum = among
         else:
             return
-        if not context.raw.has_quorum(quorum) or not (to := self._transfer.choose(among)):
-            return
-        if is_hanging and not self._transfer.is_ready(to):
-            # The target may need this disk to catch up. Heartbeats would prevent an election.
-            context.logger.warning("stepping down, because no voter is ready: %s", found.text)
+        to = self._transfer.choose(among) if context.raw.has_quorum(quorum) else 0
+        if is_hanging and among and self._needs_election(to, now):
+            context.logger.warning("stepping down, because no transfer is possible: %s", found.text)
             context.queue.put_call(context.raw.step_down)
-        else:
+        elif to:
             target = label_of(self._state.membership, to)
             context.logger.warning("transferring leadership to %s: %s", target, found.text)
             self._start(to, now)
+
+    def _needs_election(self, to: int, now: float) -> bool:
+        """Return True if the heartbeats of a leader whose disk hangs only prevent an election."""
+        if to:
+            # The target may need this disk to catch up.
+            has_failed = self._retry >= _LAST_RETRY and self._is_repeated(now)
+            return has_failed or not self._transfer.is_ready(to)
+        # This leader serves no reads, and can lack a change that gives the others a quorum.
+        return self._state.committed > self._context.raw.status().persisted
 
     def _leave_to_preferred(self, now: float) -> None:
         context, members = self._context, self._health.members
@@ -101,10 +116,12 @@ class AutomaticTransfer:
             context.logger.info("transferring leadership to %s: it has a higher priority", target)
             self._start(to, now)
 
+    def _is_repeated(self, now: float) -> bool:
+        return now - self._next_attempt < _MAX_RETRY * self._unit
+
     def _start(self, to: int, now: float) -> None:
         self.attempts += 1
-        is_repeated = now - self._next_attempt < _MAX_RETRY * self._unit
-        self._retry = min(2 * self._retry, _MAX_RETRY) if is_repeated else 2
+        self._retry = min(2 * self._retry, _MAX_RETRY) if self._is_repeated(now) else 2
         self._next_attempt = now + self._retry * self._unit
         task = asyncio.create_task(self._transfer.transfer_to_best(among={to}))
         self._context.background.add(task, "transfer leadership")
@@ -112,3 +129,9 @@ class AutomaticTransfer:
 
 def _stall(health: MemberHealth) -> float:
     return max(health.disk_seconds or 0, health.blocked_seconds)
+
+
+def _delay(health: MemberHealth) -> float:
+    """Return the largest of the times that a member has measured."""
+    round_trips = (link.slow_round_trip_seconds for link in health.links.values())
+    return max(_stall(health), health.loop_seconds, *round_trips)

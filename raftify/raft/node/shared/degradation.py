@@ -72,8 +72,10 @@ class ClusterHealth:
 
 
 def degradations(members: Mapping[int, MemberHealth], known: Membership) -> Iterator[Degradation]:
+    # A learner cannot lead, so it must not make all voters suspect.
+    voters = members.keys() - set(known.conf_state.learners)
     for node_id, own in sorted(members.items()):
-        others = [health for i, health in members.items() if i != node_id]
+        others = [members[i] for i in voters - {node_id} or members.keys() - {node_id}]
         for kind, text in _of_member(own, others) if others else ():
             yield Degradation(node_id, kind, f"{label_of(known, node_id)} {text}")
     yield from _of_links(members, known)
@@ -109,7 +111,7 @@ def _of_links(members: Mapping[int, MemberHealth], known: Membership) -> Iterato
         ends = [members[i].links.get(j) for i, j in ((a, b), (b, a)) if i in members]
         if measured := [link for link in ends if link is not None]:
             links[a, b] = max(measured, key=lambda link: link.slow_round_trip_seconds)
-    best = min((link.slow_round_trip_seconds for link in links.values()), default=0)
+    best = _best_round_trip(links, known)
     bad: dict[tuple[int, int], tuple[str, bool]] = {}
     for pair, link in links.items():
         delays = sum(members[i].loop_seconds for i in pair if i in members)
@@ -129,6 +131,18 @@ def _of_links(members: Mapping[int, MemberHealth], known: Membership) -> Iterato
         if blamed.isdisjoint((a, b)):
             ends = f"{label_of(known, a)} and {label_of(known, b)}"
             yield Degradation(a, "link", f"the link between {ends} {text}", is_steady)
+
+
+def _best_round_trip(links: Mapping[tuple[int, int], LinkHealth], known: Membership) -> float:
+    """Return the seconds in which the best voter reaches a majority.
+
+    If no site has a majority, each voter would be slow in comparison with a link inside a site.
+    """
+    learners, times = set(known.conf_state.learners), dict[int, list[float]]()
+    for pair in [pair for pair in links if learners.isdisjoint(pair)] or links:
+        for node_id in pair:
+            times.setdefault(node_id, []).append(links[pair].slow_round_trip_seconds)
+    return min(map(median_low, times.values()), default=0)
 
 
 def _describe(link: LinkHealth, best: float) -> tuple[str, bool]:

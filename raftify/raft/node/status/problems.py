@@ -76,7 +76,6 @@ class HealthMonitor:
         self._delay, self._delay_end = 0.0, float("-inf")
         self._logged_delay = 0.0
         self._reports: dict[str, _Report] = {}
-        self._health = context.health
         #: The start of the last call of the state machine whose stack was logged.
         self._logged_call: float | None = None
 

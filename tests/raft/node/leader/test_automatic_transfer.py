@@ -9,7 +9,7 @@ import threading
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass, field, replace
-from itertools import pairwise
+from itertools import pairwise, permutations
 from pathlib import Path
 from random import Random
 
@@ -135,12 +135,64 @@ async def test_the_leader_stays_without_a_healthy_majority(
 async def test_a_hanging_leader_transfers_although_a_voter_is_slow(
     cluster: SimulatedCluster,
 ) -> None:
-    cluster.nodes[2].disk_latency = 0.2
+    cluster.nodes[2].disk_latency = 1.3
     async with writing(cluster) as load:
         cluster.nodes[1].stall()
-        await asyncio.sleep(9)
+        await asyncio.sleep(12)
     assert leader_id(cluster) == 3
-    assert 5 < load.gap < 7.5
+    assert 5 < load.gap < 10.5
+
+
+@pytest.mark.parametrize(("sites", "suspects"), [("aabbc", []), ("aaabb", [4, 5])])
+@simulated(5, raft_config=FEW_HEARTBEATS)
+async def test_distant_voters_do_not_keep_a_slow_leader(
+    cluster: SimulatedCluster, sites: str, suspects: list[int]
+) -> None:
+    for (a, here), (b, there) in permutations(enumerate(sites, start=1), 2):
+        if here != there:
+            cluster.network.set_link(f"n{a}", f"n{b}", LinkConditions(delay=0.035))
+    async with writing(cluster, 0.5) as load:
+        await asyncio.sleep(5)
+        assert [*filter(cluster.nodes[1].runtime.context.health.is_suspect, range(6))] == suspects
+        cluster.nodes[1].disk_latency = 3.0
+        await asyncio.sleep(10)
+    assert max(load.seconds[-3:]) < 0.2
+    assert elections(cluster) == 1
+
+
+@simulated(0, raft_config=FEW_HEARTBEATS)
+async def test_a_fast_learner_makes_no_voter_suspect(cluster: SimulatedCluster) -> None:
+    *voters, learner = await cluster.start(3, learners=1, first_leader=1)
+    for node in voters:
+        node.disk_latency = 0.07
+    async with writing(cluster, 0.5):
+        await asyncio.sleep(3)
+        assert not learner.runtime.context.health.degraded
+        voters[0].disk_latency = 1.0
+        await cluster.until(lambda: leader_id(cluster) > 1, 8)
+
+
+@simulated(4, raft_config=FEW_HEARTBEATS)
+async def test_a_hanging_leader_is_replaced_although_it_lacks_a_removal(
+    cluster: SimulatedCluster,
+) -> None:
+    """Nodes 2 and 3 are a quorum, but not of the four voters that the leader knows."""
+    async with writing(cluster, 0.5):
+        cluster.nodes[1].stall()
+        with pytest.raises(DeadlineExceeded):
+            await cluster.nodes[1].raft.change_config(remove=[4], timeout=1)
+        await cluster.until(lambda: leader_id(cluster) > 1, 9)
+
+
+@simulated(5, raft_config=FEW_HEARTBEATS)
+async def test_a_hanging_leader_steps_down_after_three_failed_transfers(
+    cluster: SimulatedCluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """With four targets, one is always ready again."""
+    monkeypatch.setattr(RawNode, "transfer_leader", lambda *_: None)
+    async with writing(cluster, 0.5):
+        cluster.nodes[1].stall()
+        await cluster.until(lambda: leader_id(cluster) > 1, 21)
 
 
 @pytest.mark.parametrize("can_transfer", [True, False])
