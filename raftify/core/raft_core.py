@@ -97,6 +97,8 @@ class RaftCore:
         #: Minimum index of the requested snapshot; 0 if none is requested.
         self.pending_request_snapshot = INVALID_INDEX
         self.lead_transferee: int | None = None
+        #: Election timeouts until the leader transfer is aborted.
+        self.transfer_timeouts = 0
         #: Index of the last membership change that may not be applied yet. Another change is
         #: accepted only after it is applied. The entry at this index can also be a normal one.
         self.pending_conf_index = 0
@@ -225,7 +227,10 @@ class RaftCore:
                 acted = True
                 self.step(Message(MessageType.CHECK_QUORUM, from_=self.id))
             # Abort a slow transfer, because proposals are rejected during it (thesis section 3.10).
-            self.abort_leader_transfer()
+            if self.transfer_timeouts > 1:
+                self.transfer_timeouts -= 1
+            else:
+                self.abort_leader_transfer()
         if self.role is Role.LEADER and self.heartbeat_elapsed >= self.heartbeat_timeout:
             self.heartbeat_elapsed = 0
             acted = True
@@ -383,7 +388,7 @@ class RaftCore:
 
     def abort_leader_transfer(self) -> None:
         """End the leader transfer, if there is one. Proposals are accepted again."""
-        self.lead_transferee = None
+        self.lead_transferee, self.transfer_timeouts = None, 0
 
     def drop_read(self, request: Message) -> None:
         """Report that a read of this node will not be answered. Ignores reads of other nodes."""

@@ -226,13 +226,16 @@ class RawNode:
         election.step_down(self.raft)
 
     @_stop_on_failure
-    def transfer_leader(self, transferee: int) -> None:
+    def transfer_leader(self, transferee: int, election_timeouts: int = 1) -> None:
         """Transfer leadership to the voter `transferee`. A follower forwards the request.
 
-        The leader rejects proposals during the transfer, and aborts it after one election timeout
-        (thesis section 3.10). `SoftState.leader_id` shows the result.
+        The leader rejects proposals during the transfer, and aborts it after `election_timeouts`
+        (thesis section 3.10). Slow disks need more than one. `SoftState.leader_id` has the result.
         """
+        before = self.raft.lead_transferee
         self.raft.step(transfer_message(transferee))
+        if before != self.raft.lead_transferee == transferee:
+            self.raft.transfer_timeouts = election_timeouts
 
     # -- proposals and reads ----------------------------------------------------------------
 

@@ -17,6 +17,8 @@ from raftify.raft.wire.report import MemberHealth
 
 #: Election timeouts for which a voter is not ready after a transfer to it has failed.
 _FAILURE_MEMORY: Final = 10
+#: Flushes of a target before it requests votes: one in progress, the last entries, and its vote.
+_FLUSHES_PER_TRANSFER: Final = 3
 _NO_PROBE: Final = MemberHealth()
 
 
@@ -24,7 +26,7 @@ class LeaderTransfer:
     """Transfers leadership to a given voter or to the best one, and waits for it."""
 
     def __init__(self, context: NodeContext) -> None:
-        config = context.config
+        config = self._config = context.config
         self._state = context.state
         self._raw = context.raw
         self._executor = context.loop_executor
@@ -104,7 +106,7 @@ class LeaderTransfer:
 
         Raises:
             TransferRejected: `to` is not a voter, or did not become leader within one election
-                timeout, or no other voter is active.
+                timeout (more if the disks are slow), or no other voter is active.
             DeadlineExceeded: not finished within `timeout` seconds.
         """
         if to == self._state.node_id and self._state.is_leader:
@@ -145,6 +147,13 @@ class LeaderTransfer:
         if self._state.is_leader and self._raw.has_quorum(self.active_voters()):
             await self.transfer_to_best()
 
+    def _election_timeouts(self, to: int) -> int:
+        """Return how long a transfer may stop writes. It is longer only if both disks are slow."""
+        members, config = self._health.members, self._config
+        flushes = (members.get(i, _NO_PROBE).disk_seconds or 0 for i in (to, self._state.node_id))
+        seconds = _FLUSHES_PER_TRANSFER * min(*flushes, config.disk_stall_timeout)
+        return 1 + round(seconds / config.election_timeout)
+
     async def _transfer(self, choose: Callable[[], int], timeout: float) -> int:
         state = self._state
 
@@ -158,7 +167,7 @@ class LeaderTransfer:
                 raise TransferRejected(
                     f"{label_of(state.membership, to)} is not a voter, so it cannot lead"
                 )
-            self._raw.transfer_leader(to)
+            self._raw.transfer_leader(to, self._election_timeouts(to))
             future.set_result(to)
 
         deadline = Deadline(timeout)

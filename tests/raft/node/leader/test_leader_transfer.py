@@ -48,7 +48,7 @@ def make_transfer(
     raw = SimpleNamespace(
         status=lambda: SimpleNamespace(progress=progress),
         progress=progress.get,
-        transfer_leader=lambda to: None,
+        transfer_leader=lambda *_: None,
     )
     membership = Membership(conf_state=ConfState(voters=(1, 2, 3, 4, 6)))
     state = SimpleNamespace(is_leader=True, node_id=1, membership=membership, committed=committed)

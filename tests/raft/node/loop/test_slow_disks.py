@@ -8,7 +8,7 @@ from dataclasses import replace
 import pytest
 
 from raftify.core.types import Role
-from raftify.errors import DeadlineExceeded
+from raftify.errors import DeadlineExceeded, TransferRejected
 from raftify.testing.simulation import SimulatedCluster
 from tests.support.lifecycle import Journal, add_machines, set_known, start, voters, with_machines
 from tests.support.simulation import FEW_HEARTBEATS, follower, simulated
@@ -78,6 +78,35 @@ async def test_a_fast_candidate_waits_for_a_slow_voter(cluster: SimulatedCluster
     leader.crash()
     assert await fast.raft.propose(b"c", timeout=20) == b"c:1"
     assert fast.runtime.state.term == term + 1
+
+
+@simulated(raft_config=FEW_HEARTBEATS)
+async def test_a_transfer_waits_for_the_flushes_of_its_target(cluster: SimulatedCluster) -> None:
+    leader, target = await cluster.leader(), await follower(cluster)
+    for node in cluster.running():
+        node.disk_latency = 2.0
+    for entry in (b"a", b"b", b"x"):  # the probes report the median of three flushes
+        await leader.raft.propose(entry)
+    writes = []
+    for entry in (b"c", b"d"):  # the second one waits for the flush of the first
+        writes.append(asyncio.create_task(leader.raft.propose(entry)))
+        await asyncio.sleep(0.1)
+    assert await leader.raft.transfer_leader(target.id, timeout=15) == target.id
+    assert await asyncio.gather(*writes) == [b"c:1", b"d:1"]
+
+
+@simulated(raft_config=FEW_HEARTBEATS)
+async def test_a_transfer_to_a_silent_voter_ends(cluster: SimulatedCluster) -> None:
+    leader, target = await cluster.leader(), await follower(cluster)
+    for node in cluster.running():
+        node.disk_latency = 1.0
+    for entry in (b"a", b"b", b"c", b"d"):
+        await leader.raft.propose(entry)
+    target.crash()
+    began = cluster.now
+    with pytest.raises(TransferRejected):
+        await leader.raft.transfer_leader(target.id, timeout=15)
+    assert 3.5 < cluster.now - began < 4.5
 
 
 @with_machines()
