@@ -18,6 +18,8 @@ REQUEST_TIMEOUT: Final = 5.0
 #: The delay between two attempts doubles from the first value to the second, in seconds.
 MIN_DELAY: Final = 0.05
 MAX_DELAY: Final = 0.5
+#: Seconds that a further attempt needs. If it timed out, the outcome would become unknown.
+MIN_ATTEMPT = 0.2
 #: Number of known addresses. The client adds the addresses of leaders that responses contain.
 MAX_ADDRESSES: Final = 16
 
@@ -208,8 +210,10 @@ class KvClient:
                 elif status != HTTPStatus.SERVICE_UNAVAILABLE:
                     raise KvRejected(status, str(result.get("error")), last_error)
             self._skip(target)
-            remaining = max(call.deadline - now(), 0)
-            await asyncio.sleep(min(delay * random.uniform(0.5, 1), remaining))
+            pause = delay * random.uniform(0.5, 1)
+            if call.deadline - now() - pause < MIN_ATTEMPT:
+                break
+            await asyncio.sleep(pause)
             delay = min(2 * delay, MAX_DELAY)
         raise call.deadline_error(last_error)
 
