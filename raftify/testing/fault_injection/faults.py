@@ -115,6 +115,21 @@ async def slow_link(context: RunContext, random: Random) -> None:
     context.cluster.network.set_link(source, target, LinkConditions())
 
 
+async def bad_network(context: RunContext, random: Random) -> None:
+    """Give all links of one machine loss, delay or a small MTU, until leadership can have moved."""
+    names, leader = _machine_names(context), context.find_leader()
+    name = leader.name if leader is not None and random.random() < 0.5 else random.choice(names)
+    small = LinkConditions(max_packet_bytes=random.choice([200, 1400]))
+    conditions = random.choice([LinkConditions(loss=0.3), LinkConditions(delay=0.15), small])
+    links = [link for other in names if other != name for link in ((name, other), (other, name))]
+    _expect_delayed_packets(context, 12)
+    for link in links:
+        context.cluster.network.set_link(*link, conditions)
+    await sleep_until_end(context, random.uniform(4, 12))
+    for link in links:
+        context.cluster.network.set_link(*link, LinkConditions())
+
+
 def _machine_names(context: RunContext) -> list[str]:
     """Return the names of all machines.
 
@@ -206,6 +221,22 @@ async def pause(context: RunContext, random: Random) -> None:
     )
     if node.start_count == start_count:
         node.resume()
+    machine.end_timing_fault(context.now + 1)
+
+
+async def starvation(context: RunContext, random: Random) -> None:
+    """Let a process run only for short moments, as under a CPU limit."""
+    node = _pick_node(context, random)
+    machine, start_count = context.machine_of(node), node.start_count
+    seconds, end = random.choice([0.05, 0.2]), context.now + random.uniform(4, 12)
+    machine.begin_timing_fault()
+    while context.now < end and node.running and not (node.paused or context.over):
+        node.pause()
+        await sleep_until_end(context, seconds)
+        if node.start_count != start_count:
+            break
+        node.resume()
+        await sleep_until_end(context, seconds / 10)
     machine.end_timing_fault(context.now + 1)
 
 
@@ -369,13 +400,13 @@ async def small_lmdb_map(context: RunContext, random: Random) -> None:
 
 NETWORK_FAULTS = (
     asymmetric_partition, one_way_isolation, isolation, isolation, partition, partition,
-    partial_partition, flapping_link, degraded_links, degraded_links, slow_link,
+    partial_partition, flapping_link, degraded_links, degraded_links, slow_link, bad_network,
 )  # fmt: skip
 
 PROCESS_FAULTS = (
     crash, crash, crash, crash_at_await, crash_at_await, crash_at_await, crash_during_write,
     crash_during_write, power_failure_of_all_nodes, shutdown, shutdown, pause, pause, clock_skew,
-    slow_state_machine,
+    slow_state_machine, starvation,
 )  # fmt: skip
 
 DISK_FAULTS = (slow_disk, slow_disk, stalled_disk, full_disk, small_lmdb_map, disk_errors)

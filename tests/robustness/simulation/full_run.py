@@ -12,7 +12,13 @@ from raftify.testing.fault_injection import ALL_FAULTS as DEFAULT_FAULTS
 from raftify.testing.fault_injection import KeyValueWorkload, RunReport, Workload
 from raftify.testing.fault_injection.actors import FinalChecks, Supervisor, workload_clients
 from raftify.testing.fault_injection.context import Actor, Fault, RunContext, draw_run_config
-from raftify.testing.fault_injection.faults import DISK_FAULTS, PROCESS_FAULTS, clock_skew, pause
+from raftify.testing.fault_injection.faults import (
+    DISK_FAULTS,
+    PROCESS_FAULTS,
+    clock_skew,
+    pause,
+    starvation,
+)
 from raftify.testing.fault_injection.runner import run
 from raftify.testing.simulation.observer import Observer
 from raftify.testing.simulation.trace import Trace
@@ -41,7 +47,7 @@ ALL_FAULTS: tuple[tuple[Fault, ...], ...] = (*DEFAULT_FAULTS, REQUESTS)
 #: are excluded: a leader notices the loss of its quorum only at the end of the next election
 #: timeout, and the others may have elected another leader by then.
 _LEASE_SAFE_FAULTS = frozenset([*PROCESS_FAULTS, *DISK_FAULTS, *REQUESTS]) - {
-    clock_skew, pause, campaign, disable_timers, replayed_message,
+    clock_skew, pause, starvation, campaign, disable_timers, replayed_message,
 }  # fmt: skip
 #: All other compound faults include a partition.
 _LEASE_SAFE_COMPOUND_FAULTS = (restart_with_slow_disk,)
