@@ -453,7 +453,7 @@ class RaftNode(Generic[Machine_co]):
             "storage": self._writer.run(),
             "applier": self._comparison.run_applier(),
             "snapshots": self._snapshots.run(),
-            "ticker": run_ticker(self.config.tick_interval, on_tick),
+            "ticker": run_ticker(self.config.tick_interval, on_tick, self._probes.on_delay),
             "finder": run_ticker(_FINDER_INTERVAL, (self._finder.on_tick,)),
         }
         if self.quota.is_enabled:
@@ -626,16 +626,21 @@ class RaftNode(Generic[Machine_co]):
         self._stop.set()
 
 
-async def run_ticker(interval: float, calls: Sequence[Callable[[], None]]) -> None:
+async def run_ticker(
+    interval: float,
+    calls: Sequence[Callable[[], None]],
+    on_delay: Callable[[float], None] = lambda _: None,
+) -> None:
     """Call each of `calls` every `interval` seconds, until cancelled.
 
     Ticks that were missed while the process was paused are skipped. Repeated together, they could
-    exceed an election timeout at once.
+    exceed an election timeout at once. `on_delay` gets the seconds by which each tick is late.
     """
     loop = asyncio.get_running_loop()
     due = loop.time() + interval
     while True:
         await asyncio.sleep(max(due - loop.time(), 0))
+        on_delay(max(loop.time() - due, 0))
         for call in calls:
             call()
         due = max(due + interval, loop.time())

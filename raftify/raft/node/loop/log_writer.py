@@ -17,6 +17,9 @@ from raftify.raft.storage.interface import StableStorage, WriteBatch
 
 #: Seconds without a flush after which the speed of the disk is unknown.
 _FLUSH_MEMORY: Final = 60.0
+#: Least seconds between the starts of two sampled flushes. Without it, a short stall before a time
+#: without writes would count as a slow disk for all of `_FLUSH_MEMORY`.
+_SAMPLE_INTERVAL: Final = 0.5
 
 
 class _Job(NamedTuple):
@@ -54,7 +57,7 @@ class LogWriter:
         self._write: asyncio.Future[None] | None = None
         self._write_start = 0.0
         self._is_synced = False
-        #: The end and the duration of the last flushes.
+        #: The start and the duration of the last sampled flushes.
         self._flushes: deque[tuple[float, float]] = deque(maxlen=3)
         self._failure: BaseException | None = None
         self._finished: asyncio.Future[None] | None = None
@@ -76,7 +79,7 @@ class LogWriter:
 
     def flush_seconds(self, now: float) -> float | None:
         """Return `MemberHealth.disk_seconds`."""
-        is_recent = self._flushes and now - self._flushes[-1][0] < _FLUSH_MEMORY
+        is_recent = self._flushes and now - sum(self._flushes[-1]) < _FLUSH_MEMORY
         typical = median_low(seconds for _, seconds in self._flushes) if is_recent else None
         return typical if self._write is None else max(typical or 0, self.stalled_for(now))
 
@@ -134,8 +137,9 @@ class LogWriter:
             return
         self._write = None
         if self._is_synced:
-            now = done.get_loop().time()
-            self._flushes.append((now, now - self._write_start))
+            start = self._write_start
+            if not self._flushes or start - self._flushes[-1][0] >= _SAMPLE_INTERVAL:
+                self._flushes.append((start, done.get_loop().time() - start))
             if self._latencies.is_on:
                 self._latencies.disk_sync.observe_since(self._write_start)
         while self._jobs and _can_defer(self._jobs[0].batch):

@@ -124,13 +124,14 @@ def _of_links(members: Mapping[int, MemberHealth], known: Membership) -> Iterato
         found = [bad[pair] for pair in own if pair in bad]
         if len(found) > max(len(own) / 2, 1):
             blamed.add(node_id)
-            text, is_steady = max(found, key=lambda each: each[1])
+            # With loss, the last round trips of one link can all be slow by chance.
+            text, is_steady = min(found, key=lambda each: each[1])
             text = f"the network of {label_of(known, node_id)} {text}"
             yield Degradation(node_id, "network", text, is_steady)
     for (a, b), (text, is_steady) in bad.items():
         if blamed.isdisjoint((a, b)):
-            ends = f"{label_of(known, a)} and {label_of(known, b)}"
-            yield Degradation(a, "link", f"the link between {ends} {text}", is_steady)
+            names = f"{label_of(known, a)} and {label_of(known, b)}"
+            yield Degradation(a, "link", f"the link between {names} {text}", is_steady)
 
 
 def _best_round_trip(links: Mapping[tuple[int, int], LinkHealth], known: Membership) -> float:
@@ -148,7 +149,7 @@ def _best_round_trip(links: Mapping[tuple[int, int], LinkHealth], known: Members
 def _describe(link: LinkHealth, best: float) -> tuple[str, bool]:
     """Return the end of a sentence, and True for a steady delay, as that of a distant machine."""
     slow = link.slow_round_trip_seconds
-    if slow < 1.25 * link.round_trip_seconds:
+    if slow < 2 * link.round_trip_seconds:
         times = f"{_time(slow)}, and {_time(best)} between other members"
         return f"is slow: a round trip takes {times}. Check its route, unless it is distant", True
     text = f"loses messages: many take {_time(slow)} or more. Check its cable, switch and MTU"

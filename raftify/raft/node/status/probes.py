@@ -93,13 +93,16 @@ class HealthProbes:
         self._delays = 0.0
         self._is_bulk = False
 
+    def on_delay(self, seconds: float) -> None:
+        """Take the delay of a tick. The time between ticks would not show a constant delay."""
+        self._delays += seconds
+
     def on_tick(self) -> None:
         now = asyncio.get_running_loop().time()
         if self._last_tick is None:
             self._epoch = self._start = self._last_tick = now
             self._cpu = self._cpu_clock()
         self._check_pause(now)
-        self._delays += max(now - self._last_tick - self._tick_interval, 0)
         self._last_tick, self._ticks = now, self._ticks + 1
         if (seconds := now - self._start) < self._interval:
             return

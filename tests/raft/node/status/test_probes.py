@@ -37,10 +37,11 @@ def degraded(node: SimulatedNode) -> set[tuple[int, str]]:
     return {(each.number, each.kind) for each in node.runtime.report().degraded}
 
 
-def set_links(node: SimulatedNode, conditions: LinkConditions, *ids: int) -> None:
-    for other in (node.cluster.nodes[i].name for i in ids or (1, 2)):
-        node.cluster.network.set_link(node.name, other, conditions)
-        node.cluster.network.set_link(other, node.name, conditions)
+def set_links(cluster: Cluster, conditions: LinkConditions, *ids: int) -> None:
+    """Change the links between node 3 and these nodes."""
+    for other in (cluster.nodes[i].name for i in ids):
+        cluster.network.set_link(cluster.nodes[3].name, other, conditions)
+        cluster.network.set_link(other, cluster.nodes[3].name, conditions)
 
 
 def repeat(first: Callable[[], None], then: Callable[[], None], times: tuple[float, float]) -> None:
@@ -50,27 +51,30 @@ def repeat(first: Callable[[], None], then: Callable[[], None], times: tuple[flo
         asyncio.get_running_loop().call_later(number * sum(times) + times[0], then)
 
 
-FAULTS: dict[str, tuple[Callable[[SimulatedNode], object], tuple[int, str]]] = {
-    "slow disk": (lambda node: setattr(node, "disk_latency", 0.5), (3, "disk")),
-    "hanging disk": (lambda node: node.stall(), (3, "disk")),
-    "stuck apply": (lambda node: node.stall(disk=False), (3, "state machine")),
-    "starved": (lambda node: repeat(node.pause, node.resume, (0.19, 0.02)), (3, "event loop")),
-    "delay": (lambda node: set_links(node, LinkConditions(delay=0.15)), (3, "warning: network")),
-    "one link": (lambda node: set_links(node, LinkConditions(delay=0.15), 2), (2, "warning: link")),
-    "clock": (lambda node: setattr(node.runtime, "wall_clock_offset", -60), (3, "warning: clock")),
-}
-
-
-@pytest.mark.parametrize("name", FAULTS)
-@simulated(machine=PlainTally, raft_config=FEW_HEARTBEATS)
-async def test_each_member_names_the_member_and_the_kind(cluster: Cluster, name: str) -> None:
-    inject, expected = FAULTS[name]
+@pytest.mark.parametrize(
+    ("ids", "expected"), [((1, 2), (3, "warning: network")), ((2,), (2, "warning: link"))]
+)
+@simulated(raft_config=FEW_HEARTBEATS)
+async def test_each_member_tells_a_slow_link_from_a_slow_network(
+    cluster: Cluster, ids: tuple[int, ...], expected: tuple[int, str]
+) -> None:
+    """tests/robustness/chaos/gray has the other faults."""
     assert not await observe(cluster, 3)
-    inject(cluster.nodes[3])
+    set_links(cluster, LinkConditions(delay=0.15), *ids)
     assert await observe(cluster, 11) == {expected}
     assert all(degraded(node) == {expected} for node in cluster.running())
-    await asyncio.sleep(4)
-    cluster.nodes[3].unstall()
+
+
+@simulated(raft_config=FEW_HEARTBEATS)
+async def test_a_short_stall_of_the_last_writes_is_no_slow_disk(cluster: Cluster) -> None:
+    await observe(cluster, 2)
+    leader = cluster.nodes[1]
+    leader.disk_latency = 0.15
+    for entry in b"a", b"b":
+        await leader.raft.propose(entry)
+    await asyncio.sleep(6)
+    assert leader.leads
+    assert not degraded(leader)
 
 
 @pytest.mark.parametrize("is_flapping", [False, True])
@@ -83,7 +87,7 @@ async def test_lost_messages_are_attributed_to_the_network(
     if is_flapping:
         repeat(lambda: network.isolate(node.name), network.heal, (2, 2))
     else:
-        set_links(node, LinkConditions(loss=0.3))
+        set_links(cluster, LinkConditions(loss=0.3), 1, 2)
     found = await observe(cluster, 15)
     assert (3, "network") in found
     assert found <= {(3, "network"), (1, "link"), (2, "link")}

@@ -109,7 +109,7 @@ async def measure(bed: Testbed, fault: Fault, *, rate: float, compare: bool = Tr
 
     async def run_status() -> None:
         while True:
-            await asyncio.sleep(1)
+            await asyncio.sleep(2 if loop.time() - start < _SETTLED - 2 else 1)
             problems = await bed.status()
             statuses.append((loop.time() - start, problems))
 
