@@ -45,6 +45,8 @@ class Degradation(NamedTuple):
     kind: Kind
     text: str
     is_warning: bool = False
+    #: The second end of a link.
+    other_id: int = 0
 
 
 class ClusterHealth:
@@ -55,20 +57,27 @@ class ClusterHealth:
         self.members: Mapping[int, MemberHealth] = {}
         #: The degradations that have lasted, with the time of the event loop at their start.
         self.degraded: dict[Degradation, float] = {}
+        self._suspects: set[int] = set()
+        #: By member and kind: the comparisons in a row that have found it, and the first one's time.
         self._found: dict[tuple[int, Kind], tuple[int, float]] = {}
 
     def update(self, members: Mapping[int, MemberHealth], known: Membership, now: float) -> None:
         before, self._found, self.degraded = self._found, {}, {}
-        self.members = members
+        self.members, self._suspects = members, set()
         for found in degradations(members, known):
-            rounds, since = before.get(found[:2], (0, now))
-            self._found[found[:2]] = rounds + 1, since
+            keys = [found[:2]]
+            if found.kind == "link":  # with loss, the number of a member's bad links varies
+                keys = [(found.node_id, "network"), (found.other_id, "network")]
+            rounds, since = max(before.get(key, (0, now)) for key in keys)
+            self._found |= dict.fromkeys(keys, (rounds + 1, since))
+            if found.kind in SLOW_LEADER:
+                self._suspects.add(found.node_id)
             if rounds + 1 >= _ROUNDS:
                 self.degraded[found] = since
 
     def is_suspect(self, node_id: int) -> bool:
         """Return True if the last comparison has found that a member would be a slow leader."""
-        return any(i == node_id and kind in SLOW_LEADER for i, kind in self._found)
+        return node_id in self._suspects
 
 
 def degradations(members: Mapping[int, MemberHealth], known: Membership) -> Iterator[Degradation]:
@@ -131,7 +140,7 @@ def _of_links(members: Mapping[int, MemberHealth], known: Membership) -> Iterato
     for (a, b), (text, is_steady) in bad.items():
         if blamed.isdisjoint((a, b)):
             names = f"{label_of(known, a)} and {label_of(known, b)}"
-            yield Degradation(a, "link", f"the link between {names} {text}", is_steady)
+            yield Degradation(a, "link", f"the link between {names} {text}", is_steady, b)
 
 
 def _best_round_trip(links: Mapping[tuple[int, int], LinkHealth], known: Membership) -> float:
