@@ -554,7 +554,8 @@ class Observations:
             elif self._is_behind(report):
                 text = (
                     f"{node} is behind: it has applied {report.applied:,} of {leader.committed:,} "
-                    "entries. If the lag does not shrink, check its disk, CPU, network and MTU"
+                    "entries. If the lag does not shrink, check its disk and CPU, and the network "
+                    f"and MTU between it and the leader {self._label(leader.node_id)}"
                 )
                 yield ClusterProblem("behind", i, text)
 
