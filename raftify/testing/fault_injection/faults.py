@@ -120,7 +120,8 @@ async def bad_network(context: RunContext, random: Random) -> None:
     names, leader = _machine_names(context), context.find_leader()
     name = leader.name if leader is not None and random.random() < 0.5 else random.choice(names)
     small = LinkConditions(max_packet_bytes=random.choice([200, 1400]))
-    conditions = random.choice([LinkConditions(loss=0.3), LinkConditions(delay=0.15), small])
+    lossy = LinkConditions(loss=0.3), LinkConditions(retransmit=0.3)
+    conditions = random.choice([*lossy, LinkConditions(delay=0.15), small])
     links = [link for other in names if other != name for link in ((name, other), (other, name))]
     _expect_delayed_packets(context, 12)
     for link in links:

@@ -30,6 +30,8 @@ from raftify.testing.simulation.trace import (
 _REFUSED_SECONDS: Final = (0.001, 0.01)
 #: Minimum and maximum seconds until a sender gives up a connection that returns nothing.
 _TIMEOUT_SECONDS: Final = (0.2, 2.0)
+#: The shortest retransmission timeout of Linux.
+_RETRANSMIT_SECONDS: Final = 0.2
 #: A link drops new packets while it needs more than this many seconds to transmit the waiting ones.
 _MAX_QUEUE_SECONDS: Final = 2.0
 
@@ -51,6 +53,8 @@ class LinkConditions:
         corrupt: probability that one bit of a packet is flipped.
         bytes_per_second: bandwidth; None for no limit. Packets wait if the link is busy, and are
             lost if too much data waits.
+        retransmit: probability that a packet is lost and sent again, as TCP does: after 0.2 s,
+            which doubles with each of at most four losses. Later packets wait for it.
         max_packet_bytes: larger packets are lost, as with a wrong MTU. Their connection then
             transmits nothing more, as with TCP, until the sender gives it up.
     """
@@ -62,6 +66,7 @@ class LinkConditions:
     reorder: float = 0.0
     corrupt: float = 0.0
     bytes_per_second: float | None = None
+    retransmit: float = 0.0
     max_packet_bytes: int | None = None
 
     def is_too_large(self, packet: bytes) -> bool:
@@ -357,6 +362,11 @@ class Link:
         arrival = now + conditions.delay
         if conditions.jitter:
             arrival += random.expovariate(1.0) * conditions.jitter
+        timeout = _RETRANSMIT_SECONDS
+        while conditions.retransmit and random.random() < conditions.retransmit:
+            arrival, timeout = arrival + timeout, 2 * timeout
+            if timeout > _TIMEOUT_SECONDS[1]:
+                break
         if conditions.bytes_per_second is not None:
             self.busy_until = max(self.busy_until, now) + size / conditions.bytes_per_second
             arrival = max(arrival, self.busy_until + conditions.delay)
