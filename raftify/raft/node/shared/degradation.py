@@ -58,7 +58,7 @@ class ClusterHealth:
         #: The degradations that have lasted, with the time of the event loop at their start.
         self.degraded: dict[Degradation, float] = {}
         self._suspects: set[int] = set()
-        #: By member and kind: the comparisons in a row that have found it, and the first one's time.
+        #: By member and kind: the comparisons in a row that have found it, and since when.
         self._found: dict[tuple[int, Kind], tuple[int, float]] = {}
 
     def update(self, members: Mapping[int, MemberHealth], known: Membership, now: float) -> None:

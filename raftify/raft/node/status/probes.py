@@ -126,8 +126,12 @@ class HealthProbes:
             for i, link in self._links.items()
             if i in known.peers and now - link.received < _LINK_ROUNDS * self._interval
         }
-        own, self._number = self._measure(now), self._number + 1
         oldest = now - _LATE_ROUNDS * self._interval
+        for each in () if self._is_bulk else self._links.values():
+            # The member runs, but our probes do not reach it. They may wait behind a large packet.
+            if each.round_trips and each.answered < oldest and now - each.received < self._interval:
+                each.round_trips.append(self._interval)
+        own, self._number = self._measure(now), self._number + 1
         members = {
             i: each.probe.health for i, each in self._links.items() if each.received > oldest
         }

@@ -86,7 +86,7 @@ def _links(conditions: LinkConditions) -> Callable[[Testbed, str], Awaitable[Non
 
 _DISK = "slow disk|check the disk"
 _NO_CONTACT = "has no contact with"
-_LOSS = f"loses messages|{_NO_CONTACT}"
+_LOSS = f"loses messages|is cut|{_NO_CONTACT}"
 _OF_ANY_MEMBER = (
     Fault("a flush takes 0.5 s", lambda bed, name: bed.slow_disk(name, 0.5), _DISK),
     Fault("a flush takes 3 s", lambda bed, name: bed.slow_disk(name, 3), _DISK),
