@@ -8,7 +8,7 @@ from functools import partial
 from typing import NamedTuple, Protocol
 
 from raftify import RaftServiceClient
-from raftify.monitoring.cluster_status import ClusterProblem
+from raftify.monitoring.causes import ClusterProblem
 from raftify.testing.simulation import LinkConditions
 
 OPERATOR = "operator"

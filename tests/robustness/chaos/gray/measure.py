@@ -13,7 +13,7 @@ from statistics import median_low
 
 from raftify import RaftServiceClient
 from raftify.errors import RaftifyError
-from raftify.monitoring.cluster_status import ClusterProblem
+from raftify.monitoring.causes import ClusterProblem
 from raftify.raft.wire.report import NodeReport
 from tests.robustness.chaos.gray.faults import Fault, Testbed
 

@@ -12,7 +12,7 @@ from pathlib import Path
 
 from examples.support.children import Child, Children
 from raftify import RaftServiceClient, create_client
-from raftify.monitoring.cluster_status import ClusterProblem
+from raftify.monitoring.causes import ClusterProblem
 from raftify.testing.simulation import LinkConditions
 from tests.robustness.chaos.gray.faults import OPERATOR
 from tests.robustness.chaos.gray.packets import PacketNetwork

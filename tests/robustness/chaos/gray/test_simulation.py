@@ -8,7 +8,7 @@ from unittest.mock import patch
 
 import pytest
 
-from raftify.monitoring.cluster_status import ClusterProblem
+from raftify.monitoring.causes import ClusterProblem
 from raftify.monitoring.poller import ClusterPoller
 from raftify.testing.simulation import LinkConditions, SimulatedCluster
 from raftify.testing.simulation.network.network import Host
