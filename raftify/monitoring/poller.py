@@ -61,7 +61,7 @@ class ClusterPoller:
         return self.observations.status(asyncio.get_running_loop().time())
 
     def _start_tasks(self) -> None:
-        for address in self.observations.addresses() - self._tasks.keys():
+        for address in sorted(self.observations.addresses() - self._tasks.keys()):
             self._tasks[address] = asyncio.create_task(self._poll(address))
 
     async def _poll(self, address: str) -> None:

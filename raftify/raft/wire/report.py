@@ -209,8 +209,8 @@ class MemberHealth:
     """What a member has measured in the last seconds.
 
     Attributes:
-        disk_seconds: the median of three flushes that began at least 0.5 s apart, or the age of a
-            longer one that still runs. None without recent writes.
+        disk_seconds: the median of its last three sampled flushes, or the age of a longer one that
+            still runs. None without recent writes.
         loop_seconds: the typical delay of a timer of its event loop.
         cpu_share: the cores that its process uses.
         blocked_seconds: the age of a call of the state machine behind which entries or reads wait.

@@ -17,8 +17,8 @@ from raftify.raft.storage.interface import StableStorage, WriteBatch
 
 #: Seconds without a flush after which the speed of the disk is unknown.
 _FLUSH_MEMORY: Final = 60.0
-#: Least seconds between the starts of two sampled flushes. Without it, a short stall before a time
-#: without writes would count as a slow disk for all of `_FLUSH_MEMORY`.
+#: Of the flushes below this many seconds, one is sampled in this time. Otherwise a short stall
+#: before a time without writes would count as a slow disk for all of `_FLUSH_MEMORY`.
 _SAMPLE_INTERVAL: Final = 0.5
 
 
@@ -137,9 +137,9 @@ class LogWriter:
             return
         self._write = None
         if self._is_synced:
-            start = self._write_start
-            if not self._flushes or start - self._flushes[-1][0] >= _SAMPLE_INTERVAL:
-                self._flushes.append((start, done.get_loop().time() - start))
+            start, seconds = self._write_start, done.get_loop().time() - self._write_start
+            if not self._flushes or max(start - self._flushes[-1][0], seconds) >= _SAMPLE_INTERVAL:
+                self._flushes.append((start, seconds))
             if self._latencies.is_on:
                 self._latencies.disk_sync.observe_since(self._write_start)
         while self._jobs and _can_defer(self._jobs[0].batch):

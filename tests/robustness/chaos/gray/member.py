@@ -74,8 +74,8 @@ class Commands:
         block()
 
     async def move_wall_clock(self, seconds: float) -> None:
-        real = time.time
-        vars(time)["time"] = lambda: real() + seconds
+        """Namespaces share the real clock, and gRPC needs a `time.time` that agrees with it."""
+        object.__setattr__(self._raft._node.context, "wall_clock", lambda: time.time() + seconds)
 
 
 async def run(name: str, directory: str, address: str, *cluster: str) -> None:
