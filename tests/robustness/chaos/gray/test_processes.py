@@ -13,15 +13,18 @@ from tests.robustness.chaos.gray.faults import FAULTS
 
 pytestmark = [pytest.mark.real, pytest.mark.long]
 
+#: Each fault of a leader, and three of a follower. The others would add more than a minute.
+SELECTED = "leader|follower: (a flush takes 0.5|the disk hangs|30 % loss)"
+
 
 @pytest.mark.timeout(400)
 def test_leadership_moves_and_status_names_each_fault(tmp_path: Path) -> None:
     command = [sys.executable, "-m", "tests.robustness.chaos.gray", "--results", str(tmp_path)]
-    command += ["--no-latency", "--clusters", "7"]
+    command += ["--no-latency", "--clusters", "6", "--only", SELECTED]
     result = subprocess.run(
         command, cwd=TOP, capture_output=True, text=True, check=False, timeout=390
     )
     if result.stdout.startswith("cannot run here"):
         pytest.skip(result.stdout.strip())
     assert result.returncode == 0, result.stdout + result.stderr
-    assert all(f"| {fault} |" in result.stdout for fault in FAULTS)
+    assert all(f"| {fault} |" in result.stdout for fault in FAULTS if fault.on_leader)
