@@ -38,6 +38,8 @@ class _Link:
     #: When the last answer arrived, and which probe of this node it has answered.
     answered: float
     echo: float = -1.0
+    #: When the member was last seen to answer this node as its leader, so the link was not cut.
+    followed: float = 0.0
     #: An outage counts as round trips of one round. `last` has only real ones.
     round_trips: deque[float] = field(default_factory=lambda: deque(maxlen=_LINK_ROUNDS))
     last: deque[float] = field(default_factory=lambda: deque(maxlen=_SLOW_SAMPLES))
@@ -127,7 +129,9 @@ class HealthProbes:
             if i in known.peers and now - link.received < _LINK_ROUNDS * self._interval
         }
         oldest = now - _LATE_ROUNDS * self._interval
-        for each in () if self._is_bulk else self._links.values():
+        for i, each in () if self._is_bulk else self._links.items():
+            if state.is_leader and (progress := context.raw.progress(i)) and progress.recent_active:
+                each.followed = now
             # The member runs, but our probes do not reach it. They may wait behind a large packet.
             if each.round_trips and each.answered < oldest and now - each.received < self._interval:
                 each.round_trips.append(self._interval)
@@ -165,7 +169,7 @@ class HealthProbes:
             links={
                 i: link.health(reconnects[i])
                 for i, link in self._links.items()
-                if link.round_trips and link.answered > oldest
+                if link.round_trips and max(link.answered, link.followed) > oldest
             },
         )
 
