@@ -50,7 +50,9 @@ def encode_probe(probe: Probe, from_id: int, to: int) -> Message:
     data = _HEADER.pack(*probe[:5], *own, health.can_lead, health.priority, len(health.links))
     for node_id, link in health.links.items():
         times = link.round_trip_seconds, link.slow_round_trip_seconds, link.clock_seconds
-        data += _LINK.pack(node_id, *times, link.reconnects)
+        # They depend on that member's probes, which must not make this one invalid.
+        limited = (max(-_LIMIT, min(seconds, _LIMIT)) for seconds in times)
+        data += _LINK.pack(node_id, *limited, link.reconnects)
     return Message(MessageType.HEARTBEAT_RESPONSE, to=to, from_=from_id, context=data)
 
 
@@ -63,7 +65,7 @@ def decode_probe(message: Message) -> Probe:
     except StructError:
         raise MalformedMessage(f"the probe of node {message.from_} is incomplete") from None
     values = [*numbers, *(value for link in links for value in link[1:4])]
-    if not all(math.isfinite(value) and abs(value) < _LIMIT for value in values):
+    if not all(math.isfinite(value) and abs(value) <= _LIMIT for value in values):
         raise MalformedMessage(f"the probe of node {message.from_} has an invalid time")
     sent, wall_clock, echo, held, disk, loop, cpu, blocked = numbers
     health = MemberHealth(

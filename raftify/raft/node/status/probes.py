@@ -13,6 +13,7 @@ from raftify.core.types import Message
 from raftify.raft.node.apply.runner import StateMachineRunner
 from raftify.raft.node.loop.log_writer import LogWriter
 from raftify.raft.node.shared.context import NodeContext
+from raftify.raft.node.shared.degradation import STUCK_SECONDS
 from raftify.raft.wire.probe import Probe, decode_probe, encode_probe
 from raftify.raft.wire.report import LinkHealth, MemberHealth, RunningState
 
@@ -155,7 +156,8 @@ class HealthProbes:
         state, reconnects = self._state, self._context.activity.reconnects
         name, seconds = self._runner.current_call(now)
         is_awaited = state.committed > state.applied or self._runner.waiting_reads
-        is_blocking = is_awaited and name not in _LONG_CALLS
+        is_stuck_leader = state.is_leader and seconds > STUCK_SECONDS
+        is_blocking = is_awaited and (name not in _LONG_CALLS or is_stuck_leader)
         has_applied, self._committed = state.applied >= self._committed, state.committed
         delay, share = median_low(self._rounds)
         oldest = now - _LINK_ROUNDS * self._interval

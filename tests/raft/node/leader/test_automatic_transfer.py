@@ -299,6 +299,31 @@ async def test_waiting_queries_move_to_the_next_leader_but_the_stuck_one_does_no
     assert re.search(r"test_automatic_transfer.py, line \d+, in query", line)
 
 
+@simulated(raft_config=FEW_HEARTBEATS)
+async def test_a_leader_that_is_stuck_in_a_snapshot_is_replaced(
+    cluster: SimulatedCluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    old, release = cluster.nodes[1], asyncio.Event()
+
+    async def snapshot(machine: Tally) -> bytes:
+        await release.wait()
+        return machine.encode()
+
+    async with writing(cluster, 0.5) as load:
+        await old.raft.make_snapshot()  # it is short, so the leader takes the next one itself
+        await cluster.until(lambda: leader_id(cluster) > 0)
+        await old.raft.transfer_leader(old.id)
+        await asyncio.sleep(1)
+        monkeypatch.setattr(Tally, "snapshot", snapshot)
+        taking = asyncio.create_task(old.raft.make_snapshot(timeout=30))
+        await asyncio.sleep(9)
+        assert leader_id(cluster) == old.id
+        await asyncio.sleep(7)
+        assert cluster.now - load.ends[-1] < 1
+        release.set()
+        await taking
+
+
 @simulated(machine=PlainTally, raft_config=FEW_HEARTBEATS)
 async def test_calls_do_not_wait_for_the_stuck_apply_of_a_former_leader(
     cluster: SimulatedCluster[Tally], monkeypatch: pytest.MonkeyPatch

@@ -126,6 +126,13 @@ async def test_one_interruption_is_no_degradation(cluster: Cluster, fault: str) 
     assert not await observe(cluster, 14)
 
 
+def test_the_times_in_a_probe_cannot_make_the_probes_of_its_receiver_invalid() -> None:
+    """The receiver adds times of that probe, so the results can exceed the limit."""
+    health = MemberHealth(links={7: LinkHealth(2e11, 2e11, -2e11, 0)})
+    message = encode_probe(Probe(9, 1.0, 2e9, -1.0, 0.0, health), 1, 2)
+    assert decode_probe(message).health.links == {7: LinkHealth(1e11, 1e11, -1e11, 0)}
+
+
 def test_a_probe_is_checked() -> None:
     health = MemberHealth(None, 0.1, 0.2, 0.3, False, -5, {7: LinkHealth(0.4, 0.5, -0.6, 8)})
     probe = Probe(9, 1.0, 2e9, -1.0, 0.0, health)
