@@ -31,9 +31,6 @@ class LeaderTransfer:
         self._raw = context.raw
         self._executor = context.loop_executor
         self._activity = context.activity
-        #: Seconds. The core aborts a transfer after one election timeout, and the next election may
-        #: take another one.
-        self._transfer_timeout = 2 * config.election_timeout
         self._min_interval = config.conf_change_request_timeout
         self._no_transfer_before = 0.0
         self._health = context.health
@@ -122,7 +119,9 @@ class LeaderTransfer:
         """
         if not self._state.is_leader:
             return
-        limit = self._transfer_timeout if timeout is None else min(self._transfer_timeout, timeout)
+        # The core aborts the transfer after this time, and the next election may take as long.
+        limit = 2 * self._election_timeouts(self.choose(among)) * self._config.election_timeout
+        limit = limit if timeout is None else min(limit, timeout)
         with suppress(RaftifyError):
             await self._transfer(lambda: self.choose(among), limit)
 

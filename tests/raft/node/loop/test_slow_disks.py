@@ -96,6 +96,17 @@ async def test_a_transfer_waits_for_the_flushes_of_its_target(cluster: Simulated
 
 
 @simulated(raft_config=FEW_HEARTBEATS)
+async def test_a_leader_that_stops_waits_for_its_successor(cluster: SimulatedCluster) -> None:
+    leader = await cluster.leader()
+    for node in cluster.running():
+        node.disk_latency = 2.0
+    for entry in (b"a", b"b", b"c", b"d"):
+        await leader.raft.propose(entry)
+    await leader.runtime.transfer.transfer_before_shutdown()
+    assert leader.runtime.state.leader_id not in (0, leader.id)
+
+
+@simulated(raft_config=FEW_HEARTBEATS)
 async def test_a_transfer_to_a_silent_voter_ends(cluster: SimulatedCluster) -> None:
     leader, target = await cluster.leader(), await follower(cluster)
     for node in cluster.running():
