@@ -65,7 +65,11 @@ def decode_probe(message: Message) -> Probe:
     except StructError:
         raise MalformedMessage(f"the probe of node {message.from_} is incomplete") from None
     values = [*numbers, *(value for link in links for value in link[1:4])]
-    if not all(math.isfinite(value) and abs(value) <= _LIMIT for value in values):
+    durations = [*numbers[5:], *(value for link in links for value in link[1:3])]
+    if (
+        not all(math.isfinite(each) and abs(each) <= _LIMIT for each in values)
+        or min(durations) < 0
+    ):
         raise MalformedMessage(f"the probe of node {message.from_} has an invalid time")
     sent, wall_clock, echo, held, disk, loop, cpu, blocked = numbers
     health = MemberHealth(

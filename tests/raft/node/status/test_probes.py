@@ -142,3 +142,5 @@ def test_a_probe_is_checked() -> None:
         decode_probe(replace(message, context=message.context[:-1]))
     with pytest.raises(MalformedMessage, match="invalid time"):
         decode_probe(encode_probe(probe._replace(held=float("nan")), 1, 2))
+    with pytest.raises(MalformedMessage, match="invalid time"):
+        decode_probe(encode_probe(probe._replace(health=MemberHealth(loop_seconds=-1)), 1, 2))
