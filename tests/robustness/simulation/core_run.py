@@ -84,6 +84,9 @@ class CoreNode:
         config = draw_node_config(self._random, self._run.config).raft_config
         config = replace(
             config,
+            # A node rejects these two options.
+            max_apply_unpersisted_log_limit=self._random.choice([0, 0, 0, 100]),
+            disable_proposal_forwarding=self._random.random() < 0.2,
             id=self.id if self.applied else 99,
             applied=self.applied,
             step_down_on_removal=self._random.random() < 0.9,
