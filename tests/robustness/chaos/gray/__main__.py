@@ -64,7 +64,12 @@ async def run_faults(
                 for bed in beds:
                     starts.create_task(stack.enter_async_context(bed.running()))
             run = partial(measure, rate=_WRITES_PER_SECOND, compare=not arguments.no_latency)
-            results += await asyncio.gather(*map(run, beds, group))
+            runs = []
+            for bed, fault in zip(beds, group, strict=True):
+                runs.append(asyncio.create_task(run(bed, fault)))
+                # Otherwise all clusters would flush and run `status` at the same moments.
+                await asyncio.sleep((2 + 1 / len(group)) / _WRITES_PER_SECOND)
+            results += await asyncio.gather(*runs)
         say(f"{len(results)} of {len(faults)} faults", file=sys.stderr)
     results.sort(key=lambda result: FAULTS.index(result.fault))
     say(table(results))
