@@ -231,7 +231,7 @@ class HealthMonitor:
             if now >= report.next_time:
                 report.next_time = now + report.interval
                 report.interval *= _REPEAT_FACTOR
-                self._logger.warning("%s: %s", label, text)
+                self._logger.warning("%s", text if text.startswith(label) else f"{label}: {text}")
         for kind in self._reports.keys() - found.keys() - {"event loop"}:
             if DEGRADED in kind and now - self._reports[kind].last_seen < _QUIET_SECONDS:
                 continue

@@ -145,6 +145,8 @@ async def test_a_degraded_follower_logs_its_stuck_entry_at_once(
     await asyncio.sleep(6)
     index = cluster.nodes[1].raft.metrics().last_index
     assert len(warnings(caplog, f"`apply` of entry {index} has run for")) == 1
+    (text,) = warnings(caplog, "has a stuck state machine")
+    assert text.count("(node 2)") == 1
     cluster.nodes[2].unstall()
 
 
