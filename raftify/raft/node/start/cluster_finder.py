@@ -43,6 +43,7 @@ _NAME_CONFLICT_TIMEOUT: Final = 10.0
 _LOST_DISK_TIMEOUT: Final = 3.0
 #: Seconds after which a reason for waiting is logged. Most reasons last for a shorter time.
 _LOG_DELAY: Final = 1.5
+_LEARNER_WAITS: Final = "a cluster to join. It must not create one, because it is a learner"
 #: Seconds after which it is logged again.
 _LOG_INTERVAL: Final = 30.0
 
@@ -264,7 +265,7 @@ class ClusterFinder:
                 "data, use an empty directory"
             )
         elif self._context.config.learner:
-            self._wait_for("a cluster to join. It must not create one, because it is a learner")
+            self._wait_for(_LEARNER_WAITS)
         elif not settings.can_create:
             self._wait_for(
                 "a cluster to join. It must not create one, because `create` is False, or because "
@@ -340,6 +341,8 @@ class ClusterFinder:
         if old:
             return None, f"a leader: {', '.join(old)} has data of a cluster"
         if self._state.identity.store_id not in peers:
+            if self._context.config.learner:
+                return None, _LEARNER_WAITS
             return None, (
                 f"a cluster to join: `cluster` does not contain this node ({self._state.address}), "
                 "so it cannot create one"

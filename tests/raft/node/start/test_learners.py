@@ -53,6 +53,15 @@ async def test_it_stays_a_learner_after_a_restart_and_a_lost_disk(
 
 
 @with_machines()
+async def test_it_is_not_told_to_add_itself_to_the_list(cluster: SimulatedCluster[Journal]) -> None:
+    learner, voter = add_machines(cluster, "AB", known="B")
+    learner.config = voter.config = replace(cluster.config, learner=True)
+    voter.start()
+    with pytest.raises(DeadlineExceeded, match="must not create one, because it is a learner"):
+        await start(learner, timeout=6)
+
+
+@with_machines()
 async def test_it_creates_no_cluster(cluster: SimulatedCluster[Journal]) -> None:
     (learner,) = add_machines(cluster, "A")
     learner.config = replace(cluster.config, learner=True)
