@@ -179,7 +179,7 @@ def _samples(health: Health, m: NodeReport) -> Iterator[_Sample]:
     yield from ((name, "", {}, float(value)) for name, value in values.items())
     yield "node_info", "", {"node_id": str(m.node_id), "version": m.version}, 1
     problems = {problem.kind for problem in m.problems}
-    for kind in ("event loop", "state machine", "disk", "storage quota"):
+    for kind in ("event loop", "state machine", "disk", "storage quota", "thread"):
         yield "problem", "", {"kind": kind.replace(" ", "_")}, float(kind in problems)
     for peer in m.membership.peers.values():
         labels = {"peer_id": str(peer.node_id), "peer": peer.machine_name}

@@ -11,6 +11,7 @@ from contextlib import suppress
 from pathlib import Path
 
 import pytest
+from prometheus_client import CollectorRegistry
 
 from raftify import (
     CommandFailed,
@@ -21,6 +22,7 @@ from raftify import (
     State,
     Table,
     command,
+    export_metrics,
     query,
 )
 from raftify.concurrency.threads import ThreadWorker
@@ -101,6 +103,9 @@ async def test_a_thread_that_stays_alive_is_reported_and_its_output_ignored(
         await node.call(Work.block)
     assert await node.call(Work.add) == 1
     await node.raft.wait().until(lambda now: "Its thread still runs" in str(now.problems))
+    with export_metrics(node, registry := CollectorRegistry()):
+        samples = [s for m in registry.collect() for s in m.samples if s.name == "raftify_problem"]
+    assert [s.value for s in samples if s.labels["kind"] == "thread"] == [1]
     RELEASE.set()
     # A busy machine can also report a blocked event loop, for a minute.
     await node.raft.wait().until(lambda now: "Its thread still runs" not in str(now.problems))

@@ -34,6 +34,7 @@ class Threads:
         self.background = BackgroundTasks(logger)
         #: The number of abandoned threads that still run.
         self.abandoned = 0
+        self._stuck: dict[InterruptibleExecutor, str] = {}
         self._raft = raft
         self._logger = logger
 
@@ -49,18 +50,25 @@ class Threads:
     async def _wait_for_end(self, thread: InterruptibleExecutor, problem: str) -> None:
         await asyncio.sleep(_CHECK_INTERVAL)
         if thread.is_alive():
-            raft, key = self._raft, f"thread {id(thread)}"
-            raft.state_machine().warn(
-                key, f"{problem}. Its thread still runs, and slows this member down: restart it"
-            )
+            raft = self._raft
+            self._stuck[thread] = problem
+            self._report()
             # Only once, because all members can have such a thread.
             if raft.is_leader():
                 with suppress(RaftifyError):
                     await raft.transfer_leader()
             while thread.is_alive():  # noqa: ASYNC110 - a thread has no event for its end
                 await asyncio.sleep(_CHECK_INTERVAL)
-            raft.state_machine().warn(key, "")
+            del self._stuck[thread]
+            self._report()
         self.abandoned -= 1
+
+    def _report(self) -> None:
+        """Report the oldest thread that does not end. One restart ends all of them."""
+        text = next(iter(self._stuck.values()), "")
+        if text:
+            text += ". Its thread still runs, and slows this member down: restart the member"
+        self._raft.state_machine().warn("thread", text)
 
 
 class Runner(Protocol):
