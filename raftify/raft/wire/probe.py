@@ -14,7 +14,7 @@ from raftify.core.types import Message, MessageType
 from raftify.errors import MalformedMessage
 from raftify.raft.wire.report import LinkHealth, MemberHealth
 
-_HEADER: Final = Struct("<Q8d?qH")
+_HEADER: Final = Struct("<Q6d?d?qH")
 _LINK: Final = Struct("<Q3dI")
 _UNKNOWN: Final = -1.0
 _LIMIT: Final = 1e11
@@ -46,7 +46,7 @@ def is_probe(message: Message) -> bool:
 def encode_probe(probe: Probe, from_id: int, to: int) -> Message:
     health = probe.health
     disk = _UNKNOWN if health.disk_seconds is None else health.disk_seconds
-    own = disk, health.loop_seconds, health.cpu_share, health.blocked_seconds
+    own = disk, health.loop_seconds, health.is_busy, health.blocked_seconds
     data = _HEADER.pack(*probe[:5], *own, health.can_lead, health.priority, len(health.links))
     for node_id, link in health.links.items():
         times = link.round_trip_seconds, link.slow_round_trip_seconds, link.clock_seconds
@@ -71,11 +71,11 @@ def decode_probe(message: Message) -> Probe:
         or min(durations) < 0
     ):
         raise MalformedMessage(f"the probe of node {message.from_} has an invalid time")
-    sent, wall_clock, echo, held, disk, loop, cpu, blocked = numbers
+    sent, wall_clock, echo, held, disk, loop, is_busy, blocked = numbers
     health = MemberHealth(
         disk if disk >= 0 else None,
         loop,
-        cpu,
+        is_busy,
         blocked,
         can_lead,
         priority,

@@ -212,7 +212,7 @@ class MemberHealth:
         disk_seconds: the median of its last three sampled flushes, or the age of a longer one that
             still runs. None without recent writes.
         loop_seconds: the typical delay of a timer of its event loop.
-        cpu_share: the cores that its process uses.
+        is_busy: its process uses a quarter of a core, or it commits 1,000 entries per second.
         blocked_seconds: the age of a call of the state machine behind which entries or reads wait.
         can_lead: its state is usable and up to date, its disk has space, and it takes no long
             snapshot.
@@ -222,7 +222,7 @@ class MemberHealth:
 
     disk_seconds: float | None = None
     loop_seconds: float = 0.0
-    cpu_share: float = 0.0
+    is_busy: bool = False
     blocked_seconds: float = 0.0
     can_lead: bool = True
     priority: _Signed = 0

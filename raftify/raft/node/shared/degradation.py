@@ -29,8 +29,7 @@ _BLOCKED: Final = 1.0
 _ROUND_TRIP: Final = 0.05
 _CLOCK: Final = 2.0
 _STARVED_LOOP: Final = 0.03
-#: A process that uses more of a core can be busy with its callers, as the next leader would be.
-_STARVED_SHARE: Final = 0.25
+#: The delay of a busy member can come from its callers, which would delay the next leader, too.
 _BUSY_LOOP: Final = 0.25
 #: Delays of the event loop that the measurement of a flush or of a message can include.
 _ITERATIONS: Final = 5
@@ -98,7 +97,7 @@ def _of_member(own: MemberHealth, others: list[MemberHealth]) -> Iterator[tuple[
         times = f"{_time(own.disk_seconds)}, and {_time(min(disks))} on another member"
         yield "disk", f"has a slow disk: a flush takes {times}. Check the disk and its other users"
     best = min(other.loop_seconds for other in others)
-    floor = _STARVED_LOOP if own.cpu_share < _STARVED_SHARE else _BUSY_LOOP
+    floor = _BUSY_LOOP if own.is_busy else _STARVED_LOOP
     if own.loop_seconds > floor + _FACTOR * best:
         text = (
             f"is starved: its event loop is {_time(own.loop_seconds)} late. Check the CPU and the "

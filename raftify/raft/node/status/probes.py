@@ -24,6 +24,9 @@ _LINK_ROUNDS: Final = 10
 _LATE_ROUNDS: Final = 2.5
 #: A link is as slow as its slowest round trips of this number. An outage counts as half of it.
 _SLOW_SAMPLES: Final = 4
+#: The part of a core, or the entries per second, of a busy member. Other programs lower its part.
+_BUSY_SHARE: Final = 0.25
+_BUSY_RATE: Final = 1_000
 #: Bytes of entries per second above which a probe can wait behind them, so it is not measured.
 _BULK_RATE: Final = 4 << 20
 #: These calls take long on healthy members. `SnapshotTurns` keeps them away from the leader.
@@ -91,9 +94,9 @@ class HealthProbes:
         self._last_tick: float | None = None
         #: The start of this round, its ticks, and the counters at its start.
         self._start, self._ticks, self._cpu, self._bytes = 0.0, 0, 0.0, 0
-        #: For each of the last rounds, the mean delay of its ticks and the share of a core.
-        self._rounds: deque[tuple[float, float]] = deque(maxlen=_LOOP_ROUNDS)
-        self._delays = 0.0
+        #: For each of the last rounds, the mean delay of its ticks and `MemberHealth.is_busy`.
+        self._rounds: deque[tuple[float, bool]] = deque(maxlen=_LOOP_ROUNDS)
+        self._delays, self._index = 0.0, 0
         self._is_bulk = False
 
     def on_delay(self, seconds: float) -> None:
@@ -110,7 +113,9 @@ class HealthProbes:
         if (seconds := now - self._start) < self._interval:
             return
         cpu, size = self._cpu_clock(), self._applied_bytes()
-        self._rounds.append((self._delays / self._ticks, (cpu - self._cpu) / seconds))
+        entries, self._index = self._state.committed - self._index, self._state.committed
+        is_busy = cpu - self._cpu > _BUSY_SHARE * seconds or entries > _BUSY_RATE * seconds
+        self._rounds.append((self._delays / self._ticks, is_busy))
         self._is_bulk = size - self._bytes > _BULK_RATE * seconds
         self._start, self._ticks, self._delays, self._cpu, self._bytes = now, 0, 0.0, cpu, size
         self._exchange(now)
@@ -159,12 +164,12 @@ class HealthProbes:
         is_stuck_leader = state.is_leader and seconds > STUCK_SECONDS
         is_blocking = is_awaited and (name not in _LONG_CALLS or is_stuck_leader)
         has_applied, self._committed = state.applied >= self._committed, state.committed
-        delay, share = median_low(self._rounds)
+        delay, is_busy = median_low(self._rounds)
         oldest = now - _LINK_ROUNDS * self._interval
         return MemberHealth(
             disk_seconds=self._writer.flush_seconds(now),
             loop_seconds=delay,
-            cpu_share=share,
+            is_busy=is_busy,
             blocked_seconds=seconds if is_blocking else 0.0,
             can_lead=has_applied and name != "restore" and self._can_serve(),
             priority=self._context.config.raft_config.priority,

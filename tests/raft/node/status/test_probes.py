@@ -133,8 +133,22 @@ def test_the_times_in_a_probe_cannot_make_the_probes_of_its_receiver_invalid() -
     assert decode_probe(message).health.links == {7: LinkHealth(1e11, 1e11, -1e11, 0)}
 
 
+@pytest.mark.parametrize(("batch", "found"), [(1, {(3, "event loop")}), (300, set())])
+@simulated(raft_config=FEW_HEARTBEATS, invariants=False)
+async def test_a_short_delay_of_a_member_with_many_entries_can_be_its_load(
+    cluster: Cluster, batch: int, found: set[tuple[int, str]]
+) -> None:
+    node, leader, loop = cluster.nodes[3], await cluster.leader(), asyncio.get_running_loop()
+    for number in range(36):
+        node.pause()
+        loop.call_later(0.19, node.resume)
+        await leader.raft.propose_many([b"%d-%d" % (number, i) for i in range(batch)])
+        await asyncio.sleep(0.2)
+    assert degraded(node) == found
+
+
 def test_a_probe_is_checked() -> None:
-    health = MemberHealth(None, 0.1, 0.2, 0.3, False, -5, {7: LinkHealth(0.4, 0.5, -0.6, 8)})
+    health = MemberHealth(None, 0.1, True, 0.3, False, -5, {7: LinkHealth(0.4, 0.5, -0.6, 8)})
     probe = Probe(9, 1.0, 2e9, -1.0, 0.0, health)
     message = encode_probe(probe, 1, 2)
     assert decode_probe(replace(message, context=message.context + b"more")) == probe
