@@ -133,7 +133,7 @@ spec:
           # No CPU limit: a throttled leader causes elections.
           resources:
             requests: {cpu: 500m, memory: 1Gi}
-            # The largest memory use with the default limits; see docs/operations/memory.md.
+            # Above the largest memory use with the default limits; see docs/operations/memory.md.
             limits: {memory: 2560Mi}
           securityContext:
             allowPrivilegeEscalation: false
