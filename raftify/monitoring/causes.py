@@ -57,7 +57,8 @@ def with_causes(
             return i in serious or serious.get(leader_id) in _DELAYS_MESSAGES
         if kind in ("no answer", "unreachable"):
             return serious.get(i) in _DELAYS_MESSAGES
-        return (i, kind) in views
+        # A disk can stop the state machine. A late event loop explains no call of ten seconds.
+        return (i, kind) in views and serious.get(i) in (kind, "disk")
 
     rest = [problem for problem in problems if not is_explained(problem)]
     absent = {p.node_id for p in rest if p.kind in ("no answer", "no leader", "not running")}

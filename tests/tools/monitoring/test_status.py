@@ -103,6 +103,16 @@ LINK = degraded("link", 1, "the link between n:1 (node 1) and n:3 (node 3) loses
         ([degraded("disk", 1)], {"applied": 3}, [("disk", 1), ("behind", 3)]),
         ([degraded("warning: network", 3)], {"applied": 3}, [("behind", 3), ("network", 3)]),
         ([degraded("state machine", 3), degraded("disk", 3)], {}, [("disk", 3)]),
+        (
+            [degraded("state machine", 3), degraded("disk", 3)],
+            {"problems": [event("disk", 20), event("state machine", 20)]},
+            [("disk", 3)],
+        ),
+        (
+            [degraded("event loop", 3), degraded("disk", 3)],
+            {"problems": [event("disk", 20)]},
+            [("event loop", 3), ("disk", 3)],
+        ),
         ([degraded("event loop", 3)], None, [("event loop", 3)]),
         ([LINK], None, [("no answer", 3)]),
         ([degraded("disk", 7)], {}, []),
