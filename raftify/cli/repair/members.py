@@ -20,7 +20,7 @@ from raftify.cli.options import (
 from raftify.cli.output import print_result, print_warning
 from raftify.errors import ConfigError, Rejected
 from raftify.raft.peers import Membership
-from raftify.raft.wire.report import RunningState
+from raftify.raft.wire.report import ReportedEvent, RunningState
 
 if TYPE_CHECKING:
     from raftify.monitoring.cluster_status import Observations
@@ -72,6 +72,21 @@ def _ids(membership: Membership, names: Iterable[str]) -> set[int]:
     return {i for name in names for i in find_ids(name, membership)}
 
 
+def _degradations(observed: Observations, node_id: int) -> list[ReportedEvent]:
+    return [d for r in observed.reports().values() for d in r.degraded if d.number == node_id]
+
+
+def _warn_of_slow_voters(observed: Observations, membership: Membership, old: set[int]) -> None:
+    """Such a voter counts for the majority, but writes can wait for it after the stop."""
+    for i, report in sorted(observed.reports().items()):
+        if i in membership.conf_state.voters and i not in old:
+            name = membership.peers[i].machine_name
+            if any(found.kind == "event loop" for found in _degradations(observed, i)):
+                print_warning(f"{name} is starved, so writes can become slow; see `status`")
+            if any(problem.kind == "thread" for problem in report.problems):
+                print_warning(f"{name} has stuck threads, so writes can become slow; see `status`")
+
+
 def _fault(observed: Observations, node_id: int, since: float, committed: int) -> str:
     """Return why a voter does not count, or "". Only evidence after the time `since` counts."""
     leader, report = observed.leader(), observed.reports().get(node_id)
@@ -85,8 +100,7 @@ def _fault(observed: Observations, node_id: int, since: float, committed: int) -
     if not follows or contact is None or observed.time_of(leader) - contact <= since:
         return "has no contact with the leader"
     # The comparison with other members finds a hanging disk or state machine much earlier.
-    degraded = (d for r in observed.reports().values() for d in r.degraded if d.number == node_id)
-    for problem in (*report.problems, *degraded):
+    for problem in (*report.problems, *_degradations(observed, node_id)):
         if problem.kind in _FAULTS:
             return f"has a problem with its {problem.kind}"
     return "is behind" if report.applied < committed else ""
@@ -129,6 +143,7 @@ async def _wait_until_safe(
             if first and leader:
                 objection = _objection(observed, old, new, since, first.committed)
                 if not objection:
+                    _warn_of_slow_voters(observed, leader.membership, _ids(leader.membership, old))
                     return leader.membership
             if now() >= deadline:
                 raise Rejected(f"it is not known to be safe: {objection}")

@@ -106,6 +106,21 @@ def test_can_stop(run: Run, nodes: Nodes, names: str, message: str) -> None:
     assert (message or "a majority works without") in output
 
 
+@pytest.mark.parametrize(
+    ("changed", "warning"),
+    [
+        (node(1, degraded=[event("event loop", 3) | {"number": 3}]), "c is starved"),
+        (node(3, problems=[event("thread", 3)]), "c has stuck threads"),
+    ],
+)
+def test_can_stop_warns_of_a_slow_voter_that_remains(
+    run: Run, changed: Nodes, warning: str
+) -> None:
+    for name in "bc":
+        code, output = run(f"member can-stop a:1 {name}", HEALTHY | changed)
+        assert (code, f"warning: {warning}" in output) == (0, name == "b")
+
+
 def test_replace_removes_only_from_the_membership_that_it_has_checked(run: Run) -> None:
     client = AsyncMock()
     change = client.__aenter__.return_value.change_config
