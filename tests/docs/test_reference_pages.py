@@ -92,7 +92,8 @@ def messages(node: ast.AST) -> Iterator[str]:
 
 def test_troubleshooting_quotes_real_messages() -> None:
     page = (ROOT / "docs/operations/troubleshooting.md").read_text()
-    quoted = re.findall(r"(?m)^\| `([^`]+)` \|", page)
+    cells = re.findall(r"(?m)^\| (`[^`]+`(?:, `[^`]+`)*) \|", page)
+    quoted = re.findall(r"`([^`]+)`", " ".join(cells))
     real = "\n".join(text for path in SOURCES for text in messages(tree_of(path)))
     assert len(quoted) > 40
     assert not [text for text in quoted if text not in real]
