@@ -19,7 +19,7 @@ REQUEST_TIMEOUT: Final = 5.0
 MIN_DELAY: Final = 0.05
 MAX_DELAY: Final = 0.5
 #: Seconds that a further attempt needs. If it timed out, the outcome would become unknown.
-MIN_ATTEMPT = 0.2
+MIN_ATTEMPT: Final = 0.2
 #: Number of known addresses. The client adds the addresses of leaders that responses contain.
 MAX_ADDRESSES: Final = 16
 
