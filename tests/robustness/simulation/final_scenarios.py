@@ -167,6 +167,11 @@ async def _check_new_cluster(
 # Checks of the leader
 
 
+def _has_bad_link(node: SimulatedNode) -> bool:
+    own = node.runtime.context.health.members.get(node.id)
+    return own is not None and any(x.slow_round_trip_seconds > 0.05 for x in own.links.values())
+
+
 async def check_leader_stays(context: RunContext, random: Random) -> None:
     """Check that the leader keeps its leadership although it cannot reach one voter.
 
@@ -177,6 +182,8 @@ async def check_leader_stays(context: RunContext, random: Random) -> None:
     Raises:
         SimulationFailed: the leader or the term changed.
     """
+    # The losses of earlier faults count for ten probes, and can cause a transfer.
+    await context.cluster.until(lambda: not any(map(_has_bad_link, context.running())))
     leader = await context.cluster.leader()
     voters = [context.cluster.nodes[i] for i in leader.runtime.state.membership.conf_state.voters]
     configs = [context.cluster.config_of(node).raft_config for node in context.running()]
