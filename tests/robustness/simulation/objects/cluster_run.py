@@ -29,6 +29,7 @@ from raftify.errors import (
 )
 from raftify.objects.caller import StateCaller
 from raftify.objects.leader.executor import Executor
+from raftify.objects.leader.pipeline import _QUOTA_SECONDS
 from raftify.objects.store.jobs import Jobs
 from raftify.objects.store.replica import Replica
 from raftify.raft.sessions import Rejection, without_header
@@ -285,6 +286,8 @@ async def refused_appends(context: RunContext, random: Random) -> None:
     await sleep_until_end(context, random.uniform(1, 4))
     vars(queue).pop("put_proposal", None)
     vars(runtime.quota).pop("available_for_entries", None)
+    # The fault has not ended before this: after a refusal, the leader assumes that space is short.
+    await asyncio.sleep(0.01 + _QUOTA_SECONDS)
 
 
 LEADER_FAULTS: tuple[Fault, ...] = (slow_threads, refused_appends, refused_appends)
