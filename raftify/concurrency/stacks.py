@@ -28,13 +28,15 @@ def format_stacks() -> str:
         frames = [*islice(walk_stack(frame), _MAX_FRAMES)]
         parts.append(f"thread {names.get(ident, ident)}:\n{_format(reversed(frames))}")
     tasks = islice(asyncio.all_tasks(), _MAX_TASKS)
-    counts = Counter(_format(islice(_awaited(task.get_coro()), _MAX_FRAMES)) for task in tasks)
+    counts = Counter(
+        _format(islice(walk_coroutine(task.get_coro()), _MAX_FRAMES)) for task in tasks
+    )
     parts += [f"tasks ({count}):\n{stack}" for stack, count in counts.most_common()]
     return "".join(parts)[:_MAX_CHARACTERS]
 
 
-def _awaited(coroutine: object) -> Iterator[tuple[FrameType, int]]:
-    """`Task.get_stack` would return only the outermost frame."""
+def walk_coroutine(coroutine: object) -> Iterator[tuple[FrameType, int]]:
+    """Yield the frames, the outermost first. `Task.get_stack` would return only that one."""
     while frame := getattr(coroutine, "cr_frame", None):
         yield frame, frame.f_lineno
         coroutine = getattr(coroutine, "cr_await", None)

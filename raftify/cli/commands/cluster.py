@@ -127,7 +127,7 @@ def _add_removal_commands(members: Commands) -> None:
     )
     _add_ids(remove)
     _add_force(remove)
-    exclusive = remove.add_mutually_exclusive_group()  # blocking is a change of its own
+    exclusive = remove.add_mutually_exclusive_group()  # --block makes a second change
     _add_if_index(exclusive)
     exclusive.add_argument(
         "--block", action="store_true", help="also block their machines, so that they cannot return"

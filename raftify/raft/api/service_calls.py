@@ -135,9 +135,8 @@ class ServiceCalls:
         """
         wanted, node = data if type(data) is bytes else payload(data, "a request"), self._node
         timeout = seconds(timeout, node.config.proposal_timeout)
-        loop, calls = node.state.check_loop(), node.context.latencies.write
-        start = calls.sample(loop.time()) if calls.is_on else None  # optimized: `Calls.measure`
-        try:
+        loop = node.state.check_loop()
+        with node.context.latencies.write.measure():
             last_error = None
             if node.state.is_leader:
                 # Optimized: the first attempt of a leader needs no closure and no coroutine.
@@ -155,12 +154,6 @@ class ServiceCalls:
                 wait_for_apply=True,
                 last_error=last_error,
             )
-        except BaseException as error:
-            calls.count(error)
-            raise
-        finally:
-            if start is not None:
-                calls.observe(loop.time() - start)
 
     def leadership(self, term: int) -> Leadership:
         """Return the calls that only the leader of `term` can make, for `on_leader_change`.

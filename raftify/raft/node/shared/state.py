@@ -14,6 +14,7 @@ from traceback import walk_stack
 from types import FrameType
 from typing import Final, ParamSpec, Self, TypeVar
 
+from raftify.concurrency.stacks import walk_coroutine
 from raftify.core.types import INVALID_ID, Role
 from raftify.errors import ConfigError, NodeStopped
 from raftify.errors.timeouts import timed_out
@@ -63,12 +64,7 @@ class StateMachineCall:
         if self.thread_id:
             frame = sys._current_frames().get(self.thread_id)
             return [each for each, _ in walk_stack(frame)] if frame else []
-        frames: list[FrameType] = []
-        awaited: object = self.task and self.task.get_coro()
-        while frame := getattr(awaited, "cr_frame", None):
-            frames.insert(0, frame)
-            awaited = getattr(awaited, "cr_await", None)
-        return frames
+        return [each for each, _ in walk_coroutine(self.task and self.task.get_coro())][::-1]
 
 
 _CURRENT_CALL: Final[ContextVar[StateMachineCall | None]] = ContextVar("call", default=None)
