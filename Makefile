@@ -29,6 +29,8 @@ CACHED := PYTHONDONTWRITEBYTECODE=
 SHM = $(shell grep -s ' /dev/shm ' /proc/mounts | grep -qv noexec && df -Pk /dev/shm | awk 'NR == 2 && $$4 > 4e6 {print $$6}')
 IN_MEMORY = TMPDIR="$(or $(TMPDIR),$(SHM))"
 PYTEST := $(CACHED) $(BIN)/python -m pytest
+# With ARGS, one of two runs can select no test. pytest then exits with 5.
+UNLESS_EMPTY = $(if $(ARGS),|| [ $$? = 5 ])
 MODULE := $(BIN)/python -m
 
 # $(call choose,VARIABLE,default,values): the value of the variable. Any other value stops make with the list.
@@ -52,7 +54,8 @@ test-fast: $(DEV) ## run the tests of all layers without sockets, processes, rea
 	$(IN_MEMORY) $(PYTEST) -n auto --maxprocesses 8 --dist loadfile -m "not long and not real and not randomized" $(ARGS)
 
 test-long: $(DEV) ## run the tests that `make test` omits
-	$(PYTEST) -n 2 --dist loadfile -m long $(ARGS)
+	$(PYTEST) -n 2 --dist loadfile -m "long and not alone" $(ARGS) $(UNLESS_EMPTY)
+	$(PYTEST) -m alone $(ARGS) $(UNLESS_EMPTY)
 
 test-external: $(DEV) $(if $(filter operations,$(WHAT)),,build/patroni/bin/patroni) ## run the tests that need other programs; WHAT=etcd_clients or operations selects some
 	$(PYTEST) $(addprefix tests/external/,$(call choose,WHAT,etcd_clients operations,etcd_clients operations)) --timeout 600 $(ARGS)

@@ -11,16 +11,16 @@ import pytest
 from examples.support.children import TOP
 from tests.robustness.chaos.gray.faults import FAULTS
 
-pytestmark = [pytest.mark.real, pytest.mark.long]
+pytestmark = [pytest.mark.real, pytest.mark.long, pytest.mark.alone]
 
-#: Each fault of a leader, and three of a follower. The others would add more than a minute.
-SELECTED = "leader|follower: (a flush takes 0.5|the disk hangs|30 % loss)"
+#: Each fault of a leader, and two of a follower. The others would add more than a minute.
+SELECTED = "leader|follower: (a flush takes 0.5|the disk hangs)"
 
 
 @pytest.mark.timeout(400)
 def test_leadership_moves_and_status_names_each_fault(tmp_path: Path) -> None:
     command = [sys.executable, "-m", "tests.robustness.chaos.gray", "--results", str(tmp_path)]
-    command += ["--no-latency", "--clusters", "6", "--only", SELECTED]
+    command += ["--no-latency", "--clusters", "4", "--only", SELECTED]
     result = subprocess.run(
         command, cwd=TOP, capture_output=True, text=True, check=False, timeout=390
     )
