@@ -38,7 +38,7 @@ def parse() -> argparse.Namespace:
     parser = argparse.ArgumentParser(prog=f"python -m {__package__}", description=__doc__)
     add = parser.add_argument
     add("--only", default="", metavar="REGEX", help="selects faults, as in 'leader.*flush'")
-    add("--clusters", type=count, default=5, help="that run at the same time")
+    add("--clusters", type=count, default=2, help="that run at the same time")
     add("--no-latency", action="store_true", help="do not compare with a stopped member")
     add("--quiet", type=positive, metavar="MINUTES", help="run load without faults instead")
     add("--busy", action="store_true", help="beside a program that uses all cores")
