@@ -17,8 +17,9 @@ from raftify.coordination.store.key_values import KeyValueStore
 from raftify.coordination.store.watches import WatchHub
 from raftify.raft.transport.services import ServiceCall, StatusCode, StatusError, decode_protobuf
 
-#: The release of etcd that clients are told. They select features by it.
-VERSION: Final = "3.5.0"
+#: The release of etcd that clients are told. They select features by it: Kubernetes sends progress
+#: requests only to a release in which their responses never precede events.
+VERSION: Final = "3.5.24"
 MAX_FIELDS: Final = 8_192
 #: The metadata of calls through the gateway.
 GATEWAY: Final = ("raftify-gateway", "true")

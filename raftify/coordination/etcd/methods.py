@@ -60,6 +60,11 @@ async def _alarm(call: EtcdCall, request: pb.AlarmRequest) -> pb.AlarmResponse:
     return pb.AlarmResponse(header=await call.local_header())
 
 
+async def _defragment(call: EtcdCall, _: object) -> pb.DefragmentResponse:
+    """Do nothing, because a deletion frees its space at once. Maintenance scripts call it."""
+    return pb.DefragmentResponse(header=await call.local_header())
+
+
 class EtcdMethod(NamedTuple):
     """`path` is that of gRPC. `url` is that of the gateway, after "/v3/"."""
 
@@ -111,6 +116,7 @@ METHODS: Final = (
     _method("Cluster/MemberList", "cluster/member/list", _member_list),
     _method("Maintenance/Status", "maintenance/status", _status),
     _method("Maintenance/Alarm", "maintenance/alarm", _alarm),
+    _method("Maintenance/Defragment", "maintenance/defragment", _defragment),
 )
 
 _NOT_SUPPORTED: Final = "raftify does not support this call of etcd: "

@@ -108,8 +108,9 @@ async def test_members_and_status(ctl: Etcdctl, servers: Servers) -> None:
     ]
     assert leaders == [f"http://{servers.endpoints[servers.leader_index]}"]
     assert await ctl("alarm list") == ""
+    assert (await ctl("defrag --cluster")).count("Finished defragmenting") == 3
     if not servers.is_etcd:
-        for line in ("defrag", "endpoint hashkv", "user list", "member remove 1"):
+        for line in ("endpoint hashkv", "user list", "member remove 1"):
             assert "raftify" in await ctl.error(line)
 
 
