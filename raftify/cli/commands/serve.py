@@ -211,12 +211,15 @@ def add_quota(commands: Commands) -> None:
     quota = add_command(
         commands,
         "quota",
-        "show or change the quota for the data of the coordination service",
+        "show or change the limits for the data and the history of the coordination service",
         lambda arguments, _: asyncio.run(_quota(arguments)),
-        details="The quota applies to all members. Each member keeps the data in memory.",
+        details="The limits apply to all members. Each member keeps both in memory.",
         changes=True,
     )
     quota.add_argument("--set", type=int, metavar="MIB", help="the new quota; for administrators")
+    quota.add_argument(
+        "--history", type=int, metavar="MIB", help="the new size of the history; for administrators"
+    )
     add_address(quota, timeout=10.0)
 
 
@@ -225,8 +228,10 @@ async def _quota(arguments: argparse.Namespace) -> None:
     from raftify.coordination.store.quota import REMEDY  # noqa: PLC0415
     from raftify.coordination.store.state import Coordination  # noqa: PLC0415
 
-    if arguments.set is not None and not 0 < arguments.set <= 1 << 20:
-        raise ConfigError("--set needs a number of MiB from 1 to 1048576")
+    changes = {"data_bytes": arguments.set, "history_bytes": arguments.history}
+    for option, mib in zip(("--set", "--history"), changes.values(), strict=True):
+        if mib is not None and not 0 < mib <= 1 << 20:
+            raise ConfigError(f"{option} needs a number of MiB from 1 to 1048576")
     async with open_client(arguments) as client:
         try:
             usage = await StoreCaller(client).read(Coordination.usage)
@@ -235,9 +240,16 @@ async def _quota(arguments: argparse.Namespace) -> None:
                 "this command needs a cluster of the coordination service, but this cluster runs "
                 "another state machine. `raftify-cli status` shows the size of its data"
             ) from error
-        if arguments.set is not None:
-            usage = await StoreCaller(client).set_limit("data_bytes", arguments.set << 20)
-    values = {"data_bytes": usage.data_bytes, "quota_bytes": usage.limits.data_bytes}
-    print_result(values, str(usage), raw=arguments.raw)
+        for name, mib in changes.items():
+            if mib is not None:
+                usage = await StoreCaller(client).set_limit(name, mib << 20)
+    values = {
+        "data_bytes": usage.data_bytes,
+        "quota_bytes": usage.limits.data_bytes,
+        "history_bytes": usage.history_bytes,
+        "max_history_bytes": usage.limits.history_bytes,
+    }
+    history = f"{usage.history_bytes / (1 << 20):,.1f} of {usage.limits.history_bytes >> 20:,} MiB"
+    print_result(values, f"{usage}, and its history {history}", raw=arguments.raw)
     if usage.data_bytes > usage.limits.data_bytes:
         print_warning(f"writes that enlarge the data and new locks now fail: {REMEDY}")

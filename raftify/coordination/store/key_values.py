@@ -54,10 +54,7 @@ from raftify.errors import QuotaExceeded
 from raftify.raft.peers import Address
 
 # These limits are not settings, because they must be equal on all members.
-#: Above this size, the oldest quarter of the history is compacted. An event counts with its key,
-#: its previous value and `_EVENT_BYTES`, so at least 20,000 small events remain. The history does
-#: not count for the quota, because a deletion moves its values there and would free nothing.
-_HISTORY_BYTES: Final = 64 << 20
+#: An event counts for the history with its key, its previous value and this size.
 _EVENT_BYTES: Final = 2048
 #: `events` ends a page after the revision that exceeds one of these limits.
 _PAGE_EVENTS: Final = 2000
@@ -167,8 +164,8 @@ class KeyValueStore:
     def usage(self) -> Usage:
         return Usage(self.data_bytes, self.history_bytes, self.limits)
 
-    def set_limit(self, name: Literal["data_bytes"], size: int) -> Usage:
-        """Change a field of `limits`. The data stays if it exceeds the new value."""
+    def set_limit(self, name: Literal["data_bytes", "history_bytes"], size: int) -> Usage:
+        """Change a field of `limits`. Data beyond it stays; the next write compacts the history."""
         if size <= 0:
             raise InvalidRequest("a limit must be positive")
         self.limits = self.limits._replace(**{name: size})
@@ -378,7 +375,7 @@ class KeyValueStore:
             self.revision += (recoveries - self.recoveries) * _RECOVERY_STEP
             self.recoveries = recoveries
             self._drop_history(self.revision)  # watchers may have seen lost events
-        while self.history_bytes > _HISTORY_BYTES and self.history_start < self.revision:
+        while self.history_bytes > self.limits.history_bytes and self.history_start < self.revision:
             oldest = _revision_of(self.history[len(self.history) // 4])
             self._drop_history(min(oldest + 1, self.revision))
         return self.revision + 1

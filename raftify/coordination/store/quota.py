@@ -26,6 +26,9 @@ class Limits(NamedTuple):
     """The replicated settings. Only an administrator can change them."""
 
     data_bytes: int = 256 << 20
+    #: Above this size, the oldest quarter of the history is compacted. The history does not count
+    #: for the quota, because a deletion moves its values there and would free nothing.
+    history_bytes: int = 128 << 20
 
 
 class Usage(NamedTuple):

@@ -145,6 +145,7 @@ async def test_a_read_only_client_of_etcd_cannot_write(server: Server) -> None:
         "MemberList",
         "Status",
         "Alarm",
+        "Defragment",
     ]
     for method in METHODS:
         name = method.path.rpartition("/")[2]
@@ -296,6 +297,13 @@ async def test_a_large_read_does_not_wait_for_all_those_of_another_caller() -> N
     flood, other = (EtcdCall(member, AsyncMock(turn=asyncio.Lock()), None) for _ in range(2))
     await asyncio.gather(*(flood.read(Mock()) for _ in range(50)), other.read(regular := Mock()))
     assert order.index(regular) == 1
+
+
+async def test_the_version_enables_progress_requests_in_kubernetes(server: Server) -> None:
+    """Issue 33. Kubernetes requires 3.5.13. Maintenance scripts defragment after the status."""
+    await server.start()
+    assert (await server.call("Status", pb.StatusRequest())).version == "3.5.24"
+    assert (await server.call("Defragment", pb.DefragmentRequest())).header.revision == 1
 
 
 async def test_progress_follows_all_events(server: Server, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -471,14 +479,20 @@ async def test_the_streams_of_a_caller_run_512_renewals_at_a_time() -> None:
 async def test_only_an_administrator_can_change_the_quota(server: Server) -> None:
     authority = await server.start_with_tls()
 
-    async def quota(role: Any, *options: str) -> int:
-        certs = str(authority.issue(role, role))
+    roles: Any = ("read-only", "client", "admin")
+    issued = {role: str(authority.issue(role, role)) for role in roles}
+
+    async def quota(role: str, *options: str) -> int:
+        certs = issued[role]
         return await asyncio.to_thread(main, ["quota", server.address, "--certs", certs, *options])
 
     assert [await quota("client"), await quota("client", "--set", "2")] == [0, 1]
+    assert await quota("read-only", "--history", "3") == 1
     assert (await server.node.read(Store.usage)).limits == Limits()
     assert await quota("admin", "--set", "2") == 0
     assert (await server.node.read(Store.usage)).limits == Limits(2 * MIB)
+    assert await quota("admin", "--history", "3") == 0
+    assert (await server.node.read(Store.usage)).limits == Limits(2 * MIB, 3 * MIB)
 
 
 async def test_a_quota_below_the_use_causes_a_warning(

@@ -15,7 +15,6 @@ import pytest
 from raftify import ChangesLost, Cluster, Config, Lease, WaitTimeout, connect, create_client, serve
 from raftify.cli.main import main
 from raftify.coordination.primitives import remote_events as remote
-from raftify.coordination.store import key_values as store
 from raftify.coordination.store.operations import DeleteRange
 from raftify.coordination.store.state import Coordination
 from raftify.errors import ConfigError, NodeStopped, PeerRejected, ProposalTooLarge
@@ -44,7 +43,7 @@ async def test_a_member_and_a_client_share_locks_and_changes(
                 await numbers.set(str(number), number)
             await member._connection.caller.call(Coordination.delete, DeleteRange(b"m", b"n"))
             assert [(await anext(events)).value for _ in range(99)] == [*range(1, 50), *[None] * 50]
-            monkeypatch.setattr(store, "_HISTORY_BYTES", 0)
+            await member._connection.caller.set_limit("history_bytes", 1)
             version = await numbers.set("0", 0)
             with pytest.raises(ChangesLost):
                 await anext(client.map("n", int).watch(after=1))

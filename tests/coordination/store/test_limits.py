@@ -42,9 +42,8 @@ WRITES: dict[str, Callable[[Coordination, int], object]] = {
 
 
 @pytest.mark.parametrize("kind", WRITES)
-def test_the_memory_follows_the_quota(kind: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(key_values, "_HISTORY_BYTES", 0)
-    state = Coordination(revision=1000, limits=Limits(MIB // 2))
+def test_the_memory_follows_the_quota(kind: str) -> None:
+    state = Coordination(revision=1000, limits=Limits(MIB // 2, history_bytes=0))
     tracemalloc.start()
     with suppress(QuotaExceeded):
         for number in range(5000):
@@ -53,6 +52,18 @@ def test_the_memory_follows_the_quota(kind: str, monkeypatch: pytest.MonkeyPatch
     size = tracemalloc.get_traced_memory()[0]
     tracemalloc.stop()
     assert 0.4 < size / state.limits.data_bytes < 1.1  # a snapshot needs the rest
+
+
+def test_the_history_keeps_69_updates_of_a_large_key_until_its_limit_is_lowered() -> None:
+    """Issue 33: a paginated list failed, because its revision was compacted after a second."""
+    state, value = Coordination(), bytes(MIB)
+    first, *_ = (state.put(Put(b"a", value)).revision for _ in range(100))
+    assert state.range(Range(b"a", revision=first)).kvs[0].version == 1
+    state.set_limit("history_bytes", 10 * MIB)
+    state.put(Put(b"b"))
+    assert 7 * MIB < state.history_bytes < 10 * MIB
+    with pytest.raises(RevisionCompacted):
+        state.range(Range(b"a", revision=first))
 
 
 def test_a_full_store_accepts_the_calls_that_empty_it() -> None:
@@ -187,10 +198,10 @@ def test_a_restored_history_has_each_key_once() -> None:
 async def test_the_buffers_of_slow_watches_are_limited(
     members: ServiceMembers, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(key_values, "_HISTORY_BYTES", 50_000)
     monkeypatch.setattr(watches, "_MAX_BUFFER_BYTES", 50_000)
     (node,) = await members.roles()
     hub, caller = await members.start_service(node), members.callers[node]
+    await node.call(lambda _: caller.set_limit("history_bytes", 50_000))
 
     async def scenario(_: object) -> None:
         with ExitStack() as stack:

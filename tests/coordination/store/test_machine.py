@@ -16,7 +16,7 @@ import pytest
 from msgspec import msgpack
 
 from raftify import errors
-from raftify.coordination.store import key_values, protocol, snapshot
+from raftify.coordination.store import protocol, snapshot
 from raftify.coordination.store.machine import CoordinationMachine
 from raftify.coordination.store.operations import (
     ALL,
@@ -178,10 +178,10 @@ def check_queues(keys: list[bytes]) -> None:
 def test_generated_calls_keep_the_invariants_and_survive_snapshots(
     seed: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(key_values, "_HISTORY_BYTES", 100_000)
     monkeypatch.setattr(snapshot, "_ARRAY_BYTES", 5000)
     replicas = Replicas(seed, is_hostile=seed % 2 == 1)
     first, second = replicas.machines
+    first.state.limits = second.state.limits = Limits(history_bytes=100_000)
     for number in range(1, 1500):
         valid = {
             lease.id for lease in first.state.leases.values() if lease.deadline > replicas.elapsed
@@ -201,11 +201,10 @@ def test_generated_calls_keep_the_invariants_and_survive_snapshots(
     assert replicas.succeeded == METHODS.keys()
 
 
-def test_the_quota_refuses_exactly_the_calls_that_exceed_it(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
-    monkeypatch.setattr(key_values, "_HISTORY_BYTES", 5000)
+def test_the_quota_refuses_exactly_the_calls_that_exceed_it() -> None:
     replicas = Replicas(1, is_hostile=True)
+    for machine in replicas.machines:
+        machine.state.set_limit("history_bytes", 5000)
     for _ in range(60):
         quota = min(max(replicas.state.data_bytes + replicas.random.randrange(-999, 1999), 1), 9999)
         for machine in replicas.machines:

@@ -108,11 +108,9 @@ async def test_fast_slow_and_late_watches_get_all_their_events(
     assert (hub._current, hub._buffers, hub.buffer_bytes) == ({}, {}, 0)
 
 
-def test_the_history_is_bounded_and_a_missing_part_is_reported(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
-    monkeypatch.setattr(store, "_HISTORY_BYTES", 100_000)
+def test_the_history_is_bounded_and_a_missing_part_is_reported() -> None:
     state = KeyValueStore()
+    state.set_limit("history_bytes", 100_000)
     for number in range(2, 500):
         state.put(Put(b"a", b"%d" % number))
     assert 30 < len(state.history) < 50
@@ -179,7 +177,7 @@ def test_a_txn_with_a_large_result_has_no_effect(
     state, txn = KeyValueStore(), Txn(success=tuple(operations))
     state.put(Put(b"a"))
     state.put(Put(b"b", bytes(1 << 20)))
-    monkeypatch.setattr(store, "_HISTORY_BYTES", 0)
+    state.set_limit("history_bytes", 1)
     for run in [state.txn, state.read_txn][: 1 + txn.is_read_only]:
         with pytest.raises(InvalidRequest, match="set a limit"):
             run(txn)

@@ -7,6 +7,7 @@ from pathlib import Path
 import pytest
 
 from raftify import Config
+from raftify.coordination.store.quota import Limits
 from tests.robustness.attacks.memory import attack_service, documented_terms
 
 MIB = 1 << 20
@@ -16,6 +17,7 @@ def test_the_formula_has_the_default_settings() -> None:
     (terms, total), config = documented_terms(), Config()
     log = config.entry_cache_bytes + config.raft_config.max_uncommitted_size
     assert terms["Log"] * MIB == log + 2 * config.max_send_queue_bytes + 64 * MIB
+    assert terms["Data"] * MIB == 2 * (Limits().data_bytes + Limits().history_bytes)
     assert terms["Messages"] * MIB == 4 * config.max_client_bytes
     assert terms["Calls"] == round(3 * config.max_client_calls * 96 / 1024)
     assert sum(terms.values()) == total

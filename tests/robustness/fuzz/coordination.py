@@ -70,11 +70,12 @@ class Member:
 
 
 @patch.object(key_values, "RESULT_BYTES", 1000)
-@patch.object(key_values, "_HISTORY_BYTES", 20_000)
 @patch.object(key_values, "_FEW_KEYS", 1)
 def commands(random: Random) -> None:
     """No entry raises, a failed one has no effect, and a restored member stays equal."""
     member, restored, session_id = Member(), Member(), 0
+    for each in (member, restored):
+        each.machine.state.set_limit("history_bytes", 20_000)
     if chance(random, 0.3):
         for each in (member, restored):
             each.machine.state.set_limit("data_bytes", 3000)
