@@ -17,6 +17,7 @@ from importlib import import_module
 from typing import TYPE_CHECKING
 
 from raftify.concurrency.event_loop import new_event_loop, tune_interpreter
+from raftify.concurrency.watch import ClusterWatch
 from raftify.core.config import RaftConfig, ReadOnlyOption
 from raftify.core.types import (
     ConfChangeSingle,
@@ -156,6 +157,7 @@ __all__ = [
     "Cluster",
     "ClusterJoinTicket",
     "ClusterView",
+    "ClusterWatch",
     "CommandFailed",
     "ConfChangeSingle",
     "ConfChangeTransition",

@@ -18,6 +18,7 @@ from collections.abc import Callable
 from typing import NoReturn
 
 from raftify.blocking import primitives
+from raftify.blocking.iterators import ClusterWatch
 from raftify.blocking.loop_thread import in_thread
 from raftify.blocking.wrappers import blocking_class, blocking_function, blocking_method
 from raftify.concurrency.threads import ThreadWorker
@@ -36,6 +37,7 @@ from raftify.raft.client import session
 __all__ = [
     "Client",
     "Cluster",
+    "ClusterWatch",
     "Election",
     "Event",
     "Item",

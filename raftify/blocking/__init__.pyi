@@ -9,6 +9,7 @@ from contextlib import AbstractContextManager
 from random import Random
 from typing import Any, Concatenate, Generic, Literal, NoReturn, Self, overload
 
+from raftify.blocking.iterators import ClusterWatch
 from raftify.coordination.member import EmbeddedMember
 from raftify.coordination.primitives.connection import Backend, Connection
 from raftify.coordination.primitives.leases import LeaseValidity
@@ -42,6 +43,7 @@ from raftify.raft.wire.report import Metrics, NodeReport
 __all__ = [
     "Client",
     "Cluster",
+    "ClusterWatch",
     "Election",
     "Event",
     "Item",
@@ -92,7 +94,8 @@ class Client(Generic[S]):
         start: K | None = None,
         stop: K | None = None,
         after: int | None = None,
-    ) -> Generator[Change[S]]: ...
+        timeout: float | None = 60.0,
+    ) -> ClusterWatch[Change[S]]: ...
     def with_options(
         self, *, timeout: float | None = None, stale: bool | None = None, key: str | None = None
     ) -> Self: ...
@@ -149,7 +152,8 @@ class Node(Generic[S]):
         start: K | None = None,
         stop: K | None = None,
         after: int | None = None,
-    ) -> Generator[Change[S]]: ...
+        timeout: float | None = 60.0,
+    ) -> ClusterWatch[Change[S]]: ...
     def with_options(
         self, *, timeout: float | None = None, stale: bool | None = None, key: str | None = None
     ) -> Self: ...
@@ -442,7 +446,7 @@ class Election:
     def __init__(self, connection: Connection, name: str, ttl: float) -> None: ...
     def leader(self) -> str | None: ...
     def run(self, work: Callable[[Lease], R], /, *, name: str = "") -> R: ...
-    def watch(self) -> Generator[str | None]: ...
+    def watch(self, *, timeout: float | None = 60.0) -> ClusterWatch[str | None]: ...
 
 class Lease:
     def __init__(self, connection: Connection, own: StoredKey, validity: LeaseValidity) -> None: ...
@@ -475,8 +479,8 @@ class Map(Generic[V]):
         self, key: str, change: Callable[[V | None], V], /, *, wait: float | None = 60.0
     ) -> V: ...
     def watch(
-        self, *, prefix: str = "", after: Event[V] | int | None = None
-    ) -> Generator[Event[V]]: ...
+        self, *, prefix: str = "", after: Event[V] | int | None = None, timeout: float | None = 60.0
+    ) -> ClusterWatch[Event[V]]: ...
 
 class Queue(Generic[V]):
     def __init__(

@@ -6,12 +6,15 @@ import asyncio
 import functools
 import inspect
 import re
-from collections.abc import AsyncIterator, Callable, Generator
+from collections.abc import AsyncIterator, Callable
 from contextlib import AbstractAsyncContextManager
 from types import GenericAlias
 from typing import Any, Final
 
+from raftify.blocking.iterators import BlockingIterator, ClusterWatch
 from raftify.blocking.loop_thread import OpenBlock, close_when_freed, run
+from raftify.concurrency import watch
+from raftify.concurrency.watch import ClosableIterator
 from raftify.objects.client import Client
 from raftify.raft.client import RaftServiceClient
 from raftify.raft.state_machine import AbstractStateMachine
@@ -133,20 +136,13 @@ def convert(value: object) -> Any:
         wrapper = object.__new__(FORMS.get(type(value), ContextWrapper))
         wrapper.__wrapped__, wrapper._blocks = value, []
         return wrapper
+    if isinstance(value, watch.ClusterWatch):
+        return ClusterWatch(value)
     if isinstance(value, AsyncIterator):
-        return _iterate(value)
+        return BlockingIterator(ClosableIterator(value))
     if isinstance(value, asyncio.Future):
         return asyncio.run_coroutine_threadsafe(asyncio.wait_for(value, None), value.get_loop())
     return value
-
-
-def _iterate(values: AsyncIterator[object]) -> Generator[object]:
-    """The event loop closes an asynchronous generator when this one releases it."""
-    while True:
-        try:
-            yield convert(run(values.__anext__))
-        except StopAsyncIteration:
-            return
 
 
 def _describe(wrapper: Callable[..., Any], original: Callable[..., Any]) -> Callable[..., Any]:

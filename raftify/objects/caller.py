@@ -10,6 +10,7 @@ from contextlib import aclosing
 from typing import Any, Concatenate, Final, Generic, ParamSpec, Self, TypeVar, cast
 
 from raftify.concurrency.tasks import Deadline
+from raftify.concurrency.watch import ClusterWatch, Contact
 from raftify.errors import ConfigError, LocalApplyPending, NodeStopped, RaftifyError, ShapeMismatch
 from raftify.errors.arguments import check_bool, check_int, seconds
 from raftify.errors.timeouts import name_timeout
@@ -52,6 +53,7 @@ class StateCaller(Generic[S]):
         self._timeout: float | None = None
         self._is_stale = False
         self._key_header = b""
+        self._contact = Contact()
         self._origin = cast("Any", self)
         self._connection: tuple[Raft | RaftServiceClient, Session] | None = None
 
@@ -200,7 +202,8 @@ class StateCaller(Generic[S]):
         start: K | None = None,
         stop: K | None = None,
         after: int | None = None,
-    ) -> AsyncGenerator[Change[S], None]:
+        timeout: float | None = 60.0,
+    ) -> ClusterWatch[Change[S]]:
         """Return an iterator over the changes of later commands, in their order and without gaps.
 
             async for change in await client.watch(lambda bank: bank.accounts, prefix="a"):
@@ -209,7 +212,7 @@ class StateCaller(Generic[S]):
         It has each command that is called after this call has returned, except those that change no
         selected record. A slow reader delays no member: each keeps its last 12 to 16 MiB of changes
         in memory. A node's watch ends when the node stops. A client's watch continues on another
-        member after a failure, and waits while it reaches none.
+        member after a failure. `is_connected` of the result shows whether it is up to date.
 
         Args:
             table: selects one table; by default all fields. The member applies the filter.
@@ -217,10 +220,12 @@ class StateCaller(Generic[S]):
                 `Table.with_prefix` (a tuple for several parts), or a range as in `Table.scan`.
             after: begin after this revision, on any member. Take it from a `Change`, or from
                 `context().revision` in the read that has returned the data so far.
+            timeout: seconds for which the watch waits without a leader; None for no limit.
 
         Raises:
             ConfigError: an argument is invalid.
             NoLeader, DeadlineExceeded: without `after`, the call needs a leader, like `read`.
+                The iteration raises NoLeader after `timeout`.
             NodeStopped: the node is not running.
             ChangesLost: during the iteration. The next change is too old, or is from before a
                 restart of the members or a recovery. Read the data again.
@@ -230,6 +235,7 @@ class StateCaller(Generic[S]):
         low, high = watched_keys(
             self._definition, table, key=key, prefix=prefix, start=start, stop=stop
         )
+        seconds(timeout, 0)
         target, _ = self._connected()
         if after is None:
             now = decode_update(
@@ -238,7 +244,11 @@ class StateCaller(Generic[S]):
             request = WatchRequest(low, high, now.revision, now.cluster_uid)
         else:
             request = WatchRequest(low, high, min(check_int("after", after), 1 << 63))
-        return self._changes(self._follow(request))
+        changes = self._changes(self._follow(request))
+        return ClusterWatch(changes, self._contact, self._confirm_watches, timeout)
+
+    async def _confirm_watches(self) -> None:
+        await self._connected()[0].query(POSITION_QUERY)
 
     def _follow(self, request: WatchRequest) -> AsyncGenerator[WatchUpdate, None]:
         return follow_cluster(cast("RaftServiceClient", self._connected()[0]), request)

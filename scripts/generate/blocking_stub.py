@@ -8,7 +8,6 @@ import re
 import subprocess
 import sys
 from collections.abc import Iterator
-from dataclasses import is_dataclass
 from functools import cache
 from pathlib import Path
 from typing import Any, get_overloads
@@ -97,7 +96,7 @@ def generate() -> str:
     imports |= {
         f"from {c.__module__} import {c.__name__}"
         for c in public
-        if inspect.isclass(c) and is_dataclass(c)
+        if inspect.isclass(c) and c not in FORMS.values()
     }
     # Several modules define the same type variable.
     lines = {line.split()[-1]: line for line in sorted(imports)}.values()

@@ -17,6 +17,7 @@ _WITHOUT_RAISES = {
     "Client.close",
     "LeaderTask.close",
     "Raft.quit",
+    "ClusterWatch.aclose",
     "RaftServiceClient.close",
     "RaftServiceClient.make_snapshot",
     "RaftServiceClient.read_index",

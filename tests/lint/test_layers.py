@@ -172,8 +172,8 @@ def test_class_names_in_the_package_are_unique() -> None:
     """Exceptions: an interface and its implementation, and aliases with one meaning."""
     files: dict[str, list[str]] = {}
     for path in FILES:
-        if path == PACKAGE / "blocking/__init__.py":
-            continue  # it repeats the names of the asyncio API
+        if path in (PACKAGE / "blocking/__init__.py", PACKAGE / "blocking/iterators.py"):
+            continue  # they repeat the names of the asyncio API
         for name in defined_types(path):
             if not name.startswith("_"):
                 files.setdefault(name, []).append(str(path.relative_to(PACKAGE)))

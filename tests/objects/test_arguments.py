@@ -29,6 +29,7 @@ CALLS = [
     "node.watch(bad)",
     "node.watch(after=bad)",
     "node.watch(key=bad)",
+    "node.watch(timeout=bad)",
     "node.watch(lambda bank: bank.accounts, start=[bad])",
     "node.call(bad)",
     "node.read(bad)",

@@ -18,6 +18,7 @@ from raftify.errors import (
     ChangesLost,
     ConfigError,
     MalformedMessage,
+    NoLeader,
     Overloaded,
     RejectEntry,
     TransportError,
@@ -222,11 +223,33 @@ async def test_a_client_s_watch_survives_failures(members: Members, seed: int) -
             leader.crash()
         else:
             await leader.stop()
+        # A call gives up after three attempts, which can all go to the failed leader.
+        await others[0].raft.read_index()
         await deposit(members, others[0], 15)
         if not leader.running:
             await members.restart(leader)
             await cluster.converge()
     assert await watching == [*range(1, 91)]
+    await client.client.close()
+
+
+@pytest.mark.parametrize("is_client", [True, False])
+@replicated(Bank)
+async def test_a_watch_without_a_majority_shows_it_and_ends(
+    members: Members, is_client: bool
+) -> None:
+    leader, *others = await members.roles()
+    client = SimulatedClient(Bank, members.cluster)
+    watch = await (client if is_client else members.callers[leader]).watch(timeout=20)
+    waiting = asyncio.ensure_future(anext(watch))
+    await asyncio.sleep(30)
+    assert watch.is_connected
+    for node in others:
+        node.crash()
+    await asyncio.sleep(10.1)
+    assert (watch.is_connected, waiting.done()) == (False, False)
+    with pytest.raises(NoLeader, match="for 20 s"):
+        await asyncio.wait_for(waiting, 16)
     await client.client.close()
 
 

@@ -9,6 +9,7 @@ from random import Random
 from typing import Any, Concatenate, Final
 
 from raftify.concurrency.backoff import Backoff
+from raftify.concurrency.watch import ClusterWatch, Contact
 from raftify.coordination.store.callers import P, R, StoreCaller
 from raftify.coordination.store.operations import KeyEvent, RevisionCompacted
 from raftify.coordination.store.state import Coordination
@@ -44,6 +45,7 @@ class Connection:
         #: The `Renewal` of the leases with each TTL.
         self.renewals: dict[float, Any] = {}
         self.random = Random()
+        self._contact = Contact()
 
     @asynccontextmanager
     async def open(self, backend: Backend) -> AsyncIterator[None]:
@@ -99,6 +101,14 @@ class Connection:
             raise
         return task.result()
 
+    def watch(self, values: AsyncIterator[R], timeout: float | None) -> ClusterWatch[R]:
+        """Return `values` as a watch that notices the loss of the cluster."""
+        return ClusterWatch(values, self._contact, self._confirm_watches, timeout)
+
+    async def _confirm_watches(self) -> None:
+        revision = await self.caller.read(Coordination.current_revision)
+        await self.events.reach(revision)
+
     @asynccontextmanager
     async def try_watch(self, key: bytes, end: bytes, after: int) -> AsyncIterator[EventStream]:
         """Watch after a revision. If the watch fails, end the block: the caller has to read again.
@@ -113,11 +123,15 @@ class Connection:
         except RaftifyError:
             await asyncio.sleep(_POLL_INTERVAL * self.random.uniform(0.5, 1.5))
 
-    async def next_events(self, key: bytes, end: bytes, after: int) -> list[KeyEvent]:
-        """Wait for events after a revision. Return none if the caller has to read again."""
+    async def next_events(
+        self, key: bytes, end: bytes, after: int, seconds: float | None = None
+    ) -> list[KeyEvent]:
+        """Wait up to `seconds` for events after a revision. Without any, the caller reads again."""
         events: list[KeyEvent] = []
         async with self.try_watch(key, end, after) as stream:
-            events += await stream.next()
+            with suppress(TimeoutError):
+                async with asyncio.timeout(seconds):
+                    events += await stream.next()
         return events
 
     async def read_with_retries(

@@ -13,6 +13,7 @@ from itertools import groupby
 from typing import Any, Final
 
 from raftify.concurrency.backoff import Backoff
+from raftify.concurrency.watch import ClusterWatch
 from raftify.coordination.primitives.connection import (
     MIN_TTL,
     RETRY_INTERVAL,
@@ -193,15 +194,22 @@ class Election:
         found = await self._connection.caller.read(Coordination.contenders, self._name, 1)
         return _name_of(next(iter(found.kvs), None))
 
-    async def watch(self) -> AsyncGenerator[str | None, None]:
+    def watch(self, *, timeout: float | None = 60.0) -> ClusterWatch[str | None]:
         """Iterate over the current result of `leader`, and each later one.
 
         A reader that is behind the store's history, or whose watch is refused, continues with the
-        current leader.
+        current leader. `is_connected` of the result shows whether the watch is up to date.
+
+        Args:
+            timeout: seconds for which the watch waits without a cluster; None for no limit.
 
         Raises:
+            NoLeader: during the iteration, after `timeout`.
             RaftifyError: a permanent error; see `Cluster`.
         """
+        return self._connection.watch(self._leaders(), timeout)
+
+    async def _leaders(self) -> AsyncGenerator[str | None, None]:
         connection, prefix = self._connection, f"{self._name}/".encode()
         last: StoredKey | None = StoredKey(b"")
         while True:

@@ -12,6 +12,7 @@ from typing import Final, Generic, Literal, TypeVar, overload
 import msgspec
 
 from raftify.concurrency.backoff import Backoff
+from raftify.concurrency.watch import ClusterWatch
 from raftify.coordination.primitives.connection import (
     MIN_TTL,
     Connection,
@@ -230,25 +231,35 @@ class Map(Generic[V]):
                     items += map(self._item, kvs)
                 return items, revision
 
-    async def watch(
-        self, *, prefix: str = "", after: Event[V] | int | None = None
-    ) -> AsyncGenerator[Event[V], None]:
+    def watch(
+        self, *, prefix: str = "", after: Event[V] | int | None = None, timeout: float | None = 60.0
+    ) -> ClusterWatch[Event[V]]:
         """Iterate over the changes of keys with `prefix`, in their order and without gaps.
+
+        `is_connected` of the result shows whether the watch is up to date.
 
         Args:
             after: the last `Event` of an earlier watch, or a version from `snapshot` or `set`.
                 Do not pass the version of an event: the next events can have the same one.
                 By default, the watch begins with the iteration, not with this call.
+            timeout: seconds for which the watch waits without a cluster; None for no limit.
 
         Raises:
+            NoLeader: during the iteration, after `timeout`. Resume after the last event.
             ChangesLost: the store no longer has the next change, or has not reached `after`.
                 Continue with `snapshot`.
             Overloaded: the member has too many watches. Resume later.
             RaftifyError: see `Cluster`.
         """
-        connection, key = self._connection, self._key(prefix, "prefix")
+        return self._connection.watch(self._events(self._key(prefix, "prefix"), after), timeout)
+
+    async def _events(
+        self, key: bytes, after: Event[V] | int | None
+    ) -> AsyncGenerator[Event[V], None]:
+        connection = self._connection
         if after is None:
-            start, last_key = await connection.caller.read(Coordination.current_revision) + 1, None
+            start = await connection.read_with_retries(Coordination.current_revision) + 1
+            last_key = None
         else:
             if isinstance(after, Event):
                 start = version = check_int("after.version", after.version, 1)

@@ -6,7 +6,7 @@ import asyncio
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from dataclasses import dataclass
-from typing import Generic, Literal
+from typing import Final, Generic, Literal
 
 from raftify.concurrency.backoff import Backoff
 from raftify.coordination.primitives.connection import (
@@ -21,6 +21,9 @@ from raftify.coordination.store.operations import Range, prefix_end
 from raftify.coordination.store.state import Coordination, Delivery, prefix_of
 from raftify.errors import ConfigError, LeaseLost
 from raftify.errors.arguments import check_int, text
+
+#: Seconds between the reads of a waiting worker. Unlike its watch, they fail without a cluster.
+_READ_PERIOD: Final = 5.0
 
 
 @dataclass(frozen=True)
@@ -145,7 +148,7 @@ class Queue(Generic[V]):
         connection, ready = self._connection, self._ready
         while True:
             async with limit.applied():
-                events = await connection.next_events(ready.key, ready.end, revision)
+                events = await connection.next_events(ready.key, ready.end, revision, _READ_PERIOD)
             if events and not max_delay:
                 return
             await limit.sleep(connection.random.uniform(0, max_delay))

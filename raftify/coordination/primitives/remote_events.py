@@ -18,6 +18,7 @@ from raftify.errors import (
     NoLeader,
     Overloaded,
     PeerRejected,
+    PeerUnreachable,
     PermissionDenied,
     ProposalTooLarge,
     RaftifyError,
@@ -32,6 +33,9 @@ _MAX_UNREAD_BYTES: Final = 1 << 20
 #: Seconds between two requests for the revision, from which idle watches can resume. Each costs
 #: the member about as much as a write. A stream without a watch for this time ends.
 _PROGRESS_INTERVAL: Final = 5.0
+#: Seconds without a response after which the watches move to another member. gRPC answers pings
+#: also while the event loop of a member is blocked.
+_MAX_SILENCE: Final = 15.0
 _MAX_RANGE_BYTES: Final = 1 << 20
 _RETRY_INTERVAL: Final = 0.1
 _PROGRESS: Final = pb.WatchRequest(progress_request={}).SerializeToString()
@@ -52,7 +56,10 @@ class RemoteEvents:
         self._watches: dict[int, RemoteWatch] = {}
         self._requests: asyncio.Queue[bytes] = asyncio.Queue()
         self._task: asyncio.Task[None] | None = None
+        #: The timer of the next progress request; None while one has no response.
         self._progress: asyncio.TimerHandle | None = None
+        #: The highest revision in a response.
+        self._revision = 0
         #: A watch was added since the last progress response.
         self._was_used = False
         self._is_closed = False
@@ -66,6 +73,17 @@ class RemoteEvents:
             yield watch
         finally:
             self._remove(watch)
+
+    async def reach(self, revision: int) -> None:
+        while self._revision < revision and self._task and not self._task.done():
+            self._request_progress()
+            await asyncio.sleep(_RETRY_INTERVAL)
+
+    def _request_progress(self) -> None:
+        if self._progress is not None:
+            self._progress.cancel()
+            self._progress = None
+            self._requests.put_nowait(_PROGRESS)
 
     async def close(self) -> None:
         self._is_closed = True
@@ -105,6 +123,7 @@ class RemoteEvents:
         self._requests = asyncio.Queue()
         if self._progress is not None:
             self._progress.cancel()
+            self._progress = None
 
     async def _run(self) -> None:
         failed: set[str] = set()
@@ -131,19 +150,31 @@ class RemoteEvents:
         self._requests.put_nowait(_PROGRESS)
         # A member that is cut off from the leader ends the stream.
         metadata = (("hasleader", "true"),)
-        await run_stream(
-            address,
-            self._config,
-            _METHOD,
-            self._requests,
-            self._receive,
-            cluster=view,
-            metadata=metadata,
-        )
+        loop, silence = asyncio.get_running_loop(), asyncio.timeout(_MAX_SILENCE)
+
+        def receive(data: bytes) -> None:
+            if not silence.expired():
+                silence.reschedule(loop.time() + _MAX_SILENCE)
+            self._receive(data)
+
+        try:
+            async with silence:
+                await run_stream(
+                    address,
+                    self._config,
+                    _METHOD,
+                    self._requests,
+                    receive,
+                    cluster=view,
+                    metadata=metadata,
+                )
+        except TimeoutError:
+            raise PeerUnreachable(f"{address} has sent nothing for {_MAX_SILENCE:g} s") from None
 
     def _receive(self, data: bytes) -> None:
         response = decode_protobuf(pb.WatchResponse, data)
         watch = self._watches.get(response.watch_id)
+        self._revision = max(self._revision, response.header.revision)
         if response.created and response.canceled:
             # The response has no id, so it is not clear which of the new watches was refused.
             for new in [w for w in self._watches.values() if not w.is_created]:
@@ -157,7 +188,7 @@ class RemoteEvents:
                 if idle.is_created:
                     idle.start = max(idle.start, response.header.revision + 1)
             self._progress = asyncio.get_running_loop().call_later(
-                _PROGRESS_INTERVAL, self._requests.put_nowait, _PROGRESS
+                _PROGRESS_INTERVAL, self._request_progress
             )
         elif watch and response.canceled:
             watch.error = RevisionCompacted(response.compact_revision)

@@ -52,6 +52,10 @@ class EventSource(Protocol):
         """Watch a range of keys from the revision `start` on, which can be in the future."""
         ...
 
+    async def reach(self, revision: int) -> None:
+        """Wait until the member of the watches has `revision`, which a read has just returned."""
+        ...
+
 
 class _Page(NamedTuple):
     """Events of complete revisions. Their keys and values have at most `size` bytes."""
@@ -98,6 +102,9 @@ class WatchHub:
             yield watch
         finally:
             self._evict(watch)
+
+    async def reach(self, revision: int) -> None:
+        """Return at once, because a member reads its own store."""
 
     async def run(self) -> None:
         """Pass events on until cancelled, or until the node stops."""

@@ -18,6 +18,7 @@ import pytest
 from raftify import (
     ChangesLost,
     Cluster,
+    ClusterWatch,
     Event,
     Item,
     Lease,
@@ -435,6 +436,7 @@ async def test_each_parameter_rejects_invalid_values(cluster: Any, probe: Probe)
         **{f: [] for f in (numbers.items, numbers.snapshot, numbers.watch, queue.take)},
         numbers.set: ["k", 1],
         queue.put: [1],
+        cluster.election("e").watch: [],
         cluster.election("e").run: [use],
         connect: ["a:1"],
     }
@@ -442,7 +444,7 @@ async def test_each_parameter_rejects_invalid_values(cluster: Any, probe: Probe)
     async def run(function: Any, position: int, name: str, bad: object) -> None:
         args = [bad if i == position else value for i, value in enumerate(required[function])]
         result = function(*args, **({name: bad} if position >= len(args) else {}))
-        if inspect.isasyncgen(result):
+        if isinstance(result, ClusterWatch):
             result = anext(result)
         await (result if inspect.isawaitable(result) else use(result))
 

@@ -79,6 +79,7 @@ REASONS: Final = {
         "a return value",
     ),
     **dict.fromkeys(["Change*", "Context", "LeaderTask", "Wait", "Watch"], "a return value"),
+    "ClusterWatch": "a return value",
     "BinaryWriter*": "a type",
     "ArchiveReader.entries": "tested in tests/raft/storage/test_log_archive.py",
     "Address": "created by its method `parse`; otherwise a string, validated where it is used",

@@ -92,7 +92,7 @@ def test_the_stub_is_current() -> None:
 def test_each_public_class_with_coroutines_has_a_blocking_form() -> None:
     for name in raftify.__all__:
         kind = getattr(raftify, name)
-        if kind is raftify.Watch:  # its blocking form is a generator
+        if kind in (raftify.Watch, raftify.ClusterWatch):  # their blocking forms are generators
             continue
         if kind in (raftify.Service, raftify.Leadership):  # a service runs on the event loop
             continue
@@ -136,6 +136,16 @@ async def test_a_node_works_in_a_thread_with_a_running_loop(
         assert dict(next(remote).records(lambda bank: bank.accounts)) == {"bob": 4}
     node.raft.quit()
     assert list(changes) == []
+
+
+def test_another_thread_closes_each_kind_of_watch(node: blocking.Node[Bank]) -> None:
+    with ThreadPoolExecutor(1) as pool:
+        for watch in (node.watch(), node.raft.watch()):
+            rest = pool.submit(list, watch)
+            node.call(Bank.deposit, "ann")  # meanwhile, the thread begins to wait
+            watch.close()
+            rest.result(30)
+            assert next(watch, None) is None
 
 
 def test_threads_share_a_node_and_a_client(node: blocking.Node[Bank], options: Any) -> None:

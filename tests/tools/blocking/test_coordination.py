@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
+import asyncio
 import threading
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
-from typing import assert_type
+from typing import Any, assert_type
 
 import pytest
 
@@ -62,6 +63,25 @@ def test_functions_run_in_the_calling_thread(cluster: blocking.Cluster) -> None:
         cluster.election("z").run(work)
     assert next(cluster.election("z").watch()) is None
     assert next(values.watch(after=0)).value == [threading.get_ident()]
+
+
+def test_another_thread_closes_a_watch(cluster: blocking.Cluster) -> None:
+    """python-etcd3 #437."""
+    values = cluster.map("closed", int)
+    events, leaders = values.watch(after=values.set("k", 1) - 1), cluster.election("c").watch()
+    with ThreadPoolExecutor(1) as pool:
+        for watch in (events, leaders):
+            next(watch)
+            assert assert_type(watch.is_connected, bool)
+            rest = pool.submit(list, watch)
+            loop_thread.run(partial(until_waiting, watch))
+            watch.close()
+            assert (rest.result(30), watch.is_connected) == ([], False)
+
+
+async def until_waiting(watch: Any) -> None:
+    while watch._values._wait is None:  # noqa: ASYNC110 - the watch has no event for it
+        await asyncio.sleep(0)
 
 
 def test_the_exit_of_the_interpreter_does_not_acknowledge_a_job(

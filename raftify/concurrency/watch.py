@@ -1,0 +1,215 @@
+"""ClusterWatch: an iterator over changes that notices when it has lost its cluster."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import math
+from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable
+from typing import Any, Final, Generic, Self, TypeVar
+from weakref import WeakSet
+
+from raftify.errors import (
+    ConfigError,
+    NoLeader,
+    OutcomeUnknown,
+    Overloaded,
+    RaftifyError,
+    is_retryable,
+)
+from raftify.errors.arguments import seconds
+
+T = TypeVar("T")
+#: Returns when the leader has confirmed that the watches of a connection are up to date.
+Confirm = Callable[[], Awaitable[object]]
+
+#: Seconds between two checks. Each costs the cluster a read.
+_CHECK_INTERVAL: Final = 5.0
+#: Seconds for which a check can take before the watches are disconnected. An election is shorter.
+_PATIENCE: Final = 5.0
+#: Seconds between the attempts of a check, and the precision of a watch's timeout.
+_STEP: Final = 0.5
+_LOGGER: Final = logging.getLogger("raftify")
+
+
+class ClosableIterator(Generic[T]):
+    """Iterates over `values`. Unlike a generator, it can be closed while a task waits in it."""
+
+    def __init__(self, values: AsyncIterator[T]) -> None:
+        self._values = values
+        self._is_closed = False
+        #: Exists while a task waits for a value.
+        self._wait: asyncio.Timeout | None = None
+        self._error: RaftifyError | None = None
+
+    def __aiter__(self) -> Self:
+        return self
+
+    async def __anext__(self) -> T:
+        if self._is_closed:
+            await self.aclose()  # the first call may have come too late to interrupt a wait
+            raise StopAsyncIteration
+        if self._wait is not None:
+            raise ConfigError("another task or thread waits in this watch: use one for each")
+        self._wait = wait = asyncio.timeout(None)
+        try:
+            async with wait:
+                value = await self._next()
+        except BaseException as error:
+            self._wait = None
+            await self.aclose()
+            if wait.expired() and isinstance(error, TimeoutError):
+                raise self._error or StopAsyncIteration from None
+            raise
+        self._wait = self._error = None
+        return value
+
+    async def _next(self) -> T:
+        return await anext(self._values)
+
+    def _interrupt(self, error: RaftifyError | None) -> None:
+        if self._wait is not None and self._wait.when() is None:
+            self._error = error
+            self._wait.reschedule(-math.inf)
+
+    async def aclose(self) -> None:
+        """End the iteration, also in a task that waits for the next value."""
+        self._is_closed = True
+        self._interrupt(None)
+        if self._wait is None and isinstance(self._values, AsyncGenerator):
+            await self._values.aclose()
+
+
+class ClusterWatch(ClosableIterator[T]):
+    """An asynchronous iterator over the changes in a cluster; see `Map.watch` and `Node.watch`.
+
+    A quiet cluster and a lost one both send no changes. So the watches of a connection ask the
+    leader every 5 s. If that takes more than 5 s, they are disconnected, and one warning is logged.
+    They continue without a gap when the cluster is back. An error or a cancellation ends a watch.
+
+    Raises:
+        NoLeader: during the iteration, if the leader has not answered for the watch's `timeout`.
+        ConfigError: another task waits in this watch.
+    """
+
+    def __init__(
+        self, values: AsyncIterator[T], contact: Contact, confirm: Confirm, timeout: float | None
+    ) -> None:
+        super().__init__(values)
+        self._contact, self._confirm = contact, confirm
+        self._timeout = seconds(timeout, math.inf)
+        self._started_at: float | None = None
+
+    @property
+    def is_connected(self) -> bool:
+        """True if the leader has confirmed within the last 10 s that this watch gets all changes.
+
+        It is False before the first iteration and after the end. Any thread can read it.
+        """
+        return self._started_at is not None and not self._is_closed and self._contact.is_recent()
+
+    async def _next(self) -> T:
+        is_first = self._started_at is None
+        if is_first:
+            self._started_at = asyncio.get_running_loop().time()
+        self._contact.add(self)
+        value = await anext(self._values)
+        if is_first:
+            await self._contact.wait_briefly()
+        return value
+
+    async def aclose(self) -> None:
+        """End the iteration, also in a task that waits for the next value."""
+        self._contact.remove(self)
+        await super().aclose()
+
+    def _check_timeout(self, asked_at: float, now: float, problem: str) -> None:
+        if self._started_at is not None and now - max(asked_at, self._started_at) >= self._timeout:
+            self._interrupt(
+                NoLeader(
+                    f"the watch has had no contact with the cluster for {self._timeout:g} s "
+                    f"({problem}): watch again after its last change, or use a larger `timeout`"
+                )
+            )
+
+
+class Contact:
+    """Checks the cluster while a connection has watches. Between two checks, it has no task."""
+
+    def __init__(self) -> None:
+        self._watches: WeakSet[ClusterWatch[Any]] = WeakSet()
+        self._loop: asyncio.AbstractEventLoop | None = None
+        #: The running check, or the timer of the next one.
+        self._check: asyncio.Task[None] | asyncio.TimerHandle | None = None
+        self._confirmed_at = -math.inf
+        self._problem = ""
+        self._has_warned = False
+
+    def is_recent(self) -> bool:
+        limit = self._confirmed_at + _CHECK_INTERVAL + _PATIENCE
+        return self._loop is not None and self._loop.time() < limit
+
+    def add(self, watch: ClusterWatch[Any]) -> None:
+        if (loop := asyncio.get_running_loop()) is not self._loop:
+            self._watches.clear()  # a client can move to another event loop or process
+            self._loop, self._check, self._confirmed_at = loop, None, -math.inf
+        self._watches.add(watch)
+        if self._check is None:
+            self._start()
+
+    def remove(self, watch: ClusterWatch[Any]) -> None:
+        if watch in self._watches:
+            self._watches.remove(watch)
+            if not self._watches and self._check is not None:
+                self._check.cancel()
+                self._check, self._confirmed_at = None, -math.inf
+
+    async def wait_briefly(self) -> None:
+        """Wait for the first check, so that a watch with its first value is usually connected."""
+        if isinstance(self._check, asyncio.Task) and not self.is_recent():
+            await asyncio.wait([self._check], timeout=_STEP)
+
+    def _start(self) -> None:
+        self._check = None
+        if watch := next(iter(self._watches), None):
+            self._check = asyncio.create_task(self._run(watch._confirm), name="raftify-contact")
+
+    async def _run(self, confirm: Confirm) -> None:
+        loop, self._problem = asyncio.get_running_loop(), "no response"
+        loop.call_later(_STEP, self._report, loop.time(), asyncio.current_task())
+        try:
+            if await self._ask(confirm):
+                if self._has_warned:
+                    _LOGGER.info("the watches are connected again")
+                self._confirmed_at, self._has_warned = loop.time(), False
+                self._check = loop.call_later(_CHECK_INTERVAL, self._start)
+        finally:
+            if self._check is asyncio.current_task():
+                self._check = None
+
+    async def _ask(self, confirm: Confirm) -> bool:
+        while self._watches:
+            try:
+                await confirm()
+            except RaftifyError as error:
+                self._problem = str(error)
+                is_temporary = is_retryable(error) or isinstance(error, OutcomeUnknown | Overloaded)
+                # After the end of its connection, a watch that is not read must not keep a task.
+                if not is_temporary and not any(watch._wait for watch in self._watches):
+                    break
+                await asyncio.sleep(_STEP)
+            else:
+                return True
+        return False
+
+    def _report(self, asked_at: float, check: object) -> None:
+        """Warn and end watches while `check` has no answer."""
+        if check is not self._check:
+            return
+        loop = asyncio.get_running_loop()
+        if loop.time() - asked_at >= _PATIENCE and not self._has_warned:
+            self._has_warned = True
+            _LOGGER.warning("the watches are disconnected from the cluster: %s", self._problem)
+        for watch in self._watches:
+            watch._check_timeout(asked_at, loop.time(), self._problem)
+        loop.call_later(_STEP, self._report, asked_at, check)
