@@ -3,17 +3,22 @@
 from __future__ import annotations
 
 import asyncio
+import time
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass
 from hashlib import sha256
+from io import BytesIO
 from typing import Any, Final
 
 from raftify import errors
 from raftify.coordination.etcd import etcd_pb2 as pb
+from raftify.coordination.etcd.responses import Header
 from raftify.coordination.store import operations
 from raftify.coordination.store.callers import MemberCaller, R
 from raftify.coordination.store.key_values import KeyValueStore
+from raftify.coordination.store.quota import ResultSize
+from raftify.coordination.store.steps import Steps, finish
 from raftify.coordination.store.watches import WatchHub
 from raftify.raft.transport.services import ServiceCall, StatusCode, StatusError, decode_protobuf
 
@@ -39,7 +44,11 @@ _STATUSES: Final = (
     (errors.OutcomeUnknown, StatusCode.UNAVAILABLE, "request timed out"),
     (errors.LocalApplyPending, StatusCode.UNAVAILABLE, "request timed out"),
 )
+#: A read within both limits runs without a pause. Visits are the keys and events that it examines.
 _SMALL_RESULT_BYTES: Final = 64 << 10
+_SMALL_VISITS: Final = 1_000
+#: Seconds of work after which a larger read pauses.
+STEP_SECONDS: Final = 0.002
 _MAX_LARGE_READS: Final = 2
 #: Seconds between two checks whether a batch is complete, and the maximum number of checks.
 _INTERVAL: Final = 0.002
@@ -70,7 +79,7 @@ class EtcdMember:
         self.config = self.router.config
         self.watch_count = 0
         self.large_reads = asyncio.Semaphore(_MAX_LARGE_READS)
-        #: The gateway converts one large response at a time, which needs ten times its size.
+        #: The gateway runs one step of one large conversion at a time.
         self.conversion = asyncio.Lock()
         self._identity: dict[str, int] = {}
 
@@ -109,21 +118,49 @@ class EtcdCall:
         async with self.member.batcher:
             yield node
 
-    async def read(self, query: Callable[[KeyValueStore, int], R], *, is_stale: bool = False) -> R:
-        """Return the result of `query(store, max_bytes)`, which can be as large as a response.
+    async def read(
+        self,
+        select: Callable[[KeyValueStore, ResultSize], Steps[R]],
+        write: Callable[[BytesIO, R, Header], Steps[None]],
+        *,
+        is_stale: bool = False,
+    ) -> bytes:
+        """Return the response that `write` encodes for the result of `select`. See decision 45.
 
-        The state machine's thread finds results faster than the event loop encodes them. So only
-        a few large ones are built at a time, and the callers take turns.
+        Its size is unknown, so there are up to three attempts with growing limits. A call holds no
+        data while it waits for the next one, and each reads a state that is not older.
         """
-        member = self.member
-        limit = member.config.max_grpc_message_bytes
+        member, config = self.member, self.member.config
+
+        async def attempt(node: MemberCaller, size: ResultSize) -> Steps[bytes]:
+            return self._encoded(await node.read(select, size), write)
+
         with suppress(operations.ResultTooLarge):
-            node = member.local if is_stale else member.node
-            return await node.read(query, min(limit, _SMALL_RESULT_BYTES))
-        async with self.context.turn:
-            await self.context.yield_to_new_calls()
-            async with member.large_reads:
-                return await member.local.read(query, limit)  # the state is not older than before
+            small = ResultSize(_SMALL_RESULT_BYTES, _SMALL_VISITS)
+            return finish(await attempt(member.local if is_stale else member.node, small))
+        with suppress(operations.ResultTooLarge):
+            async with self.context.turn:
+                await self.context.yield_to_new_calls()
+                async with member.large_reads:
+                    size = ResultSize(config.max_grpc_message_bytes)
+                    return await _with_pauses(await attempt(member.local, size))
+        await self.context.reserve_large_response()
+        limit = max(config.max_response_bytes, config.max_grpc_message_bytes)
+        try:
+            return await _with_pauses(await attempt(member.local, ResultSize(limit)))
+        except operations.ResultTooLarge:
+            raise operations.ResultTooLarge(
+                f"the response can exceed Config.max_response_bytes ({limit}): request fewer keys, "
+                "set a limit, or increase the setting"
+            ) from None
+
+    def _encoded(
+        self, steps: Steps[R], write: Callable[[BytesIO, R, Header], Steps[None]]
+    ) -> Steps[bytes]:
+        result = yield from steps
+        with BytesIO() as out:
+            yield from write(out, result, self.header)
+            return out.getvalue()  # it shares the buffer
 
     def has_metadata(self, pair: tuple[str, str]) -> bool:
         return pair in tuple(self.context.invocation_metadata() or ())
@@ -141,6 +178,9 @@ class EtcdCall:
         return decode_protobuf(self.request_type, data, max_fields=MAX_FIELDS)
 
     def encode(self, response: Any) -> bytes:
+        """Return a message as bytes. The bytes of a handler are already within their limit."""
+        if isinstance(response, bytes):
+            return response
         data: bytes = response.SerializeToString()
         if len(data) > (limit := self.member.config.max_grpc_message_bytes):
             raise StatusError(
@@ -157,6 +197,25 @@ class EtcdCall:
 
     async def send(self, response: Any) -> None:
         await self.context.write(self.encode(response))
+
+
+async def _with_pauses(steps: Steps[R]) -> R:
+    """Run the steps, and leave an equal time to the other tasks and threads.
+
+    One iteration of the event loop would not be sufficient, because a write needs dozens.
+    """
+    try:
+        while True:
+            start = time.perf_counter()
+            next(steps)
+            while (seconds := time.perf_counter() - start) < STEP_SECONDS:
+                next(steps)
+            await asyncio.sleep(min(seconds, 10 * STEP_SECONDS))
+    except StopIteration as end:
+        result: R = end.value
+        return result
+    finally:
+        steps.close()  # the traceback of a cancellation must not keep the buffer
 
 
 class WriteBatcher:

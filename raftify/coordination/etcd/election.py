@@ -11,7 +11,7 @@ from typing import Final
 
 from raftify.coordination.etcd import etcd_pb2 as pb
 from raftify.coordination.etcd.call import EtcdCall
-from raftify.coordination.etcd.kv import key_value
+from raftify.coordination.etcd.responses import key_value
 from raftify.coordination.store.callers import MemberCaller
 from raftify.coordination.store.key_values import KeyValueStore
 from raftify.coordination.store.operations import (

@@ -5,15 +5,16 @@ from __future__ import annotations
 import asyncio
 import json
 import ssl
+import time
+from collections.abc import AsyncIterator
 from contextlib import suppress
-from functools import partial
 from typing import Final
 
 from aiohttp import web
 from aiohttp.http import HttpProcessingError
 
-from raftify.coordination.etcd.call import GATEWAY, MAX_FIELDS, VERSION, EtcdMember
-from raftify.coordination.etcd.json_mapping import from_json, to_json
+from raftify.coordination.etcd.call import GATEWAY, MAX_FIELDS, STEP_SECONDS, VERSION, EtcdMember
+from raftify.coordination.etcd.json_mapping import from_json, json_parts, to_json
 from raftify.coordination.etcd.methods import METHODS, UNSUPPORTED
 from raftify.coordination.store.operations import MAX_REQUEST_BYTES
 from raftify.errors import MalformedMessage, PermissionDenied, RaftifyError
@@ -24,9 +25,9 @@ _METHODS: Final = {f"/v3/{method.url}": method for method in METHODS} | {
 }
 #: By the number of the gRPC status. The default is 500.
 _HTTP_STATUS: Final = {3: 400, 4: 504, 5: 404, 7: 403, 8: 429, 9: 400, 11: 400, 12: 501, 14: 503}
-#: Larger responses are converted on a thread.
+#: Larger responses are converted in steps.
 _MAX_INLINE_BYTES: Final = 64 << 10
-#: Seconds between two such conversions. A longer one has waited for something else.
+#: Seconds between two steps. A longer step has waited for something else.
 _MAX_PAUSE: Final = 0.25
 #: aiohttp reads the chunks of a body without a pause, so many of them block the event loop.
 _MAX_CHUNKS: Final = 4096
@@ -86,20 +87,42 @@ class _HttpCall:
 
     async def write(self, message: bytes) -> None:
         await self.stream.prepare(self.request)
-        await self.stream.write(b'{"result":%s}\n' % await self.to_json(message))
+        # Some clients expect one message in each chunk.
+        parts = [b'{"result":', *[part async for part in self._to_json(message)], b"}\n"]
+        line = b"".join(parts)
+        parts.clear()
+        await self.stream.write(line)
 
-    async def to_json(self, message: bytes) -> bytes:
-        convert = partial(to_json, _METHODS[self.request.path].response, message)
+    async def respond(self, message: bytes) -> web.StreamResponse:
+        """Send a large response during its conversion, so that its JSON needs little memory."""
         if len(message) <= _MAX_INLINE_BYTES:
-            return convert()
-        await self._conversion.acquire()
-        loop = asyncio.get_running_loop()
-        start = loop.time()
-        try:
-            return await asyncio.to_thread(convert)
-        finally:
-            # The thread holds the GIL for long times, so the event loop gets an equal time alone.
-            loop.call_later(min(loop.time() - start, _MAX_PAUSE), self._conversion.release)
+            return web.json_response(body=to_json(_METHODS[self.request.path].response, message))
+        await self.stream.prepare(self.request)
+        async for part in self._to_json(message):
+            await self.stream.write(part)
+        return self.stream
+
+    async def _to_json(self, message: bytes) -> AsyncIterator[bytes]:
+        kind = _METHODS[self.request.path].response
+        if len(message) <= _MAX_INLINE_BYTES:
+            yield to_json(kind, message)
+            return
+        parts, is_complete = json_parts(kind, memoryview(message)), False
+        while not is_complete:
+            await self._conversion.acquire()
+            start, step = time.perf_counter(), list[bytes]()
+            try:
+                for part in parts:
+                    step.append(part)
+                    if time.perf_counter() - start >= STEP_SECONDS:
+                        break
+                else:
+                    is_complete = True
+            finally:
+                # All conversions together leave an equal time to the other calls.
+                pause = min(time.perf_counter() - start, _MAX_PAUSE)
+                asyncio.get_running_loop().call_later(pause, self._conversion.release)
+            yield b"".join(step)
 
 
 async def handle_request(member: EtcdMember, request: web.BaseRequest) -> web.StreamResponse:
@@ -140,9 +163,7 @@ async def _respond(member: EtcdMember, call: _HttpCall) -> web.StreamResponse:
         return web.json_response({"health": "false"}, status=503)
     if path in _METHODS and call.request.method == "POST":
         response = await member.router.call(_METHODS[path].path, call)
-        if response is None:
-            return call.stream
-        return web.json_response(body=await call.to_json(response))
+        return call.stream if response is None else await call.respond(response)
     for name, status in UNSUPPORTED.items():
         if path not in _METHODS and path.startswith(f"/v3/{name.lower()}"):
             raise StatusError(*status)

@@ -4,14 +4,19 @@ from __future__ import annotations
 
 import json
 import re
+from collections.abc import Iterator
+from itertools import groupby
+from operator import itemgetter
 from typing import Any, Final
 
-from google.protobuf import json_format
+from google.protobuf import json_format, message_factory
 from google.protobuf.message import Message
 
 from raftify.errors import MalformedMessage
 
 _BASE64: Final = re.compile(r"[A-Za-z0-9+/_\r\n-]*+[=\r\n]*")
+#: A larger message is converted field by field. This size can have 300 small keys.
+_PART_BYTES: Final = 4 << 10
 
 
 def from_json(kind: type[Message], text: bytes, max_fields: int) -> bytes:
@@ -43,5 +48,55 @@ def _check_base64(kind: Any, values: dict[str, Any]) -> None:
 
 
 def to_json(kind: type[Message], data: bytes) -> bytes:
-    values = json_format.MessageToDict(kind.FromString(data), preserving_proto_field_name=True)
-    return json.dumps(values, separators=(",", ":")).encode()
+    return b"".join(json_parts(kind, memoryview(data)))
+
+
+def json_parts(kind: type[Message], data: memoryview) -> Iterator[bytes]:
+    """Yield the JSON form of a response in parts, each after little work.
+
+    The items of a repeated field must be adjacent, and no other field may occur twice.
+    """
+    if len(data) <= _PART_BYTES:
+        yield _dump(_values(kind, data))
+        return
+    opening = b"{"
+    for number, records in groupby(_records(data), itemgetter(0)):
+        field: Any = kind.DESCRIPTOR.fields_by_number[number]
+        separator = b'%s"%s":%s' % (opening, field.name.encode(), b"[" * field.is_repeated)
+        for _, record, content in records:
+            yield separator
+            if field.message_type:
+                yield from json_parts(message_factory.GetMessageClass(field.message_type), content)
+            else:
+                value = _values(kind, record)[field.name]
+                yield _dump(value[0] if field.is_repeated else value)
+            opening = separator = b","
+        yield b"]" * field.is_repeated
+    yield b"}"
+
+
+def _values(kind: type[Message], data: memoryview) -> dict[str, Any]:
+    return json_format.MessageToDict(kind.FromString(bytes(data)), preserving_proto_field_name=True)
+
+
+def _dump(value: object) -> bytes:
+    return json.dumps(value, separators=(",", ":")).encode()
+
+
+def _records(data: memoryview) -> Iterator[tuple[int, memoryview, memoryview]]:
+    """Yield the number, the encoding and the content of each field. Responses have no floats."""
+    start = 0
+    while start < len(data):
+        tag, position = _varint(data, start)
+        length, position = _varint(data, position)
+        end = position + (length if tag & 7 == 2 else 0)
+        yield tag >> 3, data[start:end], data[position:end]
+        start = end
+
+
+def _varint(data: memoryview, position: int) -> tuple[int, int]:
+    """Return the number at `position`, and its end."""
+    value = shift = 0
+    while (byte := data[position]) >= 0x80:
+        value, shift, position = value | (byte & 0x7F) << shift, shift + 7, position + 1
+    return value | byte << shift, position + 1

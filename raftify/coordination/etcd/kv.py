@@ -3,13 +3,15 @@
 from __future__ import annotations
 
 import asyncio
-import math
 from collections import Counter
 from collections.abc import Sequence
 from contextlib import suppress
+from functools import partial
+from io import BytesIO
 from typing import Any, Final
 
 from raftify.coordination.etcd import etcd_pb2 as pb
+from raftify.coordination.etcd import responses
 from raftify.coordination.etcd.call import EtcdCall
 from raftify.coordination.store.key_values import KeyValueStore
 from raftify.coordination.store.operations import (
@@ -18,14 +20,13 @@ from raftify.coordination.store.operations import (
     DeleteRange,
     InvalidRequest,
     LeaseNotFound,
-    OpResult,
     Put,
     Range,
-    StoredKey,
     Txn,
     TxnOp,
     check_size,
 )
+from raftify.coordination.store.steps import finish
 
 # In the order of the enums.
 _SORT_TARGETS: Final = ("key", "version", "create_revision", "mod_revision", "value")
@@ -42,13 +43,6 @@ _WAITING_BYTES: Final = 2048
 #: Seconds without a request after which a backlog is complete, and the longest wait for that.
 _PAUSE: Final = 0.01
 _MAX_READ_TIME: Final = 0.5
-
-
-def key_value(kv: StoredKey) -> pb.KeyValue:
-    return pb.KeyValue(
-        key=kv.key, value=kv.value, create_revision=kv.create_revision,
-        mod_revision=kv.mod_revision, version=kv.version, lease=kv.lease,
-    )  # fmt: skip
 
 
 def _option(values: Sequence[object], number: int, what: str) -> Any:
@@ -103,69 +97,41 @@ def _operation(op: pb.RequestOp, depth: int) -> TxnOp:
     raise InvalidRequest("key not found")
 
 
-def _range_response(result: OpResult, header: pb.ResponseHeader) -> pb.RangeResponse:
-    kvs = map(key_value, result.kvs)
-    return pb.RangeResponse(header=header, kvs=kvs, more=result.has_more, count=result.total)
-
-
-def _put_response(result: OpResult, header: pb.ResponseHeader) -> pb.PutResponse:
-    return pb.PutResponse(header=header, prev_kv=key_value(result.kvs[0]) if result.kvs else None)
-
-
-def _delete_response(result: OpResult, header: pb.ResponseHeader) -> pb.DeleteRangeResponse:
-    kvs = map(key_value, result.kvs)
-    return pb.DeleteRangeResponse(header=header, deleted=result.total, prev_kvs=kvs)
-
-
-def _txn_response(request: Txn, result: OpResult, header: pb.ResponseHeader) -> pb.TxnResponse:
-    branch = request.success if result.succeeded else request.failure
-    responses = map(_op_response, branch, result.results)
-    return pb.TxnResponse(header=header, succeeded=result.succeeded, responses=responses)
-
-
-def _op_response(op: TxnOp, result: OpResult) -> pb.ResponseOp:
-    if op.txn:
-        return pb.ResponseOp(response_txn=_txn_response(op.txn, result, pb.ResponseHeader()))
-    header = pb.ResponseHeader(revision=result.revision)
-    if op.range:
-        return pb.ResponseOp(response_range=_range_response(result, header))
-    if op.put:
-        return pb.ResponseOp(response_put=_put_response(result, header))
-    return pb.ResponseOp(response_delete_range=_delete_response(result, header))
-
-
-async def read_range(call: EtcdCall, request: pb.RangeRequest) -> pb.RangeResponse:
+async def read_range(call: EtcdCall, request: pb.RangeRequest) -> bytes:
     wanted = _range(request)
-    result = await call.read(
-        lambda store, size: store.read_range(wanted, size), is_stale=request.serializable
+    return await call.read(
+        lambda store, size: store.select_range(wanted, size),
+        responses.write_range,
+        is_stale=request.serializable,
     )
-    return _range_response(result, call.header(result.revision))
 
 
 async def put(call: EtcdCall, request: pb.PutRequest) -> pb.PutResponse:
     async with call.batched_writer() as node:
         result = await node.call(KeyValueStore.put, _put(request))
-    return _put_response(result, call.header(result.revision))
+    return responses.put_response(result, call.header(result.revision))
 
 
 async def delete_range(call: EtcdCall, request: pb.DeleteRangeRequest) -> pb.DeleteRangeResponse:
     async with call.batched_writer() as node:
         result = await node.call(KeyValueStore.delete, _delete(request))
-    return _delete_response(result, call.header(result.revision))
+    return responses.delete_response(result, call.header(result.revision))
 
 
-async def txn(call: EtcdCall, request: pb.TxnRequest) -> pb.TxnResponse:
+async def txn(call: EtcdCall, request: pb.TxnRequest) -> bytes:
     wanted = _txn(request)
+    write = partial(responses.write_txn, wanted)
     if wanted.is_read_only:
         flags = {op.request_range.serializable for op in (*request.success, *request.failure)}
-        result = await call.read(
-            lambda store, size: store.read_txn(wanted, size), is_stale=flags == {True}
+        return await call.read(
+            lambda store, size: store.select_txn(wanted, size), write, is_stale=flags == {True}
         )
-    else:
-        async with call.batched_writer() as node:
-            check_size(wanted)  # a much larger one exceeds the limit of the log's format
-            result = await node.call(KeyValueStore.txn, wanted)
-    return _txn_response(wanted, result, call.header(result.revision))
+    async with call.batched_writer() as node:
+        check_size(wanted)  # a much larger one exceeds the limit of the log's format
+        result = await node.call(KeyValueStore.txn, wanted)
+    # Without pauses, because no budget counts a result that waits for its encoding.
+    finish(write(out := BytesIO(), result, call.header))
+    return out.getvalue()
 
 
 async def compact(call: EtcdCall, request: pb.CompactionRequest) -> pb.CompactionResponse:
@@ -257,21 +223,15 @@ async def _renew(call: EtcdCall, lease_id: int) -> pb.LeaseKeepAliveResponse:
 
 async def time_to_live(
     call: EtcdCall, request: pb.LeaseTimeToLiveRequest
-) -> pb.LeaseTimeToLiveResponse:
+) -> bytes | pb.LeaseTimeToLiveResponse:
     try:
-        lease = await call.read(
-            lambda store, size: store.lease_info(request.ID, size, with_keys=request.keys)
+        return await call.read(
+            lambda store, size: store.select_lease(request.ID, size, with_keys=request.keys),
+            responses.write_lease,
         )
     except LeaseNotFound:
         return pb.LeaseTimeToLiveResponse(header=await call.local_header(), ID=request.ID, TTL=-1)
-    # Time has passed since the last command. As in etcd, the result is below the granted TTL.
-    remaining = max(math.ceil(min(lease.remaining, lease.ttl)) - 1, 0)
-    return pb.LeaseTimeToLiveResponse(
-        header=call.header(lease.revision), ID=lease.id, TTL=remaining,
-        grantedTTL=math.ceil(lease.ttl), keys=lease.keys,
-    )  # fmt: skip
 
 
-async def leases(call: EtcdCall, _: object) -> pb.LeaseLeasesResponse:
-    header, ids = await call.local_header(), await call.read(KeyValueStore.lease_ids)
-    return pb.LeaseLeasesResponse(header=header, leases=(pb.LeaseStatus(ID=i) for i in ids))
+async def leases(call: EtcdCall, _: object) -> bytes:
+    return await call.read(KeyValueStore.select_lease_ids, responses.write_lease_ids)

@@ -50,6 +50,14 @@ from raftify.coordination.store.quota import (
     Usage,
     stored_size,
 )
+from raftify.coordination.store.steps import (
+    Steps,
+    finish,
+    finished,
+    range_result,
+    sorted_names,
+    txn_result,
+)
 from raftify.errors import QuotaExceeded
 from raftify.raft.peers import Address
 
@@ -96,7 +104,7 @@ class EntryClock(NamedTuple):
 class _TxnPlan:
     """The keys that the operations so far will write, and an upper bound of their results."""
 
-    remaining_visits: int
+    remaining_visits: float
     result: ResultSize
     puts: list[StoredKey] = field(default_factory=list)
     deletes: list[slice] = field(default_factory=list)
@@ -104,6 +112,7 @@ class _TxnPlan:
     growth: int = 0
 
     def visit(self, count: int) -> None:
+        self.result.visit(count)
         self.remaining_visits -= count
         if self.remaining_visits < 0:
             raise InvalidRequest(
@@ -116,7 +125,10 @@ class KeyValueStore:
     """The replicated state of the coordination service. A request that raises has no effect.
 
     A request that enlarges the data beyond `limits` raises QuotaExceeded. A request whose result
-    is too large raises ResultTooLarge. Only reads in the process of a member pass `max_bytes`.
+    is too large raises ResultTooLarge.
+
+    A `select_*` method is for reads in the process of a member. It only takes references, and
+    returns steps that can run on another thread while the store changes.
 
     Attributes:
         sorted_keys: those of `values`.
@@ -190,12 +202,13 @@ class KeyValueStore:
     # -- keys -------------------------------------------------------------------------------
 
     def range(self, request: Range) -> OpResult:
-        return self.read_range(request, RESULT_BYTES)
-
-    def read_range(self, request: Range, max_bytes: int) -> OpResult:
         validate_key(request.key)
         self._check_revision(request.revision)
-        return self._range(request, ResultSize(max_bytes))
+        return self._range(request, ResultSize(RESULT_BYTES))
+
+    def select_range(self, request: Range, size: ResultSize) -> Steps[OpResult]:
+        validate_key(request.key)
+        return self._select_range(request, _TxnPlan(math.inf, size))
 
     def put(self, request: Put) -> OpResult:
         validate_put(request)
@@ -213,20 +226,42 @@ class KeyValueStore:
 
     def txn(self, request: Txn) -> OpResult:
         validate(request)
-        run = self._plan(request, plan := self._new_plan(RESULT_BYTES))
+        run = self._plan(request, plan := self._new_plan(ResultSize(RESULT_BYTES)))
         self._check_space(plan.growth, plan.deletes)
         return run(self._next_revision())
 
-    def read_txn(self, request: Txn, max_bytes: int = RESULT_BYTES) -> OpResult:
+    def read_txn(self, request: Txn) -> OpResult:
         """Run a transaction that `is_read_only`, without a log entry."""
-        validate(request)
-        if not request.is_read_only:
-            raise InvalidRequest("a transaction with writes is not a read")
-        return self._plan(request, self._new_plan(max_bytes))(self.revision)
+        _validate_read(request)
+        return self._plan(request, self._new_plan(ResultSize(RESULT_BYTES)))(self.revision)
 
-    def _new_plan(self, max_bytes: int) -> _TxnPlan:
-        visits = 2 * (len(self.values) + len(self.history)) + _EXTRA_VISITS
-        return _TxnPlan(visits, ResultSize(max_bytes))
+    def select_txn(self, request: Txn, size: ResultSize) -> Steps[OpResult]:
+        _validate_read(request)
+        return self._select_txn(request, self._new_plan(size))
+
+    def _select_txn(self, txn: Txn, plan: _TxnPlan) -> Steps[OpResult]:
+        succeeded = all(self._holds(compare, plan) for compare in txn.compare)
+        operations = [
+            self._select_range(op.range, plan)
+            if op.range
+            else self._select_txn(op.txn or Txn(), plan)
+            for op in (txn.success if succeeded else txn.failure)
+        ]
+        return txn_result(OpResult(self.revision, succeeded=succeeded), operations)
+
+    def _select_range(self, request: Range, plan: _TxnPlan) -> Steps[OpResult]:
+        span, later = self._visit_range(request, plan), self._later_events(request)
+        count = total = span.stop - span.start
+        if request.count_only:
+            count = 0
+        elif request.limit > 0 and _is_plain(request):
+            # Each later event can hide a key, and one more key shows that the limit has cut some.
+            count = min(total, request.limit + len(later) + 1)
+        kvs = [*map(self.values.__getitem__, self.sorted_keys[span.start : span.start + count])]
+        return range_result(request, OpResult(self.revision, total=total), kvs, later, plan.result)
+
+    def _new_plan(self, size: ResultSize) -> _TxnPlan:
+        return _TxnPlan(2 * (len(self.values) + len(self.history)) + _EXTRA_VISITS, size)
 
     def _plan(self, txn: Txn, plan: _TxnPlan) -> Callable[[int], OpResult]:
         """Check everything in the current state. Return a function of the new revision."""
@@ -257,7 +292,8 @@ class KeyValueStore:
             return partial(self._delete, op.delete)
         return self._plan(op.txn or Txn(), plan)
 
-    def _plan_range(self, request: Range, plan: _TxnPlan) -> Callable[[int], OpResult]:
+    def _visit_range(self, request: Range, plan: _TxnPlan) -> slice:
+        """Check the revision and the work of a range. Return its span."""
         self._check_revision(request.revision)
         span = self._span(request.key, request.end)
         if request.revision > 0:
@@ -268,6 +304,10 @@ class KeyValueStore:
             plan.visit(min(size, request.limit) if is_limited else size)
             if request.sort_by == "value":  # the time of a comparison depends on the size
                 plan.visit(sum(len(kv.value) for kv in self._in_span(span)) >> 12)
+        return span
+
+    def _plan_range(self, request: Range, plan: _TxnPlan) -> Callable[[int], OpResult]:
+        span = self._visit_range(request, plan)
         puts = [kv for kv in plan.puts if in_range(kv.key, request.key, request.end)]
         changes = len(puts) + sum(
             max(min(span.stop, each.stop) - max(span.start, each.start), 0) for each in plan.deletes
@@ -284,14 +324,12 @@ class KeyValueStore:
         return lambda _: self._range(request, ResultSize(math.inf))  # it follows the first write
 
     def _holds(self, compare: Compare, plan: _TxnPlan) -> bool:
-        found = [self.values[key] for key in self.sorted_keys[self._span(compare.key, compare.end)]]
-        plan.visit(len(found))
-        if not found and compare.target == "value":
-            return False
-        test = _OPERATORS[compare.operator]
-        return all(
-            test(getattr(kv, compare.target), compare.operand) for kv in found or [StoredKey(b"")]
-        )
+        span, test = self._span(compare.key, compare.end), _OPERATORS[compare.operator]
+        plan.visit(span.stop - span.start)
+        if span.start == span.stop:
+            return compare.target != "value" and test(0, compare.operand)
+        found = map(operator.attrgetter(compare.target), self._in_span(span))
+        return all(map(test, found, itertools.repeat(compare.operand)))
 
     def _span(self, key: bytes, end: bytes) -> slice:
         """Return the position of a range in `sorted_keys`."""
@@ -305,45 +343,13 @@ class KeyValueStore:
         keys = map(self.sorted_keys.__getitem__, range(span.start, span.stop))
         return map(self.values.__getitem__, keys)
 
-    def _scan(self, request: Range) -> tuple[Iterator[StoredKey], int]:
-        """Return the keys of a range in their order, without filters, and their number."""
-        span = self._span(request.key, request.end)
-        found, total = self._in_span(span), span.stop - span.start
-        if request.revision > 0 and (old := self._old_values(request)):
-            total += sum((kv is not None) - (key in self.values) for key, kv in old.items())
-            unchanged = (kv for kv in found if kv.key not in old)
-            found = iter(heapq.merge(unchanged, sorted(filter(None, old.values()))))
-        return found, total
-
     def _range(self, request: Range, size: ResultSize) -> OpResult:
-        found, total = self._scan(request)
-        if request.count_only:
-            return OpResult(self.revision, total=total)
-        if any(bounds := request[-4:]):
-            min_mod, max_mod, min_create, max_create = bounds
-            found = (
-                kv
-                for kv in found
-                if min_mod <= kv.mod_revision <= (max_mod or self.revision)
-                and min_create <= kv.create_revision <= (max_create or self.revision)
-            )
-        if request.sort_by != "key" or request.descending:
-            order = operator.attrgetter(request.sort_by)
-            found = iter(sorted(found, key=order, reverse=request.descending))
-        if request.keys_only:
-            found = (kv._replace(value=b"") for kv in found)
-        kvs = size.collect(
-            itertools.islice(found, request.limit) if 0 < request.limit < total else found
-        )
-        return OpResult(self.revision, kvs, total, has_more=next(found, None) is not None)
+        span, later = self._span(request.key, request.end), self._later_events(request)
+        current = OpResult(self.revision, total=span.stop - span.start)
+        return finish(range_result(request, current, self._in_span(span), later, size))
 
-    def _old_values(self, request: Range) -> dict[bytes, StoredKey | None]:
-        """Return the keys in the range that have changed, at the revision of `request`."""
-        return {
-            current.key: previous
-            for current, previous in reversed(self.history[self._position(request.revision + 1) :])
-            if in_range(current.key, request.key, request.end)
-        }
+    def _later_events(self, request: Range) -> list[KeyEvent]:
+        return self.history[self._position(request.revision + 1) :] if request.revision > 0 else []
 
     def _check_put(self, put: Put) -> None:
         if (put.ignore_value or put.ignore_lease) and put.key not in self.values:
@@ -535,19 +541,23 @@ class KeyValueStore:
         """Return when `expire` can next have an effect, or None if no time must be measured."""
         return self.deadlines[0][0] - self.clock.elapsed if self.deadlines else None
 
-    def lease_info(
-        self, lease_id: int, max_bytes: int = RESULT_BYTES, *, with_keys: bool = False
-    ) -> LeaseInfo:
-        lease, size = self._lease(lease_id), ResultSize(max_bytes)
-        for key in lease.keys if with_keys else ():
-            size.add(len(key))
-        keys = tuple(sorted(lease.keys)) if with_keys else ()
+    def select_lease(self, lease_id: int, size: ResultSize, *, with_keys: bool) -> Steps[LeaseInfo]:
+        lease = self._lease(lease_id)
         remaining = max(lease.deadline - self.clock.elapsed, 0)
-        return LeaseInfo(self.revision, lease_id, lease.ttl, remaining, keys)
+        info = LeaseInfo(self.revision, lease_id, lease.ttl, remaining)
+        if not with_keys:
+            return finished(info)
+        size.visit(len(lease.keys))
 
-    def lease_ids(self, max_bytes: int = RESULT_BYTES) -> list[int]:
-        ResultSize(max_bytes).add(_ID_BYTES * len(self.leases))
-        return [*self.leases]
+        def add_keys(keys: list[bytes]) -> Steps[LeaseInfo]:
+            return info._replace(keys=(yield from sorted_names(keys, size)))
+
+        return add_keys([*lease.keys])
+
+    def select_lease_ids(self, size: ResultSize) -> Steps[tuple[int, list[int]]]:
+        """The result is the revision, and the ids."""
+        size.add(_ID_BYTES * len(self.leases))
+        return finished((self.revision, [*self.leases]))
 
     def current_revision(self) -> int:
         return self.revision
@@ -573,6 +583,12 @@ def _checksum(record: tuple[object, ...]) -> int:
 
 def _lease_checksum(lease: StoredLease) -> int:
     return _checksum((lease.id, lease.ttl, lease.deadline))
+
+
+def _validate_read(request: Txn) -> None:
+    validate(request)
+    if not request.is_read_only:
+        raise InvalidRequest("a transaction with writes is not a read")
 
 
 def _is_plain(request: Range) -> bool:

@@ -6,6 +6,7 @@ needs for the objects, with the indexes and with the references that a snapshot 
 
 from __future__ import annotations
 
+import math
 from collections.abc import Iterable
 from typing import Final, NamedTuple
 
@@ -59,10 +60,19 @@ def stored_size(kv: StoredKey | None) -> int:
 
 
 class ResultSize:
-    """Counts the items of one result while they are found, so that a search stops at the limit."""
+    """Counts the items of one result while they are found, so that a search stops at the limit.
 
-    def __init__(self, limit: float) -> None:
-        self._limit, self._size = limit, 0
+    With `max_visits`, a search that would examine more keys and events does not start.
+    """
+
+    def __init__(self, limit: float, max_visits: float = math.inf) -> None:
+        self._limit, self._size, self._remaining_visits = limit, 0, max_visits
+
+    def visit(self, count: int) -> None:
+        """Count items before they are examined. Raises ResultTooLarge."""
+        self._remaining_visits -= count
+        if self._remaining_visits < 0:
+            raise ResultTooLarge("the request examines too many keys")
 
     def add(self, size: int) -> None:
         """Count an item. Raises ResultTooLarge."""

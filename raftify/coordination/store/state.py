@@ -198,7 +198,8 @@ class Coordination(KeyValueStore):
         span = self._span(key, end)
         stop = span.start + _PAGE_KEYS
         next_key = self.sorted_keys[stop] if stop < span.stop else b""
-        for kv in self._scan(Range(key, next_key or end, revision=revision))[0]:
+        request = Range(key, next_key or end, _PAGE_KEYS + 1, revision)
+        for kv in self._range(request, ResultSize(math.inf)).kvs:
             if size > _PAGE_BYTES or len(kvs) == _PAGE_KEYS:
                 return KeyPage(revision, kvs, kv.key)
             kvs.append(kv)

@@ -3,15 +3,11 @@
 from __future__ import annotations
 
 import asyncio
-import io
 import json
 import logging
 import ssl
 import sys
 import tracemalloc
-from collections.abc import AsyncIterator
-from contextlib import AsyncExitStack
-from pathlib import Path
 from typing import Any
 from unittest.mock import AsyncMock, Mock
 
@@ -20,105 +16,31 @@ import grpc
 import pytest
 from grpc import StatusCode as Code
 
-from raftify import Config, TlsConfig
+from raftify import Config
 from raftify.cli.main import main
 from raftify.coordination.etcd import etcd_pb2 as pb
 from raftify.coordination.etcd import kv, watch
-from raftify.coordination.etcd.call import EtcdCall, EtcdMember
 from raftify.coordination.etcd.methods import METHODS
 from raftify.coordination.etcd.server import serve_etcd
-from raftify.coordination.member import EmbeddedMember, run_member
 from raftify.coordination.store.key_values import KeyValueStore as Store
-from raftify.coordination.store.operations import DeleteRange, LeaseInfo, Put, ResultTooLarge
+from raftify.coordination.store.operations import DeleteRange, LeaseInfo
 from raftify.coordination.store.quota import Limits
 from raftify.errors import AddressInUse
 from raftify.raft.config.secret import generate_secret
-from raftify.raft.transport.connection.authority import Authority, issue_from_secret
-from raftify.raft.transport.connection.tls import channel_credentials
+from raftify.raft.transport.connection.authority import issue_from_secret
 from raftify.raft.transport.incoming import budget
 from raftify.raft.transport.incoming.services import ServiceCall
 from raftify.raft.transport.interface import VerifiedCaller
 from raftify.testing.simulation import virtual_time
 from tests.coordination.etcd.blocking_client import fails, op_get, op_put
+from tests.coordination.etcd.running_server import MIB, Server, create
 from tests.support.http import CHUNKED, read_until_closed
 from tests.support.network.etcd_stub import stub
-from tests.support.ports import free_address
 from tests.support.quick_start import quick_start  # noqa: F401 - a fixture
 
 pytestmark = pytest.mark.real
 
-MIB = 1 << 20
 PROGRESS = pb.WatchRequest(progress_request={})
-
-
-class Server:
-    """A node with a gRPC client and an HTTP client."""
-
-    def __init__(self, stack: AsyncExitStack, path: Path) -> None:
-        self.stack, self.path = stack, path
-        self.address, self.gateway, self.peer_address = (free_address() for _ in range(3))
-
-    async def start(self, cluster: str = "", **settings: Any) -> None:
-        enter = self.stack.enter_async_context
-        member = EmbeddedMember(
-            address=self.address, cluster=[cluster or self.address], data_dir=self.path,
-            peer_address=self.peer_address, config=Config(**settings),
-        )  # fmt: skip
-        self.node = await enter(member.open())
-        self.hub = await enter(run_member(self.node))
-        self.api = await enter(AsyncExitStack())
-        await self.api.enter_async_context(serve_etcd(self.node, self.hub, self.gateway))
-        while self.gateway not in await self.node.read(lambda store: [*store.gateways.values()]):  # noqa: ASYNC110
-            await asyncio.sleep(0.01)
-        self.channel = await enter(grpc.aio.insecure_channel(self.address))
-        self.http = await enter(aiohttp.ClientSession(f"http://{self.gateway}"))
-
-    async def start_with_tls(self) -> Authority:
-        authority = Authority.create(self.path.with_name("certs"))
-        await self.start(
-            tls=TlsConfig(directory=authority.issue("a", "member", hosts=["127.0.0.1"]))
-        )
-        return authority
-
-    async def use_certificate(self, directory: Path) -> None:
-        tls, enter = TlsConfig(directory=directory), self.stack.enter_async_context
-        context = ssl.create_default_context(cafile=tls.ca_cert)
-        context.load_cert_chain(tls.cert or "", tls.key)
-        connector = aiohttp.TCPConnector(ssl=context)
-        self.channel = await enter(grpc.aio.secure_channel(self.address, channel_credentials(tls)))
-        self.http = await enter(
-            aiohttp.ClientSession(f"https://{self.gateway}", connector=connector)
-        )
-
-    def call(self, name: str, *request: object, **options: Any) -> Any:
-        return stub(self.channel, name)(*request, **options)
-
-    async def post(self, url: str, body: str = "", **options: Any) -> tuple[int, Any]:
-        async with self.http.post(
-            f"/v3/{url}", data=io.BytesIO(body.encode()), **options
-        ) as response:
-            return response.status, json.loads(await response.content.readline())
-
-    async def watch(self, metadata: object = (), **options: Any) -> Any:
-        stream = self.call("Watch", metadata=metadata)
-        assert not (await create(stream, **options)).canceled
-        return stream
-
-    async def put_large(self, count: int) -> None:
-        for number in range(count):
-            await self.node.call(Store.put, Put(b"%02d" % number, bytes(MIB)))
-
-
-async def create(stream: Any, **options: Any) -> Any:
-    await stream.write(pb.WatchRequest(create_request={"range_end": b"\0", **options}))
-    return await stream.read()
-
-
-@pytest.fixture
-async def server(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> AsyncIterator[Server]:
-    async with AsyncExitStack() as stack:
-        yield Server(stack, tmp_path / "data")
-    assert not [each for each in caplog.get_records("call") if each.levelno >= logging.ERROR]
 
 
 async def test_clients_of_etcd_use_a_certificate_from_the_secret(server: Server) -> None:
@@ -271,32 +193,13 @@ async def test_a_cancelled_lock_keeps_the_key_of_its_repetition(server: Server) 
 
 
 @pytest.mark.long
-async def test_large_responses_fail_unless_they_are_fragments(server: Server) -> None:
+async def test_large_events_fail_unless_they_are_fragments(server: Server) -> None:
     await server.start()
     await server.put_large(9)
-    assert (
-        "set a limit"
-        in await server.call("Range", pb.RangeRequest(key=b"0", range_end=b"\0")).details()
-    )
     whole, split = await server.watch(prev_kv=True), await server.watch(prev_kv=True, fragment=True)
     await server.node.call(Store.delete, DeleteRange(b"0", b"\0"))
     assert "`fragment`" in (await whole.read()).cancel_reason
     assert [(await split.read()).fragment for _ in range(9)] == [True] * 8 + [False]
-
-
-async def test_a_large_read_does_not_wait_for_all_those_of_another_caller() -> None:
-    order = list[object]()
-
-    async def read(query: object, _limit: int) -> None:
-        order.append(query)
-        await asyncio.sleep(0)
-
-    node = Mock(read=AsyncMock(side_effect=ResultTooLarge("")), stale=lambda: Mock(read=read))
-    node.raft.services().config = Config()
-    member = EtcdMember(node, Mock())
-    flood, other = (EtcdCall(member, AsyncMock(turn=asyncio.Lock()), None) for _ in range(2))
-    await asyncio.gather(*(flood.read(Mock()) for _ in range(50)), other.read(regular := Mock()))
-    assert order.index(regular) == 1
 
 
 async def test_the_version_enables_progress_requests_in_kubernetes(server: Server) -> None:

@@ -25,8 +25,9 @@ from raftify.coordination.store.operations import (
     Txn,
     TxnOp,
 )
-from raftify.coordination.store.quota import Limits
+from raftify.coordination.store.quota import Limits, ResultSize
 from raftify.coordination.store.state import Coordination
+from raftify.coordination.store.steps import finish
 from raftify.errors import QuotaExceeded, UnsupportedCommand
 from tests.support.coordination import ServiceMembers, simulated_service
 
@@ -133,8 +134,8 @@ EVERYTHING, REMOVAL = Range(ALL, ALL), DeleteRange(ALL, ALL, prev_kv=True)
         lambda state: state.delete(REMOVAL),
         lambda state: state.txn(Txn(success=(TxnOp(delete=REMOVAL),))),
         lambda state: state.contenders("lock"),
-        lambda state: state.lease_ids(500),
-        lambda state: state.lease_info(next(iter(state.leases)), 60, with_keys=True),
+        lambda state: state.select_lease_ids(ResultSize(500)),
+        lambda state: finish(state.select_lease(min(state.leases), ResultSize(60), with_keys=True)),
     ],
 )
 def test_a_search_stops_at_the_limit_of_its_result(call: Callable[[Coordination], Any]) -> None:

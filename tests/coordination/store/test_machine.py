@@ -29,8 +29,9 @@ from raftify.coordination.store.operations import (
     Txn,
     TxnOp,
 )
-from raftify.coordination.store.quota import LEASE_BYTES, Limits, stored_size
+from raftify.coordination.store.quota import LEASE_BYTES, Limits, ResultSize, stored_size
 from raftify.coordination.store.state import Coordination, Delivery, lock_key
+from raftify.coordination.store.steps import finish
 from raftify.testing import StateMachineSuite
 from tests.support.coordination import ServiceMembers, simulated_service
 
@@ -151,8 +152,8 @@ def check_keys(state: Coordination) -> None:
         assert tokens == sorted(kv.create_revision for kv in found if kv.lease)
         holders = [t for t in tokens if (p := state.lock_position(name, t, 1)) and not p.blockers]
         assert holders == sorted(tokens)[:1]
-    for lease_id in state.lease_ids():
-        info = state.lease_info(lease_id, with_keys=True)
+    for lease_id in state.leases:
+        info = finish(state.select_lease(lease_id, ResultSize(1 << 30), with_keys=True))
         reads = Txn(success=tuple(TxnOp(Range(key)) for key in info.keys))
         assert all(found.kvs[0].lease == lease_id for found in state.read_txn(reads).results)
         assert 0 <= info.remaining <= info.ttl + 1e-5

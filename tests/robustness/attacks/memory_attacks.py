@@ -31,7 +31,7 @@ from raftify.raft.sessions import OPEN_ENTRY, REQUEST, SESSION_PREFIX
 from raftify.raft.transport.connection.tls import channel_credentials
 from raftify.raft.wire import raft_service_pb2 as pb
 from tests.support.attacks.fuzz_data import field
-from tests.support.attacks.raw_http2 import DATA, RawConnection, frame
+from tests.support.attacks.raw_http2 import DATA, RST_STREAM, RawConnection, frame
 from tests.support.network.etcd_stub import stub
 
 MIB = 1 << 20
@@ -42,6 +42,8 @@ _RANGE = etcd.RangeRequest(key=b"large/", range_end=b"large0")
 #: The data must have reached its quota after this time.
 _FILL_SECONDS = 180
 _WATCH = "/etcdserverpb.Watch/Watch"
+#: The error code of HTTP/2.
+_CANCEL = (8).to_bytes(4)
 #: A field that the decoders keep, although they do not know it.
 _PADDING = field(99, VALUE)
 
@@ -129,6 +131,19 @@ async def unread_queries(member: Member) -> None:
     """The same with queries, which followers forward to the leader."""
     query = _request(protocol.QUERIES, "range", Range(_RANGE.key, _RANGE.range_end))
     await member.send("Query", pb.QueryRequest(data=query).SerializeToString(), calls=200)
+
+
+async def largest_ranges(member: Member) -> None:
+    """Request all data without reading it, and cancel the calls at different stages."""
+    request = etcd.RangeRequest(key=b"\0", range_end=b"\0").SerializeToString()
+    async with member.raw() as connection:
+        while True:
+            streams = [connection.call("/etcdserverpb.KV/Range") for _ in range(10)]
+            for stream in streams:
+                await connection.send_message(stream, request)
+            for stream in streams:
+                await asyncio.sleep(random.uniform(0, 3))
+                connection.send(frame(RST_STREAM, 0, stream, _CANCEL))
 
 
 async def many_ranges(member: Member) -> None:
@@ -244,6 +259,7 @@ ATTACKS: tuple[Attack, ...] = (
     endless_puts,
     unconfirmed_results,
     unread_ranges,
+    largest_ranges,
     unread_queries,
     incomplete_requests,
     waiting_requests,

@@ -19,6 +19,7 @@ def test_the_formula_has_the_default_settings() -> None:
     assert terms["Log"] * MIB == log + 2 * config.max_send_queue_bytes + 64 * MIB
     assert terms["Data"] * MIB == 2 * (Limits().data_bytes + Limits().history_bytes)
     assert terms["Messages"] * MIB == 4 * config.max_client_bytes
+    assert terms["Large response"] * MIB == 2 * config.max_response_bytes
     assert terms["Calls"] == round(3 * config.max_client_calls * 96 / 1024)
     assert sum(terms.values()) == total
 

@@ -120,6 +120,7 @@ class _Account:
     progress: asyncio.Event = field(default_factory=asyncio.Event)
     waiting: deque[tuple[asyncio.Future[None], ClientCall, float]] = field(default_factory=deque)
     turn: asyncio.Lock = field(default_factory=asyncio.Lock)
+    large_response: asyncio.Lock = field(default_factory=asyncio.Lock)
     writes: asyncio.Semaphore = field(default_factory=lambda: asyncio.Semaphore(_STREAM_WRITES))
     relayed: asyncio.Semaphore = field(default_factory=lambda: asyncio.Semaphore(_RELAYED_QUERIES))
     #: The end of its current time slice, or 0.
@@ -182,6 +183,9 @@ class ClientBudget:
         self._reservations: dict[ClientCall, tuple[int, float]] = {}
         #: Since when the large response of each call is being sent.
         self.unread: dict[ClientCall, float] = {}
+        #: See `ClientCall.reserve_large_response`, and the call that has it.
+        self.large_response = asyncio.Lock()
+        self.large_call: ClientCall | None = None
         self._timer: asyncio.TimerHandle | None = None
         self._next_cleanup = 0.0
         #: The lowest memory of the process since the last examination, and the connections then.
@@ -449,6 +453,27 @@ class ClientCall:
         elif not self.account.is_member:
             budget.reserve(self, _RESERVATION_SECONDS)
 
+    async def reserve_large_response(self) -> None:
+        """Wait until this call has the node's only place for `Config.max_response_bytes`.
+
+        The callers take turns. The place is outside the budget, so that the other calls of the
+        caller continue. The end of the call releases it.
+
+        Raises:
+            Overloaded: the wait was longer than the time in which a client must read a response.
+        """
+        budget, task = self._budget, asyncio.current_task()
+        assert task is not None
+        try:
+            async with asyncio.timeout(_UNREAD_SECONDS * 3 / 2):
+                await self.account.large_response.acquire()
+                task.add_done_callback(lambda _: self.account.large_response.release())
+                await budget.large_response.acquire()
+        except TimeoutError:
+            raise Overloaded("this node is sending other large responses: retry later") from None
+        task.add_done_callback(lambda _: budget.large_response.release())
+        budget.large_call = self
+
     async def wait_to_relay(self) -> None:
         """Wait until a query may be forwarded. Raises Overloaded after `proposal_timeout`."""
         relayed, task = self.account.relayed, asyncio.current_task()
@@ -522,6 +547,11 @@ class ClientCall:
 
     def hold_response(self, size: int, *, has_effect: bool = False) -> None:
         """Count a response until `sent`, or the end of the call. Raises `refusal`."""
+        if self._budget.large_call is self:
+            self._budget.traffic += size
+            self._budget.unread[self] = asyncio.get_running_loop().time()
+            self._connection.explained += size // 1024
+            return
         if not self._accepts(size):
             self.account.estimate = max(self.account.estimate, size)
             raise self.refusal(has_effect=has_effect)

@@ -61,6 +61,8 @@ class ServiceCall:
         self.invocation_metadata = context.invocation_metadata
         self.peer = context.peer
         self.wait_for_room = call.wait_for_room
+        #: Await it before a unary call builds a response above `Config.max_grpc_message_bytes`.
+        self.reserve_large_response = call.reserve_large_response
         #: Await it before expensive work that does not directly follow a `read`.
         self.yield_to_new_calls = call.yield_to_new_calls
         #: Counts further memory of the call in bytes. A negative size releases it.

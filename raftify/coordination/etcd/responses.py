@@ -1,0 +1,130 @@
+"""Encodes the responses that can be large, in steps.
+
+The concatenation of two encoded messages is a message with the repeated fields of both. So each
+step appends a part of the items, and no object holds all of them.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import contextmanager
+from io import BytesIO
+from typing import Final, TypeVar
+
+from raftify.coordination.etcd import etcd_pb2 as pb
+from raftify.coordination.store.operations import LeaseInfo, OpResult, StoredKey, Txn
+from raftify.coordination.store.steps import Steps, batches
+
+T = TypeVar("T")
+#: Returns the header for a revision.
+Header = Callable[[int], pb.ResponseHeader]
+
+#: A step ends with the item that exceeds this size. An item counts with `_ITEM_BYTES` more.
+_STEP_BYTES: Final = 256 << 10
+_ITEM_BYTES: Final = 1024
+#: The longest encoding of the length of a field.
+_LENGTH_BYTES: Final = 5
+
+
+def key_value(kv: StoredKey) -> pb.KeyValue:
+    return pb.KeyValue(
+        key=kv.key, value=kv.value, create_revision=kv.create_revision,
+        mod_revision=kv.mod_revision, version=kv.version, lease=kv.lease,
+    )  # fmt: skip
+
+
+def put_response(result: OpResult, header: pb.ResponseHeader) -> pb.PutResponse:
+    return pb.PutResponse(header=header, prev_kv=key_value(result.kvs[0]) if result.kvs else None)
+
+
+def delete_response(result: OpResult, header: pb.ResponseHeader) -> pb.DeleteRangeResponse:
+    kvs = map(key_value, result.kvs)
+    return pb.DeleteRangeResponse(header=header, deleted=result.total, prev_kvs=kvs)
+
+
+def write_range(out: BytesIO, result: OpResult, header: Header) -> Steps[None]:
+    head = pb.RangeResponse(
+        header=header(result.revision), more=result.has_more, count=result.total
+    )
+    out.write(head.SerializeToString())
+    for kvs in _parts(result.kvs, lambda kv: len(kv.key) + len(kv.value)):
+        out.write(pb.RangeResponse(kvs=map(key_value, kvs)).SerializeToString())
+        yield
+
+
+def write_txn(request: Txn, out: BytesIO, result: OpResult, header: Header) -> Steps[None]:
+    head = pb.TxnResponse(header=header(result.revision), succeeded=result.succeeded)
+    out.write(head.SerializeToString())
+    branch = request.success if result.succeeded else request.failure
+    for op, own in zip(branch, result.results, strict=True):
+        if op.range or op.txn:
+            with _field(out, pb.TxnResponse.RESPONSES_FIELD_NUMBER):
+                if op.txn:
+                    with _field(out, pb.ResponseOp.RESPONSE_TXN_FIELD_NUMBER):
+                        yield from write_txn(op.txn, out, own, lambda _: pb.ResponseHeader())
+                else:
+                    with _field(out, pb.ResponseOp.RESPONSE_RANGE_FIELD_NUMBER):
+                        yield from write_range(out, own, _inner_header)
+            continue
+        if op.put:
+            response = pb.ResponseOp(response_put=put_response(own, _inner_header(own.revision)))
+        else:
+            deleted = delete_response(own, _inner_header(own.revision))
+            response = pb.ResponseOp(response_delete_range=deleted)
+        out.write(pb.TxnResponse(responses=[response]).SerializeToString())
+
+
+def write_lease(out: BytesIO, lease: LeaseInfo, header: Header) -> Steps[None]:
+    # Time has passed since the last command. As in etcd, the result is below the granted TTL.
+    remaining = max(math.ceil(min(lease.remaining, lease.ttl)) - 1, 0)
+    head = pb.LeaseTimeToLiveResponse(
+        header=header(lease.revision), ID=lease.id, TTL=remaining, grantedTTL=math.ceil(lease.ttl)
+    )
+    out.write(head.SerializeToString())
+    for keys in _parts(lease.keys, len):
+        out.write(pb.LeaseTimeToLiveResponse(keys=keys).SerializeToString())
+        yield
+
+
+def write_lease_ids(out: BytesIO, result: tuple[int, list[int]], header: Header) -> Steps[None]:
+    out.write(pb.LeaseLeasesResponse(header=header(result[0])).SerializeToString())
+    for ids in batches(result[1]):
+        leases = (pb.LeaseStatus(ID=lease_id) for lease_id in ids)
+        out.write(pb.LeaseLeasesResponse(leases=leases).SerializeToString())
+        yield
+
+
+def _inner_header(revision: int) -> pb.ResponseHeader:
+    return pb.ResponseHeader(revision=revision)
+
+
+def _parts(items: Iterable[T], size_of: Callable[[T], int]) -> Iterator[list[T]]:
+    part, size = list[T](), 0
+    for item in items:
+        part.append(item)
+        if (size := size + size_of(item) + _ITEM_BYTES) > _STEP_BYTES:
+            yield part
+            part, size = [], 0
+    if part:
+        yield part
+
+
+@contextmanager
+def _field(out: BytesIO, number: int) -> Iterator[None]:
+    """Make the bytes that the block writes a field. `number` must be below 16.
+
+    The length precedes them. A large field is not moved, so its length keeps all five bytes,
+    which protobuf permits.
+    """
+    out.write(bytes([number << 3 | 2]) + bytes(_LENGTH_BYTES))
+    start = out.tell()
+    yield
+    size, width, moved = out.tell() - start, _LENGTH_BYTES, b""
+    if size <= _STEP_BYTES:
+        out.seek(start)
+        width, moved = max((size.bit_length() + 6) // 7, 1), out.read()
+        out.truncate(start - _LENGTH_BYTES)
+    out.seek(start - _LENGTH_BYTES)
+    out.write(bytes(size >> 7 * i & 0x7F | 0x80 * (i < width - 1) for i in range(width)) + moved)
+    out.seek(0, 2)
