@@ -99,7 +99,36 @@ async def watches(run: Run) -> None:
                 )
 
 
-PARTS = {"calls": calls, "watches": watches}
+async def streams(run: Run) -> None:
+    count = 100 if run.arguments.quick else 10_000
+    table = run.results.table(
+        f"Puts of raftify with {count:,} idle watch streams on the leader",
+        "Go client, 64 in flight. Each stream has one watch and requires a leader, and each "
+        "connection has 100 streams. Each row has its own cluster. The loss is the median of "
+        "pairs of consecutive measurements in alternating order.",
+    )
+    async with (
+        Service.open(SERVERS["raftify"], run.directory) as plain,
+        Service.open(SERVERS["raftify"], run.directory) as watched,
+    ):
+        await (await watched.go_client()).call("add_streams", count)
+        rows = [
+            ("no streams", plain, await plain.go_client()),
+            ("idle streams", watched, await watched.go_client()),
+        ]
+        losses = []
+        for _ in range(3 * run.rounds):
+            rates = {}
+            for name, cluster, client in rows:
+                values = await cluster.measure(client, "write", 64, run.seconds)
+                table.record(name, values)
+                rates[name] = values[RATE]
+            losses.append(100 * (1 - rates["idle streams"] / rates["no streams"]))
+            rows.reverse()
+    run.results.add_target("loss in %, idle streams", statistics.median(losses), 20, at_most=True)
+
+
+PARTS = {"calls": calls, "watches": watches, "streams": streams}
 
 
 async def measure(run: Run) -> None:

@@ -17,7 +17,7 @@ from raftify import Config, Raft, RaftServiceClient, TlsConfig, create_client
 from raftify.cli.main import EXIT_OK, EXIT_USAGE, main
 from raftify.errors import CertificateRejected, PermissionDenied, RaftifyError
 from raftify.raft.transport.connection import trust
-from raftify.raft.transport.incoming import server
+from raftify.raft.transport.incoming import recheck
 from raftify.raft.transport.protocol.rpcs import RPCS
 from tests.support.local_cluster import make_config
 from tests.support.machines import Tally
@@ -38,7 +38,7 @@ def snippet(language: str) -> str:
 def certificates(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(tmp_path)
     monkeypatch.setattr(trust, "_RELOAD_INTERVAL", 0)
-    monkeypatch.setattr(server, "_RECHECK_INTERVAL", 0.05)
+    monkeypatch.setattr(recheck, "_INTERVAL", 0.05)
     for command in snippet("sh").splitlines():
         assert main(command.split()[1:]) == EXIT_OK
 

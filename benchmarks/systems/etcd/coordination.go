@@ -40,6 +40,24 @@ func addCoordinationCommands(client *clientv3.Client) {
 			return nil
 		})
 	}
+	goload.Commands["add_streams"] = func(arguments []any) any {
+		var connection *clientv3.Client
+		for number := range int(arguments[0].(float64)) {
+			if number%100 == 0 {
+				var err error
+				connection, err = clientv3.New(clientv3.Config{Endpoints: client.Endpoints()})
+				goload.Check(err)
+			}
+			// Each watcher has its own stream.
+			responses := clientv3.NewWatcher(connection).Watch(
+				clientv3.WithRequireLeader(client.Ctx()), fmt.Sprintf("k%07d/", number), clientv3.WithCreatedNotify())
+			if response := <-responses; !response.Created || response.Canceled {
+				goload.Check(fmt.Errorf("the watch was not created: %v", response))
+			}
+			go func() { goload.Check(fmt.Errorf("an idle watch has a response: %v", <-responses)) }()
+		}
+		return nil
+	}
 	goload.Commands["add_watches"] = func(arguments []any) any {
 		for number := range int(arguments[0].(float64)) {
 			// In key order, the watched keys are close to the written keys of both clients.

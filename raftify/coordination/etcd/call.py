@@ -78,6 +78,8 @@ class EtcdMember:
         self.router = node.raft.services()
         self.config = self.router.config
         self.watch_count = 0
+        #: The streams with the metadata `hasleader`. An expired timeout ends its stream.
+        self.needing_leader: set[asyncio.Timeout] = set()
         self.large_reads = asyncio.Semaphore(_MAX_LARGE_READS)
         #: The gateway runs one step of one large conversion at a time.
         self.conversion = asyncio.Lock()

@@ -135,8 +135,9 @@ async def handle_request(member: EtcdMember, request: web.BaseRequest) -> web.St
 
 
 async def _respond_or_reject(member: EtcdMember, call: _HttpCall) -> web.StreamResponse:
+    method = _METHODS.get(call.request.path)
     try:
-        with member.router.admit(call):
+        with member.router.admit(call, method.path if method else ""):
             return await _respond(member, call)
     except RaftifyError as error:
         code, message = status_of(error).value[0], str(error)

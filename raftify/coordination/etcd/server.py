@@ -15,7 +15,7 @@ from raftify.coordination.etcd.methods import METHODS, UNSUPPORTED, EtcdMethod
 from raftify.coordination.store.callers import MemberCaller
 from raftify.coordination.store.key_values import KeyValueStore
 from raftify.coordination.store.watches import WatchHub
-from raftify.errors import DeadlineExceeded, NoLeader, RaftifyError
+from raftify.errors import DeadlineExceeded, NodeStopped, NoLeader, RaftifyError
 from raftify.errors.arguments import require_extra
 from raftify.raft.peers import Address
 from raftify.raft.transport.services import (
@@ -56,7 +56,7 @@ async def serve_etcd(
         for each in METHODS
     }
     for name, status in UNSUPPORTED.items():
-        methods[f"/etcdserverpb.{name}"] = ServiceMethod(partial(_reject, *status))
+        methods[f"/etcdserverpb.{name}"] = ServiceMethod(partial(_reject, *status), is_short=True)
     async with AsyncExitStack() as stack:
         if address:
             require_extra("http", "aiohttp", "the gateway")
@@ -67,6 +67,7 @@ async def serve_etcd(
             await stack.enter_async_context(serve_gateway(handle, address, member.config))
         await stack.enter_async_context(member.router.serve(methods, gateway=address))
         stack.push_async_callback(settle, asyncio.create_task(_publish(member.node, address)))
+        stack.push_async_callback(settle, asyncio.create_task(_monitor_leader(member)))
         yield
 
 
@@ -103,17 +104,31 @@ async def _run(call: EtcdCall, method: EtcdMethod, data: bytes) -> bytes | None:
         if needs_leader and not call.member.node.raft.get_leader_id():
             raise NoLeader("this node has no leader")
         return call.encode(await method.handler(call, request))
-    async with asyncio.TaskGroup() as tasks:
-        monitor = tasks.create_task(_require_leader(call.member)) if needs_leader else None
-        await method.handler(call, request)
-        if monitor:
-            monitor.cancel()
+    try:
+        async with asyncio.timeout(None) as no_leader:
+            if needs_leader:
+                call.member.needing_leader.add(no_leader)
+            await method.handler(call, request)
+    except TimeoutError:
+        if not no_leader.expired():
+            raise
+        raise NoLeader("this node has no leader") from None
+    finally:
+        call.member.needing_leader.discard(no_leader)
     return None
 
 
-async def _require_leader(member: EtcdMember) -> None:
-    """Raise NoLeader, but not during a normal election: Go clients then end their watches."""
-    with suppress(DeadlineExceeded):
-        while await member.node.raft.wait_for_leader(timeout=member.config.request_timeout):  # noqa: ASYNC110
-            await asyncio.sleep(_INTERVAL)
-    raise NoLeader("this node has no leader")
+async def _monitor_leader(member: EtcdMember) -> None:
+    """End the streams that need a leader if there is none. One task serves all of them.
+
+    They stay during a normal election, because Go clients would end their watches.
+    """
+    with suppress(NodeStopped):
+        while True:
+            try:
+                await member.node.raft.wait_for_leader(timeout=member.config.request_timeout)
+            except DeadlineExceeded:
+                while member.needing_leader:
+                    member.needing_leader.pop().reschedule(0)
+            else:
+                await asyncio.sleep(_INTERVAL)

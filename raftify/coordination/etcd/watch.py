@@ -58,6 +58,7 @@ class _Stream:
     """Each watch has a task. Only the holder of `_sending` takes events and sends responses.
 
     If the client does not read, the tasks wait, and later read their events from the history.
+    An idle stream has no timer, unless a watch has `progress_notify`.
     """
 
     def __init__(self, call: EtcdCall, tasks: asyncio.TaskGroup) -> None:
@@ -68,12 +69,12 @@ class _Stream:
         self._next_id = 0
         self._weight = 0
         self._sending = asyncio.Lock()
-        self._progress_requests = asyncio.Semaphore(0)
+        #: The progress requests without a response.
+        self._progress_requests = 0
+        self._is_notifying = False
 
     async def serve(self) -> None:
         """Process the requests. The tasks continue after the last one."""
-        self._tasks.create_task(self._answer_progress())
-        self._tasks.create_task(self._notify_progress())
         while request := await self._call.receive():
             match request.WhichOneof("request_union"):
                 case "create_request":
@@ -81,7 +82,10 @@ class _Stream:
                 case "cancel_request":
                     await self._cancel(request.cancel_request.watch_id)
                 case "progress_request":
-                    self._progress_requests.release()
+                    if not self._progress_requests:
+                        self._tasks.create_task(self._answer_progress())
+                    self._progress_requests += 1
+        await asyncio.Event().wait()  # as in etcd, the stream stays open
 
     async def _send(self, watch_id: int, revision: int, **fields: Any) -> None:
         header = self._call.header(revision)
@@ -114,6 +118,9 @@ class _Stream:
             self._member.watch_count += weight
             task.add_done_callback(release)
             self._watches[request.watch_id] = _Watch(request, task)
+            if request.progress_notify and not self._is_notifying:
+                self._is_notifying = True
+                self._tasks.create_task(self._notify_progress())
             await self._send(request.watch_id, revision, created=True)
 
     def _problem(self, request: pb.WatchCreateRequest, weight: int) -> str:
@@ -182,7 +189,7 @@ class _Stream:
         return ""
 
     async def _answer_progress(self) -> None:
-        while await self._progress_requests.acquire():
+        while self._progress_requests:
             wanted, delay = (await self._call.local_header()).revision, _FIRST_DELAY
             while True:
                 async with self._sending:
@@ -194,6 +201,7 @@ class _Stream:
                 await asyncio.sleep(delay)
                 await self._find_future_watches()
                 delay = min(2 * delay, _MAX_DELAY)
+            self._progress_requests -= 1
 
     async def _find_future_watches(self) -> None:
         """Ask the leader whether watches start in the future, or this member is only behind."""

@@ -58,8 +58,7 @@ from raftify.raft.wire.report import Metrics, NodeReport, metrics_fields
 
 T = TypeVar("T")
 
-#: A connection carries 256 calls at a time, and each stream keeps one waiting. Other calls
-#: need the rest.
+#: Each stream keeps one call waiting, and a node accepts 400 such calls on a connection.
 MAX_STREAMS_PER_MEMBER: Final = 200
 
 

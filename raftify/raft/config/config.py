@@ -164,7 +164,8 @@ class Config:
         max_client_calls: maximum number of concurrent calls and streams of one caller: a name in a
             certificate, or without TLS a connection. All callers of a role together have fewer than
             twice as many. Further calls fail with Overloaded. Calls of members are not limited, so
-            that clients cannot stop the replication.
+            that clients cannot stop the replication. The streams and waiting locks of the etcd API
+            count separately, and can be 12 times as many.
         max_client_bytes: maximum size of the requests and responses of clients that this node
             holds; at least four times `max_grpc_message_bytes` applies. One caller gets half of it.
             Its calls wait when it has a quarter. See docs/operations/memory.md.

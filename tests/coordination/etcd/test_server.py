@@ -27,6 +27,7 @@ from raftify.coordination.store.operations import DeleteRange, LeaseInfo
 from raftify.coordination.store.quota import Limits
 from raftify.errors import AddressInUse
 from raftify.raft.config.secret import generate_secret
+from raftify.raft.transport.connection import channel
 from raftify.raft.transport.connection.authority import issue_from_secret
 from raftify.raft.transport.incoming import budget
 from raftify.raft.transport.incoming.services import ServiceCall
@@ -34,6 +35,7 @@ from raftify.raft.transport.interface import VerifiedCaller
 from raftify.testing.simulation import virtual_time
 from tests.coordination.etcd.blocking_client import fails, op_get, op_put
 from tests.coordination.etcd.running_server import MIB, Server, create
+from tests.support.attacks.raw_http2 import RawConnection
 from tests.support.http import CHUNKED, read_until_closed
 from tests.support.network.etcd_stub import stub
 from tests.support.quick_start import quick_start  # noqa: F401 - a fixture
@@ -127,14 +129,67 @@ async def test_calls_of_etcd_have_the_limits_of_the_client_port(server: Server) 
     for path, command in (("snapshot", "backup"), ("transfer-leadership", "transfer")):
         assert f"raftify-cli {command}" in (await server.post(f"maintenance/{path}"))[1]["message"]
     assert "raftify-cli member" in (await server.post("cluster/member/add"))[1]["message"]
-    async with grpc.aio.insecure_channel(server.peer_address) as channel:
-        assert await stub(channel, "Txn")(pb.TxnRequest()).code() is Code.PERMISSION_DENIED
-    stream = await server.watch()
-    assert "max_client_calls" in await server.call("Txn", pb.TxnRequest()).details()
+    async with grpc.aio.insecure_channel(server.peer_address) as peer_channel:
+        assert await stub(peer_channel, "Txn")(pb.TxnRequest()).code() is Code.PERMISSION_DENIED
+    async with AsyncExitStack() as stack:
+        for _ in range(2):  # each connection is a caller, and its request does not arrive
+            connection = await RawConnection.open(server.address)
+            stack.push_async_callback(connection.close)
+            connection.call("/etcdserverpb.KV/Txn")
+        while len(server.node.raft.services()._calls) < 2:  # noqa: ASYNC110 - there is no event
+            await asyncio.sleep(0.005)
+        assert "max_client_calls" in await server.call("Txn", pb.TxnRequest()).details()
+        assert (await server.post("kv/txn"))[0] == 429
+
+
+async def open_long_call(server: Server, name: str) -> Any:
+    """Return a call that the member has accepted, and that stays idle."""
+    if name == "Watch":
+        return await server.watch((("hasleader", "true"),), key=b"none", range_end=b"")
+    if name == "LeaseKeepAlive":
+        await (call := server.call(name)).initial_metadata()
+        return call
+    if name == "Observe":
+        await (call := server.call(name, pb.LeaderRequest(name=b"a"))).read()
+        return call
+    with server.hub.watch(b"", b"\0", await server.node.read(Store.current_revision) + 1) as keys:
+        call = server.call(name, pb.LockRequest(name=b"a"))  # a Campaign has the same fields
+        await keys.next()
+    return call
+
+
+@pytest.mark.parametrize("limit", ["this connection already has 12", "this node already serves 12"])
+async def test_idle_calls_leave_room_for_short_ones(
+    server: Server, monkeypatch: pytest.MonkeyPatch, limit: str
+) -> None:
+    """Issue 33. Without the separate limits, Put would be rejected or wait in the client."""
+    if "connection" in limit:
+        monkeypatch.setattr(channel, "_MIN_NEW_CALLS", 30)
+    await server.start(max_client_calls=2 if "connection" in limit else 1)
+    await server.call("Lock", pb.LockRequest(name=b"a"))
+    names = ("Watch", "LeaseKeepAlive", "Observe", "Lock", "Campaign")
+    calls = [await open_long_call(server, name) for name in (names * 3)[:12]]
+    for name in names:
+        refused = server.call(name, *[pb.LockRequest()] * (name in names[2:]), timeout=20)
+        assert await refused.code() is Code.RESOURCE_EXHAUSTED
+        assert limit in await refused.details()
+    await server.call("Put", pb.PutRequest(key=b"k"), timeout=20)
+    await server.call("Status", pb.StatusRequest(), timeout=20)
     async with server.http.post("/v3/watch", json={"create_request": {}}) as other_connection:
         assert other_connection.status == 200
-        assert (await server.post("kv/txn"))[0] == 429
-    stream.cancel()
+        assert (await server.post("kv/txn"))[0] == 200
+    assert not any(call.done() for call in calls)
+
+
+async def test_idle_streams_have_no_timers(server: Server) -> None:
+    """Each timer would wake 10,000 times in its interval."""
+    authority = await server.start_with_tls()
+    await server.use_certificate(authority.issue("app", "client"))
+    await server.call("Lock", pb.LockRequest(name=b"a"))
+    calls = [await open_long_call(server, n) for n in ("Watch", "LeaseKeepAlive", "Lock") * 20]
+    loop: Any = asyncio.get_running_loop()
+    assert sum(not timer.cancelled() for timer in loop._scheduled) < 20
+    assert not any(call.done() for call in calls)
 
 
 @pytest.mark.long

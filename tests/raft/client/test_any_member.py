@@ -146,7 +146,7 @@ async def test_an_existing_client_replaces_a_frozen_leader(tmp_path: Path) -> No
 async def test_forwarded_calls_do_not_block_the_calls_of_the_member(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(channels, "_STREAMS_PER_CONNECTION", 4)
+    monkeypatch.setattr(channels, "calls_per_connection", lambda _: 4)
     async with LocalCluster(tmp_path) as cluster:
         leader = await cluster.grow_to(2)
         follower = cluster.nodes[2]

@@ -224,7 +224,7 @@ async def test_a_stream_that_waits_to_send_its_status_keeps_no_message() -> None
 
     methods = {"/a/b": ServiceMethod(fail, reads_stream=True, writes_stream=True)}
     router = ServiceRouter(
-        AsyncMock(), lambda _: nullcontext(Mock()), CONFIG, logging.getLogger(), methods
+        AsyncMock(), lambda *_: nullcontext(Mock()), CONFIG, logging.getLogger(), methods
     )
     context = Mock(abort=AsyncMock(side_effect=abort))
     await router._serve_grpc("/a/b", None, context, is_stream=True)
@@ -330,6 +330,32 @@ async def test_a_caller_with_incomplete_requests_is_disconnected(
     assert await waiting == b"still connected"
     assert not slow.is_closed
     await slow.close()
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="only Linux reports the received bytes")
+async def test_unread_bytes_of_long_calls_count_as_incomplete_requests(
+    one: Running, attacker: RawConnection, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """A node accepts so many of these calls that their windows would hold 750 MiB."""
+    monkeypatch.setattr(budget, "_GROWTH", -1)
+    assert one.transport.services is not None
+    idle = ServiceMethod(lambda *_: asyncio.Future(), reads_stream=True, writes_stream=True)
+    async with one.transport.services.serve({"/a/b": idle}):
+        for _ in range(200):
+            await attacker.send_message(attacker.call("/a/b"), bytes(60_000))
+        await until(lambda: attacker.is_closed)
+
+
+@virtual_time
+async def test_without_room_a_long_call_can_hold_only_a_tiny_request() -> None:
+    counted = budget.ClientBudget(CONFIG, logging.getLogger())
+    short, long = (counted.admit(VerifiedCaller(), "a", kind) for kind in ("call", "long"))
+    short.add(LIMIT // 2)
+    assert await short.read_request(AsyncMock(return_value=bytes(2000)))
+    assert await long.read_request(AsyncMock(return_value=bytes(1000)))
+    with pytest.raises(Overloaded, match="max_client_bytes"):
+        await long.read_request(AsyncMock(return_value=bytes(2000)))
+    counted.close()
 
 
 async def test_the_streams_of_a_caller_share_the_limit_for_proposals(

@@ -35,7 +35,7 @@ GUIDE = Path(__file__).parents[3] / "docs" / "operations" / "memory.md"
 #: Seconds for a call of the regular client. The attacker can cause an election on a busy machine.
 _PATIENCE = 30.0
 #: MiB above which a member is killed, to protect the machine.
-_GUARD = 3 << 10
+_GUARD = 4 << 10
 #: The statuses of an election, and of gRPC's full queue of new calls.
 _REPEATED = (grpc.StatusCode.UNAVAILABLE, grpc.StatusCode.CANCELLED)
 

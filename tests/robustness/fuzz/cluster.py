@@ -286,7 +286,7 @@ def etcd(random: Random) -> None:
 
     async def serve(raft: Any, cluster: SimulatedCluster[Any]) -> None:
         budget = ClientBudget(cluster.config, cluster.logger)
-        admit = lambda context: nullcontext(budget.admit(VerifiedCaller(), context.peer()))  # noqa: E731
+        admit = lambda call, kind: nullcontext(budget.admit(VerifiedCaller(), call.peer(), kind))  # noqa: E731
         router = ServiceRouter(Mock(), admit, cluster.config, cluster.logger)
         raft.services, node = lambda: router, MemberCaller(raft)
         async with run_member(node) as hub, serve_etcd(node, hub), asyncio.TaskGroup() as tasks:

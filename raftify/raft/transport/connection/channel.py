@@ -45,10 +45,8 @@ MESSAGE_HEADROOM_BYTES: Final = 64 * 1024
 #: next call.
 _HANDSHAKE_MS: Final = 10_000
 _IDLE_MS: Final = 120_000
-#: Concurrent calls on one connection. gRPC queues further calls on the client.
-_STREAMS_PER_CONNECTION: Final = 256
 #: gRPC's first limit for new calls that the node has not taken yet.
-_MIN_WAITING_CALLS: Final = 1_000
+_MIN_NEW_CALLS: Final = 1_000
 #: gRPC buffers this much of each call before the node reads it. It is the default of HTTP/2.
 STREAM_WINDOW_BYTES: Final = 64 * 1024
 _METADATA_BYTES: Final = 16 * 1024
@@ -76,8 +74,20 @@ def _common(config: Config, max_send_bytes: int = 0) -> _Options:
     )
 
 
+def _max_new_calls(config: Config) -> int:
+    return max(config.max_client_calls, _MIN_NEW_CALLS)
+
+
+def calls_per_connection(config: Config) -> int:
+    """Return the number of concurrent calls on one connection. Further ones wait in the client.
+
+    It is below the limit for new calls, because gRPC would cancel a part of a larger burst.
+    """
+    return _max_new_calls(config) // 2
+
+
 def server_options(config: Config, *, is_peer_port: bool = False) -> _Options:
-    waiting = max(config.max_client_calls, _MIN_WAITING_CALLS)
+    waiting = _max_new_calls(config)
     largest = max(config.max_response_bytes, config.max_grpc_message_bytes) + MESSAGE_HEADROOM_BYTES
     return (
         *_common(config, 0 if is_peer_port else min(largest, _NO_LIMIT)),
@@ -90,7 +100,7 @@ def server_options(config: Config, *, is_peer_port: bool = False) -> _Options:
         ("grpc.max_allowed_incoming_connections", max_connections(config)),
         ("grpc.server_handshake_timeout_ms", _HANDSHAKE_MS),
         ("grpc.max_connection_idle_ms", _IDLE_MS),
-        ("grpc.max_concurrent_streams", _STREAMS_PER_CONNECTION),
+        ("grpc.max_concurrent_streams", calls_per_connection(config)),
         # By default, up to 3,000 new calls wait, also after their connection has closed.
         ("grpc.server.max_pending_requests", waiting),
         ("grpc.server.max_pending_requests_hard_limit", waiting),

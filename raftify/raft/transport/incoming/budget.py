@@ -18,16 +18,23 @@ from typing import Final, Literal, TypeVar
 
 from raftify.errors import OutcomeUnknown, Overloaded, RaftifyError
 from raftify.raft.config import Config
-from raftify.raft.transport.connection.channel import STREAM_WINDOW_BYTES
+from raftify.raft.transport.connection.channel import STREAM_WINDOW_BYTES, calls_per_connection
 from raftify.raft.transport.incoming import sockets
 from raftify.raft.transport.interface import VerifiedCaller
 
 T = TypeVar("T")
 #: A "stream" is a call that waits for a message of `Service.stream`. A "probe" is a health check.
-CallKind = Literal["call", "stream", "probe"]
+#: A "long" call is a `ServiceMethod` that can be idle for any time: a watch, or a waiting lock.
+CallKind = Literal["call", "stream", "probe", "long"]
 
+#: The calls of all callers of a role, in units of `Config.max_client_calls`.
+_CAPACITY: Final[dict[CallKind, int]] = {"call": 2, "stream": 1, "probe": 1, "long": 24}
+#: The part of a connection's calls that can be streams and long calls. Short calls need the rest.
+_LONG_SHARE: Final = 0.8
 #: A call can always hold a message of this size, so that small calls succeed during an overload.
 SMALL_BYTES: Final = 16 << 10
+#: The same for the request of a long call, because there are many more of them.
+_SMALL_LONG_BYTES: Final = 1 << 10
 #: Seconds in which a client must read a larger response.
 _UNREAD_SECONDS: Final = 60.0
 #: Seconds after which a reservation ends, so that slow calls do not delay the others for long.
@@ -155,6 +162,8 @@ class _Connection:
     checked_at: float
     explained: int = 0
     calls: int = 0
+    #: The part of `calls` that are streams and long calls.
+    long_calls: int = 0
     reads: int = 0
 
 
@@ -198,7 +207,8 @@ class ClientBudget:
     def admit(self, caller: VerifiedCaller, peer: str, kind: CallKind = "call") -> ClientCall:
         """Count a call until the current task ends, which includes the sending of its response.
 
-        Each role has its own capacity for calls, and within a role each `kind`.
+        Each role has its own capacity for calls, and within a role each `kind`. Idle calls
+        cannot take all calls of a connection, because the client would then hold back short ones.
 
         Raises:
             Overloaded: too many calls are running.
@@ -218,19 +228,16 @@ class ClientBudget:
         connection.account = account
         connection.explained += _CALL_FRAMES
         own, role = (account, kind), (caller.role, kind)
-        capacity = self.config.max_client_calls * (2 if kind == "call" else 1)
-        if not account.is_member and calls[own] >= capacity - calls[role]:
-            raise Overloaded(
-                f"this node already serves {calls[role]} client calls, {calls[own]} of them for "
-                "this caller (Config.max_client_calls): retry later, or use fewer concurrent calls"
-            )
-        call = ClientCall(self, account, connection, peer)
+        if not account.is_member:
+            self._check_capacity(kind, calls[own], calls[role], connection)
+        call = ClientCall(self, account, connection, peer, is_long=kind == "long")
 
         def count(change: int) -> None:
             calls[own] += change
             calls[role] += change
             account.calls += change
             connection.calls += change
+            connection.long_calls += change if kind in ("stream", "long") else 0
             if not calls[own]:
                 del calls[own]
 
@@ -241,6 +248,20 @@ class ClientBudget:
         count(1)
         task.add_done_callback(end)
         return call
+
+    def _check_capacity(self, kind: CallKind, own: int, total: int, of: _Connection) -> None:
+        if own >= _CAPACITY[kind] * self.config.max_client_calls - total:
+            what = "streams and waiting client calls" if kind == "long" else "client calls"
+            raise Overloaded(
+                f"this node already serves {total} {what}, {own} of them for "
+                "this caller (Config.max_client_calls): retry later, or use fewer concurrent calls"
+            )
+        limit = _LONG_SHARE * calls_per_connection(self.config)
+        if kind in ("stream", "long") and of.long_calls >= limit:
+            raise Overloaded(
+                f"this connection already has {of.long_calls} streams and waiting calls "
+                "(Config.max_client_calls): open another one, or put several watches on one stream"
+            )
 
     def close(self) -> None:
         if self._timer is not None:
@@ -349,8 +370,12 @@ class ClientBudget:
                 del self._connections[peer]
                 continue
             pings = int((now - connection.checked_at) * _PING_FRAMES)
-            windows = (connection.calls - connection.reads) * STREAM_WINDOW_BYTES
-            most = connection.reads * self.config.max_grpc_message_bytes + windows
+            not_reading = connection.calls - connection.reads
+            most = connection.reads * self.config.max_grpc_message_bytes
+            most += not_reading * STREAM_WINDOW_BYTES
+            # Long calls are so many that the unread bytes in their windows count, too.
+            short_calls = connection.calls - connection.long_calls
+            windows = min(not_reading, short_calls) * STREAM_WINDOW_BYTES
             size = max(min(received[address] - connection.explained - pings, most), 0)
             connection.explained, connection.checked_at = received[address] - size, now
             if size > windows and not connection.account.is_member:
@@ -388,11 +413,20 @@ class ClientBudget:
 class ClientCall:
     """The bytes of one call or stream. `ClientBudget.admit` creates it."""
 
-    __slots__ = ("_budget", "_connection", "_kept", "_request", "_response", "account", "peer")
+    __slots__ = (
+        "_budget", "_connection", "_is_long", "_kept", "_request", "_response", "account", "peer",
+    )  # fmt: skip
 
     def __init__(
-        self, budget: ClientBudget, account: _Account, connection: _Connection, peer: str
+        self,
+        budget: ClientBudget,
+        account: _Account,
+        connection: _Connection,
+        peer: str,
+        *,
+        is_long: bool,
     ) -> None:
+        self._is_long = is_long
         self._budget = budget
         self._connection = connection
         self.account = account
@@ -408,8 +442,8 @@ class ClientCall:
     def is_far_above_share(self) -> bool:
         return self.account.held > self._budget.limit * 3 // 4
 
-    def _accepts(self, size: int) -> bool:
-        if size <= SMALL_BYTES or self.has_room or self._budget.is_reserved(self, size):
+    def _accepts(self, size: int, small: int = SMALL_BYTES) -> bool:
+        if size <= small or self.has_room or self._budget.is_reserved(self, size):
             return True
         self._budget.traffic += size
         return False
@@ -537,7 +571,8 @@ class ClientCall:
         """Also count the request until the next one, or the end of the call. Raises Overloaded."""
         message = await self.read(read)
         size = len(message) if isinstance(message, bytes) else 0
-        if not (self._accepts(size) or self.account.is_member):
+        small = _SMALL_LONG_BYTES if self._is_long else SMALL_BYTES
+        if not (self._accepts(size, small) or self.account.is_member):
             self.account.estimate = max(self.account.estimate, size)
             raise self.refusal()
         if size:

@@ -7,7 +7,7 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
-from contextlib import contextmanager
+from contextlib import AbstractContextManager, contextmanager, nullcontext
 from functools import partial
 from typing import Any, Final
 
@@ -23,6 +23,7 @@ from raftify.raft.transport.incoming.admission import INSTALL_SNAPSHOT, MESSAGES
 from raftify.raft.transport.incoming.budget import CallKind, ClientBudget, ClientCall
 from raftify.raft.transport.incoming.health_service import health_methods
 from raftify.raft.transport.incoming.propose_server import ProposeSession
+from raftify.raft.transport.incoming.recheck import CallRechecker
 from raftify.raft.transport.incoming.services import CallContext, ServiceRouter
 from raftify.raft.transport.incoming.snapshot_receiver import SnapshotReceiver
 from raftify.raft.transport.interface import (
@@ -56,8 +57,6 @@ from raftify.raft.wire.raft_service_pb2_grpc import RaftServiceServicer
 _MAX_INLINE_BYTES: Final = 2 << 20
 #: The same for callers that are not members.
 _MAX_INLINE_BYTES_NON_MEMBER: Final = 64 << 10
-#: Seconds between two checks of the certificate of an open stream.
-_RECHECK_INTERVAL: Final = 1.0
 _INTERNAL_ERROR: Final = "internal error; see the log of this node"
 
 
@@ -88,6 +87,7 @@ class RaftServicer(RaftServiceServicer):
             setattr(self, rpc.name, partial(self._serve_unary, rpc))
         self._snapshots = SnapshotReceiver(service, config, logger)
         self._limiter = PeerStreamLimiter()
+        self._rechecker = CallRechecker(self._recheck)
         # A peer with the same settings sends at most a third of this number.
         self._max_entries = max(1 << 16, config.raft_config.max_size_per_msg // 2)
         # Only one thread decodes the batches of non-members, because threads compete with the event
@@ -99,8 +99,10 @@ class RaftServicer(RaftServiceServicer):
         self._closing = False
         self.services = ServiceRouter(self, self._admit_reader, config, logger)
         # Health checks have their own limit: a probe must not fail because the node is busy.
-        admit_probe = partial(self._admit_reader, kind="probe")
-        self.health = ServiceRouter(self, admit_probe, config, logger, health_methods(service))
+        self.health = ServiceRouter(
+            self, lambda context, _: self._admit_reader(context, "probe"),
+            config, logger, health_methods(service),
+        )  # fmt: skip
 
     def admission(self, name: str, context: RpcContext) -> ClientCall:
         """Check the caller of the RPC `name`, and count the call while it runs.
@@ -115,7 +117,7 @@ class RaftServicer(RaftServiceServicer):
         )
 
     @contextmanager
-    def _admit_reader(self, context: CallContext, kind: CallKind = "call") -> Iterator[ClientCall]:
+    def _admit_reader(self, context: CallContext, kind: CallKind) -> Iterator[ClientCall]:
         """Check and count a call of `services`. End it when its caller may no longer read."""
         caller = self._authorize(QUERY, context)
         with self._until_revoked(context, QUERY):
@@ -172,40 +174,18 @@ class RaftServicer(RaftServiceServicer):
             )
         return caller
 
-    @contextmanager
     def _until_revoked(
         self, context: CallContext, rpc: Rpc[Any, Any] | None = None
-    ) -> Iterator[None]:
+    ) -> AbstractContextManager[None]:
         """End the current stream when its certificate is revoked or blocked, even if it is idle."""
         if self._config.tls is None:
-            yield
-            return
-        loop, task = asyncio.get_running_loop(), asyncio.current_task()
-        assert task is not None
-        errors: list[RaftifyError] = []
-        timer: asyncio.TimerHandle
+            return nullcontext()
+        return self._rechecker.until_refused(context, rpc)
 
-        def check() -> None:
-            nonlocal timer
-            try:
-                self._service.identify(self._certified(context), None)
-                if rpc is not None:
-                    self._authorize(rpc, context)
-            except RaftifyError as error:
-                errors.append(error)
-                task.cancel()
-            else:
-                timer = loop.call_later(_RECHECK_INTERVAL, check)
-
-        timer = loop.call_later(_RECHECK_INTERVAL, check)
-        try:
-            yield
-        except asyncio.CancelledError:
-            if not errors or task.uncancel():
-                raise
-            raise errors.pop() from None
-        finally:
-            timer.cancel()
+    def _recheck(self, context: CallContext, rpc: Rpc[Any, Any] | None) -> None:
+        self._service.identify(self._certified(context), None)
+        if rpc is not None:
+            self._authorize(rpc, context)
 
     def _leader_for(self, caller: VerifiedCaller, context: RpcContext) -> LeaderApi | None:
         """Return the object that forwards the call to the leader; None if it is not forwarded.

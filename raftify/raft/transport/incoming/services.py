@@ -17,7 +17,7 @@ from raftify.raft.config.protection import check_protected
 from raftify.raft.peers import Address
 from raftify.raft.transport.connection.rpc_errors import RpcContext, call_status
 from raftify.raft.transport.incoming.admission import drop_references, read_single
-from raftify.raft.transport.incoming.budget import ClientCall
+from raftify.raft.transport.incoming.budget import CallKind, ClientCall
 
 #: Seconds in which a cancelled call can clean up, before it is cancelled again.
 _CLEANUP_TIME: Final = 1.0
@@ -87,7 +87,8 @@ class ServiceMethod(NamedTuple):
     """`serve` takes the call and the request, which is empty if it reads a stream itself.
 
     `is_short` is for a unary method that does not wait for other clients. Its calls start only when
-    there is room for their messages.
+    there is room for their messages. The calls of other methods can be idle for any time, so they
+    have separate limits.
     """
 
     serve: Callable[[ServiceCall, bytes], Awaitable[bytes | None]]
@@ -114,7 +115,7 @@ class ServiceRouter(grpc.GenericRpcHandler):
     def __init__(
         self,
         servicer: _Servicer,
-        admit: Callable[[CallContext], AbstractContextManager[ClientCall]],
+        admit: Callable[[CallContext, CallKind], AbstractContextManager[ClientCall]],
         config: Config,
         logger: logging.Logger,
         methods: Mapping[str, ServiceMethod] | None = None,
@@ -171,12 +172,17 @@ class ServiceRouter(grpc.GenericRpcHandler):
                 await asyncio.wait_for(self._idle.wait(), _CLEANUP_TIME)
 
     @contextmanager
-    def admit(self, context: CallContext) -> Iterator[None]:
-        """Check and count a call of the current task. Raises RaftifyError or StatusError."""
-        task = asyncio.current_task()
+    def admit(self, context: CallContext, path: str = "") -> Iterator[None]:
+        """Check and count a call of the current task. Raises RaftifyError or StatusError.
+
+        Args:
+            path: that of the following `call`. Without one, the call counts as short.
+        """
+        task, method = asyncio.current_task(), self._find(path)
         assert task is not None
+        kind: CallKind = "call" if method is None or method.is_short else "long"
         try:
-            with self._admit(context) as self._calls[task]:
+            with self._admit(context, kind) as self._calls[task]:
                 if not self._methods:
                     raise NodeStopped(  # noqa: TRY301
                         "this node is starting or stopping, or its program lacks this service"
@@ -236,7 +242,7 @@ class ServiceRouter(grpc.GenericRpcHandler):
         self, path: str, _requests: object, context: RpcContext, *, is_stream: bool
     ) -> bytes | None:
         try:
-            with self.admit(context):
+            with self.admit(context, path):
                 if is_stream:
                     await self._servicer.send_accepted(context)
                 response = await self.call(path, context)

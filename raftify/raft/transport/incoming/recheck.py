@@ -1,0 +1,92 @@
+"""CallRechecker: ends running calls whose caller has lost its rights, also idle ones."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Hashable, Iterator
+from contextlib import contextmanager
+from dataclasses import dataclass
+from typing import Any, Final
+
+from raftify.errors import RaftifyError
+from raftify.raft.transport.incoming.services import CallContext
+from raftify.raft.transport.protocol.rpcs import Rpc
+
+#: Seconds between two checks.
+_INTERVAL: Final = 1.0
+
+
+@dataclass(slots=True, eq=False)
+class _Call:
+    task: asyncio.Task[object]
+    context: CallContext
+    rpc: Rpc[Any, Any] | None
+    #: Its key in `CallRechecker._groups`.
+    group: Hashable = None
+    error: RaftifyError | None = None
+
+    def credentials(self) -> Hashable:
+        """Return all data of the call on which its rights depend."""
+        auth, metadata = self.context.auth_context(), self.context.invocation_metadata() or ()
+        return (
+            self.rpc and self.rpc.name,
+            tuple(auth.get("x509_pem_cert", ())),
+            tuple((key, value) for key, value in metadata if key.startswith("raftify-")),
+        )
+
+
+class CallRechecker:
+    """Runs `check` each second for one call of each group with equal credentials.
+
+    A timer and a check for each of 10,000 idle streams would use a large part of a core.
+    """
+
+    def __init__(self, check: Callable[[CallContext, Rpc[Any, Any] | None], None]) -> None:
+        self._check = check
+        #: New calls have the key None. Most of them end before their credentials are needed.
+        self._groups: dict[Hashable, dict[_Call, None]] = {}
+        self._timer: asyncio.TimerHandle | None = None
+
+    @contextmanager
+    def until_refused(self, context: CallContext, rpc: Rpc[Any, Any] | None) -> Iterator[None]:
+        """Cancel the block when `check` raises RaftifyError, and raise that error."""
+        task = asyncio.current_task()
+        assert task is not None
+        self._groups.setdefault(None, {})[call := _Call(task, context, rpc)] = None
+        if self._timer is None:
+            self._timer = task.get_loop().call_later(_INTERVAL, self._check_all)
+        try:
+            yield
+        except asyncio.CancelledError:
+            if call.error is None or task.uncancel():
+                raise
+            raise type(call.error)(*call.error.args) from None
+        finally:
+            if call.error is None:
+                self._remove(call)
+            if not self._groups and self._timer is not None:
+                self._timer.cancel()
+                self._timer = None
+
+    def _remove(self, call: _Call) -> None:
+        del self._groups[call.group][call]
+        if not self._groups[call.group]:
+            del self._groups[call.group]
+
+    def _check_all(self) -> None:
+        self._timer = asyncio.get_running_loop().call_later(_INTERVAL, self._check_all)
+        for call in [*self._groups.get(None, ())]:
+            credentials = call.credentials()
+            self._remove(call)
+            group = self._groups.setdefault(credentials, {})
+            # The calls of a group share one copy of the certificate.
+            call.group = next(iter(group)).group if group else credentials
+            group[call] = None
+        for credentials, group in [*self._groups.items()]:
+            first = next(iter(group))
+            try:
+                self._check(first.context, first.rpc)
+            except RaftifyError as error:
+                for call in self._groups.pop(credentials):
+                    call.error = error.with_traceback(None)
+                    call.task.cancel()
