@@ -36,7 +36,8 @@ async def serve_etcd(
 ) -> AsyncIterator[None]:
     """Serve the etcd API on the client port of `node`.
 
-    The block is entered without waiting for a leader. At its end, calls fail with UNAVAILABLE.
+    The block is entered without waiting for a leader. At its end, running short calls can finish.
+    All other calls fail with UNAVAILABLE.
 
     Args:
         hub: from `run_member`.

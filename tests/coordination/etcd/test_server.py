@@ -9,7 +9,7 @@ import ssl
 import sys
 import tracemalloc
 from typing import Any
-from unittest.mock import AsyncMock, Mock
+from unittest.mock import AsyncMock, Mock, patch
 
 import aiohttp
 import grpc
@@ -215,6 +215,55 @@ async def test_calls_are_unavailable_after_the_stop(server: Server, whole_node: 
     for call in (stream, waiting, server.call("Txn", pb.TxnRequest()), server.call("Watch")):
         assert await call.code() is Code.UNAVAILABLE
     assert whole_node or await server.node.read(lambda store: len(store.values)) == 1
+
+
+async def start_held_put(server: Server) -> tuple[Any, asyncio.Event]:
+    """Return a Put that waits before its proposal until the event is set."""
+    started, resume, call = asyncio.Event(), asyncio.Event(), server.node.call
+
+    async def held(*arguments: Any) -> Any:
+        started.set()
+        await resume.wait()
+        return await call(*arguments)
+
+    with patch.object(server.node, "call", held):
+        put = server.call("Put", pb.PutRequest(key=b"running"))
+        await started.wait()
+    return put, resume
+
+
+async def test_a_stopping_member_finishes_running_writes_and_refuses_new_ones(
+    server: Server,
+) -> None:
+    """Issue 33. The follower stops first, and then the leader."""
+    await server.start()
+    follower = Server(server.stack, server.path.with_name("follower"))
+    await follower.start(server.address)
+    for member in (follower, server):
+        stream, (put, resume) = await member.watch(), await start_held_put(member)
+        stopping = asyncio.create_task(member.api.aclose())
+        while await (status := member.call("Status", pb.StatusRequest())).code() is Code.OK:
+            pass
+        assert await status.code() is Code.UNAVAILABLE
+        refused = pb.PutRequest(key=b"refused")
+        assert "had no effect" in await member.call("Put", refused).details()
+        go = [("grpc.primary_user_agent", "grpc-go/1.0")]
+        async with grpc.aio.insecure_channel(member.address, go) as as_go:
+            with fails(Code.UNAVAILABLE, "there is no connection available"):
+                await stub(as_go, "Put")(refused)
+        assert not stream.done()
+        resume.set()
+        assert await put.code() is Code.OK
+        await stopping
+        assert await server.node.read(lambda store: [*store.values]) == [b"running"]
+
+
+async def test_a_running_write_delays_the_stop_only_for_the_request_timeout(server: Server) -> None:
+    await server.start(request_timeout=0.2)
+    put, _ = await start_held_put(server)
+    await asyncio.wait_for(server.api.aclose(), 20)
+    assert await put.code() is Code.UNAVAILABLE
+    assert "had no effect" not in await put.details()
 
 
 @pytest.mark.long

@@ -414,7 +414,7 @@ class ClientCall:
     """The bytes of one call or stream. `ClientBudget.admit` creates it."""
 
     __slots__ = (
-        "_budget", "_connection", "_is_long", "_kept", "_request", "_response", "account", "peer",
+        "_budget", "_connection", "_kept", "_request", "_response", "account", "is_long", "peer",
     )  # fmt: skip
 
     def __init__(
@@ -426,7 +426,7 @@ class ClientCall:
         *,
         is_long: bool,
     ) -> None:
-        self._is_long = is_long
+        self.is_long = is_long
         self._budget = budget
         self._connection = connection
         self.account = account
@@ -571,7 +571,7 @@ class ClientCall:
         """Also count the request until the next one, or the end of the call. Raises Overloaded."""
         message = await self.read(read)
         size = len(message) if isinstance(message, bytes) else 0
-        small = _SMALL_LONG_BYTES if self._is_long else SMALL_BYTES
+        small = _SMALL_LONG_BYTES if self.is_long else SMALL_BYTES
         if not (self._accepts(size, small) or self.account.is_member):
             self.account.estimate = max(self.account.estimate, size)
             raise self.refusal()

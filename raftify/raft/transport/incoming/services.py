@@ -21,6 +21,10 @@ from raftify.raft.transport.incoming.budget import CallKind, ClientCall
 
 #: Seconds in which a cancelled call can clean up, before it is cancelled again.
 _CLEANUP_TIME: Final = 1.0
+#: Calls that are cancelled in one iteration of the event loop. Thousands would delay heartbeats.
+_CANCEL_STEP: Final = 50
+#: The Go client of etcd repeats a write at another member only after UNAVAILABLE with this text.
+_NOT_STARTED_FOR_GO: Final = "there is no connection available"
 StatusCode = grpc.StatusCode
 
 
@@ -97,6 +101,15 @@ class ServiceMethod(NamedTuple):
     is_short: bool = False
 
 
+def _not_started(context: CallContext) -> NodeStopped:
+    if "grpc-go/" in dict(context.invocation_metadata() or ()).get("user-agent", ""):
+        return NodeStopped(_NOT_STARTED_FOR_GO)
+    return NodeStopped(
+        "this node is starting or stopping, or its program lacks this service. "
+        "The call had no effect: repeat it at another member"
+    )
+
+
 class _Servicer(Protocol):
     ports: set[int]
 
@@ -130,6 +143,7 @@ class ServiceRouter(grpc.GenericRpcHandler):
         self._fixed_paths = frozenset(self._methods)
         self._calls: dict[asyncio.Task[object], ClientCall] = {}
         self._idle = asyncio.Event()
+        self._is_draining = False
 
     def check_writer(self, call: ServiceCall) -> None:
         """Raise PermissionDenied unless the caller may propose."""
@@ -140,7 +154,10 @@ class ServiceRouter(grpc.GenericRpcHandler):
     async def serve(
         self, methods: Mapping[str, ServiceMethod], *, gateway: str | None = None
     ) -> AsyncIterator[None]:
-        """Serve `methods` inside the block. Its end cancels their calls.
+        """Serve `methods` inside the block.
+
+        At its end, new calls are refused before they have an effect. Running short calls get
+        `Config.request_timeout` to finish. Then all calls are cancelled.
 
         Args:
             methods: by "/package.Service/Method", or by "/package.Service" for its other methods.
@@ -159,15 +176,24 @@ class ServiceRouter(grpc.GenericRpcHandler):
         try:
             yield
         finally:
-            await self.close()
+            try:
+                self._is_draining = True
+                if short := [task for task, call in self._calls.items() if not call.is_long]:
+                    await asyncio.wait(short, timeout=self.config.request_timeout)
+            finally:
+                self._is_draining = False
+                await self.close()
 
     async def close(self) -> None:
         """End all calls with UNAVAILABLE."""
         self._methods, self.gateway = {}, None
         while self._calls:
             self._idle.clear()
-            for task in self._calls:
-                task.cancel()
+            for number, task in enumerate([*self._calls], 1):
+                if task in self._calls:
+                    task.cancel()
+                if not number % _CANCEL_STEP:
+                    await asyncio.sleep(0)
             with suppress(TimeoutError):
                 await asyncio.wait_for(self._idle.wait(), _CLEANUP_TIME)
 
@@ -183,10 +209,8 @@ class ServiceRouter(grpc.GenericRpcHandler):
         kind: CallKind = "call" if method is None or method.is_short else "long"
         try:
             with self._admit(context, kind) as self._calls[task]:
-                if not self._methods:
-                    raise NodeStopped(  # noqa: TRY301
-                        "this node is starting or stopping, or its program lacks this service"
-                    )
+                if self._is_draining or not self._methods:
+                    raise _not_started(context)  # noqa: TRY301
                 yield
         except asyncio.CancelledError:
             if self._methods:
@@ -209,6 +233,8 @@ class ServiceRouter(grpc.GenericRpcHandler):
     async def call(self, path: str, context: CallContext) -> bytes | None:
         """Run a method inside `admit`. Return its response, or None after a stream."""
         method = self._find(path)
+        if not self._methods:  # `close` has not cancelled this call yet
+            raise _not_started(context)
         if method is None:
             raise StatusError(StatusCode.UNIMPLEMENTED, f"raftify does not support {path!r:.200}")
         task = asyncio.current_task()
