@@ -134,7 +134,7 @@ spec:
           resources:
             requests: {cpu: 500m, memory: 1Gi}
             # Above the largest memory use with the default limits; see docs/operations/memory.md.
-            limits: {memory: 2560Mi}
+            limits: {memory: 4Gi}
           securityContext:
             allowPrivilegeEscalation: false
             readOnlyRootFilesystem: true

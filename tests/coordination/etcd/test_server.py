@@ -8,6 +8,7 @@ import logging
 import ssl
 import sys
 import tracemalloc
+from contextlib import AsyncExitStack
 from typing import Any
 from unittest.mock import AsyncMock, Mock, patch
 

@@ -251,9 +251,8 @@ class ClientBudget:
 
     def _check_capacity(self, kind: CallKind, own: int, total: int, of: _Connection) -> None:
         if own >= _CAPACITY[kind] * self.config.max_client_calls - total:
-            what = "streams and waiting client calls" if kind == "long" else "client calls"
             raise Overloaded(
-                f"this node already serves {total} {what}, {own} of them for "
+                f"this node already serves {total} client calls of this kind, {own} of them for "
                 "this caller (Config.max_client_calls): retry later, or use fewer concurrent calls"
             )
         limit = _LONG_SHARE * calls_per_connection(self.config)
