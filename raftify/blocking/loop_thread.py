@@ -14,7 +14,9 @@ from contextlib import AbstractAsyncContextManager, suppress
 from queue import Empty, SimpleQueue
 from typing import Any, Final
 
+from raftify.concurrency.clocks import RealTimeLoop
 from raftify.concurrency.event_loop import new_event_loop
+from raftify.concurrency.greenlets import GreenletWakeups, NativeThread, uses_gevent
 from raftify.concurrency.threads import MACHINE_THREAD, ThreadWorker
 from raftify.errors import ConfigError, NodeStopped
 from raftify.errors.arguments import check_plain_function
@@ -54,9 +56,7 @@ class _Process:
         with self._lock:
             if self._loop is None:
                 check_process()
-                loop = new_event_loop()
-                threading.Thread(target=_serve, args=[loop], name=_LOOP_THREAD, daemon=True).start()
-                self._loop = loop
+                self._loop = _start_beside_gevent() if uses_gevent() else _start()
             return self._loop
 
     def end_blocks(self) -> None:
@@ -64,6 +64,37 @@ class _Process:
             with suppress(Exception):  # a node has logged its failure
                 # The block is incomplete, so a job of a queue must not be acknowledged.
                 block.exit(SystemExit, SystemExit(), None)
+
+
+def _start() -> asyncio.AbstractEventLoop:
+    loop = new_event_loop()
+    threading.Thread(target=_serve, args=[loop], name=_LOOP_THREAD, daemon=True).start()
+    return loop
+
+
+def _start_beside_gevent() -> asyncio.AbstractEventLoop:
+    """Start the event loop in a native thread. In a greenlet, all others would see it as running.
+
+    Threads that the loop starts, for example to resolve a name, are greenlets of its thread. They
+    run while the loop waits in gevent's selector, which uvloop does not use.
+    """
+    created: Any = sys.modules["gevent.monkey"].get_original("queue", "SimpleQueue")()
+
+    def serve() -> None:
+        threading.current_thread().name = _LOOP_THREAD
+        try:
+            loop = RealTimeLoop()  # the selector belongs to the thread that creates it
+        except Exception as error:  # noqa: BLE001 - raised in the waiting thread
+            created.put(error)
+        else:
+            created.put(loop)
+            _serve(loop)
+
+    NativeThread(serve).start()
+    result: asyncio.AbstractEventLoop | Exception = created.get()
+    if isinstance(result, Exception):
+        raise result
+    return result
 
 
 def _serve(loop: asyncio.AbstractEventLoop) -> None:
@@ -100,7 +131,8 @@ class _Job:
     def __init__(self) -> None:
         _CALLBACK.check()
         self._loop = _PROCESS.loop()
-        self._wakeups: SimpleQueue[None] = SimpleQueue()
+        self._wakeups: SimpleQueue[None] | GreenletWakeups
+        self._wakeups = GreenletWakeups() if uses_gevent() else SimpleQueue()
         self._task: asyncio.Task[None] | None = None
         self._is_done = False
         self._value: Any = None

@@ -7,6 +7,8 @@ import gc
 import sys
 from typing import Final
 
+from raftify.concurrency.clocks import RealTimeLoop
+
 #: New objects after which the garbage collector runs. Python's default is 700 or 2,000.
 _GC_THRESHOLD: Final = 50_000
 #: Seconds after which a computing thread must release the GIL. Python's default is 0.005.
@@ -22,7 +24,7 @@ def new_event_loop() -> asyncio.AbstractEventLoop:
     try:
         import uvloop  # noqa: PLC0415 - optional dependency
     except ImportError:
-        return asyncio.new_event_loop()
+        return RealTimeLoop()
     loop: asyncio.AbstractEventLoop = uvloop.new_event_loop()
     return loop
 

@@ -12,6 +12,7 @@ from pathlib import Path
 from threading import Thread
 from typing import Final
 
+from raftify.concurrency.clocks import monotonic
 from raftify.errors import StorageError
 
 FILE_MODE: Final = 0o600
@@ -72,9 +73,9 @@ def _free(descriptor: int) -> None:
         with suppress(OSError):
             size = os.fstat(descriptor).st_size if _is_only_user(descriptor) else 0
             while (size := size - _STEP_BYTES) > 0:
-                start = time.monotonic()
+                start = monotonic()
                 os.ftruncate(descriptor, size)
-                time.sleep(_PAUSE_FACTOR * (time.monotonic() - start))
+                time.sleep(_PAUSE_FACTOR * (monotonic() - start))
     finally:
         os.close(descriptor)  # the kernel frees the rest when the last user has closed the file
 

@@ -19,6 +19,8 @@ from threading import Lock, Thread, get_ident
 from types import FrameType
 from typing import Any, Final, ParamSpec, Protocol, Self, TypeAlias, TypeVar
 
+from raftify.concurrency.clocks import monotonic
+from raftify.concurrency.greenlets import check_native_threads
 from raftify.errors import NodeStopped
 
 P = ParamSpec("P")
@@ -86,6 +88,7 @@ class ThreadWorker:
     """
 
     def __init__(self, name: str, *, computes: bool = True) -> None:
+        check_native_threads()
         self._calls: SimpleQueue[_Call | None] = SimpleQueue()
         self._thread = Thread(target=_run_calls, args=(self._calls,), name=name, daemon=True)
         self._is_closed = False
@@ -110,7 +113,7 @@ class ThreadWorker:
         return future
 
     def clock(self) -> float:
-        return time.monotonic()
+        return monotonic()
 
     async def close(self) -> None:
         if self._thread.ident is None:  # Python 3.12 cannot start a thread in an exit handler
@@ -196,13 +199,13 @@ class _Turns:
 
     def _give_turn(self, seconds: float) -> bool:
         """Block the event loop. Return False if the thread has not used the turn."""
-        end = time.monotonic() + min(seconds, sys.getswitchinterval())
+        end = monotonic() + min(seconds, sys.getswitchinterval())
         used = self._cpu_seconds()
         while not self.running.acquire(timeout=_TURN_STEP):
             before, used = used, self._cpu_seconds()
             if used - before < _TURN_STEP / 4:
                 return False
-            if time.monotonic() > end:
+            if monotonic() > end:
                 return True
         self.running.release()
         return True

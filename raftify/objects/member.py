@@ -11,6 +11,7 @@ from dataclasses import dataclass
 from functools import partial
 from typing import Final, cast
 
+from raftify.concurrency.clocks import monotonic
 from raftify.concurrency.tasks import Deadline
 from raftify.concurrency.threads import MACHINE_THREAD, InterruptibleExecutor, ThreadWorker
 from raftify.errors import ConfigError, NodeStopped, StorageError
@@ -52,7 +53,7 @@ class MemberEnvironment:
         starts_jobs: False if a test submits the steps of the jobs instead of the scheduler.
     """
 
-    clocks: Callable[[], tuple[float, float]] = lambda: (time.time(), time.monotonic())
+    clocks: Callable[[], tuple[float, float]] = lambda: (time.time(), monotonic())
     create_thread: Callable[..., InterruptibleExecutor] = ThreadWorker
     create_runner: Callable[[Definition, Replica, Threads], Runner] = ThreadRunner
     starts_jobs: bool = True

@@ -75,6 +75,7 @@ async def test_the_turns_of_a_thread(
     machine = Machine(computed, share)
     lock = SimpleNamespace(locked=machine.locked, acquire=machine.acquire, release=lambda: None)
     monkeypatch.setattr(threads, "time", machine)
+    monkeypatch.setattr(threads, "monotonic", machine.monotonic)
     monkeypatch.setattr(threads, "Lock", lambda: lock)
     monkeypatch.setattr("sys.getswitchinterval", lambda: 0.0045)
     worker, has_started, end = ThreadWorker("test"), Event(), Event()

@@ -35,6 +35,7 @@ USERS = {
     "aiohttp": ["raft/transport", "coordination/etcd", "monitoring"],
     "cronsim": ["objects/state/periods.py"],
     "cryptography": ["raft/transport/connection"],
+    "gevent": ["concurrency/greenlets.py"],
     "google": ["raft/wire", "coordination/etcd"],
     "grpc": ["raft/transport"],
     "hypothesis": ["testing"],

@@ -6,16 +6,21 @@ import asyncio
 import contextlib
 import os
 import signal
+import subprocess
+import sys
 from asyncio.subprocess import PIPE, STDOUT, Process
 from collections.abc import AsyncIterator, Iterable
 from contextlib import asynccontextmanager
 from pathlib import Path
+from textwrap import dedent
 from typing import IO, Any
 
 import pytest
 
 from examples.support.children import LINE_BYTES, TOP
+from raftify.concurrency.subprocesses import subprocess_environment
 from tests.support.forked_python import PYTHON
+from tests.support.ports import free_address
 
 needs_proc = pytest.mark.skipif(not Path("/proc/self/cmdline").exists(), reason="needs /proc")
 
@@ -63,6 +68,17 @@ async def program(*arguments: str, **options: Any) -> AsyncIterator[Process]:
         yield process
     finally:
         await end(process)
+
+
+def output_of(directory: Path, *parts: str) -> list[str]:
+    """Run a program in a new interpreter. It must exit without an error or a warning."""
+    source = "".join(map(dedent, parts)).replace("127.0.0.1:7171", free_address())
+    done = subprocess.run(
+        [sys.executable, "-u", "-Wignore:This process", "-c", source], cwd=directory, timeout=50,
+        env=subprocess_environment(), capture_output=True, text=True, check=False,
+    )  # fmt: skip
+    assert (done.returncode, done.stderr) == (0, ""), done.stderr
+    return done.stdout.splitlines()
 
 
 def processes_of(directory: Path) -> list[int]:

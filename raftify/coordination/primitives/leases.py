@@ -10,6 +10,7 @@ from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager, suppress
 from typing import Final
 
+from raftify.concurrency.clocks import monotonic
 from raftify.coordination.primitives.connection import Connection, call
 from raftify.coordination.store.operations import Range, StoredKey
 from raftify.coordination.store.protocol import MAX_VALUES
@@ -31,7 +32,7 @@ _BATCH: Final = MAX_VALUES // 2
 def _suspended_seconds() -> float:
     # On macOS, CLOCK_MONOTONIC includes a suspend, and `time.monotonic` does not.
     clock = getattr(time, "CLOCK_BOOTTIME", time.CLOCK_MONOTONIC)
-    return time.clock_gettime(clock) - time.monotonic()
+    return time.clock_gettime(clock) - monotonic()
 
 
 class LeaseValidity:

@@ -8,6 +8,7 @@ from collections.abc import Callable, Iterator
 from random import Random
 from typing import Any
 
+from raftify.concurrency.clocks import monotonic
 from raftify.errors import ConfigError
 from raftify.objects.state.context import Context
 from raftify.objects.state.definition import Definition, Marker
@@ -41,9 +42,9 @@ class DirectAccess(StateTransaction):
     def __init__(self, definition: Definition) -> None:
         self.records = Overlay(_NoRecords())
         super().__init__(definition, self.records, Context(0, time.time(), 0.0), is_read=False)
-        start = time.monotonic()
+        start = monotonic()
         #: Return the values of `context` for a command. The test tools replace them.
-        self.clocks: _Clocks = lambda: (time.time(), time.monotonic() - start)
+        self.clocks: _Clocks = lambda: (time.time(), monotonic() - start)
         self.random: Random | None = None
         #: The last warning of a command.
         self.warning = ""

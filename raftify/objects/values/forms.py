@@ -21,7 +21,13 @@ from msgspec.msgpack import Ext
 
 from raftify.errors.arguments import short_repr
 from raftify.objects.values.budget import BUDGET
-from raftify.objects.values.scalars import CONVERSIONS, Conversion, Extension, pack_large_int
+from raftify.objects.values.scalars import (
+    CONVERSIONS,
+    Conversion,
+    Extension,
+    pack_large_int,
+    real_class,
+)
 
 #: A fixed limit, so that each process can decode what another one has encoded.
 MAX_DEPTH: Final = 100
@@ -205,7 +211,7 @@ class ExtensionForm(Form):
         self.is_immutable = value_type is not bytearray
 
     def write(self, value: Any, depth: int) -> Any:
-        if type(value) not in self.types:
+        if type(value) not in self.types and real_class(type(value)) not in self.types:
             raise self.wrong(value)
         try:
             return Ext(self._code, self._pack(value))
@@ -478,8 +484,8 @@ class UnionForm(Form):
         self.is_immutable = all(form.is_immutable for form in self._members.values())
 
     def write(self, value: Any, depth: int) -> Any:
-        problem = None
-        for marker, form in self._writers.get(type(value), ()):
+        problem, kind = None, type(value)
+        for marker, form in self._writers.get(kind) or self._writers.get(real_class(kind)) or ():
             try:
                 plain = form.write(value, depth)
             except Mismatch as error:

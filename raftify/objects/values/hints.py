@@ -30,7 +30,7 @@ from raftify.objects.values.aliases import (
 )
 from raftify.objects.values.classes import EXTRA, MISSING, Attribute, FieldsForm, Purpose
 from raftify.objects.values.forms import ANY, SCALARS, Form, LimitedForm, limits_in
-from raftify.objects.values.scalars import Conversion, Extension, text_conversion
+from raftify.objects.values.scalars import Conversion, Extension, real_class, text_conversion
 
 #: Hints of pydantic whose values have another class.
 _PYDANTIC_HINTS: Final[dict[str, Any]] = {
@@ -133,8 +133,8 @@ class FormBuilder:
             return ANY
         if not isinstance(kind, type):
             raise _unsupported(hint, place)
-        if kind in SCALARS:
-            return SCALARS[kind]
+        if scalar := SCALARS.get(real_class(kind)):
+            return scalar
         if issubclass(kind, Enum):
             return forms.EnumForm(kind, member_names(kind), class_name(kind))
         if kind is tuple and hasattr(hint, "__args__") and arguments[1:] != (...,):

@@ -18,6 +18,7 @@ from raftify.errors.arguments import short_repr
 from raftify.objects.values.aliases import member_names, split_alias
 from raftify.objects.values.forms import TypeLayout
 from raftify.objects.values.hints import hints_of, plain_hint
+from raftify.objects.values.scalars import real_class
 
 _MICROSECOND: Final = timedelta(microseconds=1)
 _EPOCH: Final = datetime(1970, 1, 1, tzinfo=UTC)
@@ -109,8 +110,8 @@ _SIMPLE: Final = {
             (bytes, _pack_bytes, _unpack_bytes),
             (int, _pack_int, _unpack_int),
             (UUID, lambda key: key.bytes, lambda d, at: (UUID(bytes=d[at : at + 16]), at + 16)),
-            (date, lambda key: _pack_int(key.toordinal()), _unpack_date),
-            (datetime, _pack_datetime, _unpack_datetime),
+            (real_class(date), lambda key: _pack_int(key.toordinal()), _unpack_date),
+            (real_class(datetime), _pack_datetime, _unpack_datetime),
         ]
     )
 }
@@ -118,7 +119,8 @@ _SIMPLE: Final = {
 
 def _pack(part: _Part, key: object) -> bytes:
     # A tuple equals a named tuple, so it finds the same key in a dict.
-    if type(key) is not part.kind and not (part.parts and isinstance(key, tuple)):
+    is_exact = type(key) is part.kind or real_class(type(key)) is part.kind
+    if not is_exact and not (part.parts and isinstance(key, tuple)):
         raise ValueError(f"expected {part.kind.__name__}, not {type(key).__name__}")
     return part.pack(key)
 
@@ -162,6 +164,7 @@ def _part_of(declared: Any, place: str) -> _Part:
     if get_origin(hint) is Literal and len({*map(type, arguments)}) == 1:
         return _part_of(type(arguments[0]), place)
     if isinstance(hint, type):
+        hint = real_class(hint)
         if (part := _SIMPLE.get(hint.__name__)) and part.kind is hint:
             return part
         if issubclass(hint, tuple) and (hints := hints_of(hint, place)):

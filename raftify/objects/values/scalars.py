@@ -113,6 +113,14 @@ def _unpack_datetime(data: bytes) -> datetime:
     return datetime.combine(date(*_DAY.unpack_from(data)), _unpack_time(data[_DAY.size :]))
 
 
+def real_class(kind: type) -> type:
+    """Return `kind`, or the class `date` or `datetime` that freezegun has replaced by it.
+
+    In a frozen test, values and hints have the replacement, and so have the names in this module.
+    """
+    return kind.__bases__[0] if kind.__module__ == "freezegun.api" else kind
+
+
 def pack_large_int(value: int) -> bytes:
     return value.to_bytes(value.bit_length() // 8 + 1, signed=True)
 
@@ -125,9 +133,9 @@ def text_conversion(kind: Callable[[str], object], code: Extension = Extension.T
 CONVERSIONS: Final[dict[type, Conversion]] = {
     Decimal: text_conversion(Decimal, Extension.DECIMAL),
     UUID: Conversion(Extension.UUID, lambda value: value.bytes, lambda data: UUID(bytes=data)),
-    date: Conversion(Extension.DATE, _pack_date, lambda data: date(*_DAY.unpack(data))),
+    real_class(date): Conversion(Extension.DATE, _pack_date, lambda data: date(*_DAY.unpack(data))),
     time: Conversion(Extension.TIME, _pack_time, _unpack_time),
-    datetime: Conversion(
+    real_class(datetime): Conversion(
         Extension.DATETIME, lambda value: _pack_date(value) + _pack_time(value), _unpack_datetime
     ),
     timedelta: Conversion(

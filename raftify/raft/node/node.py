@@ -12,6 +12,7 @@ from dataclasses import replace
 from random import Random
 from typing import Any, Final, Generic
 
+from raftify.concurrency.clocks import keep_timers_running
 from raftify.concurrency.fork import FORK_HINT, forbid_after_fork
 from raftify.concurrency.tasks import BackgroundTasks, Deadline, cancel_and_wait, run_shielded
 from raftify.concurrency.threads import Executors, SerialExecutor
@@ -336,6 +337,7 @@ class RaftNode(Generic[Machine_co]):
         if self.state.running is not RunningState.NEW:
             raise NodeStopped("a node can only run once, and `Raft.open` runs it: create a new one")
         self.state.loop = asyncio.get_running_loop()
+        keep_timers_running(self.state.loop)
         self.state.running = RunningState.STARTING
         try:
             await self._start()

@@ -8,12 +8,12 @@ failed operation never takes effect.
 
 from __future__ import annotations
 
-import time
 from collections.abc import Hashable, Iterable, Sequence
 from dataclasses import dataclass, replace
 from enum import Enum
 from typing import Any
 
+from raftify.concurrency.clocks import monotonic
 from raftify.testing.history.history import Operation, Outcome, check_hashable, validate_operations
 from raftify.testing.history.log_order import WitnessOrder
 from raftify.testing.history.models import Constraints, Model, unconstrained
@@ -73,7 +73,7 @@ def check(
             state is not hashable.
         ValueError: the model does not support a request.
     """
-    deadline = None if max_seconds is None else time.monotonic() + max_seconds
+    deadline = None if max_seconds is None else monotonic() + max_seconds
     partitions, steps = [], 0
     writes_by_partition: dict[Hashable, list[Operation]] = {}
     for operation in validate_operations(write_order):

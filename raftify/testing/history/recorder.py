@@ -4,12 +4,12 @@ from __future__ import annotations
 
 import math
 import threading
-import time
 from collections.abc import Callable, Hashable
 from pathlib import Path
 from types import TracebackType
 from typing import Any, Self, TextIO
 
+from raftify.concurrency.clocks import monotonic
 from raftify.errors import PeerUnreachable, Rejected
 from raftify.testing.history.history import History, Operation, Outcome, call_line, return_line
 
@@ -41,7 +41,7 @@ class Recorder:
 
     def __init__(
         self,
-        clock: Callable[[], float] = time.monotonic,
+        clock: Callable[[], float] = monotonic,
         journal: Path | str | None = None,
         no_effect_errors: tuple[type[BaseException], ...] = NO_EFFECT_ERRORS,
     ) -> None:

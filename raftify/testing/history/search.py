@@ -15,11 +15,11 @@ most correct histories have such an order.
 from __future__ import annotations
 
 import sys
-import time
 from collections.abc import Hashable, Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from typing import Any
 
+from raftify.concurrency.clocks import monotonic
 from raftify.testing.history.history import Operation, Outcome, check_hashable
 from raftify.testing.history.models import Constraints, Effect, Model, Window
 
@@ -62,7 +62,7 @@ class Budget:
         if (
             self.until is not None
             and self.used % _STEPS_PER_CLOCK_CHECK == 0
-            and time.monotonic() > self.until
+            and monotonic() > self.until
         ):
             raise SearchLimitExceeded
 

@@ -19,6 +19,7 @@ from contextlib import (
 from typing import Any, ClassVar, Final, Self, TypeVar
 from unittest.mock import patch
 
+from raftify.concurrency.clocks import RealTimeLoop
 from raftify.errors import ConfigError, NodeStopped
 from raftify.objects.caller import StateCaller
 from raftify.objects.client import Client
@@ -183,7 +184,7 @@ class _LoopThread:
     def __init__(self) -> None:
         #: Is closed on the loop, before its end.
         self.stack = AsyncExitStack()
-        self._runner = asyncio.Runner(loop_factory=asyncio.new_event_loop)
+        self._runner = asyncio.Runner(loop_factory=RealTimeLoop)
         self._loop = self._runner.get_loop()
         self._end = asyncio.Event()
         self.thread = threading.Thread(target=self._serve, name="raftify-test-loop", daemon=True)

@@ -21,6 +21,7 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import BinaryIO, Final
 
+from raftify.concurrency.clocks import monotonic
 from raftify.concurrency.subprocesses import class_reference, load_class, subprocess_environment
 from raftify.raft.storage import StableStorage
 from raftify.testing.suites.log_cases import Cases
@@ -104,18 +105,18 @@ def _write(storage: StableStorage, seeds: Iterable[int], to_reports: int) -> Non
 
 def _wait_for_steps(pipe: BinaryIO, steps: int, rng: random.Random, *, pause: bool) -> bytes:
     """Return the reports of a writer when it is time to kill it."""
-    output, started = b"", time.monotonic()
+    output, started = b"", monotonic()
     while output.count(b"\n") < steps + pause:
         part = pipe.read(rng.randint(1, 4096))
         if not part:
             sys.exit("the writer ended before it was killed")
         if not output:
-            started = time.monotonic()
+            started = monotonic()
         output += part
     if not pause:
         # Directly after a report, the next step has hardly started. Wait for a random time, so that
         # the kill hits any part of a step.
-        step_seconds = (time.monotonic() - started) / steps
+        step_seconds = (monotonic() - started) / steps
         delay = _MAX_STEPS_UNTIL_KILL * rng.random() * step_seconds
         time.sleep(min(delay, _MAX_SECONDS_UNTIL_KILL))
     return output

@@ -6,8 +6,7 @@ import signal
 import sys
 from contextlib import ExitStack
 from pathlib import Path
-from subprocess import PIPE, Popen, run
-from textwrap import dedent
+from subprocess import PIPE, Popen
 
 import pytest
 
@@ -15,6 +14,7 @@ from examples.support.children import TOP
 from raftify.concurrency.subprocesses import subprocess_environment
 from tests.support.pages import DOCS, SNIPPET
 from tests.support.ports import free_address
+from tests.support.programs import output_of
 
 pytestmark = pytest.mark.real
 
@@ -39,17 +39,6 @@ ME, config = "127.0.0.1:7171", raftify.Config(tick_interval=0.01)
 node = blocking.Node(Count, address=ME, cluster=ME, data_dir="data", config=config)
 client = blocking.Client(Count, cluster=ME).with_options(timeout=30)
 """
-
-
-def output_of(directory: Path, *parts: str) -> list[str]:
-    """Run a program, which must exit without an error or a warning."""
-    source = "".join(map(dedent, parts)).replace("127.0.0.1:7171", free_address())
-    done = run(
-        [sys.executable, "-u", "-Wignore:This process", "-c", source], cwd=directory, timeout=50,
-        env=subprocess_environment(), capture_output=True, text=True, check=False,
-    )  # fmt: skip
-    assert (done.returncode, done.stderr) == (0, "")
-    return done.stdout.splitlines()
 
 
 def test_the_exit_of_the_interpreter_stops_an_open_node(tmp_path: Path) -> None:

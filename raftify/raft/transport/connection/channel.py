@@ -3,16 +3,21 @@
 from __future__ import annotations
 
 import asyncio
+import gc
 import os
 import sys
-from collections.abc import Sequence
+from collections.abc import AsyncIterator, Iterator, Sequence
+from contextlib import asynccontextmanager, contextmanager
+from types import SimpleNamespace
 from typing import Final, Protocol
 from weakref import WeakSet
 
 import grpc
 from grpc.aio import Channel, Server, StreamStreamMultiCallable, StreamUnaryMultiCallable
 
+from raftify.concurrency.clocks import is_wall_clock_replaced
 from raftify.concurrency.fork import FORK_HINT
+from raftify.concurrency.greenlets import NativeThread, uses_gevent
 from raftify.errors import CertificateRejected, ConfigError, PeerUnreachable, TransportError
 from raftify.raft.config import Config
 from raftify.raft.peers import Address
@@ -149,11 +154,22 @@ def channel_options(config: Config) -> _Options:
 
 #: The channels and servers of this process. While there is one, gRPC has threads.
 _in_use: Final[WeakSet[Channel | Server]] = WeakSet()
+#: The closed channels among them.
+_closed: Final[WeakSet[Channel]] = WeakSet()
 #: Those that existed in the parent process when it forked this one.
 _inherited: Final[list[Channel | Server]] = []
 
+
+def _free_closed_channels() -> None:
+    """End gRPC's threads if only garbage keeps them, such as the traceback of a closed stream."""
+    if 0 < len(_closed) == len(_in_use):
+        gc.collect()
+
+
 if hasattr(os, "register_at_fork"):
-    os.register_at_fork(after_in_child=lambda: _inherited.extend(_in_use))
+    os.register_at_fork(
+        before=_free_closed_channels, after_in_child=lambda: _inherited.extend(_in_use)
+    )
 
 
 def check_process() -> None:
@@ -168,6 +184,43 @@ def check_process() -> None:
     # crash up to a quarter of them (`subprocess.run` with `user` or `preexec_fn`). gRPC reads the
     # variable when it is used for the first time.
     os.environ.setdefault("GRPC_ENABLE_FORK_SUPPORT", "0")
+
+
+@contextmanager
+def _native_poller() -> Iterator[None]:
+    """Create channels in this block. The first one starts the thread that waits for gRPC's events.
+
+    With gevent it would be a greenlet that never yields. gRPC has no option for it, and its own
+    `init_gevent` covers only the synchronous API.
+    """
+    if not uses_gevent():
+        yield
+        return
+    names = vars(sys.modules["grpc._cython.cygrpc"])
+    threading = names["threading"]
+    names["threading"] = SimpleNamespace(**vars(threading) | {"Thread": NativeThread})
+    try:
+        yield
+    finally:
+        names["threading"] = threading
+
+
+@asynccontextmanager
+async def call_timeout(seconds: float) -> AsyncIterator[float | None]:
+    """Provide the argument `timeout` for a gRPC call in the block.
+
+    gRPC adds it to `time.time()`, and compares the sum with the real wall clock. If a test has
+    replaced that function, the event loop ends the call instead, with the same exception.
+    """
+    if not is_wall_clock_replaced():
+        yield seconds
+        return
+    try:
+        async with asyncio.timeout(seconds):
+            yield None
+    except TimeoutError:
+        code, empty = grpc.StatusCode.DEADLINE_EXCEEDED, grpc.aio.Metadata()
+        raise grpc.aio.AioRpcError(code, empty, empty, "Deadline Exceeded") from None
 
 
 def open_channel(address: str, config: Config, *, dns_name: str = "") -> grpc.aio.Channel:
@@ -185,7 +238,7 @@ def open_channel(address: str, config: Config, *, dns_name: str = "") -> grpc.ai
     except ConfigError as error:
         raise PeerUnreachable(f"cannot connect: {error}") from error
     tls, options = config.tls, channel_options(config)
-    with reading_all_wakeups():
+    with reading_all_wakeups(), _native_poller():
         if tls is None:
             channel = grpc.aio.insecure_channel(address, options=options)
         else:
@@ -381,7 +434,8 @@ class Dialer:
             _DIAGNOSIS_METHOD
         )
         try:
-            await diagnose(b"", timeout=_DIAGNOSIS_TIMEOUT)
+            async with call_timeout(_DIAGNOSIS_TIMEOUT) as seconds:
+                await diagnose(b"", timeout=seconds)
         except grpc.aio.AioRpcError as error:
             if error.code() is grpc.StatusCode.UNAVAILABLE:
                 return await self._classify(error.details() or "")
@@ -405,6 +459,7 @@ class Dialer:
         channel, self._channel, self._stub = self._channel, None, None
         if channel is not None:
             await channel.close()
+            _closed.add(channel)
 
     def _on_attempt_done(self, attempt: asyncio.Task[RaftStub]) -> None:
         self._attempt = None

@@ -17,6 +17,7 @@ from typing import Final
 
 import grpc
 
+from raftify.concurrency.clocks import monotonic
 from raftify.errors import ConfigError
 from raftify.errors.text import format_days
 from raftify.raft.config import TlsConfig
@@ -104,7 +105,7 @@ class CertificateFiles:
         """
         with self._lock:
             try:
-                state = (self._signature(), time.monotonic() // _CHECK_INTERVAL)
+                state = (self._signature(), monotonic() // _CHECK_INTERVAL)
             except OSError as error:
                 return [str(error)]
             if state != self._checked_state:

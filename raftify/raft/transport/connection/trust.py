@@ -9,13 +9,13 @@ from __future__ import annotations
 import asyncio
 import logging
 import ssl
-import time
 from collections.abc import Iterable, Mapping
 from fnmatch import fnmatchcase
 from functools import lru_cache
 from pathlib import Path
 from typing import Final
 
+from raftify.concurrency.clocks import monotonic
 from raftify.errors import CertificateRejected, ConfigError, PermissionDenied
 from raftify.raft.config import TlsConfig
 from raftify.raft.config.secret import HOLDER_NAME, SecretTls
@@ -86,13 +86,13 @@ class Revocations:
         self._content: bytes | None = None
         self._problem = ""
         self._revoked: frozenset[object] = frozenset()
-        self._read_at = time.monotonic()
+        self._read_at = monotonic()
         if problem := self._read():
             raise ConfigError(f"tls: {problem}")
 
     def contains(self, certificate_pem: bytes) -> bool:
         """Return True for a revoked certificate. An unreadable one raises CertificateRejected."""
-        if (now := time.monotonic()) - self._read_at >= _RELOAD_INTERVAL:
+        if (now := monotonic()) - self._read_at >= _RELOAD_INTERVAL:
             self._read_at, problem = now, self._read()
             if problem not in ("", self._problem):
                 _LOGGER.warning("%s; keeping the previous revocation list", problem)

@@ -13,6 +13,7 @@ from typing import Any, Final
 
 import grpc
 
+from raftify.concurrency.clocks import is_wall_clock_replaced
 from raftify.concurrency.tasks import Deadline, settle
 from raftify.core.types import Message
 from raftify.errors import NodeStopped, PermissionDenied, RaftifyError
@@ -309,7 +310,8 @@ class RaftServicer(RaftServiceServicer):
                     self._service.api,
                     request,
                     self._config,
-                    context.time_remaining(),
+                    # gRPC subtracts `time.time()` from the deadline.
+                    None if is_wall_clock_replaced() else context.time_remaining(),
                     self._leader_for(caller, context),
                 )
 

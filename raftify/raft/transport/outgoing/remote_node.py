@@ -9,6 +9,7 @@ from typing import Final
 
 import grpc
 
+from raftify.concurrency.clocks import keep_timers_running
 from raftify.concurrency.tasks import Deadline
 from raftify.core.types import ConfChangeV2, Message
 from raftify.errors import (
@@ -29,7 +30,7 @@ from raftify.raft.peers import (
     ReservedId,
 )
 from raftify.raft.service import Caller
-from raftify.raft.transport.connection.channel import Dialer, check_process
+from raftify.raft.transport.connection.channel import Dialer, call_timeout, check_process
 from raftify.raft.transport.connection.rpc_errors import error_of_call, is_being_cancelled
 from raftify.raft.transport.interface import Handshake
 from raftify.raft.transport.outgoing.propose_client import (
@@ -287,6 +288,7 @@ class GrpcRemoteNode(RpcClient):
                 f"the connection to {self.address} belongs to an event loop of another thread: "
                 "create a client for each thread, or use asyncio.run_coroutine_threadsafe"
             )
+        keep_timers_running(loop)
         self._loop = loop
         self._dialer = Dialer(self.address, self._config, name=self._name)
         self._proposals = ProposalStream(self.address, self._config, self._dialer, self._metadata)
@@ -310,9 +312,10 @@ class GrpcRemoteNode(RpcClient):
         kind: type[RaftifyError]
         # The exception must not refer to the call, which would keep the connection open.
         try:
-            answer: A | None = await getattr(stub, rpc.name)(
-                request, timeout=remaining, metadata=self._metadata
-            )
+            async with call_timeout(remaining) as seconds:
+                answer: A | None = await getattr(stub, rpc.name)(
+                    request, timeout=seconds, metadata=self._metadata
+                )
         except grpc.aio.AioRpcError as error:
             failure = error_of_call(error, self.address, is_mutation=rpc.is_mutation)
         except asyncio.CancelledError as error:

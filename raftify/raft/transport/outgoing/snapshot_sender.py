@@ -15,6 +15,7 @@ from typing import BinaryIO, Final
 
 import grpc
 
+from raftify.concurrency.clocks import is_wall_clock_replaced
 from raftify.concurrency.tasks import settle
 from raftify.core.types import Message, Snapshot
 from raftify.errors import (
@@ -195,7 +196,8 @@ class SnapshotSender(SnapshotQueue):
             stub = await dialer.stub(timeout=_PROGRESS_TIMEOUT)
             call: _Call = stub.InstallSnapshot(
                 metadata=peer_metadata(handshake),
-                timeout=self._config.snapshot_timeout,
+                # See `call_timeout`. Each step of the transfer has a timeout, too.
+                timeout=None if is_wall_clock_replaced() else self._config.snapshot_timeout,
             )
             stack.callback(call.cancel)
             try:
