@@ -15,6 +15,8 @@ from raftify.blocking.iterators import BlockingIterator, ClusterWatch
 from raftify.blocking.loop_thread import OpenBlock, close_when_freed, run
 from raftify.concurrency import watch
 from raftify.concurrency.watch import ClosableIterator
+from raftify.coordination.primitives.cluster import Cluster
+from raftify.coordination.start import RemoteBackend
 from raftify.objects.client import Client
 from raftify.raft.client import RaftServiceClient
 from raftify.raft.state_machine import AbstractStateMachine
@@ -22,7 +24,15 @@ from raftify.raft.state_machine import AbstractStateMachine
 #: The blocking form of each asyncio class.
 FORMS: Final[dict[type, type[Wrapper]]] = {}
 #: Methods that only create an object. They start no thread, so a program can fork after them.
-_WITHOUT_LOOP: Final = {"session", "with_options", "lock", "election", "map", "queue"}
+_WITHOUT_LOOP: Final = {
+    "session",
+    "with_options",
+    "lock",
+    "election",
+    "map",
+    "queue",
+    "dead_letters",
+}
 #: Replacements in return types. They describe the results of `convert`.
 _TYPES: Final = {
     r"^AsyncGenerator\[(.*), None\]": r"Generator[\1]",
@@ -132,6 +142,9 @@ def convert(value: object) -> Any:
         return value  # the user's class can have any methods
     if isinstance(value, RaftServiceClient):
         close_when_freed(value)
+    if isinstance(value, Cluster) and isinstance(remote := value._backend, RemoteBackend):
+        value._connection.open_without_block(remote.parts)  # the event loop never ends
+        close_when_freed(remote.client)
     if type(value) in FORMS or isinstance(value, AbstractAsyncContextManager):
         wrapper = object.__new__(FORMS.get(type(value), ContextWrapper))
         wrapper.__wrapped__, wrapper._blocks = value, []

@@ -11,7 +11,8 @@ from weakref import WeakKeyDictionary
 FORK_HINT: Final = (
     "this process was forked from the one that uses it, and has none of its threads. Start child "
     "processes with the method `spawn` of multiprocessing; in a server that forks its workers, "
-    "create nodes and clients after the fork"
+    "start nodes after the fork, and make calls before it only in the `with` block of a separate "
+    "client"
 )
 
 #: By object: the exception that each use of it raises in a forked process.

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import os
-from collections.abc import AsyncIterator, Iterable, Iterator
+from collections.abc import AsyncIterator, Callable, Iterable, Iterator
 from contextlib import asynccontextmanager
 from functools import partial
 from typing import Any
@@ -15,7 +15,7 @@ from raftify.coordination.primitives.remote_events import RemoteEvents
 from raftify.coordination.store.callers import MemberCaller, StoreCaller
 from raftify.coordination.store.watches import WatchHub
 from raftify.errors.arguments import seconds
-from raftify.raft.client import create_client
+from raftify.raft.client import RaftServiceClient, create_client
 from raftify.raft.config import Config
 from raftify.raft.config.protection import (
     Secrets,
@@ -35,12 +35,14 @@ def connect(
     insecure: bool = False,
     config: Config | None = None,
 ) -> Cluster:
-    """Return a client of the coordination service, for a `with` block. Each process needs its own.
+    """Return a client of the coordination service.
 
         async with connect("raft.internal:7171") as cluster, cluster.lock("report") as lease:
             write_report(fencing_token=lease.token)
 
-    It connects at the first call, finds the other members, and follows the leader.
+    It connects at the first call, finds the other members, and follows the leader. The end of the
+    `with` block closes it. `blocking.connect` also works without a block, for example at the top
+    level of a module: each process that is forked before the first call connects separately.
 
     Args:
         cluster: `host:port` of one or more members.
@@ -55,18 +57,35 @@ def connect(
     timeout = seconds(timeout, 10.0)
     config = with_environment(with_arguments(config, secret, insecure=insecure))
     new_client = partial(create_client, addresses, timeout=timeout, config=config)
+    return Cluster(RemoteBackend(new_client, config))
+
+
+class RemoteBackend:
+    """The `Backend` of a client. Each `with` block closes one client.
+
+    Attributes:
+        client, parts: those of the next block. They connect at their first call.
+    """
+
+    def __init__(self, new_client: Callable[[], RaftServiceClient], config: Config) -> None:
+        self._new_client, self._config = new_client, config
+        self._create()  # checks the arguments
+
+    def _create(self) -> None:
+        self.client = self._new_client()
+        self.parts = StoreCaller(self.client), RemoteEvents(self.client, self._config)
 
     @asynccontextmanager
-    async def backend() -> AsyncIterator[tuple[StoreCaller, RemoteEvents]]:
-        async with new_client() as client:
-            events = RemoteEvents(client, config)
+    async def __call__(self) -> AsyncIterator[tuple[StoreCaller, RemoteEvents]]:
+        if not hasattr(self, "client"):
+            self._create()
+        client, (caller, events) = self.client, self.parts
+        del self.client, self.parts  # a process can fork only after its channels are freed
+        async with client:
             try:
-                yield StoreCaller(client), events
+                yield caller, events
             finally:
                 await events.close()
-
-    new_client()  # checks the arguments, and opens no connection
-    return Cluster(backend)
 
 
 def serve(

@@ -19,6 +19,8 @@ from raftify.raft.api.raft import Raft
 class Cluster:
     """The coordination service. Its primitives work inside the `with` block of this object.
 
+    The result of `blocking.connect` also works before its block, or without one.
+
     Creating a primitive sends nothing. Each write takes effect at most once, also if the leader
     fails. A cancelled write may still take effect. At the end of the block, the leases of locks
     that are still held are lost.

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine
 from contextlib import AbstractAsyncContextManager, asynccontextmanager, suppress
-from random import Random
+from random import Random, SystemRandom
 from typing import Any, Concatenate, Final
 
 from raftify.concurrency.backoff import Backoff
@@ -44,8 +44,9 @@ class Connection:
         self.on_close: dict[Callable[[], None], None] = {}
         #: The `Renewal` of the leases with each TTL.
         self.renewals: dict[float, Any] = {}
-        self.random = Random()
         self._contact = Contact()
+        # A `Random` would give all forked processes the same delays.
+        self.random: Random = SystemRandom()
 
     @asynccontextmanager
     async def open(self, backend: Backend) -> AsyncIterator[None]:
@@ -59,6 +60,10 @@ class Connection:
                     function()
                 while self._tasks:  # the releases have a timeout
                     await asyncio.wait(self._tasks)
+
+    def open_without_block(self, parts: tuple[StoreCaller, EventSource]) -> None:
+        """Allow calls before `open`, whose backend must provide the same `parts`."""
+        self._backend = parts
 
     def _opened(self) -> tuple[StoreCaller, EventSource]:
         if self._backend is None:
