@@ -14,8 +14,7 @@ from contextlib import AbstractAsyncContextManager, suppress
 from queue import Empty, SimpleQueue
 from typing import Any, Final
 
-from raftify.concurrency.clocks import RealTimeLoop
-from raftify.concurrency.event_loop import new_event_loop
+from raftify.concurrency.event_loop import RealTimeLoop, new_event_loop
 from raftify.concurrency.greenlets import GreenletWakeups, NativeThread, uses_gevent
 from raftify.concurrency.threads import MACHINE_THREAD, ThreadWorker
 from raftify.errors import ConfigError, NodeStopped

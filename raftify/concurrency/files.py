@@ -12,7 +12,7 @@ from pathlib import Path
 from threading import Thread
 from typing import Final
 
-from raftify.concurrency.clocks import monotonic
+from raftify.concurrency.event_loop import monotonic
 from raftify.errors import StorageError
 
 FILE_MODE: Final = 0o600

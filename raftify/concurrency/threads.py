@@ -19,7 +19,7 @@ from threading import Lock, Thread, get_ident
 from types import FrameType
 from typing import Any, Final, ParamSpec, Protocol, Self, TypeAlias, TypeVar
 
-from raftify.concurrency.clocks import monotonic
+from raftify.concurrency.event_loop import monotonic
 from raftify.concurrency.greenlets import check_native_threads
 from raftify.errors import NodeStopped
 

@@ -11,7 +11,7 @@ from dataclasses import dataclass
 from functools import partial
 from typing import Final, cast
 
-from raftify.concurrency.clocks import monotonic
+from raftify.concurrency.event_loop import monotonic
 from raftify.concurrency.tasks import Deadline
 from raftify.concurrency.threads import MACHINE_THREAD, InterruptibleExecutor, ThreadWorker
 from raftify.errors import ConfigError, NodeStopped, StorageError

@@ -10,7 +10,7 @@ from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager, suppress
 from typing import Final
 
-from raftify.concurrency.clocks import monotonic
+from raftify.concurrency.event_loop import monotonic
 from raftify.coordination.primitives.connection import Connection, call
 from raftify.coordination.store.operations import Range, StoredKey
 from raftify.coordination.store.protocol import MAX_VALUES

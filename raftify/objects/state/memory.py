@@ -8,7 +8,7 @@ from collections.abc import Callable, Iterator
 from random import Random
 from typing import Any
 
-from raftify.concurrency.clocks import monotonic
+from raftify.concurrency.event_loop import monotonic
 from raftify.errors import ConfigError
 from raftify.objects.state.context import Context
 from raftify.objects.state.definition import Definition, Marker

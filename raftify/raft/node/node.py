@@ -12,7 +12,7 @@ from dataclasses import replace
 from random import Random
 from typing import Any, Final, Generic
 
-from raftify.concurrency.clocks import keep_timers_running
+from raftify.concurrency.event_loop import keep_timers_running
 from raftify.concurrency.fork import FORK_HINT, forbid_after_fork
 from raftify.concurrency.tasks import BackgroundTasks, Deadline, cancel_and_wait, run_shielded
 from raftify.concurrency.threads import Executors, SerialExecutor

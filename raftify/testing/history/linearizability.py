@@ -13,7 +13,7 @@ from dataclasses import dataclass, replace
 from enum import Enum
 from typing import Any
 
-from raftify.concurrency.clocks import monotonic
+from raftify.concurrency.event_loop import monotonic
 from raftify.testing.history.history import Operation, Outcome, check_hashable, validate_operations
 from raftify.testing.history.log_order import WitnessOrder
 from raftify.testing.history.models import Constraints, Model, unconstrained

@@ -9,7 +9,7 @@ from pathlib import Path
 from types import TracebackType
 from typing import Any, Self, TextIO
 
-from raftify.concurrency.clocks import monotonic
+from raftify.concurrency.event_loop import monotonic
 from raftify.errors import PeerUnreachable, Rejected
 from raftify.testing.history.history import History, Operation, Outcome, call_line, return_line
 

@@ -19,7 +19,7 @@ from collections.abc import Hashable, Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from typing import Any
 
-from raftify.concurrency.clocks import monotonic
+from raftify.concurrency.event_loop import monotonic
 from raftify.testing.history.history import Operation, Outcome, check_hashable
 from raftify.testing.history.models import Constraints, Effect, Model, Window
 

@@ -19,7 +19,7 @@ from contextlib import (
 from typing import Any, ClassVar, Final, Self, TypeVar
 from unittest.mock import patch
 
-from raftify.concurrency.clocks import RealTimeLoop
+from raftify.concurrency.event_loop import RealTimeLoop
 from raftify.errors import ConfigError, NodeStopped
 from raftify.objects.caller import StateCaller
 from raftify.objects.client import Client

@@ -21,7 +21,7 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import BinaryIO, Final
 
-from raftify.concurrency.clocks import monotonic
+from raftify.concurrency.event_loop import monotonic
 from raftify.concurrency.subprocesses import class_reference, load_class, subprocess_environment
 from raftify.raft.storage import StableStorage
 from raftify.testing.suites.log_cases import Cases

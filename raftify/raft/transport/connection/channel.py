@@ -15,7 +15,7 @@ from weakref import WeakSet
 import grpc
 from grpc.aio import Channel, Server, StreamStreamMultiCallable, StreamUnaryMultiCallable
 
-from raftify.concurrency.clocks import is_wall_clock_replaced
+from raftify.concurrency.event_loop import is_wall_clock_replaced
 from raftify.concurrency.fork import FORK_HINT
 from raftify.concurrency.greenlets import NativeThread, uses_gevent
 from raftify.errors import CertificateRejected, ConfigError, PeerUnreachable, TransportError

@@ -17,7 +17,7 @@ from typing import Final
 
 import grpc
 
-from raftify.concurrency.clocks import monotonic
+from raftify.concurrency.event_loop import monotonic
 from raftify.errors import ConfigError
 from raftify.errors.text import format_days
 from raftify.raft.config import TlsConfig

@@ -15,7 +15,7 @@ from functools import lru_cache
 from pathlib import Path
 from typing import Final
 
-from raftify.concurrency.clocks import monotonic
+from raftify.concurrency.event_loop import monotonic
 from raftify.errors import CertificateRejected, ConfigError, PermissionDenied
 from raftify.raft.config import TlsConfig
 from raftify.raft.config.secret import HOLDER_NAME, SecretTls

@@ -13,7 +13,7 @@ from typing import Any, Final
 
 import grpc
 
-from raftify.concurrency.clocks import is_wall_clock_replaced
+from raftify.concurrency.event_loop import is_wall_clock_replaced
 from raftify.concurrency.tasks import Deadline, settle
 from raftify.core.types import Message
 from raftify.errors import NodeStopped, PermissionDenied, RaftifyError

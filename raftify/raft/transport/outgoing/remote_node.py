@@ -9,7 +9,7 @@ from typing import Final
 
 import grpc
 
-from raftify.concurrency.clocks import keep_timers_running
+from raftify.concurrency.event_loop import keep_timers_running
 from raftify.concurrency.tasks import Deadline
 from raftify.core.types import ConfChangeV2, Message
 from raftify.errors import (

@@ -15,7 +15,7 @@ from typing import BinaryIO, Final
 
 import grpc
 
-from raftify.concurrency.clocks import is_wall_clock_replaced
+from raftify.concurrency.event_loop import is_wall_clock_replaced
 from raftify.concurrency.tasks import settle
 from raftify.core.types import Message, Snapshot
 from raftify.errors import (
