@@ -213,7 +213,7 @@ async def idle_calls(member: Member) -> None:
 
 
 async def idle_streams(member: Member) -> None:
-    """Open more streams than the node accepts. Then fill the windows of those that do not read."""
+    """Open more streams than the node accepts, and fill the windows of those that do not read."""
     observe = etcd.LeaderRequest(name=b"none").SerializeToString()
     watch = etcd.WatchRequest(create_request={"key": b"none"}).SerializeToString()
     kinds = (("/v3electionpb.Election/Observe", observe, bytes(60_000)), (_WATCH, watch))
@@ -222,7 +222,7 @@ async def idle_streams(member: Member) -> None:
         await asyncio.sleep(delay)  # otherwise most calls would end in gRPC's queue of new calls
         await member.send(method, *messages, calls=400)
 
-    await asyncio.gather(*(send(0.5 * n, *kinds[n < 24]) for n in range(40)))
+    await asyncio.gather(*(send(0.5 * n, *kinds[n % 2]) for n in range(40)))
 
 
 async def compressed_requests(member: Member) -> None:
