@@ -4,8 +4,8 @@
         left = node.call(Bank.transfer, "ann", "bob", 5)
 
 All objects run on one event loop in a background thread, and any number of threads can share them.
-Ctrl-C cancels a call. Blocks that are still open end when the interpreter exits. See
-docs/objects/blocking.md.
+Ctrl-C cancels a call. At the exit of the interpreter, nodes and clients are closed, and leases
+expire. See docs/objects/blocking.md.
 
 Raises:
     ConfigError: a call was made inside a command, a read or a state machine, or in a process that
@@ -25,7 +25,6 @@ from raftify.concurrency.threads import ThreadWorker
 from raftify.coordination import start as service
 from raftify.coordination.primitives import cluster, leases, locks, maps, queues
 from raftify.coordination.primitives.maps import Event, Item
-from raftify.coordination.primitives.queues import Job
 from raftify.errors import ConfigError
 from raftify.monitoring import http as server
 from raftify.objects import client as objects_client
@@ -102,10 +101,15 @@ Session = blocking_class(session.Session)
 Wait = blocking_class(wait.Wait)
 Cluster = blocking_class(cluster.Cluster)
 Election = blocking_class(locks.Election, run=primitives.run)
-Lease = blocking_class(
-    leases.Lease, token=property(primitives.token), lost=property(primitives.lost)
+_LEASE = {"token": primitives.direct(leases.Lease.token), "lost": property(primitives.lost)}
+Job = blocking_class(
+    queues.Job,
+    item=primitives.direct(queues.Job.item),
+    attempt=primitives.direct(queues.Job.attempt),
+    **_LEASE,
 )
-Lock = blocking_class(locks.Lock, __enter__=primitives.enter_lock, __exit__=primitives.exit_lock)
+Lease = blocking_class(leases.Lease, **_LEASE)
+Lock = blocking_class(locks.Lock)
 Map = blocking_class(maps.Map, update=primitives.update)
 Queue = blocking_class(queues.Queue)
 create_client = blocking_function(client.create_client)

@@ -52,6 +52,8 @@ class _Process:
             )
         if sys.is_finalizing():
             raise NodeStopped("the interpreter is exiting: make the call earlier")
+        if self._loop is not None:
+            return self._loop
         with self._lock:
             if self._loop is None:
                 check_process()
@@ -61,7 +63,6 @@ class _Process:
     def end_blocks(self) -> None:
         for block in self.blocks[::-1]:
             with suppress(Exception):  # a node has logged its failure
-                # The block is incomplete, so a job of a queue must not be acknowledged.
                 block.exit(SystemExit, SystemExit(), None)
 
 

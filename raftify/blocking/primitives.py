@@ -8,7 +8,7 @@ from functools import partial
 from typing import Any
 
 from raftify.blocking import loop_thread
-from raftify.blocking.wrappers import blocking_method, convert
+from raftify.blocking.wrappers import blocking_method, convert, describe
 from raftify.coordination.primitives.connection import is_temporary
 from raftify.coordination.primitives.leases import Lease
 from raftify.coordination.primitives.maps import Map, V
@@ -17,25 +17,18 @@ from raftify.errors import RaftifyError
 from raftify.errors.arguments import check_plain_function
 
 
-def token(self: Any) -> int:
-    return int(self.__wrapped__.token)
+def direct(member: property) -> property:
+    """Return a property that needs no event loop, because its value does not change."""
+
+    def read(self: Any) -> object:
+        return member.__get__(self.__wrapped__)
+
+    return property(describe(read, member.fget))
 
 
 def lost(self: Any) -> threading.Event:
-    event: threading.Event = self.__wrapped__._lost_for_threads
-    return event
-
-
-def enter_lock(self: Any) -> object:
-    lock, thread = self.__wrapped__, threading.current_thread()
-    block = convert(lock._new_block(thread))
-    lease = block.__enter__()
-    lock._blocks[thread] = block
-    return lease
-
-
-def exit_lock(self: Any, *error: object) -> None:
-    self.__wrapped__._pop_block(threading.current_thread()).__exit__(*error)
+    lease: Lease = self.__wrapped__
+    return lease._in_process(lease._lost_for_threads)
 
 
 def run(self: Any, work: Callable[[Lease], R], /, *, name: str = "") -> R:
@@ -77,5 +70,5 @@ def update(
             return value
 
 
-token.__doc__, lost.__doc__ = Lease.token.__doc__, Lease.lost.__doc__
+lost.__doc__ = Lease.lost.__doc__
 update.__doc__ = Map.update.__doc__

@@ -6,6 +6,8 @@ import asyncio
 import functools
 import inspect
 import re
+import sys
+import threading
 from collections.abc import AsyncIterator, Callable
 from contextlib import AbstractAsyncContextManager
 from types import GenericAlias
@@ -15,6 +17,7 @@ from raftify.blocking.iterators import BlockingIterator, ClusterWatch
 from raftify.blocking.loop_thread import OpenBlock, close_when_freed, run
 from raftify.concurrency import watch
 from raftify.concurrency.watch import ClosableIterator
+from raftify.coordination.primitives.blocks import LeaseManager, exit_method, outcome_of
 from raftify.coordination.primitives.cluster import Cluster
 from raftify.coordination.start import RemoteBackend
 from raftify.objects.client import Client
@@ -31,6 +34,7 @@ _WITHOUT_LOOP: Final = {
     "election",
     "map",
     "queue",
+    "take",
     "dead_letters",
 }
 #: Replacements in return types. They describe the results of `convert`.
@@ -80,6 +84,39 @@ class ContextWrapper(Wrapper):
         return self._blocks.pop().exit(*error)
 
 
+class LeaseWrapper(ContextWrapper):
+    """Holds a lock or the result of `take`. A signal can interrupt each line; see `LeaseManager`.
+
+    Unlike an `OpenBlock`, its block does not end at the exit of the interpreter, because a daemon
+    thread or another exit handler can still rely on the lease.
+    """
+
+    def __enter__(self) -> Any:
+        manager = self.__wrapped__
+        block = manager._new_block(threading.current_thread())
+        try:
+            return convert(run(functools.partial(manager._enter, block)))
+        except BaseException:
+            if block.lease:
+                block.lease._loop.call_soon_threadsafe(manager._release, block, "unused")
+            raise
+
+    @exit_method
+    def __exit__(self, *error: object, _block: Any = None) -> None:
+        manager = self.__wrapped__
+        if (block := manager._ending(_block)) and not sys.is_finalizing():
+            # An interruption of the wait must not cancel the release.
+            block.lease._loop.call_soon_threadsafe(manager._release, block, outcome_of(error[1]))
+            has_failed = error[1] is not None
+            run(functools.partial(manager._check_release, block.lease, has_failed=has_failed))
+
+
+def _base_of(kind: type) -> type[Wrapper]:
+    if issubclass(kind, LeaseManager):
+        return LeaseWrapper
+    return ContextWrapper if issubclass(kind, AbstractAsyncContextManager) else Wrapper
+
+
 def blocking_class(kind: Any, **own_methods: object) -> type[Wrapper]:
     """Return a class with the public methods and properties of `kind`, in their blocking form.
 
@@ -94,7 +131,7 @@ def blocking_class(kind: Any, **own_methods: object) -> type[Wrapper]:
     members: dict[str, object] = {
         "__module__": __package__,
         "__doc__": _replace(_PHRASES, kind.__doc__ or ""),
-        "__init__": _describe(initialize, kind.__init__),
+        "__init__": describe(initialize, kind.__init__),
     }
     for name, member in inspect.getmembers(kind):
         if name.startswith("_"):
@@ -105,8 +142,7 @@ def blocking_class(kind: Any, **own_methods: object) -> type[Wrapper]:
             members[name] = staticmethod(blocking_function(member))
         else:
             members[name] = blocking_method(member)
-    base = ContextWrapper if issubclass(kind, AbstractAsyncContextManager) else Wrapper
-    FORMS[kind] = type(kind.__name__, (base,), members | own_methods)
+    FORMS[kind] = type(kind.__name__, (_base_of(kind),), members | own_methods)
     return FORMS[kind]
 
 
@@ -122,7 +158,7 @@ def blocking_method(method: Any) -> Callable[..., Any]:
     def call(self: Wrapper, /, *args: object, **kwargs: object) -> object:
         return function(self.__wrapped__, *args, **kwargs)
 
-    return _describe(call, method)
+    return describe(call, method)
 
 
 def blocking_function(function: Callable[..., Any]) -> Callable[..., Any]:
@@ -133,7 +169,7 @@ def blocking_function(function: Callable[..., Any]) -> Callable[..., Any]:
         work = functools.partial(function, *args, **kwargs)
         return convert(run(work) if is_coroutine else work())
 
-    return _describe(call, function)
+    return describe(call, function)
 
 
 def convert(value: object) -> Any:
@@ -146,7 +182,7 @@ def convert(value: object) -> Any:
         value._connection.open_without_block(remote.parts)  # the event loop never ends
         close_when_freed(remote.client)
     if type(value) in FORMS or isinstance(value, AbstractAsyncContextManager):
-        wrapper = object.__new__(FORMS.get(type(value), ContextWrapper))
+        wrapper = object.__new__(FORMS.get(type(value)) or _base_of(type(value)))
         wrapper.__wrapped__, wrapper._blocks = value, []
         return wrapper
     if isinstance(value, watch.ClusterWatch):
@@ -158,7 +194,7 @@ def convert(value: object) -> Any:
     return value
 
 
-def _describe(wrapper: Callable[..., Any], original: Callable[..., Any]) -> Callable[..., Any]:
+def describe(wrapper: Callable[..., Any], original: Any) -> Callable[..., Any]:
     """Give `wrapper` the name, the docstring and the signature for `help` and for the stub."""
     signature = inspect.signature(original)
     result = signature.return_annotation

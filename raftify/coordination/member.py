@@ -84,8 +84,8 @@ async def _expire_leases(node: MemberCaller, _term: int) -> None:
     seconds: float | None = 0.0
     while True:
         with suppress(Rejected, OutcomeUnknown, LocalApplyPending, NodeStopped):
-            if seconds is not None:
-                await node.call(KeyValueStore.expire)
+            while seconds is not None and await node.call(KeyValueStore.expire):
+                pass  # other commands run between the steps
             was_idle = seconds is None
             seconds = await local.read(lambda store: store.seconds_until_expiry())
             if was_idle and seconds is not None:

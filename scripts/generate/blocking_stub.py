@@ -82,7 +82,8 @@ def class_stub(kind: Any, imports: set[str]) -> Iterator[str]:
             if not variants:
                 yield function_stub(member, imports)
     if issubclass(FORMS[kind], ContextWrapper):
-        result = hint(kind.__aenter__.__annotations__["return"], kind.__aenter__, imports)
+        enter = getattr(kind, "_acquire", kind.__aenter__)  # that of a lock is generic
+        result = hint(enter.__annotations__["return"], enter, imports)
         yield f"def __enter__(self) -> {result}: ..."
         yield "def __exit__(self, *error: object) -> None: ..."
 

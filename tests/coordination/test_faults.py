@@ -23,6 +23,9 @@ from raftify.raft.storage.records.store import RecordStorage
 from raftify.testing.simulation.node import SimulatedNode
 from tests.support.coordination import ServiceMembers, simulated_service
 
+# On a busy machine, the default timeout would be raised inside a simulated node, and stop it.
+pytestmark = [pytest.mark.long, pytest.mark.timeout(300)]
+
 TTL = 2.0
 RECOVERY_RULE = "higher tokens after a recovery"
 
@@ -116,7 +119,7 @@ class FaultRun:
 
     async def consume(self, cluster: Cluster, _: object) -> None:
         while True:
-            async with cluster.queue("q", int, max_attempts=2).take(ttl=1) as job:
+            async with cluster.queue("q", int, max_attempts=2).take(ttl=1, time_limit=0.5) as job:
                 self.deliveries.append((job.item, job.token))
                 await asyncio.sleep(self.random.choice([0, 0, 0, 0, 0.1, 1.5]))
                 if self.random.random() < 0.2:
@@ -240,7 +243,6 @@ class FaultRun:
         self.check("nothing remains", not state.leases and not state._first(b"queues/q/items/"))
 
 
-@pytest.mark.long
 @pytest.mark.parametrize("seed", range(3))
 @simulated_service(invariants=False, snapshot_entries=300, snapshot_keep_entries=20)
 async def test_the_guarantees_hold(members: ServiceMembers, seed: int) -> None:
@@ -250,7 +252,7 @@ async def test_the_guarantees_hold(members: ServiceMembers, seed: int) -> None:
 
 
 def ending(changes: dict[str, str]) -> Callable[[Any], Any]:
-    return lambda f: lambda self, timer, how, *args: f(self, timer, changes.get(how, how), *args)
+    return lambda f: lambda self, job, how, *args: f(self, job, changes.get(how, how), *args)
 
 
 def starting_late(watch: Any) -> Any:
@@ -262,16 +264,15 @@ def starting_late(watch: Any) -> Any:
 BUGS: dict[str, tuple[object, str, Callable[[Any], Any]]] = {
     "one holder": (Coordination, "_position_of", lambda f: lambda *a: f(*a[:-1], 2)),
     "lost before the next holder": (leases.Lease, "_expire", lambda _: lambda *_: asyncio.sleep(0)),
-    "no lease ends early": (store, "StoredLease", lambda f: lambda *a: f(*a[:-1], a[-1] - 0.1)),
-    "no lease ends late": (store, "StoredLease", lambda f: lambda *a: f(*a[:-1], a[-1] + 1.1)),
+    "no lease ends early": (store, "StoredLease", lambda f: lambda *a: f(*a[:2], a[2] - 0.1, a[3])),
+    "no lease ends late": (store, "StoredLease", lambda f: lambda *a: f(*a[:2], a[2] + 1.1, a[3])),
     RECOVERY_RULE: (store, "_RECOVERY_STEP", lambda _: 0),
-    "no item is lost": (Coordination, "_end_timer", ending({"failed": "done"})),
-    "no delivery after an ack": (Coordination, "_end_timer", ending({"done": "failed"})),
+    "no item is lost": (Coordination, "_end_job", ending({"failed": "done"})),
+    "no delivery after an ack": (Coordination, "_end_job", ending({"done": "failed"})),
     "complete watches": (WatchHub, "watch", starting_late),
 }
 
 
-@pytest.mark.long
 @pytest.mark.parametrize("rule", BUGS)
 @simulated_service(invariants=False)
 async def test_each_check_can_fail(

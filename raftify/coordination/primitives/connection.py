@@ -3,8 +3,11 @@
 from __future__ import annotations
 
 import asyncio
+import logging
+import os
 from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine
 from contextlib import AbstractAsyncContextManager, asynccontextmanager, suppress
+from functools import partial
 from random import Random, SystemRandom
 from typing import Any, Concatenate, Final
 
@@ -12,7 +15,7 @@ from raftify.concurrency.backoff import Backoff
 from raftify.concurrency.watch import ClusterWatch, Contact
 from raftify.coordination.store.callers import P, R, StoreCaller
 from raftify.coordination.store.operations import KeyEvent, RevisionCompacted
-from raftify.coordination.store.state import Coordination
+from raftify.coordination.store.state import REQUEST_BYTES, Coordination
 from raftify.coordination.store.watches import EventSource, EventStream
 from raftify.errors import (
     ConfigError,
@@ -33,15 +36,18 @@ RETRY_INTERVAL: Final = 0.1
 MIN_TTL: Final = 0.1
 #: Mean seconds between the reads that replace a refused watch.
 _POLL_INTERVAL: Final = 0.5
+#: Maximum seconds between two attempts of a release.
+_MAX_RELEASE_DELAY: Final = 2.0
+_LOGGER: Final = logging.getLogger("raftify")
 
 
 class Connection:
-    """`on_close` has a function for each lease, which reports its loss."""
+    """Each function in `on_close` reports the loss of a lease, or ends attempts to release it."""
 
     def __init__(self) -> None:
         self._backend: tuple[StoreCaller, EventSource] | None = None
         self._tasks: set[asyncio.Task[Any]] = set()
-        self.on_close: dict[Callable[[], None], None] = {}
+        self.on_close: dict[Callable[[], object], None] = {}
         #: The `Renewal` of the leases with each TTL.
         self.renewals: dict[float, Any] = {}
         self._contact = Contact()
@@ -90,21 +96,53 @@ class Connection:
         with suppress(RaftifyError, asyncio.CancelledError):
             task.result()
 
-    async def acquire(
-        self, request: Coroutine[Any, Any, R], undo: Callable[[R], Awaitable[object]]
-    ) -> R:
-        """Return the result of `request`. After a cancellation, pass it to `undo` instead."""
+    async def acquire(self, what: str, command: Callable[..., R], *args: object) -> R:
+        """Run `request_lock` or `take`. Withdraw the request if its result reaches no caller."""
+        caller, request = self.caller, os.urandom(REQUEST_BYTES)
 
-        async def abandon() -> None:
-            await undo(await task)
+        async def withdraw() -> None:
+            await asyncio.wait([task])
+            if task.cancelled() or isinstance(task.exception(), OutcomeUnknown | None):
+                attempt = partial(call, caller, Coordination.withdraw, request)
+                await self.release(f"a request for {what}", attempt)
 
-        task = self.spawn(request)
+        task = self.spawn(call(caller, command, *args, request))
         try:
             await asyncio.wait([task])
-        except asyncio.CancelledError:
-            self.spawn(abandon())
+            return task.result()
+        except BaseException:
+            self.spawn(withdraw())
             raise
-        return task.result()
+
+    async def release(self, what: str, attempt: Callable[[], Awaitable[bool]]) -> bool:
+        """Return the result of the first attempt. After a temporary error, more attempts follow.
+
+        They have no time limit, because a lease does not expire while the cluster has no leader.
+        """
+
+        async def repeat() -> None:
+            backoff = Backoff(self.random)
+            while True:
+                await asyncio.sleep(backoff.next_delay(_MAX_RELEASE_DELAY))
+                try:
+                    await attempt()
+                except RaftifyError as error:
+                    if not is_temporary(error):
+                        raise
+                else:
+                    return _LOGGER.info("released %s", what)
+
+        try:
+            return await attempt()
+        except RaftifyError as error:
+            repeats = self._backend is not None and is_temporary(error)
+            then = "retrying while the connection is open" if repeats else "it ends after its TTL"
+            _LOGGER.warning("cannot release %s; %s: %s", what, then, error)
+            if repeats:
+                task = self.spawn(repeat())
+                self.on_close[task.cancel] = None
+                task.add_done_callback(lambda _: self.on_close.pop(task.cancel))
+            raise
 
     def watch(self, values: AsyncIterator[R], timeout: float | None) -> ClusterWatch[R]:
         """Return `values` as a watch that notices the loss of the cluster."""

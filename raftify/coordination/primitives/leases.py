@@ -1,22 +1,28 @@
-"""Lease: renews the lease of a lock or an election, and reports its loss."""
+"""Lease: renews the lease of a lock, an election or a job, and reports its loss."""
 
 from __future__ import annotations
 
 import asyncio
+import logging
 import math
+import os
 import threading
 import time
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager, suppress
-from typing import Final
+from functools import partial
+from typing import Final, TypeVar
 
 from raftify.concurrency.event_loop import monotonic
 from raftify.coordination.primitives.connection import Connection, call
 from raftify.coordination.store.operations import Range, StoredKey
 from raftify.coordination.store.protocol import MAX_VALUES
-from raftify.coordination.store.state import Coordination
+from raftify.coordination.store.state import BlockEnd, Coordination
 from raftify.errors import NodeStopped, RaftifyError
 
+E = TypeVar("E", asyncio.Event, threading.Event)
+
+LOGGER: Final = logging.getLogger("raftify")
 #: The part of the TTL on which a client relies. The leader's clock can be faster than its own.
 _DRIFT_FACTOR: Final = 0.99
 #: Seconds between the checks for a system suspend, during which the loop's timers stand still.
@@ -68,6 +74,8 @@ class Renewal:
     async def _run(self) -> None:
         while self.leases:
             if min(lease._validity.remaining() for lease in self.leases) < self._ttl * 0.7:
+                for lease in [each for each in self.leases if not each._has_owner()]:
+                    lease._abandon("its `with` block was interrupted or freed before its end")
                 items = [*self.leases.items()]
                 batches = (items[i : i + _BATCH] for i in range(0, len(items), _BATCH))
                 await asyncio.gather(*(self._renew(dict(batch)) for batch in batches))
@@ -76,7 +84,7 @@ class Renewal:
     async def _renew(self, leases: dict[Lease, int]) -> None:
         validity = LeaseValidity(self._ttl)
         try:
-            renewed = {*await call(self._caller, Coordination.renew_locks, [*leases.values()])}
+            renewed = {*await call(self._caller, Coordination.renew_leases, [*leases.values()])}
         except NodeStopped:
             renewed = set()
         except RaftifyError:
@@ -91,8 +99,20 @@ class Renewal:
 class Lease:
     """The ownership of a lock, or the leadership in an election. It is renewed automatically."""
 
-    def __init__(self, connection: Connection, own: StoredKey, validity: LeaseValidity) -> None:
+    #: Seconds until a failed job is repeated.
+    _retry_delay = 0.0
+
+    def __init__(
+        self, connection: Connection, what: str, own: StoredKey, validity: LeaseValidity
+    ) -> None:
         self._connection, self._own, self._validity = connection, own, validity
+        self._what = f"{what} with token {self.token}"
+        self._caller, self._pid = connection.caller, os.getpid()
+        self._loop = asyncio.get_running_loop()
+        self._has_owner: Callable[[], bool] = lambda: True
+        self._releasing: asyncio.Task[bool] | None = None
+        #: For how many more seconds the lease was valid at its release.
+        self._spare_seconds = 0.0
         self._lost, self._lost_for_threads = asyncio.Event(), threading.Event()
         self._scope: asyncio.Timeout | None = None
         self._renewal = connection.renewals.get(validity.ttl) or Renewal(connection, validity.ttl)
@@ -113,9 +133,15 @@ class Lease:
     def lost(self) -> asyncio.Event:
         """Is set before the lease expires, soon after its key is deleted, and at the block's end.
 
-        A frozen process sees it too late. Only `token` protects other systems in that case.
+        A frozen process sees it too late. Only `token` protects other systems in that case. In a
+        forked process it is set, because only the parent holds the lease.
         """
-        return self._lost
+        return self._in_process(self._lost)
+
+    def _in_process(self, lost: E) -> E:
+        if self._pid != os.getpid():
+            (lost := type(lost)()).set()
+        return lost
 
     def _is_valid(self) -> bool:
         return not self._lost.is_set() and self._validity.remaining() > 0
@@ -130,6 +156,26 @@ class Lease:
         if self._scope and not self._scope.expired():
             self._scope.reschedule(asyncio.get_running_loop().time())
 
+    def _abandon(self, reason: str) -> None:
+        """End the renewal without a release, because the holder may still run."""
+        LOGGER.warning("the lease of %s is no longer renewed, and expires: %s", self._what, reason)
+        self._end()
+
+    def _release(self, outcome: BlockEnd) -> None:
+        """Begin to remove the lease from the cluster, unless that has begun."""
+        if self._releasing is None:
+            self._spare_seconds = self._validity.remaining() if self._is_valid() else 0
+            self._end()
+            arguments = self._own.lease, outcome, self._retry_delay
+            attempt = partial(call, self._caller, Coordination.release, *arguments)
+            self._releasing = self._connection.spawn(self._connection.release(self._what, attempt))
+
+    async def _released(self, timeout: float | None = None) -> asyncio.Task[bool]:
+        """Wait for the first attempt of the release. Its result is False if the key was gone."""
+        assert self._releasing is not None
+        await asyncio.wait([self._releasing], timeout=timeout)
+        return self._releasing
+
     @asynccontextmanager
     async def _until_lost(self) -> AsyncIterator[None]:
         """Cancel the block when the lease is lost, and continue after it."""
@@ -143,8 +189,9 @@ class Lease:
         finally:
             self._scope = None
 
-    def _begin_block(self) -> None:
-        """Begin the checks for a suspend. With many waiters, they would cost too much before."""
+    def _begin_block(self, has_owner: Callable[[], bool]) -> None:
+        self._has_owner = has_owner
+        # With many waiters, the checks for a suspend would cost too much before their turn.
         self._tasks.append(self._connection.spawn(self._expire(_CHECK_INTERVAL)))
 
     async def _expire(self, interval: float = math.inf) -> None:

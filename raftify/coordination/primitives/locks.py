@@ -3,48 +3,45 @@
 from __future__ import annotations
 
 import asyncio
-import logging
 import os
 import socket
-from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable
-from contextlib import AbstractAsyncContextManager, AsyncExitStack, asynccontextmanager, suppress
+from collections.abc import AsyncGenerator, Awaitable, Callable
 from inspect import isawaitable
 from itertools import groupby
-from typing import Any, Final
 
 from raftify.concurrency.backoff import Backoff
 from raftify.concurrency.watch import ClusterWatch
+from raftify.coordination.primitives.blocks import LeaseManager
 from raftify.coordination.primitives.connection import (
     MIN_TTL,
     RETRY_INTERVAL,
     Connection,
     WaitLimit,
-    call,
     check_seconds,
     is_temporary,
 )
-from raftify.coordination.primitives.leases import Lease, LeaseValidity
+from raftify.coordination.primitives.leases import LOGGER, Lease, LeaseValidity
 from raftify.coordination.store.callers import R
 from raftify.coordination.store.operations import StoredKey, prefix_end
 from raftify.coordination.store.state import RESERVED_NAMES, Coordination, LockPosition, lock_of
 from raftify.errors import ConfigError, LeaseLost, RaftifyError
 from raftify.errors.arguments import check_int, text
 
-_LOGGER: Final = logging.getLogger("raftify")
 
-
-class Lock:
+class Lock(LeaseManager[Lease]):
     """A fair lock or semaphore; see `Cluster.lock`. Its `with` block provides a `Lease`.
 
-    The lock belongs to one block, not to a process or a connection. Tasks or threads can share this
-    object, and exclude each other. It is not reentrant, because an inner block would wait for the
-    outer one. A cancelled request is removed. If the cluster cannot be reached, a request or a
-    release takes until the end of the TTL to disappear.
+    The lock belongs to one block, which can end in another task or thread. Tasks or threads can
+    share this object, and exclude each other. It is not reentrant, because an inner block would
+    wait for the outer one. A cancelled request is removed. If the cluster cannot be reached, the
+    release continues in the background. If the block never ends, for example at the exit of the
+    interpreter, the lease expires after its TTL.
 
     Raises:
         WaitTimeout: the lock was not free within `wait`.
         LeaseLost: at the end of a block without another exception, if the lease was lost in it.
-        ConfigError: the task or thread is already in a block of this object.
+        ConfigError: the task or thread is already in a block of this object; or two blocks use it
+            at a time, and one of them was not begun by `with` or by an exit stack.
         RaftifyError: see `Cluster`. The block did not run.
     """
 
@@ -60,71 +57,43 @@ class Lock:
         self._ttl = check_seconds("ttl", ttl, MIN_TTL)
         self._count = check_int("count", count, 1)
         self._wait = None if wait is None else check_seconds("wait", wait)
-        #: The open blocks, by their task or thread.
-        self._blocks: dict[object, Any] = {}
+        #: The value of the key. Without it, the key names the process.
+        self._holder = ""
+        super().__init__(f"the lock {name!r}")
 
-    async def __aenter__(self) -> Lease:
-        block = self._new_block(asyncio.current_task())
-        lease = await block.__aenter__()
-        self._blocks[asyncio.current_task()] = block
-        return lease
-
-    async def __aexit__(self, *error: object) -> None:
-        await self._pop_block(asyncio.current_task()).__aexit__(*error)
-
-    def _new_block(self, owner: object) -> AbstractAsyncContextManager[Lease]:
-        if owner in self._blocks:
-            raise ConfigError(f"the lock {self._name!r} is not reentrant: pass its lease instead")
-        return self._hold()
-
-    def _pop_block(self, owner: object) -> Any:
-        if owner in self._blocks:
-            return self._blocks.pop(owner)
-        if len(self._blocks) != 1:
-            raise ConfigError("a shared Lock must be released by the task or thread that holds it")
-        return self._blocks.popitem()[1]  # frameworks can end a block in another task or thread
-
-    @asynccontextmanager
-    async def _hold(self, value: bytes = b"", *, raises: bool = True) -> AsyncIterator[Lease]:
-        limit = WaitLimit(self._wait, f"the lock {self._name!r} was not free")
-        connection, caller, has_run = self._connection, self._connection.caller, False
-
-        async def release(position: LockPosition) -> bool:
-            with suppress(RaftifyError):  # the lease expires instead
-                return await call(caller, Coordination.release_lock, position.own.lease)
-            return True
-
+    async def _acquire(self) -> Lease:
+        connection, limit = self._connection, WaitLimit(self._wait, f"{self._what} was not free")
+        holder = self._holder or f"{socket.gethostname()}:{os.getpid()}"
+        arguments = self._name, self._ttl, self._count, holder.encode()
         backoff = Backoff(connection.random)
-        while not has_run:
+        while True:
             validity = LeaseValidity(self._ttl)
-            arguments = self._name, self._ttl, self._count, value
-            request = call(connection.caller, Coordination.request_lock, *arguments)
-            position = await connection.acquire(request, release)
-            lease = Lease(connection, position.own, validity)
+            position = await connection.acquire(self._what, Coordination.request_lock, *arguments)
+            lease = Lease(connection, self._what, position.own, validity)
             try:
                 if position.blockers or not lease._is_valid():
                     async with limit.applied(), lease._until_lost():
                         await self._wait_for_turn(lease, position)
-                if has_run := lease._is_valid():
-                    lease._begin_block()
-                    yield lease
-            finally:
-                is_kept = lease._is_valid()
-                lease._end()
-                releasing = connection.spawn(release(position))
-                if is_kept:
-                    seconds = lease._validity.remaining() if has_run else RETRY_INTERVAL
-                    await asyncio.wait([releasing], timeout=seconds)
-                    is_kept = not releasing.done() or releasing.result()
-                if not is_kept:
-                    what = "the lease of" if has_run else "its place among the waiters for"
-                    _LOGGER.warning("lost %s %r with token %d", what, self._name, lease.token)
-            if not has_run:  # an overload can be the reason for the loss
-                await limit.sleep(backoff.next_delay(self._ttl))
-        if raises and not is_kept:
+            except BaseException:
+                lease._release("unused")
+                await lease._released(RETRY_INTERVAL)
+                raise
+            if lease._is_valid():
+                return lease
+            lease._release("unused")
+            LOGGER.warning("lost its place among the waiters for %s", lease._what)
+            await limit.sleep(backoff.next_delay(self._ttl))  # an overload can be the reason
+
+    async def _check_release(self, lease: Lease, *, has_failed: bool) -> None:
+        if lease._spare_seconds:
+            attempt = await lease._released(lease._spare_seconds)
+            if not attempt.done() or attempt.cancelled() or attempt.exception() or attempt.result():
+                return
+        LOGGER.warning("lost the lease of %s", lease._what)
+        if not has_failed:
             raise LeaseLost(
-                f"the lease of the lock {self._name!r} with token {lease.token} ended before the "
-                "block, so another client may have held the lock at the same time"
+                f"the lease of {lease._what} ended before the block, so another client may have "
+                "held the lock at the same time"
             )
 
     async def _wait_for_turn(self, lease: Lease, position: LockPosition | None) -> None:
@@ -137,12 +106,29 @@ class Lock:
             lease._end()
 
 
+class _Term(Lock):
+    """The lock of an election. A temporary error and the loss of the lease cause no exception."""
+
+    async def _acquire(self) -> Lease:
+        while True:
+            try:
+                return await super()._acquire()
+            except RaftifyError as error:
+                if not is_temporary(error):
+                    raise
+                LOGGER.warning("campaign for %r failed, retrying: %s", self._name, error)
+            await asyncio.sleep(self._ttl / 10)
+
+    async def _check_release(self, lease: Lease, *, has_failed: bool) -> None:
+        await super()._check_release(lease, has_failed=True)
+
+
 class Election:
     """Selects one leader among workers; see `Cluster.election`. It is not the leader of Raft."""
 
     def __init__(self, connection: Connection, name: str, ttl: float) -> None:
         self._connection, self._name = connection, name
-        self._lock = Lock(connection, name, ttl, 1, None)
+        self._ttl = Lock(connection, name, ttl, 1, None)._ttl  # it checks the arguments
 
     async def run(self, work: Callable[[Lease], Awaitable[R]], /, *, name: str = "") -> R:
         """Call `work(lease)` each time this worker is elected, until it returns as the leader.
@@ -170,20 +156,10 @@ class Election:
                 if lease._is_valid():
                     return result
 
-    @asynccontextmanager
-    async def _term(self, name: str) -> AsyncIterator[Lease]:
-        value = (text("name", name) or f"{socket.gethostname()}:{os.getpid()}").encode()
-        async with AsyncExitStack() as stack:
-            while True:
-                try:
-                    lease = await stack.enter_async_context(self._lock._hold(value, raises=False))
-                    break
-                except RaftifyError as error:
-                    if not is_temporary(error):
-                        raise
-                    _LOGGER.warning("campaign for %r failed, retrying: %s", self._name, error)
-                await asyncio.sleep(self._lock._ttl / 10)
-            yield lease
+    def _term(self, name: str) -> _Term:
+        term = _Term(self._connection, self._name, self._ttl, 1, None)
+        term._holder = text("name", name)
+        return term
 
     async def leader(self) -> str | None:
         """Return the name of the leader, or None if no worker campaigns.

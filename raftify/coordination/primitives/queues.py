@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager
-from dataclasses import dataclass
-from typing import Final, Generic, Literal
+from collections.abc import Awaitable, Callable
+from contextlib import AbstractAsyncContextManager
+from functools import partial
+from typing import Final, Generic
 
 from raftify.concurrency.backoff import Backoff
+from raftify.coordination.primitives.blocks import LeaseManager
 from raftify.coordination.primitives.connection import (
     MIN_TTL,
     Connection,
@@ -16,9 +17,10 @@ from raftify.coordination.primitives.connection import (
     call,
     check_seconds,
 )
+from raftify.coordination.primitives.leases import Lease, LeaseValidity
 from raftify.coordination.primitives.maps import JsonCodec, Map, V
 from raftify.coordination.store.operations import Range, prefix_end
-from raftify.coordination.store.state import Coordination, Delivery, prefix_of
+from raftify.coordination.store.state import Coordination, prefix_of
 from raftify.errors import ConfigError, LeaseLost
 from raftify.errors.arguments import check_int, text
 
@@ -26,13 +28,44 @@ from raftify.errors.arguments import check_int, text
 _READ_PERIOD: Final = 5.0
 
 
-@dataclass(frozen=True)
-class Job(Generic[V]):
-    """A delivery of `item`. `attempt` counts from 1. A later delivery has a higher `token`."""
+class Job(Lease, Generic[V]):
+    """A delivery of an item of a queue. A later delivery of this item has a higher `token`."""
 
-    item: V
-    attempt: int
-    token: int
+    _item: V
+    _attempt: int
+
+    @property
+    def item(self) -> V:
+        """The value that `Queue.put` has added."""
+        return self._item
+
+    @property
+    def attempt(self) -> int:
+        """One more than the number of failed attempts."""
+        return self._attempt
+
+    async def _abandon_after(self, seconds: float) -> None:
+        await asyncio.sleep(seconds)
+        self._abandon(f"the job has reached its time_limit of {seconds} s")
+
+
+class _Taking(LeaseManager[Job[V]]):
+    """The result of `Queue.take`."""
+
+    def __init__(self, what: str, take: Callable[[], Awaitable[Job[V]]]) -> None:
+        super().__init__(what)
+        self._take = take
+
+    async def _acquire(self) -> Job[V]:
+        return await self._take()
+
+    async def _check_release(self, lease: Job[V], *, has_failed: bool) -> None:
+        attempt = await lease._released()
+        if not has_failed and not attempt.result():
+            raise LeaseLost(
+                f"the lease of {lease._what} ended before the acknowledgement, so this attempt "
+                "counts as failed: check `time_limit`, or use a larger `ttl`"
+            )
 
 
 class Queue(Generic[V]):
@@ -47,7 +80,7 @@ class Queue(Generic[V]):
         retry_delay: float,
     ) -> None:
         self._connection, self._name, self._codec = connection, name, codec
-        self._prefix = prefix_of("queues", name)
+        self._prefix, self._what = prefix_of("queues", name), f"a job of the queue {name!r}"
         self._max_attempts = check_int("max_attempts", max_attempts, 1)
         self._retry_delay = check_seconds("retry_delay", retry_delay)
         self._ready = self._range_of(b"ready/")
@@ -88,60 +121,62 @@ class Queue(Generic[V]):
         items = self._range_of(b"items/")
         return (await self._connection.caller.read(Coordination.range, items)).total
 
-    @asynccontextmanager
-    async def take(self, *, ttl: float = 30.0, wait: float | None = None) -> AsyncIterator[Job[V]]:
+    def take(
+        self, *, ttl: float = 30.0, wait: float | None = None, time_limit: float | None = None
+    ) -> AbstractAsyncContextManager[Job[V]]:
         """Wait for an item, and provide it to a `with` block, whose end acknowledges it.
 
-        An exception or a cancellation in the block returns the item, and counts as an attempt.
+        The lease of the job is renewed, so the block can take any time. An exception in the block
+        returns the item, and counts as an attempt. A cancellation, KeyboardInterrupt or SystemExit
+        returns it at once, and uses no attempt for the first ten times.
 
         Args:
-            ttl: seconds until the item returns without an acknowledgement. It is not renewed, so
-                that a hanging worker does not keep its item.
+            ttl: seconds until the item returns after the last renewal, if its worker has died.
             wait: maximum seconds to wait for an item; 0 for one try, None for no limit.
+            time_limit: seconds after which the renewals end and `job.lost` is set, so that a
+                hanging worker loses its item at most `ttl` later. The block is not interrupted.
 
         Raises:
             WaitTimeout: there was no item within `wait`.
-            LeaseLost: the acknowledgement was refused, because `ttl` had passed.
-            RaftifyError: see `Cluster`. Also at the end of the block; the item may then return.
+            LeaseLost: the acknowledgement was refused, because the lease had ended.
+            RaftifyError: see `Cluster`. Also at the end of the block; the acknowledgement is then
+                repeated in the background, and the item may return.
         """
-        connection, caller = self._connection, self._connection.caller
-        arguments = self._name, check_seconds("ttl", ttl, MIN_TTL), self._max_attempts
+        ttl = check_seconds("ttl", ttl, MIN_TTL)
         wait = None if wait is None else check_seconds("wait", wait)
+        if time_limit is not None:
+            check_seconds("time_limit", time_limit, MIN_TTL)
+        return _Taking(self._what, partial(self._take, ttl, wait, time_limit))
+
+    async def _take(self, ttl: float, wait: float | None, time_limit: float | None) -> Job[V]:
+        connection, arguments = self._connection, (self._name, ttl, self._max_attempts)
         limit = WaitLimit(wait, f"the queue {self._name!r} had no item")
-
-        async def finish(
-            job: Delivery, how: Literal["done", "failed", "unused"] = "unused"
-        ) -> bool:
-            delay = self._retry_delay if how == "failed" else 0
-            return not job.timer or await call(
-                caller, Coordination.finish, job.timer, job.revision, how, delay
-            )
-
         backoff, max_delay = self._idle or (Backoff(connection.random), 0.0)
         # A single try always writes, because a read misses an item that has just become due.
-        reads_first = self._idle and wait != 0
-        if reads_first and not (found := await caller.read(Coordination.range, self._ready)).total:
-            await self._wait_for_item(found.revision, limit, max_delay)
-            max_delay = backoff.next_delay()
+        if self._idle and wait != 0:
+            found = await connection.caller.read(Coordination.range, self._ready)
+            if not found.total:
+                await self._wait_for_item(found.revision, limit, max_delay)
+                max_delay = backoff.next_delay()
         while True:
-            request = call(connection.caller, Coordination.take, *arguments)
-            job = await connection.acquire(request, finish)
-            self._idle = None if job.timer else (backoff, max_delay)
-            if job.timer:
+            validity = LeaseValidity(ttl)
+            taken = await connection.acquire(self._what, Coordination.take, *arguments)
+            self._idle = None if taken.own else (backoff, max_delay)
+            if taken.own:
                 break
-            await self._wait_for_item(job.revision, limit, max_delay)
+            await self._wait_for_item(taken.revision, limit, max_delay)
             max_delay = backoff.next_delay()
-        outcome: Literal["done", "failed"] = "failed"
+        job = Job[V](connection, self._what, taken.own, validity)
+        job._attempt, job._retry_delay = taken.attempt, self._retry_delay
         try:
-            yield Job(self._codec.decode(job.value, self._prefix), job.attempt, job.revision)
-            outcome = "done"
-        finally:
-            await asyncio.wait([finishing := connection.spawn(finish(job, outcome))])
-        if not finishing.result():
-            raise LeaseLost(
-                f"the job of the queue {self._name!r} was not acknowledged within {ttl} s, so its "
-                "attempt counts as failed: use a larger `ttl`"
-            )
+            job._item = self._codec.decode(taken.value, self._prefix)
+        except Exception:
+            job._release("failed")
+            await job._released()
+            raise
+        if time_limit is not None:
+            job._tasks.append(connection.spawn(job._abandon_after(time_limit)))
+        return job
 
     async def _wait_for_item(self, revision: int, limit: WaitLimit, max_delay: float) -> None:
         """Wait without a write. After a random delay, most workers see that the item is taken."""

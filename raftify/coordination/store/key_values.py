@@ -78,6 +78,8 @@ _FEW_KEYS: Final = 100
 _ID_BYTES: Final = 16
 #: A key counts at most twice, and with less than 1 KiB more.
 _MAX_PUT_BYTES: Final = 2 * MAX_REQUEST_BYTES + 1024
+#: One `expire` handles about this number of leases and keys, because other commands wait for it.
+EXPIRY_STEPS: Final = 200
 MAX_TTL: Final = 9e9
 #: A recovered cluster skips these revisions, because the lost members may have used them.
 _RECOVERY_STEP: Final = 10**9
@@ -476,9 +478,9 @@ class KeyValueStore:
         self._check_space(LEASE_BYTES)
         return self._grant(ttl, lease_id)
 
-    def _grant(self, ttl: float, lease_id: int) -> LeaseInfo:
+    def _grant(self, ttl: float, lease_id: int, request: bytes = b"") -> LeaseInfo:
         lease_id = lease_id or self._unused_lease_id()
-        lease = self.add_lease(lease_id, ttl, self.clock.elapsed + ttl)
+        lease = self.add_lease(lease_id, ttl, self.clock.elapsed + ttl, request)
         heapq.heappush(self.deadlines, (lease.deadline, lease_id))
         return LeaseInfo(self.revision, lease_id, ttl, ttl)
 
@@ -488,8 +490,8 @@ class KeyValueStore:
         ids = (int.from_bytes(blake2b(seed, digest_size=8).digest()) >> 2 for seed in seeds)
         return next(lease_id for lease_id in ids if lease_id and lease_id not in self.leases)
 
-    def add_lease(self, lease_id: int, ttl: float, deadline: float) -> StoredLease:
-        self.leases.add(lease := StoredLease(lease_id, ttl, deadline))
+    def add_lease(self, lease_id: int, ttl: float, deadline: float, request: bytes) -> StoredLease:
+        self.leases.add(lease := StoredLease(lease_id, ttl, deadline, request))
         self.data_bytes += LEASE_BYTES
         self.checksum += _lease_checksum(lease)
         return lease
@@ -526,16 +528,23 @@ class KeyValueStore:
             self._record(StoredKey(old.key, mod_revision=revision), old)
         self.sorted_keys[:start] = remaining
 
-    def expire(self) -> None:
-        """Revoke the leases whose time has passed. The leader calls it while leases exist."""
-        now = self.clock.elapsed
+    def expire(self) -> bool:
+        """Revoke some leases whose time has passed. Return True if more can be due.
+
+        The leader calls it while leases exist. All keys of one lease end in one revision.
+        """
+        now, steps = self.clock.elapsed, 0
         self._next_revision()  # a new leader calls this first, also after a recovery
         while self.deadlines and self.deadlines[0][0] <= now:
+            if (steps := steps + 1) > EXPIRY_STEPS:
+                return True
             _, lease_id = heapq.heappop(self.deadlines)
             if (lease := self.leases.get(lease_id)) and lease.deadline > now:
                 heapq.heappush(self.deadlines, (lease.deadline, lease_id))
             elif lease:
+                steps += len(lease.keys)
                 self.revoke(lease_id)
+        return False
 
     def seconds_until_expiry(self) -> float | None:
         """Return when `expire` can next have an effect, or None if no time must be measured."""
@@ -582,7 +591,7 @@ def _checksum(record: tuple[object, ...]) -> int:
 
 
 def _lease_checksum(lease: StoredLease) -> int:
-    return _checksum((lease.id, lease.ttl, lease.deadline))
+    return _checksum((lease.id, lease.ttl, lease.deadline, lease.request))
 
 
 def _validate_read(request: Txn) -> None:

@@ -9,11 +9,15 @@ from sys import getsizeof
 
 @dataclass(slots=True)
 class StoredLease:
-    """`deadline` is a value of `EntryClock.elapsed`."""
+    """`deadline` is a value of `EntryClock.elapsed`.
+
+    `request` is a random name, by which a client finds the lease if the response was lost.
+    """
 
     id: int
     ttl: float
     deadline: float
+    request: bytes = b""
     keys: dict[bytes, None] = field(default_factory=dict)
 
     def detach(self, key: bytes) -> None:
@@ -32,6 +36,7 @@ class LeaseTable:
     """
 
     _leases: dict[str, StoredLease] = field(default_factory=dict)
+    by_request: dict[bytes, StoredLease] = field(default_factory=dict)
 
     def __len__(self) -> int:
         return len(self._leases)
@@ -53,6 +58,10 @@ class LeaseTable:
 
     def add(self, lease: StoredLease) -> None:
         self._leases[hex(lease.id)] = lease
+        if lease.request:
+            self.by_request[lease.request] = lease
 
     def pop(self, lease_id: int) -> StoredLease:
-        return self._leases.pop(hex(lease_id))
+        lease = self._leases.pop(hex(lease_id))
+        self.by_request.pop(lease.request, None)
+        return lease

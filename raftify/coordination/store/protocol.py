@@ -150,7 +150,7 @@ def _by_key(names: str) -> dict[bytes, StoreMethod]:
 
 COMMANDS: Final = _by_key(
     "put delete txn compact grant renew revoke expire set_gateway "
-    "request_lock renew_locks release_lock write_item enqueue take finish"
+    "request_lock write_item enqueue take renew_leases release withdraw"
 )
 #: The etcd API runs in the process of a member, so its reads need no encoding.
 QUERIES: Final = _by_key("range current_revision lock_position contenders page usage")

@@ -51,6 +51,7 @@ class _Lease(_Record):
     id: int
     ttl: float
     deadline: float
+    request: bytes
 
 
 class _Undo(_Record):
@@ -71,7 +72,7 @@ def write_snapshot(state: Coordination, file: BinaryWriter) -> Callable[[], None
         state.limits,
         state.digest(),
     )
-    leases = [(lease.id, lease.ttl, lease.deadline) for lease in state.leases.values()]
+    leases = [(each.id, each.ttl, each.deadline, each.request) for each in state.leases.values()]
     gateways, deadlines = [*state.gateways.items()], state.deadlines.copy()
     keys, values, history = state.sorted_keys.copy(), state.values.copy(), state.history.copy()
 
@@ -156,7 +157,7 @@ def _read_state(file: BinaryIO) -> Coordination:
     state.history_start, state.compacted = header.history_start, header.compacted
     state.limits, state.gateways = header.limits, dict(read(tuple[int, str]))
     for lease in read(_Lease):
-        state.add_lease(lease.id, lease.ttl, lease.deadline)
+        state.add_lease(lease.id, lease.ttl, lease.deadline, lease.request)
     state.deadlines = [*read(tuple[float, int])]
     for kv in read(StoredKey):
         is_sorted = not state.sorted_keys or state.sorted_keys[-1] < kv.key

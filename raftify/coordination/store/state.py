@@ -7,9 +7,10 @@ accept any content.
     maps/NAME/KEY                       a value of a map
     queues/NAME/items/ID                an item; ID is its revision, "/", and its key if it has one
     queues/NAME/keys/KEY                exists while an item has this key
-    queues/NAME/ready/ID                the item can be taken; the value counts its attempts
+    queues/NAME/ready/ID                the item can be taken; the value has its `_Attempts`
+    queues/NAME/taken/ID                the same while a worker has the item; it has a lease
     queues/NAME/dead/ID                 an item after its last attempt
-    queue-timers/MICROSECONDS/TARGET    a delayed or taken item; TARGET is its next key
+    queue-timers/MICROSECONDS/TARGET    the same for a delayed item; TARGET is its key in ready/
 """
 
 from __future__ import annotations
@@ -20,7 +21,7 @@ from bisect import bisect_left, insort
 from dataclasses import dataclass, field
 from typing import Final, Literal, NamedTuple
 
-from raftify.coordination.store.key_values import MAX_TTL, KeyValueStore
+from raftify.coordination.store.key_values import EXPIRY_STEPS, MAX_TTL, KeyValueStore
 from raftify.coordination.store.operations import (
     DeleteRange,
     InvalidRequest,
@@ -38,10 +39,21 @@ RESERVED_NAMES: Final = ("maps", "queues", "queue-timers")
 #: The ids of the primitives' leases. They grow, so neighbours in a lock have neighbouring keys.
 _LEASE_IDS: Final = range(0x7261 << 48, 0x7262 << 48)
 _TIMERS: Final = b"queue-timers/0"
-_TIMER: Final = re.compile(_TIMERS + rb"(\d{19})/(queues/[^/]*/)(ready|dead)/(.*)", re.DOTALL)
+_TIMER: Final = re.compile(_TIMERS + rb"(\d{19})/(queues/[^/]*/ready/.*)", re.DOTALL)
+_TAKEN: Final = re.compile(rb"(queues/[^/]*/)taken/(.*)", re.DOTALL)
+_ATTEMPTS: Final = re.compile(rb"(\d{1,18}) (\d{1,18}) ([01])")
+#: Further stops of an item's workers count as attempts. A timeout around the block of a hanging
+#: job is also a stop, and would repeat this job forever.
+_FREE_STOPS: Final = 10
+#: Taken items can exceed the quota by this size, because workers must be able to empty a queue.
+_TAKEN_RESERVE: Final = 8 << 20
+REQUEST_BYTES: Final = 12
 _MICROSECOND: Final = 1e-6
 _PAGE_KEYS: Final = 1000
 _PAGE_BYTES: Final = 1 << 20
+
+#: How the block of a job has ended. With "unused", it has not begun.
+BlockEnd = Literal["done", "failed", "stopped", "unused"]
 
 
 class LockPosition(NamedTuple):
@@ -61,12 +73,28 @@ class KeyPage(NamedTuple):
 
 
 class Delivery(NamedTuple):
-    """An item that was taken at `revision`. `timer` is empty if the queue had none."""
+    """An item that was taken at `revision`. `own` is its key in taken/, unless there was none."""
 
     revision: int
-    timer: bytes = b""
+    own: StoredKey | None = None
     value: bytes = b""
     attempt: int = 0
+
+
+class _Attempts(NamedTuple):
+    """The earlier deliveries of an item. `is_last`: the item is dead if the running one fails."""
+
+    failed: int = 0
+    stopped: int = 0
+    is_last: bool = False
+
+    @classmethod
+    def of(cls, kv: StoredKey) -> _Attempts:
+        match = _ATTEMPTS.fullmatch(kv.value)
+        return cls(int(match[1]), int(match[2]), match[3] == b"1") if match else cls()
+
+    def encode(self) -> bytes:
+        return b"%d %d %d" % self
 
 
 def prefix_of(kind: Literal["maps", "queues"], name: str) -> bytes:
@@ -90,9 +118,11 @@ class Coordination(KeyValueStore):
 
     Attributes:
         locks: the sorted tokens and keys of the contenders, by the result of `lock_of`.
+        taken_bytes: the part of `data_bytes` for the keys and leases of taken items.
     """
 
     locks: dict[bytes, list[tuple[int, bytes]]] = field(default_factory=dict)
+    taken_bytes: int = 0
 
     def _index(self, new: StoredKey, old: StoredKey | None) -> None:
         super()._index(new, old)
@@ -103,23 +133,62 @@ class Coordination(KeyValueStore):
                 del self.locks[lock]
         if new.lease and (lock := lock_of(new)):
             insort(self.locks.setdefault(lock, []), (new.create_revision, new.key))
+        if new.lease or (old and old.lease):
+            self.taken_bytes += _taken_size(new) - _taken_size(old)
 
-    def _grant_own(self, ttl: float) -> int:
+    def _grant_own(self, ttl: float, request: bytes = b"") -> int:
         lease_id = _LEASE_IDS[self._next_revision()]
-        return self._grant(ttl, 0 if lease_id in self.leases else lease_id).id
+        return self._grant(ttl, 0 if lease_id in self.leases else lease_id, request).id
 
     def _first(self, prefix: bytes) -> StoredKey | None:
         span = self._span(prefix, prefix_end(prefix))
         return self.values[self.sorted_keys[span.start]] if span.start < span.stop else None
 
+    # -- the leases of locks and jobs -------------------------------------------------------
+
+    def _check_request(self, ttl: float, request: bytes) -> None:
+        _check_seconds(ttl, _MICROSECOND)
+        if len(request) > REQUEST_BYTES or request in self.leases.by_request:
+            raise InvalidRequest("the name of the request is too long, or is in use")
+
+    def renew_leases(self, lease_ids: list[int]) -> list[int]:
+        """Renew the leases that still exist, and return their ids."""
+        return [self.renew(lease_id).id for lease_id in lease_ids if lease_id in self.leases]
+
+    def release(self, lease_id: int, outcome: BlockEnd, delay: float) -> bool:
+        """Remove a contender, or end a job. Return False if its key was already deleted.
+
+        A failed job is repeated after `delay` seconds.
+        """
+        _check_seconds(delay)
+        if (lease := self.leases.get(lease_id)) is None:
+            return False
+        had_key = bool(lease.keys)
+        jobs = sorted(self.values[key] for key in lease.keys if _TAKEN.match(key))
+        super().revoke(lease_id)
+        for job in jobs:
+            self._end_job(job, outcome, delay)
+        return had_key
+
+    def withdraw(self, request: bytes) -> bool:
+        """Undo the `request_lock` or `take` with this name. Return False if it has no lease."""
+        lease = self.leases.by_request.get(request)
+        return lease is not None and self.release(lease.id, "unused", 0)
+
+    def revoke(self, lease_id: int) -> int:
+        self.release(self._lease(lease_id).id, "failed", 0)
+        return self.revision
+
     # -- locks and elections ----------------------------------------------------------------
 
-    def request_lock(self, name: str, ttl: float, count: int, value: bytes) -> LockPosition:
+    def request_lock(
+        self, name: str, ttl: float, count: int, value: bytes, request: bytes = b""
+    ) -> LockPosition:
         """Add a contender with a new lease."""
         validate_put(Put(key := lock_key(name, _LEASE_IDS.start), value))
-        _check_seconds(ttl, _MICROSECOND)
+        self._check_request(ttl, request)
         self._check_space(LEASE_BYTES + stored_size(StoredKey(key, value, lease=_LEASE_IDS.start)))
-        lease_id = self._grant_own(ttl)
+        lease_id = self._grant_own(ttl, request)
         key = lock_key(name, lease_id)
         self.delete(DeleteRange(key))  # an existing key would have an old token
         self._put(Put(key, value, lease_id), self._next_revision())
@@ -147,18 +216,6 @@ class Coordination(KeyValueStore):
         """Return the holders and the waiters in their order."""
         kvs = (self.values[key] for _, key in self._order_of(name)[:limit])
         return KeyPage(self.revision, [*ResultSize(RESULT_BYTES).collect(kvs)])
-
-    def renew_locks(self, lease_ids: list[int]) -> list[int]:
-        """Renew the leases that still exist, and return their ids."""
-        return [self.renew(lease_id).id for lease_id in lease_ids if lease_id in self.leases]
-
-    def release_lock(self, lease_id: int) -> bool:
-        """Remove a contender. Return False if it was already deleted."""
-        if lease_id not in self.leases:
-            return False
-        had_key = bool(self.leases[lease_id].keys)
-        self.revoke(lease_id)
-        return had_key
 
     # -- maps -------------------------------------------------------------------------------
 
@@ -220,7 +277,7 @@ class Coordination(KeyValueStore):
         def puts(revision: int) -> list[Put]:
             item_id = b"%019d/%s" % (revision, key.encode())
             ready = _delayed(queue + b"ready/" + item_id, delay, self.clock.elapsed)
-            item = [Put(queue + b"items/" + item_id, value), Put(ready, b"0")]
+            item = [Put(queue + b"items/" + item_id, value), Put(ready, _Attempts().encode())]
             return [Put(marker), *item] if key else item
 
         self._check_space(sum(stored_size(StoredKey(put.key, put.value)) for put in puts(0)))
@@ -228,61 +285,53 @@ class Coordination(KeyValueStore):
             self._put(put, revision)
         return True
 
-    def take(self, name: str, ttl: float, max_attempts: int) -> Delivery:
-        """Hide the oldest ready item for `ttl` seconds, and return it.
-
-        This and the end of a delivery ignore the quota, because workers must be able to empty a
-        queue. They only rename keys, and a timer's key is about 50 bytes longer.
-        """
-        _check_seconds(ttl, _MICROSECOND)
-        self._run_timers()
+    def take(self, name: str, ttl: float, max_attempts: int, request: bytes = b"") -> Delivery:
+        """Give the oldest ready item a new lease, and return it."""
+        self._check_request(ttl, request)
         queue = prefix_of("queues", name)
+        if self.taken_bytes > _TAKEN_RESERVE and (ready := self._first(queue + b"ready/")):
+            self._check_space(LEASE_BYTES + stored_size(ready._replace(lease=1)))
+        self.expire()
         while ready := self._first(queue + b"ready/"):
             item_id, revision = ready.key.removeprefix(queue + b"ready/"), self._next_revision()
             self._delete(DeleteRange(ready.key), revision)
             if item := self.values.get(queue + b"items/" + item_id):
-                attempt = _attempts(ready) + 1
-                target = ready.key if attempt < max_attempts else queue + b"dead/" + item_id
-                timer = _delayed(target, ttl, self.clock.elapsed)
-                self._put(Put(timer, b"%d" % attempt), revision)
-                return Delivery(revision, timer, item.value, attempt)
+                failed, stopped, _ = _Attempts.of(ready)
+                key = queue + b"taken/" + item_id
+                value = _Attempts(failed, stopped, failed + 1 >= max_attempts).encode()
+                self._put(Put(key, value, self._grant_own(ttl, request)), revision)
+                return Delivery(revision, self.values[key], item.value, failed + 1)
         return Delivery(self.revision)
 
-    def finish(
-        self, timer: bytes, token: int, outcome: Literal["done", "failed", "unused"], delay: float
-    ) -> bool:
-        """End a delivery. Return False if it has already ended. A retry waits `delay` seconds."""
-        _check_seconds(delay)
-        kv = self.values.get(timer)
-        if kv is None or kv.mod_revision != token or not timer.startswith(_TIMERS):
-            return False
-        self._end_timer(kv, outcome, delay)
-        return True
-
-    def _end_timer(self, timer: StoredKey, outcome: str, delay: float = 0) -> None:
-        self.delete(DeleteRange(timer.key))
-        if not (match := _TIMER.fullmatch(timer.key)):
-            return
-        (_, queue, target, item_id), revision = match.groups(), self._next_revision()
+    def _end_job(self, taken: StoredKey, outcome: BlockEnd, delay: float) -> None:
+        queue, item_id = _TAKEN.findall(taken.key)[0]
         if not (item := self.values.get(queue + b"items/" + item_id)):
             return
-        if outcome == "unused" or (outcome == "failed" and target == b"ready"):
-            attempts = b"%d" % (_attempts(timer) - (outcome == "unused"))
-            ready = _delayed(queue + b"ready/" + item_id, delay, self.clock.elapsed)
-            self._put(Put(ready, attempts), revision)
+        (failed, stopped, is_last), revision = _Attempts.of(taken), self._next_revision()
+        if outcome == "stopped" and stopped >= _FREE_STOPS:
+            outcome = "failed"
+        if outcome == "done" or (outcome == "failed" and is_last):
+            self._delete(DeleteRange(item.key), revision)
+            self._delete(DeleteRange(queue + b"keys/" + item_id.partition(b"/")[2]), revision)
+            if outcome == "failed":
+                self._put(Put(queue + b"dead/" + item_id, item.value), revision)
             return
-        self._delete(DeleteRange(item.key), revision)
-        self._delete(DeleteRange(queue + b"keys/" + item_id.partition(b"/")[2]), revision)
-        if outcome == "failed":
-            self._put(Put(queue + b"dead/" + item_id, item.value), revision)
+        attempts = _Attempts(failed + (outcome == "failed"), stopped + (outcome == "stopped"))
+        delay = delay if outcome == "failed" else 0
+        ready = _delayed(queue + b"ready/" + item_id, delay, self.clock.elapsed)
+        self._put(Put(ready, attempts.encode()), revision)
 
-    def _run_timers(self) -> None:
-        while (timer := self._first(_TIMERS)) and _seconds_until(timer, self.clock.elapsed) <= 0:
-            self._end_timer(timer, "failed")
-
-    def expire(self) -> None:
-        super().expire()
-        self._run_timers()
+    def expire(self) -> bool:
+        """Also make some delayed items ready."""
+        has_more = super().expire()
+        for _ in range(EXPIRY_STEPS):
+            timer = self._first(_TIMERS)
+            if timer is None or _seconds_until(timer, self.clock.elapsed) > 0:
+                return has_more
+            self._delete(DeleteRange(timer.key), revision := self._next_revision())
+            if match := _TIMER.fullmatch(timer.key):
+                self._put(Put(match[2], timer.value), revision)
+        return True
 
     def seconds_until_expiry(self) -> float | None:
         seconds, timer = super().seconds_until_expiry(), self._first(_TIMERS)
@@ -309,5 +358,5 @@ def _seconds_until(timer: StoredKey, now: float) -> float:
     return int(match[1]) * _MICROSECOND - now if match else 0
 
 
-def _attempts(kv: StoredKey) -> int:
-    return int(kv.value[:18]) if kv.value.isdigit() else 0
+def _taken_size(kv: StoredKey | None) -> int:
+    return LEASE_BYTES + stored_size(kv) if kv and kv.lease and _TAKEN.match(kv.key) else 0

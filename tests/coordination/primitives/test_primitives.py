@@ -5,9 +5,11 @@ from __future__ import annotations
 import asyncio
 import inspect
 import math
+import os
+import socket
 from collections import Counter
 from collections.abc import Awaitable, Callable
-from contextlib import nullcontext, suppress
+from contextlib import AsyncExitStack, nullcontext, suppress
 from random import Random
 from types import SimpleNamespace
 from typing import Any
@@ -33,7 +35,7 @@ from raftify.coordination.store.callers import StoreCaller
 from raftify.coordination.store.operations import ALL, DeleteRange, Put, Txn, TxnOp
 from raftify.coordination.store.state import Coordination
 from raftify.coordination.store.watches import LocalWatch
-from raftify.errors import ConfigError, NodeStopped, Overloaded
+from raftify.errors import ConfigError, NodeStopped, NoLeader, OutcomeUnknown, Overloaded
 from tests.support.coordination import ServiceMembers, simulated_service
 from tests.support.pages import DOCS, snippets
 
@@ -86,7 +88,7 @@ async def test_each_uncontended_step_is_one_request(cluster: Cluster, probe: Pro
     await use(cluster.lock("a"))
     await cluster.queue("a", int).put(1, key="k")
     await use(cluster.queue("a", int).take())
-    assert probe.requests == Counter(["request_lock", "release_lock", "enqueue", "take", "finish"])
+    assert probe.requests == Counter(["request_lock", "release", "enqueue", "take", "release"])
     assert not probe.state.values
 
 
@@ -164,6 +166,130 @@ async def test_a_loss_is_reported(
                 await asyncio.wait_for(lease.lost.wait(), 0.3)
 
 
+async def two_blocks(kind: str, cluster: Cluster) -> Any:
+    """Return an object that two blocks can hold at a time."""
+    queue = cluster.queue("q", int)
+    for item in range(2):
+        await queue.put(item)
+    return queue.take(ttl=2) if kind == "job" else cluster.lock("a", count=2, ttl=2)
+
+
+@pytest.mark.parametrize("kind", ["lock", "job"])
+@connected
+async def test_a_block_ends_only_its_lease_in_any_task(
+    cluster: Cluster, probe: Probe, kind: str
+) -> None:
+    shared, stack = await two_blocks(kind, cluster), AsyncExitStack()
+
+    async def dependency() -> Any:
+        async with shared as lease:
+            yield lease
+
+    generator = dependency()
+    first = await asyncio.ensure_future(anext(generator))
+    second = await stack.enter_async_context(shared)
+    await anext(generator, None)  # in the task that has begun the second block
+    await asyncio.sleep(5)
+    assert (first.lost.is_set(), second.lost.is_set()) == (True, False)
+    assert [*probe.state.leases] == [second._own.lease]
+    await asyncio.create_task(stack.aclose())
+
+
+@pytest.mark.parametrize("kind", ["lock", "job"])
+@connected
+async def test_direct_calls_refuse_a_second_block(
+    cluster: Cluster, probe: Probe, kind: str
+) -> None:
+    shared = await two_blocks(kind, cluster)
+    await asyncio.create_task(shared.__aenter__())
+    before = probe.requests.copy()
+    for second in (shared.__aenter__, lambda: use(shared)):
+        with pytest.raises(ConfigError, match="which block ends"):
+            await second()
+    assert probe.requests == before
+    await shared.__aexit__(None, None, None)
+    async with shared:
+        with pytest.raises(ConfigError, match="which block ends"):
+            await asyncio.create_task(shared.__aenter__())
+
+
+@pytest.mark.parametrize("kind", ["lock", "job"])
+@connected
+async def test_a_lease_without_an_owner_expires(cluster: Cluster, probe: Probe, kind: str) -> None:
+    shared, stack = await two_blocks(kind, cluster), AsyncExitStack()
+    lease = await stack.enter_async_context(shared)
+    del stack
+    await asyncio.wait_for(lease.lost.wait(), 1)
+    assert probe.state.leases  # the code of the block may still run
+    await asyncio.sleep(2)
+    assert not probe.state.leases
+    assert not probe.requests["release"] + probe.requests["renew_leases"]
+    await use(shared)
+
+
+@pytest.mark.parametrize("kind", ["lock", "job"])
+@pytest.mark.parametrize("lost", ["release", "response"])
+@connected
+async def test_a_lease_does_not_outlast_an_outage(
+    cluster: Cluster, probe: Probe, kind: str, lost: str, caplog: pytest.LogCaptureFixture
+) -> None:
+    queue, network = cluster.queue("q", int), probe.world.network
+    await queue.put(1)
+    block = queue.take(ttl=600) if kind == "job" else cluster.lock("a", ttl=600)
+    grant = Coordination._grant_own
+
+    def grant_and_fail(*args: Any) -> int:
+        asyncio.get_running_loop().call_later(0.5 * (lost == "release"), network.isolate, "client1")
+        return grant(*args)
+
+    with patch.object(Coordination, "_grant_own", grant_and_fail):
+        results = await asyncio.gather(use(block, 1), return_exceptions=True)
+    expected = OutcomeUnknown if lost == "response" else {"lock": Lease, "job": NoLeader}[kind]
+    assert isinstance(results[0], expected)
+    await asyncio.sleep(60)
+    assert probe.state.leases
+    assert caplog.text.count("cannot release") == 1
+    probe.world.heal()
+    await asyncio.sleep(10)
+    assert not probe.state.leases
+    if (kind, lost) == ("job", "response"):
+        assert (await use(queue.take(wait=0))).attempt == 1
+    assert await queue.size() == (kind == "lock")
+
+
+@connected
+async def test_a_long_job_runs_once_within_its_time_limit(cluster: Cluster, probe: Probe) -> None:
+    queue = cluster.queue("q", int)
+    await queue.put(1)
+    working = asyncio.create_task(use(queue.take(ttl=1), 20))
+    await asyncio.sleep(1)
+    with pytest.raises(WaitTimeout):
+        await use(queue.take(wait=25))
+    assert ((await working).attempt, await queue.size()) == (1, 0)
+    await queue.put(2)
+    with pytest.raises(LeaseLost, match="time_limit"):  # noqa: PT012 - the end of the block
+        async with queue.take(ttl=1, time_limit=5) as job:
+            start = probe.world.now
+            await job.lost.wait()
+            assert probe.world.now - start == pytest.approx(5)
+            assert (await use(queue.take(wait=1.5))).attempt == 2
+
+
+@connected
+async def test_the_first_stops_of_workers_use_no_attempt(cluster: Cluster, probe: Probe) -> None:
+    queue = cluster.queue("q", int, max_attempts=1, retry_delay=100)
+    await queue.put(1)
+    for stop in [KeyboardInterrupt, SystemExit] * 4:
+        with suppress(stop):
+            async with queue.take(wait=0):
+                raise stop
+    for _ in range(3):
+        assert await queue.dead_letters.items() == []
+        with pytest.raises(TimeoutError):
+            await asyncio.wait_for(use(queue.take(wait=0), 100), 1)
+    assert len(await queue.dead_letters.items()) == 1
+
+
 @connected
 async def test_reads_replace_refused_watches(cluster: Cluster, probe: Probe) -> None:
     queue, leaders = cluster.queue("q", int), cluster.election("a").watch()
@@ -174,7 +300,7 @@ async def test_reads_replace_refused_watches(cluster: Cluster, probe: Probe) -> 
         assert await anext(leaders) is None
         with pytest.raises(LeaseLost):  # noqa: PT012 - the end of the block raises it
             async with cluster.lock("a") as lease:
-                assert await anext(leaders) == ""
+                assert await anext(leaders) == f"{socket.gethostname()}:{os.getpid()}"
                 await probe.call(Coordination.delete, DeleteRange(ALL, ALL))
                 await asyncio.wait_for(lease.lost.wait(), 1)
     await leaders.aclose()
@@ -198,7 +324,7 @@ async def test_a_contender_does_not_read_the_others(cluster: Cluster, probe: Pro
 async def test_one_write_renews_all_waiters(cluster: Cluster, probe: Probe) -> None:
     await asyncio.gather(*(use(cluster.lock("a", ttl=2), 0.3) for _ in range(10)))
     assert probe.requests["request_lock"] == 10
-    assert 3 <= probe.requests["renew_locks"] <= 5
+    assert 3 <= probe.requests["renew_leases"] <= 5
     assert not cluster._connection.renewals
 
 
@@ -386,10 +512,10 @@ async def test_delay_key_retries_and_dead_letters(cluster: Cluster, probe: Probe
             async with queue.take(wait=1):
                 raise KeyError
     with pytest.raises(LeaseLost):
-        await use(queue.take(ttl=1), 2)
+        await use(queue.take(ttl=1, time_limit=0.5), 2)
     assert [item.value for item in await queue.dead_letters.items()] == ["late"]
     await queue.put("again", key="k")
-    slow = asyncio.create_task(use(queue.take(ttl=1), 3))
+    slow = asyncio.create_task(use(queue.take(ttl=1, time_limit=0.5), 3))
     await asyncio.sleep(0.5)
     async with queue.take() as job:
         assert (job.item, job.attempt) == ("again", 2)

@@ -36,7 +36,7 @@ WRITES: dict[str, Callable[[Coordination, int], object]] = {
     "tiny keys": lambda state, n: state.put(Put(b"%d" % n, b"%d" % n)),
     "large values": lambda state, n: state.put(Put(b"%d" % n, bytes(50_000))),
     "leases": lambda state, _: state.grant(10.0),
-    "locks": lambda state, n: state.request_lock(f"{n}", 10.0, 1, b""),
+    "locks": lambda state, n: state.request_lock(f"{n}", 10.0, 1, b"", b"%12d" % n),
     "long lock names": lambda state, n: state.request_lock(f"{n:9999}", 10.0, 1, b""),
     "items": lambda state, n: state.enqueue("queue", b"%d" % n, f"{n}", 1.0),
 }
@@ -75,19 +75,33 @@ def test_a_full_store_accepts_the_calls_that_empty_it() -> None:
     state.put(Put(b"b", bytes(300)))
     state.set_limit("data_bytes", 1)
     state.write_item(b"a", b"2", 10, None)
-    assert state.renew_locks([own.lease])
+    assert state.renew_leases([own.lease])
     delete, before = TxnOp(delete=DeleteRange(b"b")), state.digest()
     with pytest.raises(QuotaExceeded, match="raftify-cli quota --set"):
         state.txn(Txn(success=(delete, delete, TxnOp(put=Put(b"c", bytes(301))))))
     assert state.digest() == before
     state.txn(Txn(success=(delete, TxnOp(put=Put(b"c", bytes(300))))))
     for outcome in ("failed", "done"):
-        job = state.take("queue", 10, 5)
-        assert state.finish(job.timer, job.revision, outcome, 0)
-    assert state.release_lock(own.lease)
+        job = state.take("queue", 10, 5).own
+        assert job
+        assert state.release(job.lease, outcome, 0)
+    assert state.release(own.lease, "done", 0)
     assert state.write_item(b"a", None, 0, None)
     state.delete(DeleteRange(b"c"))
     assert state.data_bytes == 0
+
+
+def test_taken_items_exceed_the_quota_only_by_a_reserve() -> None:
+    state = Coordination()
+    for number in range(100):
+        state.enqueue("queue", b"1", f"{number:100000}", 0)
+    state.set_limit("data_bytes", quota := state.data_bytes)
+    with pytest.raises(QuotaExceeded):  # noqa: PT012
+        while state.take("queue", 10, 5).own:
+            pass
+    assert 4 * MIB < state.data_bytes - quota < 8 * MIB
+    state.release(next(iter(state.leases)), "done", 0)
+    assert state.take("queue", 10, 5).own
 
 
 @simulated_service()

@@ -3,20 +3,23 @@
 from __future__ import annotations
 
 import io
+import re
 import sys
 from collections import Counter
 from contextlib import suppress
 from copy import deepcopy
 from dataclasses import replace
 from functools import cache
+from itertools import pairwise
 from random import Random
-from typing import Any
+from typing import Any, get_args
 
 import pytest
 from msgspec import msgpack
 
 from raftify import errors
 from raftify.coordination.store import protocol, snapshot
+from raftify.coordination.store.key_values import EntryClock
 from raftify.coordination.store.machine import CoordinationMachine
 from raftify.coordination.store.operations import (
     ALL,
@@ -30,7 +33,7 @@ from raftify.coordination.store.operations import (
     TxnOp,
 )
 from raftify.coordination.store.quota import LEASE_BYTES, Limits, ResultSize, stored_size
-from raftify.coordination.store.state import Coordination, Delivery, lock_key
+from raftify.coordination.store.state import BlockEnd, Coordination, lock_key
 from raftify.coordination.store.steps import finish
 from raftify.testing import StateMachineSuite
 from tests.support.coordination import ServiceMembers, simulated_service
@@ -52,7 +55,7 @@ class Replicas:
         self.machines = [CoordinationMachine(), CoordinationMachine()]
         self.state = self.machines[0].state
         self.index, self.elapsed, self.recoveries = 0, 0.0, 0
-        self.jobs, self.refused = [Delivery(0)], set[str]()
+        self.jobs, self.refused = [0], set[str]()
         self.succeeded, self.requests = set[str](), list[bytes]()
 
     def run(self, name: str, *args: object) -> Any:
@@ -76,9 +79,15 @@ class Replicas:
         name, job, lease = pick(NAMES), pick(self.jobs[-3:]), pick([0, 7, *state.leases])
         seconds = pick([0, 0.5, 0.5, 3, 3, -1, float("nan"), float("inf")])
         number = pick([0, 0, 1, 2, state.revision, state.revision - 3, -(1 << 63), (1 << 64) - 1])
+        label = pick([b"", b"a", b"b", b"c", bytes(13)])
         keys = [b"", b"k", b"l", b"maps/m/k", lock_key(name, lease)]
         if self.is_hostile:  # a client of etcd can write the keys of the queues
-            keys += [*state.sorted_keys, b"queue-timers/0x", b"queues/a/ready/x"]
+            keys += [
+                *state.sorted_keys,
+                b"queue-timers/0x",
+                b"queues/a/ready/x",
+                b"queues/a/taken/x",
+            ]
         key, end = pick(keys), pick([b"", b"", b"n", ALL if self.is_hostile else b""])
         put = Put(key, pick([b"", b"1"]), lease, *(self.random.random() < 0.2 for _ in range(3)))
         read, delete = Range(key, end, pick([0, 1]), number), DeleteRange(key, end, prev_kv=True)
@@ -93,13 +102,13 @@ class Replicas:
             "revoke": (lease,),
             "expire": (),
             "set_gateway": (number, pick(["", "a:1", "a"])),
-            "request_lock": (name, seconds, number, b""),
-            "renew_locks": ([lease, number],),
-            "release_lock": (lease,),
+            "request_lock": (name, seconds, number, b"", label),
+            "renew_leases": ([lease, number],),
+            "withdraw": (label,),
             "write_item": (key, pick([None, b"1"]), pick([seconds, "keep"]), pick([None, number])),
             "enqueue": (name, b"1", pick(["", "k"]), seconds),
-            "take": (name, seconds, number),
-            "finish": (job.timer, job.revision, pick(["done", "failed", "unused"]), seconds),
+            "take": (name, seconds, number, label),
+            "release": (pick([job, job, lease]), pick(get_args(BlockEnd)), seconds),
             "range": (read,),
             "current_revision": (),
             "lock_position": (name, number, 1),
@@ -113,6 +122,7 @@ class Replicas:
         name, args = self.random.choice([*self.arguments().items()])
         before, digest = {*self.state.values}, self.state.digest()
         size, quota = self.state.data_bytes, self.state.limits.data_bytes
+        taken = [kv.lease for kv in self.state.values.values() if b"/taken/" in kv.key]
         try:
             result = self.run(name, *args)
         except (StoreError, errors.ConfigError, errors.QuotaExceeded) as error:
@@ -123,16 +133,16 @@ class Replicas:
                 getattr(unlimited, name)(*args)
                 assert unlimited.data_bytes > max(size, quota)
             return
-        assert self.state.data_bytes <= max(size, quota) or name in ("take", "finish", "expire")
+        assert self.state.data_bytes <= max(size, quota) or name == "take"
         assert METHODS[name].key in protocol.COMMANDS or self.state.digest() == digest
-        if name == "take" and result.timer:
-            self.jobs.append(result)
-        elif name == "finish" and not self.is_hostile:
+        if name == "take" and result.own:
+            self.jobs.append(result.own.lease)
+        elif name == "release" and not self.is_hostile:
             assert not self.run(name, *args)
             now = self.state.values.keys()
             items = [key for key in before if b"/items/" in key]
             gone = [key for key in items if not {key, key.replace(b"items", b"dead")} & now]
-            assert len(gone) == (result and args[2] == "done")
+            assert len(gone) == (result and args[1] == "done" and args[0] in taken)
         elif name == "expire":
             assert all(lease.deadline > self.elapsed for lease in self.state.leases.values())
 
@@ -169,9 +179,9 @@ def check_keys(state: Coordination) -> None:
 
 
 def check_queues(keys: list[bytes]) -> None:
-    """Each item is either ready or has one timer."""
+    """Each item is ready, is taken, or has one timer."""
     places = [k.split(b"/", 5)[5] for k in keys if k.startswith(b"queue-timers/")]
-    places += [k.split(b"/", 3)[3] for k in keys if k.startswith(b"queues/") and b"/ready/" in k]
+    places += [k.split(b"/", 3)[3] for k in keys if re.match(rb"queues/.*/(ready|taken)/", k)]
     assert Counter(places) == Counter(k.split(b"/", 3)[3] for k in keys if b"/items/" in k)
 
 
@@ -217,10 +227,27 @@ def test_the_quota_refuses_exactly_the_calls_that_exceed_it() -> None:
     assert replicas.refused == {"put", "txn", "grant", "request_lock", "write_item", "enqueue"}
 
 
+@pytest.mark.parametrize("kind", ["locks", "jobs", "delayed items"])
+def test_one_command_ends_a_bounded_number_of_leases_and_timers(kind: str) -> None:
+    state = Coordination()
+    for number in range(1000):
+        if kind == "locks":
+            state.request_lock(f"{number}", 1, 1, b"")
+        else:
+            state.enqueue("q", b"1", "", 0 if kind == "jobs" else 1)
+            state.take("q", 1, 5)
+    state.clock, events = EntryClock(elapsed=2), [len(state.history)]
+    while state.expire():
+        events.append(len(state.history))
+    assert 0 < max(b - a for a, b in pairwise([*events, len(state.history)])) <= 400
+    assert state.seconds_until_expiry() is None
+    assert sum(b"/ready/" in key for key in state.values) == (0 if kind == "locks" else 1000)
+
+
 def test_a_request_with_many_values_is_not_decoded() -> None:
     machine, count = CoordinationMachine(), 1_000_000
     operations = b"\x91\x92\x90\xdd" + count.to_bytes(4) + b"\x90" * count
-    for data in (b"coordination/1/txn " + operations, request("renew_locks", [1] * 10_000)):
+    for data in (b"coordination/1/txn " + operations, request("renew_leases", [1] * 10_000)):
         with pytest.raises(errors.RejectEntry, match="too many"):
             machine.apply(data)
     reads = (TxnOp(Range(b"k" * 300, b"l" * 20, 1 << 40, -1, "create_revision")),) * 128

@@ -20,7 +20,7 @@ _METHODS = [*protocol.COMMANDS.values(), *protocol.QUERIES.values()]
 SETTINGS = [*protocol.SETTINGS.values()]
 #: A client of etcd can write the keys of the primitives.
 _KEYS = [
-    *(b"queues/a/" + rest for rest in (b"ready/x", b"items/x", b"keys/a", b"dead/x")),
+    *(b"queues/a/" + rest for rest in (b"ready/x", b"taken/x", b"items/x", b"keys/a", b"dead/x")),
     *(b"queue-timers/0" + rest for rest in (b"x", b"0" * 19 + b"/queues/a/ready/x")),
 ]
 

@@ -3,14 +3,22 @@
 from __future__ import annotations
 
 import asyncio
+import itertools
+import sys
 import threading
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack
+from contextvars import Context
 from functools import partial
+from pathlib import Path
+from types import FrameType
 from typing import Any, assert_type
+from unittest.mock import patch
 
 import pytest
 
+import raftify
 from raftify import blocking
 from raftify.blocking import loop_thread
 from raftify.coordination.store.operations import ALL, DeleteRange
@@ -39,11 +47,81 @@ def test_threads_share_a_lock(cluster: blocking.Cluster) -> None:
     with ThreadPoolExecutor(4) as pool:
         list(pool.map(add, range(12)))
         assert values.get("n") == 12
-        semaphore = cluster.lock("s", count=2)
-        with semaphore as first:
-            second = pool.submit(semaphore.__enter__).result()
+
+
+def test_a_block_ends_only_its_lease_on_any_thread(cluster: blocking.Cluster) -> None:
+    semaphore, stacks = cluster.lock("s", count=2), [ExitStack(), ExitStack()]
+    with ThreadPoolExecutor(1) as pool:
+        first = pool.submit(stacks[0].enter_context, semaphore).result()
+        second = stacks[1].enter_context(semaphore)
+        stacks[0].close()
         assert (first.lost.is_set(), second.lost.is_set()) == (True, False)
-        semaphore.__exit__(None, None, None)
+        pool.submit(stacks[1].close).result()
+        # FastAPI runs the dependencies of each request in a new context.
+        for stack in stacks:
+            pool.submit(Context().run, stack.enter_context, semaphore).result()
+    for stack in stacks:
+        stack.close()
+    assert cluster.election("s").leader() is None
+
+
+class Signal(Exception):
+    pass
+
+
+def interrupt(block: Callable[[], object], place: int) -> Signal | None:
+    """Raise an exception before a call, a line or a return of the package in this thread."""
+    places, package = itertools.count(), str(Path(raftify.__file__).parent)
+
+    def trace(frame: FrameType, event: str, _: object) -> Any:
+        if not frame.f_code.co_filename.startswith(package):
+            return None
+        if event != "exception" and next(places) == place:
+            raise Signal
+        return trace
+
+    sys.settrace(trace)
+    try:
+        block()
+    except Signal as error:
+        return error
+    return None
+
+
+@pytest.mark.parametrize("kind", ["lock", "job", "election"])
+def test_no_lease_is_renewed_after_an_exception_at_any_line(
+    cluster: blocking.Cluster, kind: str
+) -> None:
+    # The objects and the tracebacks stay alive, so their end cannot be what ends a renewal.
+    kept: list[object] = []
+
+    def use(manager: Any) -> None:
+        with manager:
+            pass
+
+    for place in itertools.count():
+        name = f"{kind}{place}"
+        if kind == "job":
+            cluster.queue(name, int).put(1)
+            block = partial(use, cluster.queue(name, int).take(ttl=2))
+        elif kind == "lock":
+            block = partial(use, cluster.lock(name, ttl=2))
+        else:
+            block = partial(cluster.election(name, ttl=2).run, lambda _: None)
+        with ThreadPoolExecutor(1) as pool:  # an exception inside a handler can stay in the thread
+            kept += block, pool.submit(interrupt, block, place).result()
+        if kept[-1] is None:
+            break
+    assert place > 100
+    connection = vars(cluster)["__wrapped__"]._connection
+
+    async def until_no_lease() -> None:
+        async with asyncio.timeout(30):
+            while await connection.caller.read(lambda store: len(store.leases)):
+                await connection.caller.wait_for_change(after=connection.caller._machine.last_index)
+
+    loop_thread.run(until_no_lease)
+    assert not connection.renewals
 
 
 def test_functions_run_in_the_calling_thread(cluster: blocking.Cluster) -> None:
@@ -84,17 +162,23 @@ async def until_waiting(watch: Any) -> None:
         await asyncio.sleep(0)
 
 
-def test_the_exit_of_the_interpreter_does_not_acknowledge_a_job(
-    cluster: blocking.Cluster, monkeypatch: pytest.MonkeyPatch
+@pytest.mark.parametrize("kind", ["lock", "job"])
+def test_neither_the_exit_of_the_interpreter_nor_a_child_releases_a_lease(
+    cluster: blocking.Cluster, kind: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(loop_thread._PROCESS, "blocks", [])
-    queue = cluster.queue("q", int, max_attempts=2)
+    queue = cluster.queue(kind, int)
     queue.put(7)
-    with pytest.raises(KeyboardInterrupt), queue.take():
-        raise KeyboardInterrupt
-    assert queue.take(wait=0).__enter__().attempt == 2
+    manager: Any = queue.take() if kind == "job" else cluster.lock("q")
+    lease = manager.__enter__()
     loop_thread._PROCESS.end_blocks()
-    assert [item.value for item in queue.dead_letters.items()] == [7]
+    with patch("os.getpid", return_value=0):  # a real fork would copy the threads of the node
+        assert lease.lost.is_set()
+        manager.__exit__(None, None, None)
+    assert queue.size() == 1
+    assert not lease.lost.is_set()
+    manager.__exit__(None, None, None)
+    assert (lease.lost.is_set(), queue.size()) == (True, kind == "lock")
 
 
 def test_an_oversized_value_is_rejected_with_its_size(cluster: blocking.Cluster) -> None:
