@@ -143,6 +143,13 @@ groups:
         annotations:
           summary: No timer, periodic command or effect runs after a restore
           description: Unless this is a drill, run raftify-cli jobs resume.
+      - alert: RaftifyQueueDeadLetters
+        expr: max by (job, cluster_id, queue) (raftify_coordination_queue_items{state="dead"}) > 0
+        for: 2m
+        labels: {severity: warning}
+        annotations:
+          summary: A queue has dead letters
+          description: Run raftify-cli describe queues, correct the cause, and put the items again or delete them.
       - alert: RaftifyDeadLetters
         expr: max by (job, cluster_id) (raftify_jobs_dead) > 0
         for: 2m

@@ -59,6 +59,12 @@ METRICS: Final = {
     "jobs_paused": "1 while the pause after a restore stops jobs or periodic commands.",
     "coordination_data_bytes": "The coordination service: size of its keys and leases in memory.",
     "coordination_quota_bytes": "The coordination service: the limit for that size.",
+    "coordination_keys": "The coordination service: its keys.",
+    "coordination_leases": "The coordination service: its leases.",
+    "coordination_watches": "The coordination service: watches on this member.",
+    "coordination_locks": "Locks and elections that have a holder.",
+    "coordination_lock_waiters": "Contenders of locks and elections behind the first holder.",
+    "coordination_queue_items": "Items of a queue, with the labels queue and state.",
     "write_duration_seconds": "From a write on this node to its response or its error.",
     "read_duration_seconds": "From a read on this node to its response or its error.",
     "commit_duration_seconds": "On the leader: from appending a batch of entries to its commit.",
@@ -177,6 +183,10 @@ def _samples(health: Health, m: NodeReport) -> Iterator[_Sample]:
     if m.certificate_days_left is not None:
         values["certificate_remaining_seconds"] = m.certificate_days_left * 86_400
     yield from ((name, "", {}, float(value)) for name, value in values.items())
+    for key, count in m.counts.items():
+        if key.startswith("coordination_queue_items/"):
+            name, state, queue = key.split("/", 2)
+            yield name, "", {"queue": queue, "state": state}, count
     yield "node_info", "", {"node_id": str(m.node_id), "version": m.version}, 1
     problems = {problem.kind for problem in m.problems}
     for kind in ("event loop", "state machine", "disk", "storage quota", "thread"):

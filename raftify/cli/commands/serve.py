@@ -24,7 +24,6 @@ from raftify.cli.options import (
     add_command,
     add_secret_file,
     address_list,
-    open_client,
     secret_option,
     with_names,
     with_port,
@@ -38,9 +37,7 @@ from raftify.errors import (
     ConfigError,
     DeadlineExceeded,
     PeerRejected,
-    QueryFailed,
     StorageError,
-    UnsupportedCommand,
 )
 from raftify.errors.logs import configure_logs, logs_json
 from raftify.raft.config import Config
@@ -224,7 +221,7 @@ def add_quota(commands: Commands) -> None:
 
 
 async def _quota(arguments: argparse.Namespace) -> None:
-    from raftify.coordination.store.callers import StoreCaller  # noqa: PLC0415 - delays the start
+    from raftify.cli.commands.describe_service import open_service  # noqa: PLC0415 - a slow import
     from raftify.coordination.store.quota import REMEDY  # noqa: PLC0415
     from raftify.coordination.store.state import Coordination  # noqa: PLC0415
 
@@ -232,17 +229,11 @@ async def _quota(arguments: argparse.Namespace) -> None:
     for option, mib in zip(("--set", "--history"), changes.values(), strict=True):
         if mib is not None and not 0 < mib <= 1 << 20:
             raise ConfigError(f"{option} needs a number of MiB from 1 to 1048576")
-    async with open_client(arguments) as client:
-        try:
-            usage = await StoreCaller(client).read(Coordination.usage)
-        except (QueryFailed, UnsupportedCommand) as error:
-            raise QueryFailed(
-                "this command needs a cluster of the coordination service, but this cluster runs "
-                "another state machine. `raftify-cli status` shows the size of its data"
-            ) from error
+    async with open_service(arguments) as caller:
+        usage = await caller.read(Coordination.usage)
         for name, mib in changes.items():
             if mib is not None:
-                usage = await StoreCaller(client).set_limit(name, mib << 20)
+                usage = await caller.set_limit(name, mib << 20)
     values = {
         "data_bytes": usage.data_bytes,
         "quota_bytes": usage.limits.data_bytes,

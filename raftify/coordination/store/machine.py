@@ -3,15 +3,22 @@
 from __future__ import annotations
 
 import logging
+from collections import Counter
 from collections.abc import Callable, Mapping, Sequence
-from typing import Any, BinaryIO
+from typing import Any, BinaryIO, Final
 
 from raftify.coordination.store import protocol, snapshot
 from raftify.coordination.store.key_values import EntryClock
 from raftify.coordination.store.quota import REMEDY
-from raftify.coordination.store.state import Coordination
+from raftify.coordination.store.state import Coordination, QueueLengths
 from raftify.errors import CommandFailed, ConfigError, RejectEntry
+from raftify.errors.text import printable
 from raftify.raft.state_machine import BinaryWriter, StreamingStateMachine
+
+#: Clients choose the names of queues, and each name creates series in Prometheus. So only this
+#: number of queues is reported by name, with this many bytes of it.
+_REPORTED_QUEUES: Final = 50
+_NAME_BYTES: Final = 100
 
 
 class CoordinationMachine(StreamingStateMachine):
@@ -21,6 +28,7 @@ class CoordinationMachine(StreamingStateMachine):
         last_index: that of the last command or snapshot, or 0 before the first one.
         on_change: is called once, when `last_index` changes.
         local_reads: functions of this process, by the secret query that runs them.
+        watch_count: the watches on this member.
     """
 
     name_in_errors = "the coordination service"
@@ -30,6 +38,7 @@ class CoordinationMachine(StreamingStateMachine):
         self.last_index = 0
         self.on_change: Callable[[], object] | None = None
         self.local_reads: dict[bytes, Callable[[Coordination], None]] = {}
+        self.watch_count = 0
         self._failed_commands: set[str] = set()
 
     # The node reads these two on another thread. Properties cost nothing for each command.
@@ -41,10 +50,16 @@ class CoordinationMachine(StreamingStateMachine):
 
     @property
     def reported_counts(self) -> Mapping[str, int]:  # type: ignore[override]
-        usage = self.state.usage()
+        state, usage = self.state, self.state.usage()
         return {
             "coordination_data_bytes": usage.data_bytes,
             "coordination_quota_bytes": usage.limits.data_bytes,
+            "coordination_keys": len(state.values),
+            "coordination_leases": len(state.leases),
+            "coordination_watches": self.watch_count,
+            "coordination_locks": len(state.locks),
+            "coordination_lock_waiters": max(state.contender_count - len(state.locks), 0),
+            **_queue_counts(state),
         }
 
     def _decode(self, data: bytes) -> tuple[str, Sequence[Any]]:
@@ -107,3 +122,17 @@ class CoordinationMachine(StreamingStateMachine):
         if (notify := self.on_change) is not None:
             self.on_change = None
             notify()
+
+
+def _queue_counts(state: Coordination) -> Counter[str]:
+    """Return `coordination_queue_items/STATE/NAME`. The name "(other)" has the further queues."""
+    queues, _ = state.queue_page(b"queues/", _REPORTED_QUEUES)
+    total, counts = QueueLengths.of(b"", state.queue_keys.__getitem__), Counter[str]()
+    for part in QueueLengths._fields[1:]:
+        prefix, rest = f"coordination_queue_items/{part}/", getattr(total, part)
+        for queue in queues:
+            name = printable(queue.name[:_NAME_BYTES].decode(errors="replace"))
+            counts[prefix + name] += getattr(queue, part)
+            rest -= getattr(queue, part)
+        counts[prefix + "(other)"] += max(rest, 0)
+    return counts

@@ -153,7 +153,9 @@ COMMANDS: Final = _by_key(
     "request_lock write_item enqueue take renew_leases release withdraw"
 )
 #: The etcd API runs in the process of a member, so its reads need no encoding.
-QUERIES: Final = _by_key("range current_revision lock_position contenders page usage")
+QUERIES: Final = _by_key(
+    "range current_revision lock_position contenders page usage lock_page queue_page"
+)
 #: The commands of administrators. Only the leader can append them; see `SettingsService`.
 SETTINGS: Final = _by_key("set_limit")
 

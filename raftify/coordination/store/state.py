@@ -15,10 +15,14 @@ accept any content.
 
 from __future__ import annotations
 
+import heapq
 import math
 import re
 from bisect import bisect_left, insort
+from collections import Counter
+from collections.abc import Callable
 from dataclasses import dataclass, field
+from functools import partial
 from typing import Final, Literal, NamedTuple
 
 from raftify.coordination.store.key_values import EXPIRY_STEPS, MAX_TTL, KeyValueStore
@@ -51,6 +55,9 @@ REQUEST_BYTES: Final = 12
 _MICROSECOND: Final = 1e-6
 _PAGE_KEYS: Final = 1000
 _PAGE_BYTES: Final = 1 << 20
+_QUEUE_KEY: Final = re.compile(rb"queues/[^/]*/(items|ready|taken|dead)/")
+#: `lock_page` returns this much of a contender's value.
+_OWNER_BYTES: Final = 200
 
 #: How the block of a job has ended. With "unused", it has not begun.
 BlockEnd = Literal["done", "failed", "stopped", "unused"]
@@ -70,6 +77,30 @@ class KeyPage(NamedTuple):
     revision: int
     kvs: list[StoredKey]
     next_key: bytes = b""
+
+
+class Contender(NamedTuple):
+    """A holder or a waiter. `lock` is a result of `lock_of`, and `position` counts from 1."""
+
+    lock: bytes
+    position: int
+    owner: bytes
+    token: int
+    ttl: float
+
+
+class QueueLengths(NamedTuple):
+    name: bytes
+    ready: int
+    delayed: int
+    taken: int
+    dead: int
+
+    @classmethod
+    def of(cls, name: bytes, count: Callable[[bytes], int]) -> QueueLengths:
+        """`count` returns the number of keys in a part of the queue, such as `ready`."""
+        items, ready, taken, dead = map(count, (b"items", b"ready", b"taken", b"dead"))
+        return cls(name, ready, max(items - ready - taken, 0), taken, dead)
 
 
 class Delivery(NamedTuple):
@@ -118,10 +149,14 @@ class Coordination(KeyValueStore):
 
     Attributes:
         locks: the sorted tokens and keys of the contenders, by the result of `lock_of`.
+        contender_count: the number of these keys.
+        queue_keys: the number of keys in each part of all queues, such as `ready`.
         taken_bytes: the part of `data_bytes` for the keys and leases of taken items.
     """
 
     locks: dict[bytes, list[tuple[int, bytes]]] = field(default_factory=dict)
+    contender_count: int = 0
+    queue_keys: Counter[bytes] = field(default_factory=Counter)
     taken_bytes: int = 0
 
     def _index(self, new: StoredKey, old: StoredKey | None) -> None:
@@ -129,10 +164,14 @@ class Coordination(KeyValueStore):
         if old and old.lease and (lock := lock_of(old)):
             order = self.locks[lock]
             del order[bisect_left(order, (old.create_revision, old.key))]
+            self.contender_count -= 1
             if not order:
                 del self.locks[lock]
         if new.lease and (lock := lock_of(new)):
             insort(self.locks.setdefault(lock, []), (new.create_revision, new.key))
+            self.contender_count += 1
+        if not (old and new.version) and (match := _QUEUE_KEY.match(new.key)):
+            self.queue_keys[match[1]] += 1 if new.version else -1
         if new.lease or (old and old.lease):
             self.taken_bytes += _taken_size(new) - _taken_size(old)
 
@@ -217,6 +256,20 @@ class Coordination(KeyValueStore):
         kvs = (self.values[key] for _, key in self._order_of(name)[:limit])
         return KeyPage(self.revision, [*ResultSize(RESULT_BYTES).collect(kvs)])
 
+    def lock_page(self, lock: bytes, position: int) -> list[Contender]:
+        """Return some contenders of all locks, after the one at `position` in `lock`."""
+        page, size = list[Contender](), 0
+        for name in heapq.nsmallest(_PAGE_KEYS + 1, filter(lock.__le__, self.locks)):
+            first = max(position, 0) if name == lock else 0
+            order = self.locks[name][first : first + _PAGE_KEYS]
+            for number, (token, key) in enumerate(order, first + 1):
+                kv = self.values[key]
+                owner, ttl = kv.value[:_OWNER_BYTES], self.leases[kv.lease].ttl
+                page.append(Contender(name, number, owner, token, ttl))
+                if (size := size + len(name)) > _PAGE_BYTES or len(page) == _PAGE_KEYS:
+                    return page
+        return page
+
     # -- maps -------------------------------------------------------------------------------
 
     def write_item(
@@ -264,6 +317,32 @@ class Coordination(KeyValueStore):
         return KeyPage(revision, kvs, next_key)
 
     # -- queues -----------------------------------------------------------------------------
+
+    def queue_page(self, key: bytes, limit: int | None = None) -> tuple[list[QueueLengths], bytes]:
+        """Return up to `limit` queues from `key` on, and the next key or no bytes.
+
+        It examines no item. It also works during a command on another thread, but less exactly.
+        """
+        queues, size = list[QueueLengths](), 0
+        for _ in range(min(limit or _PAGE_KEYS, _PAGE_KEYS)):
+            start = bisect_left(self.sorted_keys, key)
+            first = b"".join(self.sorted_keys[start : start + 1])
+            if not first.startswith(b"queues/"):
+                return queues, b""
+            name, slash, _rest = first.removeprefix(b"queues/").partition(b"/")
+            prefix = b"queues/%s/" % name
+            key = prefix_end(prefix) if slash else first + b"\0"
+            name = name.replace(b"%2F", b"/").replace(b"%25", b"%")
+            lengths = QueueLengths.of(name, partial(self._count, prefix))
+            if slash and any(lengths[1:]):
+                queues.append(lengths)
+            if (size := size + len(name)) > _PAGE_BYTES:
+                break
+        return queues, key
+
+    def _count(self, queue: bytes, part: bytes) -> int:
+        span = self._span(prefix := queue + part + b"/", prefix_end(prefix))
+        return int(span.stop - span.start)
 
     def enqueue(self, name: str, value: bytes, key: str, delay: float) -> bool:
         """Return False if the queue already has an item with `key`."""

@@ -97,10 +97,12 @@ class WatchHub:
 
     @contextmanager
     def watch(self, key: bytes, end: bytes, start: int) -> Iterator[LocalWatch]:
-        watch = LocalWatch(self, key, end, start)
+        watch, machine = LocalWatch(self, key, end, start), self._node.raft.state_machine()
+        machine.watch_count += 1
         try:
             yield watch
         finally:
+            machine.watch_count -= 1
             self._evict(watch)
 
     async def reach(self, revision: int) -> None:

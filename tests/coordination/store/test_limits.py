@@ -124,7 +124,8 @@ async def test_all_members_have_the_quota_and_warn_before_it(members: ServiceMem
     await asyncio.sleep(2)
     report = other.runtime.report()
     assert [(p.is_warning, "quota --set" in p.text) for p in report.problems] == [(True, True)]
-    assert report.counts == {"coordination_data_bytes": 8302, "coordination_quota_bytes": 10_000}
+    assert report.counts["coordination_data_bytes"] == 8302
+    assert report.counts["coordination_quota_bytes"] == 10_000
 
 
 class CountedReads(dict[bytes, StoredKey]):

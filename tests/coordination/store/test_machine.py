@@ -115,6 +115,8 @@ class Replicas:
             "contenders": (name, pick([None, number])),
             "page": (key, end, number),
             "usage": (),
+            "lock_page": (pick([b"", b"a/"]), number),
+            "queue_page": (pick([key, b"queues/"]), pick([None, number])),
         }
 
     def step(self) -> None:
@@ -156,6 +158,7 @@ def check_keys(state: Coordination) -> None:
     assert state.sorted_keys == sorted(state.values)
     keys_bytes = sum(map(stored_size, state.values.values()))
     assert state.data_bytes == keys_bytes + LEASE_BYTES * len(state.leases)
+    assert state.contender_count == len(state.lock_page(b"", 0))
     for name in NAMES:
         tokens = [kv.create_revision for kv in state.contenders(name).kvs]
         found = [kv for kv in state.values.values() if kv.key == lock_key(name, kv.lease)]
@@ -216,7 +219,7 @@ def test_the_quota_refuses_exactly_the_calls_that_exceed_it() -> None:
     replicas = Replicas(1, is_hostile=True)
     for machine in replicas.machines:
         machine.state.set_limit("history_bytes", 5000)
-    for _ in range(60):
+    for _ in range(120):
         quota = min(max(replicas.state.data_bytes + replicas.random.randrange(-999, 1999), 1), 9999)
         for machine in replicas.machines:
             machine.entry_is_from_leader = True

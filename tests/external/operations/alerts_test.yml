@@ -281,6 +281,20 @@ tests:
               description: Unless this is a drill, run raftify-cli jobs resume.
   - interval: 1m
     input_series:
+      - {series: 'raftify_coordination_queue_items{job="raftify",cluster_id="good",queue="mail",state="ready"}', values: '1x60'}
+      - {series: 'raftify_coordination_queue_items{job="raftify",cluster_id="good",queue="mail",state="dead"}', values: '0x60'}
+      - {series: 'raftify_coordination_queue_items{job="raftify",cluster_id="bad",queue="mail",state="dead"}', values: '1x60'}
+    alert_rule_test:
+      - {alertname: RaftifyQueueDeadLetters, eval_time: 1m}
+      - alertname: RaftifyQueueDeadLetters
+        eval_time: 30m
+        exp_alerts:
+          - exp_labels: {job: raftify, cluster_id: bad, queue: mail, severity: warning}
+            exp_annotations:
+              summary: A queue has dead letters
+              description: Run raftify-cli describe queues, correct the cause, and put the items again or delete them.
+  - interval: 1m
+    input_series:
       - {series: 'raftify_jobs_dead{job="raftify",cluster_id="good"}', values: '0x60'}
       - {series: 'raftify_jobs_dead{job="raftify",cluster_id="bad"}', values: '1x60'}
     alert_rule_test:

@@ -175,6 +175,7 @@ async def test_a_command_names_the_kind_of_cluster_that_it_needs(
     ):
         error = await cli.run_rejected("quota", first)
         assert error.startswith("this command needs a cluster of the coordination service")
+        assert await cli.run_rejected("describe", "locks", first) == error
         for action in ("list", "resume"):
             error = await cli.run_rejected("jobs", action, second)
             assert error.startswith("this command needs a cluster of a State class, but")
