@@ -405,7 +405,12 @@ class RaftServiceClient:
 
 class Session:
     def __init__(
-        self, propose: Callable[..., Awaitable[bytes]], timeout: float, *, max_attempts: int = 0
+        self,
+        propose: Callable[..., Awaitable[bytes]],
+        timeout: float,
+        *,
+        max_attempts: int = 0,
+        find_leader: Callable[..., Awaitable[object]] | None = None,
     ) -> None: ...
     def propose(self, data: bytes | AbstractLogEntry, *, timeout: float | None = None) -> bytes: ...
     @staticmethod

@@ -58,7 +58,12 @@ class StateCaller(Generic[S]):
         self._connection: tuple[Raft | RaftServiceClient, Session] | None = None
 
     def _connect(self, target: Raft | RaftServiceClient) -> None:
-        session = Session(target.request, self._config.proposal_timeout, max_attempts=_MAX_ATTEMPTS)
+        session = Session(
+            target.request,
+            self._config.proposal_timeout,
+            max_attempts=_MAX_ATTEMPTS,
+            find_leader=target.read_index,
+        )
         self._origin._connection = (target, session)
 
     def _connected(self) -> tuple[Raft | RaftServiceClient, Session]:

@@ -223,8 +223,6 @@ async def test_a_client_s_watch_survives_failures(members: Members, seed: int) -
             leader.crash()
         else:
             await leader.stop()
-        # A call gives up after three attempts, which can all go to the failed leader.
-        await others[0].raft.read_index()
         await deposit(members, others[0], 15)
         if not leader.running:
             await members.restart(leader)

@@ -11,6 +11,7 @@ from raftify.errors import (
     LocalApplyPending,
     NoLeader,
     OutcomeUnknown,
+    RaftifyError,
     Rejected,
     RejectEntry,
     SessionExpired,
@@ -44,14 +45,21 @@ class Session:
         timeout: default seconds for all attempts of a call.
         max_attempts: a call ends after this many attempts with an unknown outcome; 0 for no limit.
             Set it if a request can stop the leader, so that it does not stop one after the other.
+        find_leader: is awaited with a `timeout` before each repetition, for example `read_index`.
+            Set it with `max_attempts`, because all attempts could go to one leader that has failed.
     """
 
     def __init__(
-        self, propose: Callable[..., Awaitable[bytes]], timeout: float, *, max_attempts: int = 0
+        self,
+        propose: Callable[..., Awaitable[bytes]],
+        timeout: float,
+        *,
+        max_attempts: int = 0,
+        find_leader: Callable[..., Awaitable[object]] | None = None,
     ) -> None:
         self._propose = propose
         self._timeout = timeout
-        self._max_attempts = max_attempts
+        self._max_attempts, self._find_leader = max_attempts, find_leader
         self._id = 0
         self._opening: asyncio.Future[None] | None = None
         self._next_number = self._lowest_pending = 0
@@ -136,6 +144,8 @@ class Session:
                 ) from last_error
             await asyncio.sleep(delay)
             delay = min(2 * delay, _MAX_DELAY)
+            if not await self._has_leader(deadline):
+                continue
             try:
                 return await self._propose(entry, timeout=_time_left(deadline))
             except (RejectEntry, SessionExpired):
@@ -153,6 +163,16 @@ class Session:
             "no result before the deadline; the request takes effect once or never: "
             + without_timeout(last_error)
         ) from last_error
+
+    async def _has_leader(self, deadline: float) -> bool:
+        if self._find_leader is not None:
+            try:
+                await self._find_leader(timeout=_time_left(deadline))
+            except (NoLeader, OutcomeUnknown):
+                return False
+            except RaftifyError:
+                pass  # the attempt reports a permanent error, with the right outcome
+        return True
 
     async def _open(self, deadline: float) -> None:
         """Register this session. Concurrent calls wait for the first one."""
