@@ -93,7 +93,7 @@ class LeaseWrapper(ContextWrapper):
 
     def __enter__(self) -> Any:
         manager = self.__wrapped__
-        block = manager._new_block(threading.current_thread())
+        block = manager._new_block(self, threading.current_thread())
         try:
             return convert(run(functools.partial(manager._enter, block)))
         except BaseException:

@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import asyncio
 import os
+import sys
 import threading
 import weakref
 from collections.abc import Callable
@@ -52,6 +53,8 @@ class _Runner(weakref.ref[Any]):
 class _Lookup(threading.local):
     #: That of the last lookup of `__exit__` in this thread.
     block: Block | None = None
+    #: The code that has made this lookup, and the id of the object; None for a lookup in the class.
+    origin: tuple[object, int | None] = (None, None)
 
 
 _LOOKUP: Final = _Lookup()
@@ -65,6 +68,7 @@ class _ExitMethod:
 
     def __get__(self, instance: object, _kind: object = None) -> Callable[..., Any]:
         block = _LOOKUP.block = Block()
+        _LOOKUP.origin = sys._getframe(1).f_code, None if instance is None else id(instance)
         # Unlike a bound method's object, a partial is in no frame that a traceback keeps.
         function = partial(self._method, *(() if instance is None else [instance]), _block=block)
         block.owner = weakref.ref(function)
@@ -95,7 +99,7 @@ class LeaseManager(Generic[L]):
         raise NotImplementedError
 
     async def __aenter__(self) -> L:
-        return await self._enter(self._new_block(asyncio.current_task()))
+        return await self._enter(self._new_block(self, asyncio.current_task()))
 
     @exit_method
     async def __aexit__(self, *error: object, _block: Any = None) -> None:
@@ -103,10 +107,13 @@ class LeaseManager(Generic[L]):
             self._release(block, outcome_of(error[1]))
             await self._check_release(block.lease, has_failed=error[1] is not None)
 
-    def _new_block(self, thread_or_task: object) -> Block:
-        """Return the block that begins. Call it in the thread and the context of the user."""
+    def _new_block(self, entered: object, thread_or_task: object) -> Block:
+        """Return the block that begins. Only the enter method of `entered` may call it."""
         block, _LOOKUP.block = _LOOKUP.block, None
-        if block is None or not block.has_owner():
+        # `stack.push` also keeps the result of a lookup, but for a block that has already begun.
+        code = sys._getframe(2).f_code
+        is_paired = _LOOKUP.origin in ((code, None), (code, id(entered)))
+        if block is None or not is_paired or not block.has_owner():
             block = Block()
             block.owner = weakref.ref(self)
         if (runner := _RUNNER.get()) is None or runner() is not thread_or_task:
@@ -143,11 +150,14 @@ class LeaseManager(Generic[L]):
     def _ending(self, block: Block) -> Block | None:
         """Return the block that ends, or None if this process holds no lease for it."""
         _LOOKUP.block = None
-        if block.runner is None:  # a direct call
-            if len(blocks := self._open_blocks()) > 1:
-                raise ConfigError(f"several blocks use {self._what}: end each with its `with`")
-            block = blocks[0] if blocks else block
-        return block if block.lease and block.pid == os.getpid() else None
+        if block.runner is None or block.owner is None:  # a direct call
+            block = self._direct
+            if not block.has_owner() and self._open_blocks():
+                raise ConfigError(
+                    f"a direct call of `__exit__` cannot tell which block ends: {self._what} is "
+                    "released at the end of its `with` block"
+                )
+        return block if block.lease and block.owner and block.pid == os.getpid() else None
 
     def _release(self, block: Block, outcome: BlockEnd) -> None:
         """End the block, and begin the release of its lease."""

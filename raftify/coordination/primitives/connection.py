@@ -38,7 +38,7 @@ MIN_TTL: Final = 0.1
 _POLL_INTERVAL: Final = 0.5
 #: Maximum seconds between two attempts of a release.
 _MAX_RELEASE_DELAY: Final = 2.0
-_LOGGER: Final = logging.getLogger("raftify")
+LOGGER: Final = logging.getLogger("raftify")
 
 
 class Connection:
@@ -109,6 +109,7 @@ class Connection:
         task = self.spawn(call(caller, command, *args, request))
         try:
             await asyncio.wait([task])
+            self._opened()  # a closed connection cannot renew the lease
             return task.result()
         except BaseException:
             self.spawn(withdraw())
@@ -130,14 +131,14 @@ class Connection:
                     if not is_temporary(error):
                         raise
                 else:
-                    return _LOGGER.info("released %s", what)
+                    return LOGGER.info("released %s", what)
 
         try:
             return await attempt()
         except RaftifyError as error:
             repeats = self._backend is not None and is_temporary(error)
             then = "retrying while the connection is open" if repeats else "it ends after its TTL"
-            _LOGGER.warning("cannot release %s; %s: %s", what, then, error)
+            LOGGER.warning("cannot release %s; %s: %s", what, then, error)
             if repeats:
                 task = self.spawn(repeat())
                 self.on_close[task.cancel] = None

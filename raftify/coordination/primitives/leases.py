@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import logging
 import math
 import os
 import threading
@@ -14,7 +13,7 @@ from functools import partial
 from typing import Final, TypeVar
 
 from raftify.concurrency.event_loop import monotonic
-from raftify.coordination.primitives.connection import Connection, call
+from raftify.coordination.primitives.connection import LOGGER, Connection, call
 from raftify.coordination.store.operations import Range, StoredKey
 from raftify.coordination.store.protocol import MAX_VALUES
 from raftify.coordination.store.state import BlockEnd, Coordination
@@ -22,7 +21,6 @@ from raftify.errors import NodeStopped, RaftifyError
 
 E = TypeVar("E", asyncio.Event, threading.Event)
 
-LOGGER: Final = logging.getLogger("raftify")
 #: The part of the TTL on which a client relies. The leader's clock can be faster than its own.
 _DRIFT_FACTOR: Final = 0.99
 #: Seconds between the checks for a system suspend, during which the loop's timers stand still.

@@ -13,6 +13,7 @@ from raftify.concurrency.backoff import Backoff
 from raftify.concurrency.watch import ClusterWatch
 from raftify.coordination.primitives.blocks import LeaseManager
 from raftify.coordination.primitives.connection import (
+    LOGGER,
     MIN_TTL,
     RETRY_INTERVAL,
     Connection,
@@ -20,7 +21,7 @@ from raftify.coordination.primitives.connection import (
     check_seconds,
     is_temporary,
 )
-from raftify.coordination.primitives.leases import LOGGER, Lease, LeaseValidity
+from raftify.coordination.primitives.leases import Lease, LeaseValidity
 from raftify.coordination.store.callers import R
 from raftify.coordination.store.operations import StoredKey, prefix_end
 from raftify.coordination.store.state import RESERVED_NAMES, Coordination, LockPosition, lock_of

@@ -163,13 +163,15 @@ class Queue(Generic[V]):
             taken = await connection.acquire(self._what, Coordination.take, *arguments)
             self._idle = None if taken.own else (backoff, max_delay)
             if taken.own:
-                break
+                job = Job[V](connection, self._what, taken.own, validity)
+                if job._is_valid():
+                    break
+                job._release("unused")  # the response has taken longer than `ttl`
             await self._wait_for_item(taken.revision, limit, max_delay)
             max_delay = backoff.next_delay()
-        job = Job[V](connection, self._what, taken.own, validity)
         job._attempt, job._retry_delay = taken.attempt, self._retry_delay
         try:
-            job._item = self._codec.decode(taken.value, self._prefix)
+            job._item = self._codec.decode(taken.value, taken.own.key)
         except Exception:
             job._release("failed")
             await job._released()

@@ -213,6 +213,65 @@ async def test_direct_calls_refuse_a_second_block(
             await asyncio.create_task(shared.__aenter__())
 
 
+@pytest.mark.parametrize("how", ["push", "callback"])
+@connected
+async def test_a_kept_exit_method_ends_the_block_of_its_object(
+    cluster: Cluster, probe: Probe, how: str
+) -> None:
+    stacks, held = [AsyncExitStack(), AsyncExitStack()], []
+    for name, stack in zip("ab", stacks, strict=True):
+        lock = cluster.lock(name, ttl=2)
+        held.append(await lock.__aenter__())
+        if how == "push":
+            stack.push_async_exit(lock)
+        else:
+            stack.push_async_callback(lock.__aexit__, None, None, None)
+    await stacks[0].aclose()
+    await asyncio.sleep(5)
+    assert [*probe.state.leases] == [held[1]._own.lease]
+    await stacks[1].aclose()
+
+
+@connected
+async def test_a_direct_exit_ends_only_a_direct_block(cluster: Cluster, probe: Probe) -> None:
+    lock = cluster.lock("a")
+    release = lock.__aexit__
+    for _ in range(2):
+        await lock.__aenter__()
+        await release(None, None, None)
+        assert not probe.state.leases
+    async with lock as lease:
+        with pytest.raises(ConfigError, match="which block ends"):
+            await lock.__aexit__(None, None, None)
+        assert not lease.lost.is_set()
+
+
+@pytest.mark.parametrize("kind", ["lock", "job"])
+@connected
+async def test_the_end_of_a_connection_withdraws_a_running_request(
+    cluster: Cluster, probe: Probe, kind: str
+) -> None:
+    await cluster.queue("q", int).put(1)
+    async with Cluster(cluster._backend) as other:
+        block = other.queue("q", int).take() if kind == "job" else other.lock("a")
+        entering = asyncio.create_task(use(block))
+        await asyncio.sleep(0)
+    with pytest.raises(NodeStopped):
+        await entering
+    assert not probe.state.leases
+    assert (await use(cluster.queue("q", int).take(wait=0))).attempt == 1
+
+
+@connected
+async def test_a_job_does_not_begin_with_a_lost_lease(cluster: Cluster, probe: Probe) -> None:
+    queue = cluster.queue("q", int, max_attempts=1)
+    await queue.put(1)
+    probe.world.network.isolate("client1")
+    asyncio.get_running_loop().call_later(1.5, probe.world.heal)
+    await use(queue.take(ttl=1), 5)
+    assert (await queue.size(), await queue.dead_letters.items()) == (0, [])
+
+
 @pytest.mark.parametrize("kind", ["lock", "job"])
 @connected
 async def test_a_lease_without_an_owner_expires(cluster: Cluster, probe: Probe, kind: str) -> None:
