@@ -22,8 +22,8 @@ from raftify.coordination.store.steps import Steps, finish
 from raftify.coordination.store.watches import WatchHub
 from raftify.raft.transport.services import ServiceCall, StatusCode, StatusError, decode_protobuf
 
-#: The release of etcd that clients are told. They select features by it: Kubernetes sends progress
-#: requests only to a release in which their responses never precede events.
+#: The etcd version that the server reports. Clients use it to select features. Kubernetes sends
+#: progress requests only to newer versions, because older ones could respond ahead of events.
 VERSION: Final = "3.5.24"
 MAX_FIELDS: Final = 8_192
 #: The metadata of calls through the gateway.
