@@ -30,7 +30,7 @@ class Log(raftify.State):
 
 ME = "127.0.0.1:7171"
 SECRET = str(generate_secret())
-OPTIONS = dict(address=ME, cluster=ME, secret=SECRET, config=raftify.Config(tick_interval=0.01))
+OPTIONS = dict(address=ME, cluster=ME, secret=SECRET)
 """
 PROGRAM = """
 with blocking.serve(data_dir="service", **OPTIONS) as member:

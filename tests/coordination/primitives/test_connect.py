@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import asyncio
+import os
 import signal
+import socket
 from asyncio.subprocess import Process
 from contextlib import AsyncExitStack, aclosing
 from functools import partial
@@ -148,7 +150,7 @@ async def test_waiting_clients_follow_the_recovery_of_a_follower(tmp_path: Path)
         assert await asyncio.to_thread(main, ["recover", "--yes", str(tmp_path / survivor)]) == 0
         await service.spawn(survivor)
         async with (await service.connect()).lock("e"), asyncio.timeout(30):
-            assert await anext(leaders) == ""
+            assert await anext(leaders) == f"{socket.gethostname()}:{os.getpid()}"
             with pytest.raises(ChangesLost):
                 await anext(events)
 
