@@ -8,6 +8,7 @@ from typing import Any
 from raftify.blocking.loop_thread import run
 from raftify.concurrency import watch
 from raftify.concurrency.watch import ClosableIterator, T
+from raftify.errors import RaftifyError
 
 
 class BlockingIterator(Generator[T, None, None]):
@@ -22,6 +23,10 @@ class BlockingIterator(Generator[T, None, None]):
             value: T = run(self._values.__anext__)
         except StopAsyncIteration:
             raise StopIteration from None
+        except BaseException as error:
+            if not isinstance(error, RaftifyError):
+                self.close()  # an interruption can drop a value, and would leave a gap
+            raise
         return value
 
     def throw(self, error: Any, /, *_details: Any) -> T:

@@ -157,6 +157,15 @@ def test_another_thread_closes_a_watch(cluster: blocking.Cluster) -> None:
             assert (rest.result(30), watch.is_connected) == ([], False)
 
 
+def test_an_interruption_leaves_no_gap_in_a_watch(cluster: blocking.Cluster) -> None:
+    values = cluster.map("gap", int)
+    watch = values.watch(after=values.set("k", 1) - 1)
+    values.set("k", 2)
+    with patch.object(loop_thread._Job, "_result", side_effect=Signal), pytest.raises(Signal):
+        next(watch)  # the event loop has already taken the first event
+    assert next(watch, None) is None
+
+
 async def until_waiting(watch: Any) -> None:
     while watch._values._wait is None:  # noqa: ASYNC110 - the watch has no event for it
         await asyncio.sleep(0)
