@@ -150,7 +150,7 @@ class LeaseManager(Generic[L]):
     def _ending(self, block: Block) -> Block | None:
         """Return the block that ends, or None if this process holds no lease for it."""
         _LOOKUP.block = None
-        if block.runner is None or block.owner is None:  # a direct call
+        if block.lease is None or block.owner is None:  # a direct call
             block = self._direct
             if not block.has_owner() and self._open_blocks():
                 raise ConfigError(
@@ -170,6 +170,7 @@ class LeaseManager(Generic[L]):
 
 def outcome_of(error: object) -> BlockEnd:
     """Return how a block with this exception has ended."""
-    if isinstance(error, asyncio.CancelledError | KeyboardInterrupt | SystemExit):
-        return "stopped"
-    return "done" if error is None else "failed"
+    # A generator around the block is also closed after an error of its caller.
+    if isinstance(error, Exception | GeneratorExit):
+        return "failed"
+    return "done" if error is None else "stopped"

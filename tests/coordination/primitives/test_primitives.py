@@ -233,6 +233,19 @@ async def test_a_kept_exit_method_ends_the_block_of_its_object(
 
 
 @connected
+async def test_a_refused_block_keeps_the_exit_method_of_the_first(
+    cluster: Cluster, probe: Probe
+) -> None:
+    lock, stack = cluster.lock("a"), AsyncExitStack()
+    for _ in range(2):
+        with suppress(ConfigError):
+            await lock.__aenter__()
+            stack.push_async_callback(lock.__aexit__, None, None, None)
+    await stack.aclose()
+    assert not probe.state.leases
+
+
+@connected
 async def test_a_direct_exit_ends_only_a_direct_block(cluster: Cluster, probe: Probe) -> None:
     lock = cluster.lock("a")
     release = lock.__aexit__
@@ -338,7 +351,8 @@ async def test_a_long_job_runs_once_within_its_time_limit(cluster: Cluster, prob
 async def test_the_first_stops_of_workers_use_no_attempt(cluster: Cluster, probe: Probe) -> None:
     queue = cluster.queue("q", int, max_attempts=1, retry_delay=100)
     await queue.put(1)
-    for stop in [KeyboardInterrupt, SystemExit] * 4:
+    killed = type("GreenletExit", (BaseException,), {})  # gevent stops a greenlet with it
+    for stop in [KeyboardInterrupt, SystemExit, killed, killed] * 2:
         with suppress(stop):
             async with queue.take(wait=0):
                 raise stop
