@@ -17,6 +17,7 @@ from typing import Any, Final
 from raftify.concurrency.event_loop import RealTimeLoop, new_event_loop
 from raftify.concurrency.greenlets import GreenletWakeups, NativeThread, uses_gevent
 from raftify.concurrency.threads import MACHINE_THREAD, ThreadWorker
+from raftify.coordination.primitives.connection import finish_releases
 from raftify.errors import ConfigError, NodeStopped
 from raftify.errors.arguments import check_plain_function
 from raftify.objects.state.effects import CURRENT
@@ -64,6 +65,8 @@ class _Process:
         for block in self.blocks[::-1]:
             with suppress(Exception):  # a node has logged its failure
                 block.exit(SystemExit, SystemExit(), None)
+        if self._loop is not None:
+            run(finish_releases)  # of connections without a block
 
 
 def _start() -> asyncio.AbstractEventLoop:

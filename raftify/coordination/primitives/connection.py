@@ -38,6 +38,8 @@ MIN_TTL: Final = 0.1
 _POLL_INTERVAL: Final = 0.5
 #: Maximum seconds between two attempts of a release.
 _MAX_RELEASE_DELAY: Final = 2.0
+#: The name of the tasks that make the first attempt of a release.
+RELEASE_TASK: Final = "raftify-release"
 LOGGER: Final = logging.getLogger("raftify")
 
 
@@ -84,9 +86,11 @@ class Connection:
     def events(self) -> EventSource:
         return self._opened()[1]
 
-    def spawn(self, work: Coroutine[Any, Any, R]) -> asyncio.Task[R]:
+    def spawn(
+        self, work: Coroutine[Any, Any, R], name: str = "raftify-coordination"
+    ) -> asyncio.Task[R]:
         """Start a task for which the end of the connection waits. Its error can be ignored."""
-        task = asyncio.create_task(work, name="raftify-coordination")
+        task = asyncio.create_task(work, name=name)
         self._tasks.add(task)
         task.add_done_callback(self._forget)
         return task
@@ -112,7 +116,7 @@ class Connection:
             self._opened()  # a closed connection cannot renew the lease
             return task.result()
         except BaseException:
-            self.spawn(withdraw())
+            self.spawn(withdraw(), RELEASE_TASK)
             raise
 
     async def release(self, what: str, attempt: Callable[[], Awaitable[bool]]) -> bool:
@@ -203,6 +207,12 @@ async def call(
     except LocalApplyPending as error:
         result: R = error.result
         return result
+
+
+async def finish_releases() -> None:
+    """Wait for the releases that have begun on this event loop. Their calls have a timeout."""
+    if tasks := [task for task in asyncio.all_tasks() if task.get_name() == RELEASE_TASK]:
+        await asyncio.wait(tasks)
 
 
 def is_temporary(error: RaftifyError) -> bool:

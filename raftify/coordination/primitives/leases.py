@@ -13,7 +13,7 @@ from functools import partial
 from typing import Final, TypeVar
 
 from raftify.concurrency.event_loop import monotonic
-from raftify.coordination.primitives.connection import LOGGER, Connection, call
+from raftify.coordination.primitives.connection import LOGGER, RELEASE_TASK, Connection, call
 from raftify.coordination.store.operations import Range, StoredKey
 from raftify.coordination.store.protocol import MAX_VALUES
 from raftify.coordination.store.state import BlockEnd, Coordination
@@ -166,7 +166,8 @@ class Lease:
             self._end()
             arguments = self._own.lease, outcome, self._retry_delay
             attempt = partial(call, self._caller, Coordination.release, *arguments)
-            self._releasing = self._connection.spawn(self._connection.release(self._what, attempt))
+            release = self._connection.release(self._what, attempt)
+            self._releasing = self._connection.spawn(release, RELEASE_TASK)
 
     async def _released(self, timeout: float | None = None) -> asyncio.Task[bool]:
         """Wait for the first attempt of the release. Its result is False if the key was gone."""

@@ -102,6 +102,32 @@ def test_a_used_cluster_raises_after_a_fork(tmp_path: Path, module: str) -> None
     assert output_of(tmp_path, module, program) == ["True", "True", "True", "0 2"]
 
 
+def test_the_exit_waits_for_the_return_of_a_job(tmp_path: Path, address: str, module: str) -> None:
+    program = """
+        import asyncio, signal
+        from raftify.coordination.store.callers import StoreCaller
+
+        async def slow_call(caller, command, *args, call=StoreCaller.call):
+            result = await call(caller, command, *args)
+            if command.__name__ == "take":
+                os.kill(os.getpid(), signal.SIGTERM)
+                await asyncio.sleep(0.5)
+            return result
+
+        StoreCaller.call = slow_call
+        signal.signal(signal.SIGTERM, lambda *_: sys.exit())
+        queue.put(7)
+        with queue.take(ttl=600):
+            print("not interrupted")
+    """
+    assert output_of(tmp_path, module, program) == []
+    with (
+        blocking.connect(address) as cluster,
+        cluster.queue(tmp_path.name, int).take(wait=0) as job,
+    ):
+        assert (job.item, job.attempt) == (7, 1)
+
+
 FLASK = """
     import flask
     app = flask.Flask(__name__)
