@@ -103,12 +103,15 @@ class LeaseWrapper(ContextWrapper):
 
     @exit_method
     def __exit__(self, *error: object, _block: Any = None) -> None:
-        manager = self.__wrapped__
-        if (block := manager._ending(_block)) and not sys.is_finalizing():
-            # An interruption of the wait must not cancel the release.
-            block.lease._loop.call_soon_threadsafe(manager._release, block, outcome_of(error[1]))
-            has_failed = error[1] is not None
-            run(functools.partial(manager._check_release, block.lease, has_failed=has_failed))
+        try:
+            manager, has_failed = self.__wrapped__, error[1] is not None
+            if (block := manager._ending(_block)) and not sys.is_finalizing():
+                # An interruption of the wait must not cancel the release.
+                outcome = outcome_of(error[1])
+                block.lease._loop.call_soon_threadsafe(manager._release, block, outcome)
+                run(functools.partial(manager._check_release, block.lease, has_failed=has_failed))
+        finally:
+            _block.owner = None  # the traceback of an exit stack keeps this function alive
 
 
 def _base_of(kind: type) -> type[Wrapper]:

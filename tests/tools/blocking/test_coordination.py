@@ -21,6 +21,7 @@ import pytest
 import raftify
 from raftify import blocking
 from raftify.blocking import loop_thread
+from raftify.coordination.primitives.blocks import LeaseManager
 from raftify.coordination.store.operations import ALL, DeleteRange
 from raftify.coordination.store.state import Coordination
 from raftify.errors import ConfigError, NoLeader, ProposalTooLarge
@@ -122,6 +123,14 @@ def test_no_lease_is_renewed_after_an_exception_at_any_line(
 
     loop_thread.run(until_no_lease)
     assert not connection.renewals
+
+
+def test_a_traceback_with_an_exit_stack_keeps_no_lease(cluster: blocking.Cluster) -> None:
+    stack = ExitStack()
+    lease = stack.enter_context(cluster.lock("kept", ttl=1))
+    with patch.object(LeaseManager, "_ending", side_effect=Signal), pytest.raises(Signal) as kept:
+        stack.close()
+    assert lease.lost.wait(10), kept
 
 
 def test_functions_run_in_the_calling_thread(cluster: blocking.Cluster) -> None:
