@@ -73,6 +73,8 @@ async def test_keys_locks_and_queues(
             first, *others = await objects("queues")
         assert first == {"queue": "a/b", "ready": 4, "delayed": 3, "taken": 1, "dead": 1}
         assert [each["queue"] for each in others] == [*"xyz"]
+        (metrics,) = await objects("metrics")
+        assert metrics["counts"]["coordination_queue_items/dead/a/b"] == 1
         for subject, shown in (("locks", "0x1b5b324a"), ("queues", "a/b")):
             table = await lines(subject)
             assert any(shown in line for line in table)

@@ -42,7 +42,7 @@ from raftify.core.types import Role
 from raftify.errors import RaftifyError
 from raftify.raft.client import RaftServiceClient
 from raftify.raft.node.status.report import FormatResult
-from raftify.raft.wire.report import Metrics, NodeReport, describe_membership
+from raftify.raft.wire.report import Metrics, NodeReport, describe_membership, metrics_fields
 
 #: Default time limit of requests to a node, in seconds.
 _TIMEOUT: Final = 5.0
@@ -68,7 +68,7 @@ def add_describe(commands: Commands) -> None:
     _add_tables(group)
     _add_service(group)
     metrics = add_command(
-        group, "metrics", "show the metrics of a running node, as in raft.metrics()", _metrics
+        group, "metrics", "show the metrics of a running node and its state machine", _metrics
     )
     add_address(metrics, timeout=_TIMEOUT, single=True)
 
@@ -346,15 +346,16 @@ async def describe_metrics(client: RaftServiceClient, *, raw: bool) -> None:
         PeerUnreachable, DeadlineExceeded, PeerRejected: the node did not respond.
     """
     async with client:
-        metrics = await client.metrics()
+        report = await client.inspect()
     if raw:
-        print_json(metrics.as_dict())
+        print_json(Metrics(**metrics_fields(report)).as_dict() | {"counts": dict(report.counts)})
     else:
-        show_metrics(make_console(), metrics)
+        show_metrics(make_console(), report)
 
 
-def show_metrics(console: Console, metrics: Metrics) -> None:
-    """Print metrics as tables, under the names of their fields."""
+def show_metrics(console: Console, report: NodeReport) -> None:
+    """Print the fields of `Metrics` and the `counts` as tables, under their names."""
+    metrics = Metrics(**metrics_fields(report))
     values = metrics.as_dict() | {"problems": "; ".join(each.text for each in metrics.problems)}
     rows = [
         (name, _metric_text(name, value))
@@ -365,6 +366,8 @@ def show_metrics(console: Console, metrics: Metrics) -> None:
     console.print(key_value_table(title, rows))
     console.print(membership_table(values["membership"], metrics.leader_id))
     _print_progress(console, metrics, {name: name for name in _PEER_METRICS})
+    if report.counts:
+        console.print(rows_table("State machine", ("name", "count"), report.counts.items()))
 
 
 def _metric_text(name: str, value: object) -> object:

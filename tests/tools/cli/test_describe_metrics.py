@@ -13,7 +13,7 @@ from rich.console import Console
 from raftify.cli.commands.describe import show_metrics
 from raftify.cli.format import Decoders, MachineDecoder
 from raftify.cli.main import EXIT_OK
-from raftify.raft.wire.report import Metrics, metrics_fields
+from raftify.raft.wire.report import Metrics
 from tests.support.cli_process import CliProcess
 from tests.support.local_cluster import LocalCluster
 from tests.support.machines import Tally
@@ -24,11 +24,13 @@ MACHINE = "tests.support.machines:Tally"
 
 def test_all_metrics_are_printed() -> None:
     problem, output = {"kind": "disk", "text": "slow disk", "seconds": 1}, io.StringIO()
-    metrics = Metrics(**metrics_fields(report(1, peers=progress(2), problems=[problem])))
+    counts = {f"coordination_queue_items/dead/{'x' * 100}": 4711, "jobs_dead": 0}
+    metrics = report(1, peers=progress(2), problems=[problem], counts=counts)
     show_metrics(Console(file=output, width=80, color_system=None), metrics)
     text = output.getvalue()
     names = {field.name for field in dataclasses.fields(Metrics)} - {"membership", "peers"}
-    assert not [word for word in (*names, "slow disk", "Replication progress") if word not in text]
+    words = *names, "slow disk", "Replication progress", "items/dead/x", "4711", "jobs_dead"
+    assert not [word for word in words if word not in text]
     assert max(map(len, text.splitlines())) <= 80
 
 
@@ -40,7 +42,7 @@ async def test_metrics_and_state_of_a_running_node(tmp_path: Path, cli: CliProce
         metrics = await cli.run_json("describe", "metrics", leader.address)
         assert (metrics["role"], metrics["term"]) == ("leader", leader.raft.metrics().term)
         assert metrics["membership"]["voters"] == [1, 2]
-        assert list(metrics) == [field.name for field in dataclasses.fields(Metrics)]
+        assert list(metrics) == [*(field.name for field in dataclasses.fields(Metrics)), "counts"]
         assert list(metrics["peers"]) == ["2"]
         code, out, err = await cli.run("describe", "metrics", leader.address)
         assert (code, err) == (EXIT_OK, "")
