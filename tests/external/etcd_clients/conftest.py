@@ -20,6 +20,7 @@ def pytest_addoption(parser: pytest.Parser) -> None:
     parser.addoption("--with-etcd", action="store_true", help="run each test with etcd, too")
     parser.addoption("--rounds", type=int, default=1, help="repeat each test")
     parser.addoption("--with-kubernetes", action="store_true", help="run test_kubernetes.py, too")
+    parser.addoption("--with-perf", action="store_true", help="run `etcdctl check perf`, too")
     parser.addoption("--objects", type=int, default=5_000, help="ConfigMaps in Kubernetes")
     parser.addoption("--secrets-mb", type=int, default=100, help="MB of Secrets in Kubernetes")
 

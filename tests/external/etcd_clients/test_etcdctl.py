@@ -144,3 +144,11 @@ async def test_lock_election_and_watch_continue(ctl: Etcdctl, servers: Servers, 
             assert await read(waiter, 1) == "0", "the waiter has found the key of the holder"
         async with started(*command, "elect", "--listen", "election") as observer:
             assert await read(observer, 2) == elected
+
+
+async def test_check_perf_passes_with_a_small_load(
+    servers: Servers, pytestconfig: pytest.Config
+) -> None:
+    if not pytestconfig.option.with_perf:
+        pytest.skip("it needs two idle cores for a minute: add --with-perf")
+    assert (await Etcdctl(*servers.endpoints)("check perf --load=s")).endswith("PASS")
