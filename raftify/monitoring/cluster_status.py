@@ -26,6 +26,8 @@ _ELECTION_SECONDS: Final = 10.0
 _MAX_EVENTS: Final = 50
 #: The values of `NodeReport.security`, the weakest first.
 _SECURITY: Final = ("insecure", "loopback", "secret", "tls")
+#: Each member reports these problems of the replicated data. The status has those of the leader.
+_DATA_PROBLEMS: Final = ("warning: data quota", "warning: dead letters")
 _NO_RESPONSE: Final = PeerUnreachable("no response yet")
 
 
@@ -590,6 +592,7 @@ def _own_problems(report: NodeReport, node: str) -> Iterator[ClusterProblem]:
     if report.running_state is not RunningState.RUNNING:
         yield ClusterProblem("not running", i, f"{node} is {report.running_state}: see its log")
     repeated = {"leader", *(f"node {n}" for n in report.membership.peers)}
+    repeated.update(() if report.is_leader else _DATA_PROBLEMS)
     for own in report.problems:
         if own.kind not in repeated and not own.kind.removeprefix("warning: ").startswith(DEGRADED):
             has_ended = own.kind == "event loop"  # otherwise the node would not answer

@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+import asyncio
 from unittest.mock import patch
 
 from raftify import Health
 from raftify.coordination.store.machine import CoordinationMachine
 from raftify.coordination.store.operations import ALL, DeleteRange, Put
 from raftify.coordination.store.state import Coordination
+from raftify.monitoring.cluster_status import Observations
 from raftify.monitoring.prometheus import _samples
 from tests.support.coordination import ServiceMembers, simulated_service
 
@@ -42,6 +44,36 @@ async def test_the_metrics_follow_the_data_also_after_a_snapshot(members: Servic
     assert metrics() == wanted
     await members.call(node, Coordination.delete, DeleteRange(ALL, ALL))
     assert metrics() == {"leases": 5}
+
+
+@simulated_service(3)
+async def test_status_has_one_warning_for_dead_letters_and_one_for_the_quota(
+    members: ServiceMembers,
+) -> None:
+    for node in members.callers:
+        await members.start_service(node)
+
+    async def warnings() -> list[str]:
+        await asyncio.sleep(3)
+        reports = {each.address: each.runtime.report() for each in members.callers}
+        observed = Observations([*reports])
+        for address, report in reports.items():
+            observed.record(address, report, 0)
+        status = observed.status(0)
+        assert status.healthy
+        return sorted(problem.text.partition(": ")[2] for problem in status.problems)
+
+    await members.call(node, Coordination.enqueue, "mail", b"1", "", 0)
+    await members.call(node, Coordination.take, "mail", 1, 1)
+    (dead,) = await warnings()
+    assert dead.startswith("queues have dead letters (1): see `raftify-cli describe queues")
+    await members.call(node, Coordination.delete, DeleteRange(ALL, ALL))
+    assert not await warnings()
+    for each in members.callers:
+        each.machine.state.set_limit("data_bytes", 10_000)
+    await members.call(node, Coordination.put, Put(b"a", bytes(9_000)))
+    (quota,) = await warnings()
+    assert "quota --set" in quota
 
 
 def test_the_labels_and_the_work_have_a_limit() -> None:

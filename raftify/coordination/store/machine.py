@@ -44,9 +44,14 @@ class CoordinationMachine(StreamingStateMachine):
     # The node reads these two on another thread. Properties cost nothing for each command.
     @property
     def problems(self) -> Mapping[str, str]:  # type: ignore[override]
-        usage = self.state.usage()
-        text = f"{usage}. At the quota, writes that enlarge it fail: {REMEDY}"
-        return {"warning: data quota": text} if usage.is_high else {}
+        usage, found = self.state.usage(), dict[str, str]()
+        if usage.is_high:
+            text = f"{usage}. At the quota, writes that enlarge it fail: {REMEDY}"
+            found["warning: data quota"] = text
+        if dead := self.state.queue_keys[b"dead"]:
+            text = f"queues have dead letters ({dead:,}): see `raftify-cli describe queues ADDR`"
+            found["warning: dead letters"] = text
+        return found
 
     @property
     def reported_counts(self) -> Mapping[str, int]:  # type: ignore[override]
