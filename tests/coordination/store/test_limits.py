@@ -244,3 +244,15 @@ async def test_the_buffers_of_slow_watches_are_limited(
         assert hub.buffer_bytes == 0
 
     await node.call(scenario)
+
+
+@simulated_service(1)
+async def test_the_leader_does_not_pause_between_the_steps_of_expire(
+    members: ServiceMembers,
+) -> None:
+    (node,) = members.callers
+    for number in range(1, 25 * key_values.EXPIRY_STEPS):
+        node.machine.state.grant(0.001, number)
+    await members.start_service(node)
+    await asyncio.sleep(1)  # 25 steps with pauses of 0.05 s would take longer
+    assert not node.machine.state.leases
