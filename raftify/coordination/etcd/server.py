@@ -129,7 +129,8 @@ async def _monitor_leader(member: EtcdMember) -> None:
             try:
                 await member.node.raft.wait_for_leader(timeout=member.config.request_timeout)
             except DeadlineExceeded:
-                while member.needing_leader:
+                while member.needing_leader and not member.node.raft.get_leader_id():
                     member.needing_leader.pop().reschedule(0)
+                    await asyncio.sleep(0)  # thousands at once would delay the election
             else:
                 await asyncio.sleep(_INTERVAL)

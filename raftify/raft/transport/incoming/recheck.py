@@ -6,10 +6,11 @@ import asyncio
 from collections.abc import Callable, Hashable, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass
+from itertools import islice
 from typing import Any, Final
 
 from raftify.errors import RaftifyError
-from raftify.raft.transport.incoming.services import CallContext
+from raftify.raft.transport.incoming.services import CANCEL_STEP, CallContext
 from raftify.raft.transport.protocol.rpcs import Rpc
 
 #: Seconds between two checks.
@@ -82,11 +83,17 @@ class CallRechecker:
             # The calls of a group share one copy of the certificate.
             call.group = next(iter(group)).group if group else credentials
             group[call] = None
-        for credentials, group in [*self._groups.items()]:
+        for group in [*self._groups.values()]:
             first = next(iter(group))
             try:
                 self._check(first.context, first.rpc)
             except RaftifyError as error:
-                for call in self._groups.pop(credentials):
-                    call.error = error.with_traceback(None)
-                    call.task.cancel()
+                self._refuse(group, error.with_traceback(None))
+
+    def _refuse(self, group: dict[_Call, None], error: RaftifyError) -> None:
+        for call in [*islice(group, CANCEL_STEP)]:
+            self._remove(call)
+            call.error = error
+            call.task.cancel()
+        if group:
+            asyncio.get_running_loop().call_soon(self._refuse, group, error)

@@ -22,7 +22,7 @@ from raftify.raft.transport.incoming.budget import CallKind, ClientCall
 #: Seconds in which a cancelled call can clean up, before it is cancelled again.
 _CLEANUP_TIME: Final = 1.0
 #: Calls that are cancelled in one iteration of the event loop. Thousands would delay heartbeats.
-_CANCEL_STEP: Final = 50
+CANCEL_STEP: Final = 50
 #: The Go client of etcd repeats a write at another member only after UNAVAILABLE with this text.
 _NOT_STARTED_FOR_GO: Final = "there is no connection available"
 StatusCode = grpc.StatusCode
@@ -192,7 +192,7 @@ class ServiceRouter(grpc.GenericRpcHandler):
             for number, task in enumerate([*self._calls], 1):
                 if task in self._calls:
                     task.cancel()
-                if not number % _CANCEL_STEP:
+                if not number % CANCEL_STEP:
                     await asyncio.sleep(0)
             with suppress(TimeoutError):
                 await asyncio.wait_for(self._idle.wait(), _CLEANUP_TIME)
