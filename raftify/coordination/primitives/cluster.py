@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from contextlib import AbstractAsyncContextManager
 from typing import Any, Self
 
 from raftify.coordination.member import EmbeddedMember
@@ -58,10 +59,13 @@ class Cluster:
             raise ConfigError("the result of `connect` runs no node: use the result of `serve`")
         return self._member
 
+    def _connect(self) -> AbstractAsyncContextManager[Any]:
+        return self._backend()  # `MemoryCluster` replaces this method
+
     async def __aenter__(self) -> Self:
         if self._block:
             raise ConfigError("this Cluster is already open: share it inside one `with` block")
-        self._block = self._connection.open(self._backend)
+        self._block = self._connection.open(self._connect)
         try:
             await self._block.__aenter__()
         except BaseException:

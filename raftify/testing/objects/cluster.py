@@ -1,4 +1,4 @@
-"""MemoryCluster: connects each `Node` and `Client` of a test to a member in memory."""
+"""MemoryCluster: connects each `Node`, `Client` and `Cluster` of a test to a member in memory."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ import functools
 import inspect
 import logging
 import threading
-from collections.abc import AsyncGenerator, AsyncIterator, Callable, Coroutine
+from collections.abc import AsyncGenerator, AsyncIterator, Callable, Coroutine, Iterator
 from concurrent.futures import Future
 from contextlib import (
     AbstractContextManager,
@@ -15,11 +15,18 @@ from contextlib import (
     ExitStack,
     asynccontextmanager,
     closing,
+    contextmanager,
 )
 from typing import Any, ClassVar, Final, Self, TypeVar
 from unittest.mock import patch
 
 from raftify.concurrency.event_loop import RealTimeLoop
+from raftify.coordination.member import EmbeddedMember, run_member
+from raftify.coordination.primitives.cluster import Cluster
+from raftify.coordination.primitives.connection import Connection
+from raftify.coordination.store.callers import MemberCaller, StoreCaller
+from raftify.coordination.store.machine import CoordinationMachine
+from raftify.coordination.store.watches import WatchHub
 from raftify.errors import ConfigError, NodeStopped
 from raftify.objects.caller import StateCaller
 from raftify.objects.client import Client
@@ -54,6 +61,9 @@ class MemoryCluster:
     thread and event loop. Each class gets one real member without data at its first use.
     Its periodic commands begin then.
 
+    The results of `connect` and `serve` share one empty coordination service. Its leases use the
+    real time.
+
     The fixture `memory_cluster` of the pytest plugin `raftify.testing.plugin` runs this block.
 
     Attributes:
@@ -68,6 +78,7 @@ class MemoryCluster:
     def __init__(self) -> None:
         self.clock = Clock()
         self._members: dict[type, _OnLoop] = {}
+        self._service: _MemoryService | None = None
         self._lock = threading.Lock()
         self._stack = ExitStack()
 
@@ -105,7 +116,35 @@ class MemoryCluster:
         }
         self._stack.enter_context(patch.multiple(Client, create=True, **shared))
         self._stack.enter_context(patch.multiple(Node, create=True, **shared, **only_node))
+        self._replace_service()
         return self
+
+    def _replace_service(self) -> None:
+        opened = Connection._opened
+
+        def parts(connection: Connection) -> tuple[_OnLoop, _MemoryService]:
+            opened(connection)  # raises NodeStopped outside the block
+            service = self._coordination()
+            return service.caller, service
+
+        @asynccontextmanager
+        async def backend(cluster: Cluster) -> AsyncIterator[tuple[_OnLoop, _MemoryService]]:
+            service = self._coordination()
+            if cluster._member is not None:
+                _OnLoop(cluster.monitor, self._loop).follow(service.caller.raft.monitor)
+            yield service.caller, service
+
+        raft = property(lambda _: _OnLoop(self._coordination().caller.raft, self._loop))
+        self._stack.callback(setattr, self, "_service", None)
+        self._stack.enter_context(patch.object(Connection, "_opened", parts))
+        self._stack.enter_context(patch.object(Cluster, "_connect", backend))
+        self._stack.enter_context(patch.object(EmbeddedMember, "raft", raft))
+
+    def _coordination(self) -> _MemoryService:
+        with self._lock:
+            if self._service is None:
+                self._service = self._loop.submit(_start_service(self._loop)).result()
+            return self._service
 
     def __exit__(self, *error: object) -> None:
         self._stack.close()
@@ -158,24 +197,56 @@ async def _start(kind: Any, clock: Clock, loop: _LoopThread) -> _MemoryMember:
     driver = _MemberDriver(member, replica, loop)
     member._definition = driver.definition
     replica.program_version = member._definition.shape.fingerprint
-    transport = MemoryNetwork().transport(_ADDRESS)
-    raft = Raft.bootstrap(1, _ADDRESS, MemStorage.create(), replica, transport=transport)
+    raft = _new_node(replica)
 
     def clocks() -> tuple[float, float]:
         # A leader measures `elapsed` from its first entry, but the clock can be older.
         return clock.now.timestamp(), clock.elapsed if replica.head.cluster_uid else 0.0
 
-    running = asyncio.create_task(raft.run())
     service = member._attach(raft, MemberEnvironment(clocks, starts_jobs=False), logger)
     loop.stack.push_async_callback(service.wait_until_closed)
-    loop.stack.push_async_callback(asyncio.wait_for, running, None)
-    loop.stack.push_async_callback(raft.quit)
+    _run_node(raft, loop)
     async with asyncio.timeout(_START_TIMEOUT):
         while not replica.head.cluster_uid:  # noqa: ASYNC110 - another thread sets it
             await asyncio.sleep(0.001)
     member.connection = tuple(_OnLoop(part, loop) for part in member._connected())
     clock._drivers.append(driver)
     return member
+
+
+def _new_node(machine: Any) -> Raft[Any]:
+    transport = MemoryNetwork().transport(_ADDRESS)
+    return Raft.bootstrap(1, _ADDRESS, MemStorage.create(), machine, transport=transport)
+
+
+def _run_node(raft: Raft[Any], loop: _LoopThread) -> None:
+    loop.stack.push_async_callback(asyncio.wait_for, asyncio.create_task(raft.run()), None)
+    loop.stack.push_async_callback(raft.quit)
+
+
+class _MemoryService:
+    """The coordination service for other threads. It implements `EventSource`."""
+
+    def __init__(self, caller: MemberCaller, hub: WatchHub, loop: _LoopThread) -> None:
+        self.caller, self._hub, self._loop = _OnLoop(caller, loop), hub, loop
+
+    @contextmanager
+    def watch(self, key: bytes, end: bytes, start: int) -> Iterator[_OnLoop]:
+        block = _OnLoop(self._hub.watch(key, end, start), self._loop)
+        stream = block.__enter__()
+        try:
+            yield _OnLoop(stream, self._loop)
+        finally:
+            block.__exit__(None, None, None)
+
+    async def reach(self, revision: int) -> None:
+        """Return at once, because there is only one member."""
+
+
+async def _start_service(loop: _LoopThread) -> _MemoryService:
+    caller = MemberCaller(raft := _new_node(CoordinationMachine()))
+    _run_node(raft, loop)
+    return _MemoryService(caller, await loop.stack.enter_async_context(run_member(caller)), loop)
 
 
 class _LoopThread:
@@ -234,6 +305,8 @@ class _OnLoop:
             return method(*args, **kwargs)
 
         result = self._loop.submit(call()).result()
+        if isinstance(result, StoreCaller):
+            return _OnLoop(result, self._loop)
         if isinstance(result, asyncio.Future):
             return self._await(asyncio.wait_for, result, None)
         return self._iterate(result) if isinstance(result, AsyncIterator) else result

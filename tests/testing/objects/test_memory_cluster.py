@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 from fastapi import FastAPI
 
-from raftify import Client, Node, State, Table, blocking, command, context, query
+from raftify import Client, Node, State, Table, blocking, command, connect, context, query, serve
 from raftify.errors import CommandFailed, ConfigError, NodeStopped
 from raftify.testing import Clock, MemoryCluster
 from raftify.testing.plugin import memory_cluster  # noqa: F401 - a fixture
@@ -171,3 +171,33 @@ async def test_the_asgi_transport_of_httpx(cluster: MemoryCluster) -> None:
     httpx = pytest.importorskip("httpx2")
     async with httpx.AsyncClient(transport=httpx.ASGITransport(application())) as http:
         assert (await http.post("http://test/a")).json() == 1
+
+
+def test_the_coordination_service_is_in_memory_and_empty_in_each_block() -> None:
+    cluster = blocking.connect("10.0.0.1:7171")  # as at the top level of a module
+    for _ in range(2):
+        with MemoryCluster(), cluster.lock("a", ttl=3) as lease:
+            assert cluster.map("m", int).get("k") is None
+            cluster.map("m", int).set("k", lease.token)
+            assert cluster.map("m", int).get("k") == lease.token
+
+
+@pytest.mark.usefixtures("memory_cluster")
+async def test_connect_and_serve_share_the_service() -> None:
+    member = serve(address="10.0.0.1:7171", cluster="10.0.0.1:7171", data_dir="data", insecure=True)
+    async with member, connect("10.0.0.2:7171") as client:
+
+        async def take() -> str:
+            async with client.queue("q", str).take() as job:
+                return job.item
+
+        changes = client.map("m", int).watch(after=0)
+        await member.map("m", int).set("k", 1)
+        assert (await anext(changes)).value == 1
+        taking, change = asyncio.create_task(take()), asyncio.ensure_future(anext(changes))
+        await member.map("m", int).set("k", 2)
+        assert (await change).value == 2
+        await member.queue("q", str).put("job")
+        assert await taking == "job"
+        await changes.aclose()
+        assert member.raft.is_leader()
