@@ -28,6 +28,7 @@ class Log(raftify.State):
         self.times[now.date()] = now
         return now.year
 
+FIRST_CLASS = [datetime.datetime]
 ME = "127.0.0.1:7171"
 SECRET = str(generate_secret())
 OPTIONS = dict(address=ME, cluster=ME, secret=SECRET)
@@ -40,6 +41,9 @@ with blocking.serve(data_dir="service", **OPTIONS) as member:
                 member.lock("a", wait=0.3).__enter__()
             except errors.WaitTimeout:
                 print("held", cluster.map("m", int).get("k", 1), lease.lost.is_set())
+            for kind in ([datetime.datetime], FIRST_CLASS):  # freezegun replaces only the first one
+                cluster.map("times", list[kind[0]]).set("k", [datetime.datetime.now()])
+                print(cluster.map("times", list[kind[0]]).get("k")[0].year - YEAR)
 
 async def main():
     async with raftify.Node(Log, data_dir="objects", **OPTIONS) as node:
@@ -87,6 +91,8 @@ WITHOUT_UVLOOP = "import sys\nsys.modules['uvloop'] = None\n"
 def test_a_program_with_a_frozen_clock(tmp_path: Path, start: tuple[str, ...]) -> None:
     assert output_of(tmp_path, *start, PROGRAM) == [
         "held 1 False",
+        "1",
+        "1",
         "0 0",
         "timeout",
         "2030",

@@ -7,7 +7,9 @@ import json
 from collections.abc import AsyncGenerator, Awaitable, Callable
 from contextlib import suppress
 from dataclasses import dataclass
-from typing import Final, Generic, Literal, TypeVar, overload
+from datetime import date
+from functools import partial
+from typing import Any, Final, Generic, Literal, TypeVar, overload
 
 import msgspec
 
@@ -53,26 +55,44 @@ class Event(Generic[V]):
     is_deleted: bool = False
 
 
+def _check_date(kind: type) -> dict[str, Any]:
+    """Accept a subclass of `date`, such as that of freezegun. msgspec knows only exact classes."""
+    if not issubclass(kind, date):
+        raise TypeError(f"{kind.__name__} is not a type for JSON")
+    return {"type": "string"}
+
+
+def _encode_date(value: Any) -> object:
+    _check_date(type(value))
+    return value.isoformat()
+
+
+def _decode_date(kind: Any, text: str) -> object:
+    return kind.fromisoformat(text)
+
+
 class JsonCodec(Generic[V]):
     """Converts between JSON and values of the type `kind`."""
 
     def __init__(self, kind: type[V]) -> None:
         try:
-            msgspec.json.schema(kind)  # unlike the decoder, it rejects unknown classes
-            self._decoder = msgspec.json.Decoder(kind)
+            msgspec.json.schema(kind, schema_hook=_check_date)  # the decoder accepts any class
+            self._decoder = msgspec.json.Decoder(kind, dec_hook=_decode_date)
         except (TypeError, NameError):
             raise ConfigError(
                 f"{kind!r:.60} is not a type for JSON: use str, int, list[str], a dataclass, ..."
             ) from None
 
     def encode(self, value: V) -> bytes:
+        decoder = self._decoder
+        to_plain = partial(msgspec.to_builtins, value, str_keys=True, enc_hook=_encode_date)
         try:
-            self._decoder.decode(data := msgspec.json.encode(value))
+            decoder.decode(data := msgspec.json.encode(value, enc_hook=_encode_date))
             # In JSON, bytes would pass for a string, and infinity for None.
-            plain = msgspec.to_builtins(value, builtin_types=(bytes, bytearray), str_keys=True)
-            msgspec.convert(plain, self._decoder.type, str_keys=True)
+            plain = to_plain(builtin_types=(bytes, bytearray))
+            msgspec.convert(plain, decoder.type, str_keys=True, dec_hook=decoder.dec_hook)
             if b"null" in data:
-                json.dumps(msgspec.to_builtins(value, str_keys=True), allow_nan=False)
+                json.dumps(to_plain(), allow_nan=False)
         except (TypeError, ValueError, RecursionError, msgspec.MsgspecError) as error:
             raise ConfigError(f"the value does not have the declared type: {error}") from None
         if len(data) > _MAX_VALUE_BYTES:
