@@ -261,7 +261,13 @@ class EndpointTracker:
 
     def _text_since(self, address: str, since: float) -> str:
         answer = self._answers.get(address)
-        return answer.text if answer is not None and answer.when >= since else _NO_ANSWER
+        is_known = answer and (answer.when >= since or self._has_failed_since(address, since))
+        return answer.text if answer and is_known else _NO_ANSWER
+
+    def _has_failed_since(self, address: str, since: float) -> bool:
+        """Return True if the last answer is an error, from at most a moment before `since`."""
+        answer = self._answers.get(address)
+        return bool(answer and answer.error and answer.when >= since - PROBE_TIMEOUT)
 
     def rejection_by_all(self, since: float) -> RaftifyError | None:
         """Return a rejection if every address has rejected this client: retrying is useless."""
@@ -440,7 +446,10 @@ class EndpointTracker:
             raise  # this client cannot be used here, or has invalid certificates
         except RaftifyError as error:
             latest = self._answers.get(address)
-            if latest is None or latest.error or latest.when <= asked_at:  # else it has answered
+            # The last question of a call can be too short to find the cause of an earlier error.
+            is_short = timeout < SILENCE and self._has_failed_since(address, asked_at)
+            has_answered = latest and not latest.error and latest.when > asked_at
+            if not (is_short or has_answered):
                 self.without_leader.discard(address)
                 self.record_answer(address, error)
             return None

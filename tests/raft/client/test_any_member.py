@@ -13,7 +13,7 @@ import grpc
 import pytest
 
 from raftify import Config, RaftServiceClient, TlsConfig, create_client
-from raftify.errors import OutcomeUnknown, PermissionDenied
+from raftify.errors import NoLeader, OutcomeUnknown, PeerUnreachable, PermissionDenied
 from raftify.raft.transport import connect
 from raftify.raft.transport.connection import channel as channels
 from raftify.raft.transport.interface import RemoteNode
@@ -157,3 +157,12 @@ async def test_forwarded_calls_do_not_block_the_calls_of_the_member(
         await follower.raft.read_index(timeout=10)
         await remote.close()
         await asyncio.gather(*calls, return_exceptions=True)
+
+
+async def test_a_short_last_attempt_keeps_the_cause_of_an_outage() -> None:
+    async with create_client(free_address()) as client:
+        for timeout in (0.1, 0.000_001):
+            with pytest.raises(PeerUnreachable, match="no program listens"):
+                await client.get_cluster_view(timeout=timeout)
+            with pytest.raises(NoLeader, match="no program listens"):
+                await client.read_index(timeout=timeout)
