@@ -102,7 +102,7 @@ endif
 
 # PySyncObj has no wheel, so scripts/setup.sh cannot install it.
 bench: $(BENCH) ## measure speed; NAME=cluster, peers, scale, objects, records, jobs, coordination, snapshots, core, simulation or engine
-ifeq ($(NAME),peers)
+ifneq ($(filter pysyncobj,$(ARGS)),)
 	-@$(MODULE) pip install --quiet --disable-pip-version-check pysyncobj==0.3.17
 endif
 	@$(MODULE) benchmarks.$(call choose,NAME,cluster,cluster peers scale objects records jobs coordination snapshots core simulation engine) $(ARGS)

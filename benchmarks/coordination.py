@@ -31,7 +31,7 @@ _CALLS = (
 
 
 class Service(Cluster):
-    """A cluster with the etcd API. Each revision counts as one write."""
+    """A cluster that can have the etcd API. Each revision counts as one write."""
 
     async def go_client(self) -> Child:
         return await self.spawn("go-client", self.leader_index, "", str(ETCD))

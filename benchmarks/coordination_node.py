@@ -7,17 +7,16 @@ from __future__ import annotations
 
 import asyncio
 import itertools
-import json
 import sys
 import threading
 import time
-from contextlib import AsyncExitStack, closing
-from http.client import HTTPConnection
+from contextlib import AsyncExitStack
+from typing import Any
 from unittest.mock import patch
 
 import raftify
 from benchmarks.load import PAYLOAD, Round, run_round
-from benchmarks.process import Setup, run_process, serve
+from benchmarks.process import Setup, read_setup, run_process, serve
 from examples.support.children import serve_commands
 from raftify.cli.main import main
 
@@ -25,33 +24,37 @@ _KEYS = 10_000
 _WATCHES_PER_CLIENT = 100
 
 
-def read_state(gateway: str) -> dict[str, int]:
-    try:
-        with closing(HTTPConnection(gateway, timeout=30)) as connection:
-            connection.request("POST", "/v3/maintenance/status", "{}")
-            status = json.load(connection.getresponse())
-        return {
-            "leader": status["leader"] == status["header"]["member_id"],
-            "term": int(status["raftTerm"]),
-            "writes": int(status["header"]["revision"]) - 1,
-        }
-    except (OSError, KeyError):  # the member is starting, or knows no leader
-        return {"leader": False, "term": 0, "writes": 0}
+async def read_state(member: raftify.Cluster) -> dict[str, int]:
+    raft = member.raft
+    writes = raft.state_machine().state.revision - 1
+    return {"leader": raft.is_leader(), "term": raft.metrics().term, "writes": writes}
 
 
 def run_server(setup: Setup) -> int:
     size = len(setup.addresses) // 2
     address, gateway = setup.addresses[setup.index :: size]
+    create_member = raftify.serve
+    created: list[tuple[raftify.Cluster, asyncio.AbstractEventLoop]] = []
+
+    def create_and_keep(**options: Any) -> raftify.Cluster:
+        created.append((member := create_member(**options), asyncio.get_running_loop()))
+        return member
 
     async def cpu() -> float:
         return time.process_time()
 
     async def state() -> dict[str, int]:
-        return read_state(gateway)
+        if not print_ready.called:
+            return {"leader": False, "term": 0, "writes": 0}
+        ((member, loop),) = created
+        return await asyncio.wrap_future(asyncio.run_coroutine_threadsafe(read_state(member), loop))
 
+    # The gateway also has the state, but with a secret it needs a certificate.
+    patch("raftify.coordination.start.serve", create_and_keep).start()
+    # The commands use the standard output.
+    print_ready = patch("raftify.cli.commands.serve.print_result").start()
     commands = serve_commands({"cpu": cpu, "state": state})
     threading.Thread(target=asyncio.run, args=(commands,), daemon=True).start()
-    patch("raftify.cli.commands.serve.print_result").start()  # the commands use the standard output
     sys.argv[1:] = [
         "serve", "--address", address, "--cluster", ",".join(setup.addresses[:size]),
         "--data-dir", setup.directory, "--gateway", gateway,
@@ -99,6 +102,6 @@ async def run_client(setup: Setup) -> None:
 
 
 if __name__ == "__main__":
-    if (role := Setup(**json.loads(sys.argv[1]))).directory:
+    if (role := read_setup()).directory:
         sys.exit(run_server(role))
     run_process(run_client)

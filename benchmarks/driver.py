@@ -10,6 +10,7 @@ from collections.abc import AsyncIterator, Callable, Mapping, Sequence
 from contextlib import asynccontextmanager
 from dataclasses import asdict, dataclass, field
 from pathlib import Path
+from statistics import fmean
 from time import perf_counter
 from typing import Any, Self
 
@@ -19,6 +20,7 @@ from examples.support.children import Child, ChildFailed, Children, free_ports
 from examples.support.process_cluster import STEP_TIMEOUT_SECONDS, NodeState
 
 RATE, P50, P99, CPU = "per second", "p50 ms", "p99 ms", "CPU µs each"
+CPU_BY_ROLE = ("leader, CPU µs", "each follower, CPU µs", "client, CPU µs")
 #: Duration of a warm-up relative to its measurement.
 _WARM_UP = 0.2
 
@@ -157,23 +159,44 @@ class Cluster:
         return result
 
     async def measure(
-        self, source: Child, command: str, in_flight: int, seconds: float, *arguments: object
+        self,
+        source: Child,
+        command: str,
+        in_flight: int,
+        seconds: float,
+        *arguments: object,
+        by_role: bool = False,
     ) -> dict[str, float]:
-        """Run `command` after a warm-up. Return rate, latency and CPU time of all processes."""
+        """Run `command` after a warm-up. Return rate, latency and CPU time of all processes.
+
+        With `by_role`, the result also has the CPU times of `CPU_BY_ROLE`.
+        """
         processes = list({*self.nodes.values(), source})
         await self.load(source, command, in_flight, _WARM_UP * seconds, *arguments)
         await self.check()
-        before = sum(await _cpu_seconds(processes))
+        before = await _cpu_seconds(processes)
         result = await self.load(source, command, in_flight, seconds, *arguments)
         # The CPU time includes the remaining work of a slow follower.
         await self.check()
-        used = sum(await _cpu_seconds(processes)) - before
-        return {
+        used = {
+            process: 1e6 * (end - start) / result["acknowledged"]
+            for process, start, end in zip(
+                processes, before, await _cpu_seconds(processes), strict=True
+            )
+        }
+        values = {
             RATE: result["per_second"],
             P50: result["p50_ms"],
             P99: result["p99_ms"],
-            CPU: 1e6 * used / result["acknowledged"],
+            CPU: sum(used.values()),
         }
+        if by_role:
+            leader, follower, client = CPU_BY_ROLE
+            values[leader] = used[self.leader]
+            values[follower] = fmean(used[n] for n in self.nodes.values() if n is not self.leader)
+            if source not in self.nodes.values():
+                values[client] = used[source]
+        return values
 
     async def idle_cpu(self, seconds: float) -> list[float]:
         """Return the CPU usage of each node in percent of a core. The leader is the first."""

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable, Sequence
+from concurrent.futures import ThreadPoolExecutor
 from time import perf_counter
 from typing import TypedDict, TypeVar
 
@@ -40,9 +41,13 @@ async def run_round(
     The rate and the latencies include only the calls that returned within `seconds`, because some
     systems finish the last calls slowly when no new ones arrive. If there are none, they include
     all calls. `acknowledged` always counts all calls. A failed call raises its exception.
+
+    The time for the rate ends with the last of these calls. Otherwise the rate of a short round
+    would be too low for a system that completes its calls in batches. A pause at the end still
+    counts, because at most the median latency is subtracted.
     """
     latencies: list[float] = []
-    late: list[float] = []
+    late: list[tuple[float, float]] = []
     start = clock()
     end = start + seconds
 
@@ -52,7 +57,7 @@ async def run_round(
             await request(data)
             returned = clock()
             if returned >= end:
-                late.append(returned - started)
+                late.append((started - start, returned - start))
                 return
             latencies.append(returned - started)
             started = returned
@@ -60,13 +65,39 @@ async def run_round(
     async with asyncio.TaskGroup() as group:
         for _ in range(in_flight):
             group.create_task(repeat())
-    acknowledged = len(latencies) + len(late)
-    if not latencies:
-        latencies, seconds = late, clock() - start
-    latencies.sort()
+    return _summarize(latencies, late, seconds)
+
+
+def run_round_in_threads(request: Callable[[], object], threads: int, seconds: float) -> Round:
+    """Call `request` repeatedly in each of `threads` threads, and measure like `run_round`."""
+    latencies: list[float] = []
+    start = perf_counter()
+
+    def repeat(_number: int) -> tuple[float, float]:
+        started = perf_counter()
+        while True:
+            request()
+            returned = perf_counter()
+            if returned >= start + seconds:
+                return started - start, returned - start
+            latencies.append(returned - started)
+            started = returned
+
+    with ThreadPoolExecutor(threads) as pool:
+        late = list(pool.map(repeat, range(threads)))
+    return _summarize(latencies, late, seconds)
+
+
+def _summarize(in_time: list[float], late: list[tuple[float, float]], seconds: float) -> Round:
+    """Return the result. `late` has the begin and the end of each caller's last call."""
+    latencies = sorted(in_time or [end - begin for begin, end in late])
+    if in_time:
+        seconds = max(seconds - percentile(latencies, 0.50), *(begin for begin, _ in late))
+    else:
+        seconds = max(end for _, end in late)
     return Round(
         per_second=len(latencies) / seconds,
         p50_ms=1000 * percentile(latencies, 0.50),
         p99_ms=1000 * percentile(latencies, 0.99),
-        acknowledged=acknowledged,
+        acknowledged=len(in_time) + len(late),
     )

@@ -1,6 +1,6 @@
 """The start and the commands of a measured process.
 
-The programs of all systems use the same protocol. The only command line argument is a `Setup` as
+The programs of all systems use the same protocol. The last command line argument is a `Setup` as
 JSON. Commands and results are lines of JSON; see `examples.support.children`. The common commands
 are:
 
@@ -27,6 +27,10 @@ import raftify
 from benchmarks.load import PAYLOAD, Round, run_round
 from examples.support.children import Handler, serve_commands
 
+#: The options for a Python process without `tune_interpreter` and without uvloop. The value is a
+#: number, because the Go programs accept no other type.
+UNTUNED = {"untuned": 1}
+
 
 @dataclass(frozen=True, slots=True)
 class Setup:
@@ -44,12 +48,25 @@ class Setup:
     options: dict[str, Any]
 
 
+def read_setup() -> Setup:
+    """Return the role of this process. Hide uvloop from an untuned process."""
+    setup = Setup(**json.loads(sys.argv[-1]))
+    if "untuned" in setup.options:
+        # It is an optional extra, which the blocking API and `raftify-cli` use if it is installed.
+        sys.modules["uvloop"] = None  # type: ignore[assignment]  # the import then fails
+    return setup
+
+
 def run_process(main: Callable[[Setup], Coroutine[None, None, None]]) -> None:
     """Run `main`. All measured Python processes start here."""
     logging.basicConfig(level=logging.INFO, format="%(asctime)s %(levelname)s %(message)s")
+    setup = read_setup()
+    if "untuned" in setup.options:
+        asyncio.run(main(setup))
+        return
     raftify.tune_interpreter()
     with asyncio.Runner(loop_factory=raftify.new_event_loop) as runner:
-        runner.run(main(Setup(**json.loads(sys.argv[1]))))
+        runner.run(main(setup))
 
 
 async def serve(propose: Callable[[bytes], Awaitable[object]], *commands: Handler) -> None:

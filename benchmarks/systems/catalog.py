@@ -5,13 +5,13 @@ from __future__ import annotations
 import shutil
 import subprocess
 import sys
-from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from importlib.util import find_spec
 from pathlib import Path
 
 from benchmarks.driver import InvalidRun, Program
 from benchmarks.load import IN_FLIGHT
+from benchmarks.process import UNTUNED
 
 _SOURCES = Path(__file__).parent
 
@@ -22,7 +22,6 @@ class System:
 
     Attributes:
         note: the work for one write, and the settings that differ from the defaults.
-        sources: "local", "client" or both.
         folder: the folder with the Go or Rust source code. `prepare` then sets the command.
         package: an optional Python package that the program needs.
     """
@@ -30,27 +29,33 @@ class System:
     title: str
     note: str
     program: Program
-    sources: Sequence[str] = ("local",)
-    in_flight: Sequence[int] = IN_FLIGHT
+    max_in_flight: int = IN_FLIGHT[-1]
     folder: str = ""
     package: str = ""
 
 
-_BOTH = ("local", "client")
+ETCD = System(
+    "etcd",
+    "Version 3.7 with default settings and without TLS. The Python client calls gRPC directly, "
+    "with one connection to the leader. A call is a put of 100 bytes. All locks use one lease.",
+    Program(options=UNTUNED, ports_per_node=2),
+    folder="etcd",
+)
+#: The libraries. Their state machines only count entries.
 SYSTEMS = {
     "raftify": System(
         "raftify",
-        "gRPC streams and LMDB, which flushes twice for each batch. Default settings, including "
-        "snapshots and log compaction. `apply` is a coroutine. All Python programs use uvloop "
-        "and `tune_interpreter`; the Go programs use the default garbage collector.",
-        Program(),
-        _BOTH,
+        "gRPC streams and LMDB. Default settings, including snapshots and log compaction, and the "
+        "event loop of asyncio. `apply` is a coroutine.",
+        Program(options=UNTUNED),
+    ),
+    "tuned": System(
+        "raftify, tuned", "With uvloop and `tune_interpreter`.", Program(), package="uvloop"
     ),
     "rocksdb": System(
         "raftify with RocksDB",
-        "RocksDB instead of LMDB. It flushes once for each batch.",
-        Program(options={"storage": "rocksdb"}),
-        _BOTH,
+        "RocksDB instead of LMDB.",
+        Program(options={**UNTUNED, "storage": "rocksdb"}),
         package="rocksdict",
     ),
     "hashicorp": System(
@@ -74,21 +79,12 @@ SYSTEMS = {
         Program(),
         folder="dragonboat",
     ),
-    "etcd": System(
-        "etcd",
-        "Version 3.7 with default settings, and its Go client with one connection to the leader. "
-        "etcd does more work than the others: each write is a gRPC call, and updates one of 10,000 "
-        "keys in a multi-version store on disk. The other state machines only count entries.",
-        Program(ports_per_node=2),
-        ["client"],
-        folder="etcd",
-    ),
     "raftify-rs": System(
         "raftify for Rust",
         "Version 0.1.82 with gRPC calls and LMDB. Set: election_tick=10, heartbeat_tick=3. It is "
         "measured up to 64 in flight, because a round with 1,024 did not end within 45 s.",
         Program(),
-        in_flight=(1, 64),
+        max_in_flight=64,
         folder="raftify-rs",
     ),
     "pysyncobj": System(
@@ -97,11 +93,6 @@ SYSTEMS = {
         "batch every 0.1 s. Not default: the journal is on, and log compaction is off.",
         Program([sys.executable, "-m", "benchmarks.systems.syncobj"]),
         package="pysyncobj",
-    ),
-    "bare": System(
-        "bare pipeline, no Raft",
-        "Replication with grpc.aio, protobuf and LMDB. No elections, checksums or deadlines.",
-        Program([sys.executable, "-m", "benchmarks.systems.bare"]),
     ),
 }
 
@@ -112,8 +103,8 @@ def from_checkout(directory: Path) -> System:
         f"import runpy, sys; sys.path.insert(0, {str(directory)!r}); import raftify; "
         "sys.path.append(sys.path.pop(0)); runpy.run_module('benchmarks.node', run_name='__main__')"
     )
-    program = Program([sys.executable, "-c", start])
-    return System(f"raftify in {directory.name}", "Another checkout, with LMDB.", program, _BOTH)
+    program = Program([sys.executable, "-c", start], UNTUNED)
+    return System(f"raftify in {directory.name}", "Another checkout, with LMDB.", program)
 
 
 class Unavailable(Exception):

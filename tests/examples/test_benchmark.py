@@ -8,16 +8,19 @@ import itertools
 import json
 import subprocess
 import sys
+import threading
 from collections.abc import Callable
 from pathlib import Path
 
 import pytest
 
-from benchmarks import peers, records
+from benchmarks import records
 from benchmarks.driver import RATE, Cluster, InvalidRun, Program
-from benchmarks.load import percentile, run_round
+from benchmarks.load import percentile, run_round, run_round_in_threads
+from benchmarks.peers import report
+from benchmarks.peers.disk import slow_disk
 from benchmarks.results import Results, Table
-from benchmarks.systems.catalog import SYSTEMS, Unavailable, from_checkout, prepare
+from benchmarks.systems.catalog import ETCD, SYSTEMS, Unavailable, from_checkout, prepare
 from examples.support.children import TOP
 from tests.support.programs import names_in, needs_proc, processes_of, program
 
@@ -41,18 +44,74 @@ def test_a_table_shows_the_median_of_each_cell() -> None:
 
 
 def test_targets_are_ratios_of_the_measured_medians() -> None:
-    results = Results()
-    for name, rates in (("raftify", (10, 65, 90)), ("dragonboat", (100,)), ("bare", (100,))):
-        row, column = peers.cell(SYSTEMS[name], "local", 1024)
+    results, slow = Results(), report.local_write(report.SLOW, 1)
+    for load, system, rates in (
+        (report.READ_64, report.PLAIN, (10, 65, 90)),
+        (report.READ_64, report.SECRET, (1,)),
+        (report.READ_64, report.ETCD, (100,)),
+        (report.LOCK, report.PLAIN, (100,)),
+        (slow, report.OURS, (95,)),
+        (slow, report.HASHICORP, (100,)),
+    ):
         for rate in rates:
-            results.table(peers.TITLES[RATE]).add(row, {column: rate})
-    peers.add_ratios(results, list(SYSTEMS.values()))
+            results.table(load).add(system, {RATE: rate})
+    for ratio in report.Report.of({}, results.tables).ratios():
+        results.add_target(*ratio)
     results.add_target("seconds", 3, 2, at_most=True)
     assert results.tables["Targets"].as_markdown().splitlines()[2:] == [
-        "| local, 1,024 in flight, relative to dragonboat | 0.65 | 0.70 | missed |",
-        "| local, 1,024 in flight, relative to bare pipeline, no Raft | 0.65 | 0.60 | reached |",
+        f"| {report.READ_64}, relative to etcd from Python | 0.65 | 2.00 | missed |",
+        f"| {slow}, relative to hashicorp/raft | 0.95 | 0.90 | reached |",
         "| seconds | 3.00 | 2.00 | missed |",
     ]
+
+
+@pytest.mark.parametrize("page", report.PAGES, ids=lambda page: page.name)
+def test_the_pages_show_the_published_results(page: Path) -> None:
+    """`python -m benchmarks.peers.report` writes them again."""
+    text, published = page.read_text(encoding="utf-8"), report.Report.published()
+    assert published.fill(text) == text
+    published.medians[report.LOCK][report.SECRET][RATE] += 1
+    assert published.fill(text) != text
+
+
+def test_an_incomplete_run_is_not_published(tmp_path: Path) -> None:
+    results = Results(**report.Report.published().settings)
+    with pytest.raises(SystemExit, match=r"no result for .*Client\.read"):
+        report.publish_files(results.save(tmp_path / "peers")[0])
+
+
+_FLUSHES = """
+import json, lmdb, os, timeit
+plain = os.open("plain", os.O_WRONLY | os.O_CREAT)
+synced = os.open("synced", os.O_WRONLY | os.O_CREAT | os.O_DSYNC)
+store = lmdb.open("store")
+def commit():
+    with store.begin(write=True) as transaction:
+        transaction.put(b"key", b"value")
+calls = (
+    lambda: os.fsync(plain),
+    lambda: os.fdatasync(plain),
+    lambda: os.pwrite(synced, b"data", 0),
+    commit,
+    lambda: [os.pwrite(plain, b"data", 0) for _ in range(1000)],
+)
+print(json.dumps([timeit.timeit(call, number=1) for call in calls]))
+"""
+
+
+@pytest.mark.real
+def test_the_slow_disk_delays_each_flush_and_no_other_write(tmp_path: Path) -> None:
+    delay = 0.05
+    try:
+        prefix = slow_disk(tmp_path, int(1e6 * delay))
+    except Unavailable as error:
+        pytest.skip(str(error))
+    output = subprocess.check_output([*prefix, sys.executable, "-c", _FLUSHES], cwd=tmp_path)
+    *flushes, commit, plain_writes = json.loads(output)
+    assert min(flushes) >= delay
+    assert commit >= 2 * delay  # the data and the meta page
+    assert plain_writes < 100 * delay
+    assert (tmp_path / "synced").read_bytes() == b"data"
 
 
 @pytest.mark.parametrize(("name", "compiler"), [("etcd", "go"), ("raftify-rs", "cargo")])
@@ -60,10 +119,11 @@ def test_only_a_missing_program_needs_a_compiler(
     name: str, compiler: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("PATH", str(tmp_path))
+    system = {**SYSTEMS, "etcd": ETCD}[name]
     with pytest.raises(Unavailable, match=f"needs the program {compiler},"):
-        prepare(SYSTEMS[name], tmp_path)
+        prepare(system, tmp_path)
     (tmp_path / name).touch()
-    assert prepare(SYSTEMS[name], tmp_path).program.command == [str(tmp_path / name)]
+    assert prepare(system, tmp_path).program.command == [str(tmp_path / name)]
 
 
 @pytest.mark.real
@@ -112,16 +172,27 @@ async def test_the_number_of_concurrent_proposals() -> None:
     assert 0 < result["p50_ms"] <= result["p99_ms"]
 
 
+def test_the_threads_of_a_round_call_concurrently() -> None:
+    barrier = threading.Barrier(4, timeout=30)
+    assert run_round_in_threads(barrier.wait, threads=4, seconds=0)["acknowledged"] == 4
+
+
 async def test_late_writes_are_not_counted() -> None:
     async def propose(_data: bytes) -> bytes:
         return b""
 
     # The clock is read at 0 and 30 ms, and after each write. The writes at 60 and 90 ms count.
     result = await run_round(propose, b"", in_flight=1, seconds=0.1, clock=clock_of(30))
-    assert result["per_second"] == 20
+    assert result["per_second"] == pytest.approx(2 / 0.09)
     assert result["p50_ms"] == pytest.approx(30)
     assert result["acknowledged"] == 3
     assert (await run_round(propose, b"", in_flight=4, seconds=0))["acknowledged"] == 4
+
+
+async def test_a_pause_at_the_end_lowers_the_rate() -> None:
+    clock = iter([0, 0, 0.01, 0.02, 5]).__next__
+    result = await run_round(asyncio.sleep, 0, in_flight=1, seconds=1, clock=clock)
+    assert result["per_second"] == pytest.approx(2 / 0.99)
 
 
 async def test_a_failed_write_ends_the_round() -> None:

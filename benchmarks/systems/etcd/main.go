@@ -38,7 +38,9 @@ func runServer(setup goload.Setup) {
 	goload.Serve(func() goload.State {
 		// The first revision is 1, and each put creates one.
 		writes := uint64(server.KV().Rev() - 1)
-		return goload.State{Leader: server.Leader() == server.MemberID(), Term: server.Term(), Writes: writes}
+		// Term is that of the last applied entry. It is 1 until the first leader has committed one.
+		term := server.Term()
+		return goload.State{Leader: term > 1 && server.Leader() == server.MemberID(), Term: term, Writes: writes}
 	}, nil)
 }
 

@@ -56,6 +56,7 @@ func RunRound(inFlight int, seconds float64, write func() error) map[string]any 
 	end := start.Add(time.Duration(seconds * float64(time.Second)))
 	byWorker := make([][]time.Duration, inFlight)
 	late := make([]time.Duration, inFlight)
+	lastBegin := make([]float64, inFlight)
 	var workers sync.WaitGroup
 	for worker := range inFlight {
 		workers.Add(1)
@@ -63,6 +64,7 @@ func RunRound(inFlight int, seconds float64, write func() error) map[string]any 
 			defer workers.Done()
 			var latencies []time.Duration
 			for started := time.Now(); latencies == nil || started.Before(end); {
+				lastBegin[worker] = started.Sub(start).Seconds()
 				Check(write())
 				returned := time.Now()
 				latencies = append(latencies, returned.Sub(started))
@@ -75,13 +77,17 @@ func RunRound(inFlight int, seconds float64, write func() error) map[string]any 
 	workers.Wait()
 	latencies := slices.Concat(byWorker...)
 	acknowledged := len(latencies) + inFlight
-	if len(latencies) == 0 {
+	allLate := len(latencies) == 0
+	if allLate {
 		latencies, seconds = late, time.Since(start).Seconds()
 	}
 	slices.Sort(latencies)
 	count := float64(len(latencies))
 	percentile := func(fraction float64) float64 {
 		return 1000 * latencies[int(math.Ceil(fraction*count))-1].Seconds()
+	}
+	if !allLate {
+		seconds = max(seconds-percentile(0.5)/1000, slices.Max(lastBegin))
 	}
 	return map[string]any{
 		"per_second": count / seconds, "p50_ms": percentile(0.5), "p99_ms": percentile(0.99),

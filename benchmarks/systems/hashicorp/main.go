@@ -4,6 +4,7 @@ package main
 import (
 	"errors"
 	"io"
+	"math"
 	"sync/atomic"
 	"time"
 
@@ -17,7 +18,7 @@ type counter struct{ atomic.Uint64 }
 
 func (c *counter) Apply(*raft.Log) any { c.Add(1); return nil }
 
-// The first snapshot is due after two minutes. A measurement ends before that.
+// No snapshot becomes due; see SnapshotThreshold.
 func (c *counter) Snapshot() (raft.FSMSnapshot, error) { return nil, errors.ErrUnsupported }
 func (c *counter) Restore(io.ReadCloser) error         { return errors.ErrUnsupported }
 
@@ -35,6 +36,7 @@ func main() {
 	config.LocalID = raft.ServerID(address)
 	config.Logger = logger
 	config.BatchApplyCh = true
+	config.SnapshotThreshold = math.MaxUint64
 	if limit, found := setup.Options["max_append_entries"]; found {
 		config.MaxAppendEntries = limit
 	}

@@ -1,4 +1,4 @@
-"""`make bench NAME=coordination` runs. It needs Go, like the other tests in this directory."""
+"""The comparisons with etcd run. They need Go, like the other tests in this directory."""
 
 from __future__ import annotations
 
@@ -17,3 +17,12 @@ async def test_the_comparison_with_etcd_runs(tmp_path: Path) -> None:
         output, _ = await bench.communicate()
     assert bench.returncode == 0, output.decode()
     assert "| raftify, Python client |" in (tmp_path / "coordination.md").read_text()
+
+
+async def test_the_python_clients_are_compared_with_etcd(tmp_path: Path) -> None:
+    parts = ("--only", "reads", "calls", "threads", "locks", "slow", "--systems", "raftify")
+    arguments = ("-m", "benchmarks.peers", "--quick", *parts, "--results", str(tmp_path))
+    async with program(*arguments) as bench:
+        output, _ = await bench.communicate()
+    assert bench.returncode == 0, output.decode()
+    assert (tmp_path / "peers.md").read_text().count("relative to etcd from Python") == 5
