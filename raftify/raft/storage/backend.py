@@ -50,7 +50,7 @@ DIRECTORY_MODE: Final = 0o700
 _GROUP_AND_OTHERS: Final = 0o077
 #: The names that raftify creates in a log directory, and in an archive (with store ids).
 LOG_NAMES: Final = re.compile(
-    r"(LOCK|ORIGIN|log\.mdb|log\.rocksdb)(\.new)?(-lock)?|snapshots|old-\d+|CONFLICT|restore\.new"
+    r"(LOCK|ORIGIN|log\.(mdb|tail|rocksdb))(\.new)?(-lock)?|snapshots|old-\d+|CONFLICT|restore\.new"
 )
 ARCHIVE_NAMES: Final = re.compile(r"\d{20}-\d{20}\.entries(\.tmp)?|[0-9a-f]{32}")
 
@@ -201,6 +201,38 @@ class OpenFile(Protocol):
     def seek(self, offset: int, whence: int = 0, /) -> int: ...
     def tell(self) -> int: ...
     def fileno(self) -> int: ...
+    def close(self) -> None: ...
+
+
+class TailFile(Protocol):
+    """The file with the last entries of the log; see `records/tail.py`. Methods raise OSError."""
+
+    #: Used in error messages.
+    path: Path
+    #: The size of a new file.
+    size_bytes: int
+
+    def read(self) -> bytes:
+        """Return the content; nothing if the file does not exist."""
+        ...
+
+    def create(self, data: bytes) -> None:
+        """Replace the file by one with `data`, and sync it and its name."""
+        ...
+
+    def write(self, offsets: tuple[int, int], data: bytes) -> None:
+        """Write `data` at both offsets of the file that this object has created, then sync it."""
+        ...
+
+    def sync(self) -> None:
+        """Sync the file that an earlier process has left."""
+        ...
+
+    def check(self) -> None:
+        """Raise StorageError if the created file was deleted or replaced. For any thread."""
+        ...
+
+    def remove(self) -> None: ...
     def close(self) -> None: ...
 
 

@@ -91,7 +91,7 @@ def take_step(storage: StableStorage, seed: int) -> None:
     else:
         entries = make_entries(last + 1, last + 1 + rng.randint(1, 60), max(state.term, 1))
         commit = rng.randint(state.commit, entries[-1].index)
-        batch = WriteBatch(entries=entries, membership=MEMBERS)
+        batch = WriteBatch(entries=entries, membership=None if seed % 4 else MEMBERS)
         batch.hard_state = HardState(max(state.term, 1), state.vote, commit)
         storage.write(batch)
 

@@ -175,7 +175,7 @@ async def test_schedules_12b_and_12c_a_store_without_its_entry_in_the_log_is_reb
     [node] = await members.create(1)
     await members.put(b"a")
     await node.stop()
-    early = node.storage._tables.last_txn_id
+    early = len(node.storage._tables.commits)
     await members.start(node)
     if has_other_entries:  # so that the lost entry has another term than its replacement
         await members.put(b"also lost")
@@ -185,7 +185,7 @@ async def test_schedules_12b_and_12c_a_store_without_its_entry_in_the_log_is_reb
     await node.stop()
     records, lost = tmp_path / "1" / "records", node.machine
     shutil.copytree(records, tmp_path / "lost")
-    node.storage.roll_back(node.storage._tables.last_txn_id - early)
+    node.storage.roll_back(len(node.storage._tables.commits) - early)
     members.expected = {b"a": b"v"}
     if has_other_entries:
         await members.start(node)

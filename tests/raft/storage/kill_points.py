@@ -26,6 +26,7 @@ from typing import Final
 from raftify.errors import StorageError
 from raftify.raft.config import Config
 from raftify.raft.storage import LmdbStorage, LogReader, MemStorage, WriteBatch
+from raftify.raft.storage.records.directory import LocalTailFile
 from raftify.testing.suites.storage_data import describe, take_step
 from tests.raft.storage.making import IDENTITY, MEMBERS, make_entries
 from tests.support.arguments import directory_and_seeds
@@ -95,6 +96,7 @@ def points(rng: Random) -> list[Point]:
         Point("pages", "writev"),
         Point("pages beyond", "lseek", argument=1, at_least=page),
         Point("one page", "pwrite64", argument=2, at_least=4096, exactly=True),
+        Point("second copy", "pwrite64", argument=3, at_least=LocalTailFile.size_bytes // 2),
         Point("sync", "fdatasync"),
         Point("meta page", "pwrite64", argument=2, at_least=_META_BYTES, exactly=True),
         # Descriptor 3 and higher, because the process reports its progress on standard output.

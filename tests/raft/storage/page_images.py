@@ -54,6 +54,7 @@ def record_images(directory: Path, seed: int) -> list[Image]:
     images = [_image(directory, storage)]
     for step in range(seed * 1000, seed * 1000 + STEPS):
         txn_id = storage._env.last_txn_id()
+        storage._tail.may_start = False  # test_tail.py covers the tail file
         take_step(storage, step)
         if storage._env.last_txn_id() == txn_id + 1:
             images.append(_image(directory, storage))

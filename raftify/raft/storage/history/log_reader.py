@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import os
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
+from dataclasses import replace
 from pathlib import Path
 from typing import BinaryIO, Self
 
@@ -25,8 +26,15 @@ from raftify.raft.storage.lmdb.storage import LmdbView
 from raftify.raft.storage.log_state import LogState, decode_descriptor
 from raftify.raft.storage.records import entry_blocks
 from raftify.raft.storage.records import metadata as records
-from raftify.raft.storage.records.directory import DATA_FILE, ROCKSDB_NAME, SNAPSHOT_DIRECTORY
-from raftify.raft.storage.records.view import LogView
+from raftify.raft.storage.records.directory import (
+    DATA_FILE,
+    ROCKSDB_NAME,
+    SNAPSHOT_DIRECTORY,
+    LocalTailFile,
+)
+from raftify.raft.storage.records.format import EntryBlock
+from raftify.raft.storage.records.tail import TailContents
+from raftify.raft.storage.records.view import ConcurrentWrite, LogView, retry_on_concurrent_write
 from raftify.raft.storage.snapshot_files import SnapshotFiles, check_file
 
 
@@ -43,7 +51,7 @@ class LogReader:
         self._path = path
         self._view = _open_view(path)
         try:
-            self._contents = self._view.read(records.read_contents)
+            self._contents = self._read_contents()
         except BaseException:
             self._view.close()
             raise
@@ -69,7 +77,22 @@ class LogReader:
     def refresh(self) -> None:
         """Read the current state of the log directory."""
         self._view.refresh()
-        self._contents = self._view.read(records.read_contents)
+        self._contents = self._read_contents()
+
+    def _read_contents(self) -> records.Contents:
+        def read(env: Environment, txn: Transaction) -> records.Contents:
+            contents = records.read_contents(env, txn)
+            return replace(contents, state=self._read_tail(contents).state)
+
+        return retry_on_concurrent_write(lambda: self._view.read(read))
+
+    def _read_tail(self, contents: records.Contents) -> TailContents:
+        try:
+            return contents.read_tail(LocalTailFile(self._path))
+        except StorageCorrupted as error:
+            if self._env.last_txn_id() != contents.txn_id:
+                raise ConcurrentWrite from error
+            raise
 
     @property
     def is_registered_reader(self) -> bool:
@@ -205,29 +228,29 @@ class LogReader:
             _EntriesReplaced: the node replaced the entry that was yielded last.
         """
         last: Entry | None = None
-        last_txn_id = 0
-        while low < high:
-            with self._env.reading() as txn:
-                state = records.read_state(self._env, txn).state
-                if low <= state.compacted_index:
-                    raise Compacted(
-                        f"entry {low} was compacted while it was being read: the log now starts at "
-                        f"{state.compacted_index + 1}"
-                    )
-                high = min(high, state.last_index + 1)
-                if last is not None and txn.id() != last_txn_id:
-                    self._check_not_replaced(txn, state, last)
-                if low >= high:
-                    return
-                last_txn_id = txn.id()
-                blocks = entry_blocks.read_blocks(
-                    self._env, txn, low, high, entry_blocks.READ_BYTES
+        last_txn_id, is_end = 0, False
+
+        def read(env: Environment, txn: Transaction) -> tuple[Sequence[EntryBlock], int, bool]:
+            state = records.read_state(env, txn).state
+            if low <= state.compacted_index:
+                raise Compacted(
+                    f"entry {low} was compacted while it was being read: the log now starts at "
+                    f"{state.compacted_index + 1}"
                 )
+            if last is not None and txn.id() != last_txn_id:
+                self._check_not_replaced(txn, state, last)
+            if low > state.last_index:
+                return self._read_tail(records.read_contents(env, txn)).blocks, txn.id(), True
+            blocks = entry_blocks.read_blocks(env, txn, low, high, entry_blocks.READ_BYTES)
+            return blocks, txn.id(), False
+
+        while low < high and not is_end:
+            blocks, last_txn_id, is_end = retry_on_concurrent_write(lambda: self._view.read(read))
             for block in blocks:
                 for index in range(max(low, block.first_index), min(high, block.end)):
                     last = block.entry(index, self._env.path)
                     yield last
-            low = blocks[-1].end
+                low = max(low, block.end)
 
     def _check_not_replaced(self, txn: Transaction, state: LogState, entry: Entry) -> None:
         """Raise _EntriesReplaced if the log no longer contains `entry`.

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import errno
-import os
+import sys
 import threading
 from collections.abc import Iterator
 from pathlib import Path
@@ -270,6 +270,10 @@ def _is_disk_full(error: lmdb.Error, path: Path) -> bool:
     if getattr(error, "code", 0) != errno.EIO:
         return False
     with contextlib.suppress(OSError):
-        disk = os.statvfs(path.parent)
-        return disk.f_bavail * disk.f_frsize < _MIN_FREE_BYTES
+        if sys.platform != "win32":
+            import resource  # noqa: PLC0415 - not on Windows
+
+            if path.stat().st_size == resource.getrlimit(resource.RLIMIT_FSIZE)[0]:
+                return True
+        return disk_space(path)[1] < _MIN_FREE_BYTES
     return False

@@ -29,9 +29,11 @@ class LmdbStorage(RecordStorage):
     """Stores the log of one node in an LMDB file, and its snapshots in files beside it.
 
     Each node needs its own directory. Reads can come from any thread and never wait for a write.
-    Every write is one synced LMDB transaction, also with `must_sync` False: LMDB cannot skip the
-    sync of a single transaction without losing the order in which transactions reach the disk.
+    Every write is synced, also with `must_sync` False. An LMDB transaction needs two flushes, so
+    plain appends go to the file `log.tail` with one. LMDB receives them in batches, and at `close`.
     """
+
+    _uses_tail = True
 
     @classmethod
     def create(

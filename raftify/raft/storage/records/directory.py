@@ -4,6 +4,7 @@ A log directory contains:
 
     LOCK            lock file; contains the process id of the node that has the directory open
     log.mdb         the log of LmdbStorage; LMDB adds log.mdb-lock
+    log.tail        the last entries of LmdbStorage, see `tail.py`; a clean stop removes it
     log.rocksdb/    the log of RocksDbStorage, instead of log.mdb
     snapshots/      snapshot files, and the files of `restart_files.py`
     ORIGIN          reveals copies of the directory, see `origin.py`
@@ -21,6 +22,7 @@ import shutil
 import sys
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
+from io import FileIO
 from pathlib import Path
 from typing import Final, Self
 
@@ -39,6 +41,7 @@ from raftify.raft.storage.backend import (
     Environment,
     LocalDirectory,
     Lock,
+    TailFile,
     from_os_error,
     make_directories,
     os_errors,
@@ -53,6 +56,7 @@ from raftify.raft.storage.records.origin import (
     is_copy,
     replace_origin,
 )
+from raftify.raft.storage.records.tail import TailContents
 from raftify.raft.storage.snapshot_files import FINISHED_SUFFIX, SnapshotFiles
 
 if sys.platform == "win32":
@@ -65,6 +69,7 @@ LOCK_FILE: Final = "LOCK"
 SNAPSHOT_DIRECTORY: Final = "snapshots"
 #: Name of the LMDB file. LMDB adds a reader table with the suffix "-lock".
 DATA_FILE: Final = "log.mdb"
+TAIL_FILE: Final = "log.tail"
 ROCKSDB_NAME: Final = "log.rocksdb"
 #: Suffix of a new store until it is complete.
 NEW_SUFFIX: Final = ".new"
@@ -87,6 +92,8 @@ class LogDirectory:
     contents: records.Contents
     files: SnapshotFiles
     origin: Origin
+    tail_file: TailFile
+    tail: TailContents
     #: True if the directory was copied or restored from a backup.
     was_copied: bool = False
     #: Identity of the files, to notice when they are deleted or replaced. None if they are
@@ -112,7 +119,7 @@ class LogDirectory:
             # Not the files in a directory `database`: RocksDB replaces them.
             identity = FileIdentity.of(path, path / LOCK_FILE, database)
             directory = cls.from_environment(
-                path, lock, environment, files, OriginFile(path), file_identity=identity
+                lock, environment, files, OriginFile(path), LocalTailFile(path, identity), identity
             )
             on_error.pop_all()
         return directory
@@ -120,22 +127,25 @@ class LogDirectory:
     @classmethod
     def from_environment(
         cls,
-        path: Path,
         lock: Lock,
         environment: Environment,
         files: SnapshotFiles,
         origin: Origin,
-        *,
+        tail_file: TailFile,
         file_identity: FileIdentity | None = None,
     ) -> LogDirectory:
         """Read and check the contents of an open environment."""
         with environment.reading() as txn:
             contents = records.read_contents(environment, txn)
+        tail = contents.read_tail(tail_file)
         files.open(decode_descriptor(contents.state.snapshot))
         was_copied = is_copy(contents, origin)
         if not was_copied:
             contents = replace_origin(environment, contents, origin)
-        return cls(path, lock, environment, contents, files, origin, was_copied, file_identity)
+        return cls(
+            tail_file.path.parent, lock, environment, contents, files, origin, tail_file, tail,
+            was_copied, file_identity,
+        )  # fmt: skip
 
 
 def check_empty(path: Path, name: str) -> None:
@@ -146,7 +156,7 @@ def check_empty(path: Path, name: str) -> None:
 
     Raises:
         NotALogDirectory: the directory has a log of the other backend.
-        StorageCorrupted: the directory has snapshots, so its log was deleted.
+        StorageCorrupted: the directory has snapshots or a tail file, so its log was deleted.
     """
     for other in (DATA_FILE, ROCKSDB_NAME):
         if other != name and (path / other).exists():
@@ -155,9 +165,11 @@ def check_empty(path: Path, name: str) -> None:
                 "backend, or use an empty directory and a new node id"
             )
     _set_aside_snapshots(path)
-    if any((path / SNAPSHOT_DIRECTORY).glob("*" + FINISHED_SUFFIX)):
+    has_snapshots = any((path / SNAPSHOT_DIRECTORY).glob("*" + FINISHED_SUFFIX))
+    if has_snapshots or (path / TAIL_FILE).exists():
         raise StorageCorrupted(
-            f"{path / name} is missing, but the directory has snapshots. {RECOVERY_HINT}"
+            f"{path / name} is missing, but the directory has "
+            f"{'snapshots' if has_snapshots else TAIL_FILE}. {RECOVERY_HINT}"
         )
 
 
@@ -263,10 +275,10 @@ def take_back_log(path: Path) -> None:
         if (old / SNAPSHOT_DIRECTORY).exists():
             shutil.rmtree(path / SNAPSHOT_DIRECTORY, ignore_errors=True)
             (old / SNAPSHOT_DIRECTORY).rename(path / SNAPSHOT_DIRECTORY)
-        for name in (DATA_FILE, ROCKSDB_NAME):
+        for name in (TAIL_FILE, DATA_FILE, ROCKSDB_NAME):
             if (old / name).exists():
-                (old / name).rename(path / name)
-        sync_directory(path)
+                (old / name).replace(path / name)
+                sync_directory(path)
     except OSError as error:
         raise from_os_error(error, path, "move the log back to") from error
     finally:
@@ -301,13 +313,89 @@ def logs_set_aside(path: Path) -> list[Path]:
 
 
 def _set_aside_snapshots(path: Path) -> None:
-    """Move the snapshots after their log, unless this was done already."""
+    """Move the tail file and the snapshots after their log, unless this was done already."""
     source = path / SNAPSHOT_DIRECTORY
     for old in logs_set_aside(path)[-1:]:
         if not (old / SNAPSHOT_DIRECTORY).exists():
+            if (path / TAIL_FILE).exists():
+                (path / TAIL_FILE).rename(old / TAIL_FILE)
+                sync_directory(old)
             source.mkdir(DIRECTORY_MODE, exist_ok=True)
             source.rename(old / SNAPSHOT_DIRECTORY)
             sync_directory(old)
+
+
+class LocalTailFile:
+    """A `TailFile` on the real disk. It changes only the directory that has `identity`."""
+
+    size_bytes = 1 << 20
+
+    def __init__(self, directory: Path, identity: FileIdentity | None = None) -> None:
+        self.path = directory / TAIL_FILE
+        self._directory = identity or FileIdentity(directory, ())
+        self._identity: FileIdentity | None = None
+        self._file: FileIO | None = None
+
+    def read(self) -> bytes:
+        try:
+            with open(self.path, "rb", opener=private_opener) as file:
+                return file.read(self.size_bytes)
+        except FileNotFoundError:
+            return b""
+
+    def create(self, data: bytes) -> None:
+        self._directory.check()
+        self.remove()
+        try:
+            # Written blocks let a later flush skip the journal of the file system.
+            with open(self.path, "xb", opener=private_opener) as file:
+                file.write(data)
+                file.flush()
+                os.fsync(file.fileno())
+                if sys.platform == "linux":  # a large folio would be written back as a whole
+                    os.posix_fadvise(file.fileno(), 0, 0, os.POSIX_FADV_DONTNEED)
+        except OSError:
+            self.remove()
+            raise
+        sync_directory(self.path.parent)
+        self._file = FileIO(self.path, "r+", opener=private_opener)
+        self._identity = FileIdentity.of(self.path.parent, self.path)
+
+    def write(self, offsets: tuple[int, int], data: bytes) -> None:
+        assert self._file is not None
+        for offset in offsets:
+            if sys.platform == "win32":
+                self._file.seek(offset)
+                count = self._file.write(data)
+            else:  # one call less that must wait for the interpreter lock
+                count = os.pwrite(self._file.fileno(), data, offset)
+            if count != len(data):
+                raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
+        getattr(os, "fdatasync", os.fsync)(self._file.fileno())
+
+    def sync(self) -> None:
+        with open(self.path, "r+b", opener=private_opener) as file:
+            os.fsync(file.fileno())
+
+    def check(self) -> None:
+        if (identity := self._identity) is not None:
+            try:
+                identity.check()
+            except StorageError:
+                if identity is self._identity:  # else `remove` ran meanwhile
+                    raise
+
+    def remove(self) -> None:
+        self.close()
+        with contextlib.suppress(StorageError):
+            self._directory.check()
+            self.path.unlink(missing_ok=True)
+
+    def close(self) -> None:
+        file, self._file, self._identity = self._file, None, None
+        if file is not None:
+            with contextlib.suppress(OSError):
+                file.close()
 
 
 class DirectoryLock:

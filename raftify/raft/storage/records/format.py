@@ -27,6 +27,8 @@ py-lmdb releases the interpreter lock in every call and must wait to get it back
     snapshot        protobuf message eraftpb.Snapshot: the latest snapshot without its file
     store_id/<id>   store id of the node with this id, in UTF-8
     origin          JSON object: inode number and birth time of the file ORIGIN (see `origin.py`)
+    tail            8 bytes: the last record of `log.tail` that the database contains; 1 byte: 1 if
+                    the file is in use (see `tail.py`)
 
 A record's own checksum does not detect a stale record, which a disk returns after it lost a write.
 Therefore each record's checksum is also stored in another record (decision 0014):
@@ -68,6 +70,7 @@ MEMBERSHIP_KEY: Final = b"membership"
 SNAPSHOT_KEY: Final = b"snapshot"
 STORE_ID_PREFIX: Final = b"store_id/"
 ORIGIN_KEY: Final = b"origin"
+TAIL_KEY: Final = b"tail"
 
 #: Inode number and birth time in nanoseconds, by the token in the file `ORIGIN`. The birth time is
 #: None if the file system does not store it.
@@ -87,6 +90,7 @@ _VERSION = struct.Struct("<I")
 #: compacted index, compacted term, last index, term, vote, commit index, number of blocks,
 #: transaction number, crc32 of the last block, sum of the checksums in `meta`.
 _STATE = struct.Struct("<8Q2I")
+_TAIL_MARK = struct.Struct("<Q?")
 
 pack_key = _KEY.pack
 #: Sorts after every key of `log`.
@@ -100,6 +104,14 @@ class Checksums(NamedTuple):
     last_block: int = 0
     #: Sum of the checksums of all records in `meta` except `state` and `format`, modulo 2**32.
     meta: int = 0
+
+
+class TailMark(NamedTuple):
+    """The contents of the record `tail`."""
+
+    number: int = 0
+    #: True if the file must exist, because it can have further records.
+    is_open: bool = False
 
 
 class StateRecord(NamedTuple):
@@ -294,6 +306,14 @@ def encode_origins(origins: Origins) -> bytes:
 
 def decode_origins(data: bytes) -> Origins:
     return {token: (inode, birth_time) for token, (inode, birth_time) in json.loads(data).items()}
+
+
+def encode_tail_mark(mark: TailMark) -> bytes:
+    return _TAIL_MARK.pack(*mark)
+
+
+def decode_tail_mark(data: bytes | None) -> TailMark:
+    return TailMark() if data is None else TailMark(*_TAIL_MARK.unpack(data))
 
 
 def store_id_key(node_id: int) -> bytes:

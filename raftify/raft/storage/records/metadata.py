@@ -18,10 +18,11 @@ from raftify.errors import (
     UnsupportedStorageVersion,
 )
 from raftify.raft.peers import MAX_FEATURE_LEVEL, MIN_FEATURE_LEVEL
-from raftify.raft.storage.backend import RECOVERY_HINT, Environment, Transaction
+from raftify.raft.storage.backend import RECOVERY_HINT, Environment, TailFile, Transaction
 from raftify.raft.storage.interface import StoreIdentity
 from raftify.raft.storage.log_state import LogState
 from raftify.raft.storage.records import format as schema
+from raftify.raft.storage.records.tail import TailContents, read_tail
 from raftify.raft.wire.codec import decode_snapshot, encode_snapshot
 from raftify.raft.wire.records import decode_membership, encode_membership
 
@@ -40,6 +41,12 @@ class Contents:
     checksums: schema.Checksums
     #: The block with the last entry. It has no entries if the log is empty.
     last_block: schema.EntryBlock
+    tail: schema.TailMark
+
+    def read_tail(self, file: TailFile) -> TailContents:
+        """Return the records of `file` that follow. Raises StorageCorrupted."""
+        store_id = "" if self.identity is None else self.identity.store_id
+        return read_tail(file, store_id, self.tail, self.state, self.txn_id)
 
 
 def put_record(
@@ -245,6 +252,7 @@ def _decode_contents(record: schema.StateRecord, values: dict[bytes, bytes]) -> 
         txn_id=record.txn_id,
         checksums=record.checksums,
         last_block=_NO_BLOCK,
+        tail=schema.decode_tail_mark(data.get(schema.TAIL_KEY)),
     )
 
 

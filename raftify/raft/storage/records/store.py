@@ -9,12 +9,12 @@ from __future__ import annotations
 import logging
 import os
 import threading
-from bisect import bisect_left, bisect_right
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from bisect import bisect_right
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from itertools import accumulate
 from pathlib import Path
-from typing import BinaryIO, Final, Self, TypeVar
+from typing import BinaryIO, ClassVar, Final, Self, TypeVar
 from uuid import uuid4
 
 from raftify.concurrency.files import reject_links
@@ -32,6 +32,7 @@ from raftify.raft.storage.backend import (
     Environment,
     MeasuredEnvironment,
     StorageSpace,
+    os_errors,
     restrict,
 )
 from raftify.raft.storage.interface import StableStorage, StoreIdentity, WriteBatch
@@ -52,7 +53,9 @@ from raftify.raft.storage.records import entry_blocks
 from raftify.raft.storage.records import format as schema
 from raftify.raft.storage.records import metadata as records
 from raftify.raft.storage.records.directory import LogDirectory
+from raftify.raft.storage.records.entry_cache import EntryCache
 from raftify.raft.storage.records.origin import existing_origins
+from raftify.raft.storage.records.tail import Tail
 from raftify.raft.storage.restart_files import RestartFiles
 from raftify.raft.wire.codec import encode_entries
 from raftify.raft.wire.records import SnapshotSink
@@ -70,14 +73,6 @@ _TRANSACTIONS_UNTIL_REUSE: Final = 2
 #: the operating system can suspend the writer in between.
 _PUBLISH_TIMEOUT: Final = 10.0
 
-#: Estimated memory for a cached entry, in addition to twice its encoded size (its data and its
-#: encoded form). Measured with tracemalloc on CPython 3.11.
-_ENTRY_OVERHEAD_BYTES: Final = 300
-#: When the cache exceeds its limit, it is reduced to this share of it, so that this happens rarely.
-_CACHE_SHARE_KEPT: Final = 0.75
-#: With more entries, reducing the cache and collecting garbage delay writes by 10 ms and more.
-_MAX_CACHED_ENTRIES: Final = 1 << 14
-
 
 class RecordStorage(StableStorage):
     """Stores the log of one node in an `Environment`, and its snapshots in files.
@@ -86,7 +81,12 @@ class RecordStorage(StableStorage):
 
     Every write is synced, also with `must_sync` False. No environment can skip the sync of a single
     transaction without losing the order in which transactions reach the disk.
+
+    The entries in the tail file are also in the cache, so reads never use that file.
     """
+
+    #: True if plain appends go to the tail file, because a transaction needs two flushes.
+    _uses_tail: ClassVar[bool] = False
 
     def __init__(self, directory: LogDirectory, config: Config, logger: logging.Logger) -> None:
         """Create the storage from an open directory, which `close` closes."""
@@ -113,11 +113,27 @@ class RecordStorage(StableStorage):
         self._last_block = (0, contents.last_block)
         # True if compacted entries may still have to be deleted.
         self._has_garbage = contents.state.last_index > 0
-        state = contents.state
-        self._view: _View | None = _View(
-            state, EntryCache(state.last_index + 1), 0, contents.txn_id
-        )
+        self._tail = tail = Tail(directory.tail_file, contents.tail, directory.tail)
+        cache = EntryCache(contents.state.last_index + 1)
+        if tail.entries:
+            cache = cache.extended(tail.entries, map(len, encode_entries(tail.entries)), UNLIMITED)
+        self._view: _View | None = _View(directory.tail.state, cache, 0, contents.txn_id)
+        if directory.tail.damaged_copies:
+            logger.warning("%s has a damaged copy of a record: check the disk", tail.file.path)
         forbid_after_fork(self, StorageError(f"the log in {self.path} is not open: {FORK_HINT}"))
+        try:
+            self._end_earlier_tail()
+        except BaseException:
+            self._release()
+            raise
+
+    def _end_earlier_tail(self) -> None:
+        try:
+            self._end_tail()
+        except StorageFull:
+            if self._tail.entries:  # the process can have died between a write and its flush
+                with os_errors(self._tail.file.path, "sync"):
+                    self._tail.file.sync()
 
     @classmethod
     def _open(
@@ -211,10 +227,26 @@ class RecordStorage(StableStorage):
         return dict(self._store_ids)
 
     def directory_check(self) -> Callable[[], None] | None:
-        return None if self._file_identity is None else self._file_identity.check
+        if (identity := self._file_identity) is None:
+            return None
+
+        def check() -> None:
+            identity.check()
+            self._tail.file.check()
+
+        return check
 
     def space_check(self) -> Callable[[], StorageSpace] | None:
-        return self._env.space if isinstance(self._env, MeasuredEnvironment) else None
+        return (
+            self._with_tail(self._env.space) if isinstance(self._env, MeasuredEnvironment) else None
+        )
+
+    def _with_tail(self, measure: Callable[[], StorageSpace]) -> Callable[[], StorageSpace]:
+        def check() -> StorageSpace:
+            size_bytes, space = self._tail.size_bytes, measure()
+            return replace(space, log_bytes=space.log_bytes + size_bytes)
+
+        return check
 
     def snapshot_time(self) -> float | None:
         file_id = decode_descriptor(self.latest_snapshot()).file_id
@@ -239,15 +271,9 @@ class RecordStorage(StableStorage):
         with self._write_lock:
             view = self._current()
             check_can_initialize(view.state, self._identity, identity)
-            state = bootstrap_state(membership)
-            with self._env.writing() as txn:
-                data = schema.encode_identity(identity)
-                checksums = records.put_record(
-                    self._env, txn, self._checksums, schema.IDENTITY_KEY, data
-                )
-                checksums = records.put_state(self._env, txn, view.state, state, checksums)
-            self._identity, self._checksums = identity, checksums
-            self._publish(state, EntryCache(state.last_index + 1), view.generation + 1)
+            change = LogChange(bootstrap_state(membership), discard_all=True)
+            self._commit(change, {schema.IDENTITY_KEY: schema.encode_identity(identity)})
+            self._identity = identity
 
     def write(self, batch: WriteBatch) -> None:
         try:
@@ -276,34 +302,38 @@ class RecordStorage(StableStorage):
         with self._write_lock:
             view = self._initialized()
             change = plan_write(view.state, batch, self.term)
+            if self._uses_tail and _is_plain_append(view.state, change):
+                if self._append_to_tail(view, change):
+                    return
+                assert self._identity is not None
+                self._tail.start(self._identity.store_id, view.txn_id)
             if change.state.snapshot is not view.state.snapshot:
                 self._files.check(decode_descriptor(change.state.snapshot))
-            has_garbage = (
-                self._has_garbage or change.state.compacted_index > view.state.compacted_index
-            )
-            with self._env.writing() as txn:
-                sizes, checksums = entry_blocks.change_log(self._env, txn, change, self._checksums)
-                if has_garbage:
-                    has_garbage = entry_blocks.delete_compacted(
-                        self._env, txn, change.state, max_blocks=_BLOCKS_PER_WRITE
-                    )
-                checksums = records.put_state(self._env, txn, view.state, change.state, checksums)
-            self._has_garbage, self._checksums = has_garbage, checksums
-            self._publish_change(view, change, sizes)
+            self._commit(change, garbage_blocks=_BLOCKS_PER_WRITE)
             if change.state.snapshot is not view.state.snapshot:
                 self._files.set_latest(decode_descriptor(change.state.snapshot))
 
+    def _append_to_tail(self, view: _View, change: LogChange) -> bool:
+        """Store `change` with one flush. Return False if the file or the cache has no room."""
+        tail, encoded = self._tail, encode_entries(change.entries)
+        sizes = [*map(len, encoded)]
+        count, size_bytes = len(tail.entries) + len(sizes), tail.size_bytes + sum(sizes)
+        if not EntryCache.can_keep(count, size_bytes, self._cache_bytes):
+            return False
+        if not tail.append(change, encoded, sizes, view.txn_id):
+            return False
+        cache = view.cache.extended(change.entries, sizes, self._cache_bytes)
+        self._view = _View(change.state, cache, view.generation, view.txn_id)
+        return True
+
     def save_snapshot(self, snapshot: Snapshot) -> None:
         with self._write_lock:
-            view = self._initialized()
-            state = plan_saved_snapshot(view.state, snapshot, self.term)
+            state = plan_saved_snapshot(self._initialized().state, snapshot, self.term)
             descriptor = decode_descriptor(snapshot)
             self._files.check(descriptor)
             # This must also work in a full store: only a snapshot allows to compact the log.
-            with self._env.reserved_space(), self._env.writing() as txn:
-                checksums = records.put_state(self._env, txn, view.state, state, self._checksums)
-            self._checksums = checksums
-            self._publish(state, view.cache, view.generation)
+            with self._env.reserved_space():
+                self._commit(LogChange(state))
             self._files.set_latest(descriptor)
 
     def compact(self, first_index: int) -> None:
@@ -312,10 +342,11 @@ class RecordStorage(StableStorage):
             state = plan_compaction(view.state, first_index, self.term)
             self._env.reader_check()
             with self._env.reserved_space():
-                self._delete_compacted(view, state, _BLOCKS_PER_WRITE)
+                self._commit(LogChange(state), garbage_blocks=_BLOCKS_PER_WRITE)
                 if self._env.is_more_than_half_full():
                     self._free_pages(state)
-                # Otherwise the next writes delete the remaining blocks.
+                # Otherwise the next transactions delete the remaining blocks.
+            self._tail.may_start = True
 
     def reclaim_space(self) -> None:
         with self._write_lock, self._env.reserved_space():
@@ -331,12 +362,9 @@ class RecordStorage(StableStorage):
                 return
             if store_id:
                 store_ids[node_id] = store_id
-            key, data = schema.store_id_key(node_id), store_id.encode() or None
-            with self._env.writing() as txn:
-                checksums = records.put_record(self._env, txn, self._checksums, key, data)
-                checksums = records.put_state(self._env, txn, view.state, view.state, checksums)
-            self._store_ids, self._checksums = store_ids, checksums
-            self._publish(view.state, view.cache, view.generation)
+            meta = {schema.store_id_key(node_id): store_id.encode() or None}
+            self._commit(LogChange(view.state), meta)
+            self._store_ids = store_ids
 
     def recover(self, address: str = "") -> None:
         """Continue the cluster with this node as its only member, in one transaction.
@@ -360,19 +388,15 @@ class RecordStorage(StableStorage):
             own = recovered_peer(view.state.membership, identity, address)
             last_term, entries = self.term(view.state.last_index), self._entries_with_high_terms()
             change = plan_recovery(view.state, own, uuid4().hex, last_term, entries)
-            origins = existing_origins(self._origin)
-            with self._env.reserved_space(), self._env.writing() as txn:
-                sizes, checksums = entry_blocks.change_log(self._env, txn, change, self._checksums)
-                for key, data in (
-                    (schema.IDENTITY_KEY, schema.encode_identity(identity)),
-                    (schema.ORIGIN_KEY, schema.encode_origins(origins)),
-                    *((schema.store_id_key(node_id), None) for node_id in self._store_ids),
-                ):
-                    checksums = records.put_record(self._env, txn, checksums, key, data)
-                checksums = records.put_state(self._env, txn, view.state, change.state, checksums)
-            self._identity, self._store_ids, self._checksums = identity, {}, checksums
-            self._was_copied = False
-            self._publish_change(view, change, sizes)
+            meta: dict[bytes, bytes | None] = {
+                schema.IDENTITY_KEY: schema.encode_identity(identity),
+                schema.ORIGIN_KEY: schema.encode_origins(existing_origins(self._origin)),
+                **dict.fromkeys(map(schema.store_id_key, self._store_ids)),
+            }
+            self._tail.stop()  # its records depend on the store id
+            with self._env.reserved_space():
+                self._commit(change, meta)
+            self._identity, self._store_ids, self._was_copied = identity, {}, False
 
     def _entries_with_high_terms(self) -> list[Entry]:
         """Return the entries with a term above `MAX_RECOVERED_TERM`. Terms never decrease."""
@@ -384,13 +408,29 @@ class RecordStorage(StableStorage):
         with self._write_lock:
             if self._view is None:
                 return
-            with self._view_changed:
-                self._view = None
-                self._view_changed.notify_all()
             try:
-                self._env.close()
+                self._end_tail()
+            except StorageError as error:
+                self._logger.warning("the last entries stay in %s: %s", self._tail.file.path, error)
             finally:
-                self._lock.release()
+                self._release()
+
+    def _end_tail(self) -> None:
+        """Move all entries to the database, and remove the tail file."""
+        self._tail.stop()
+        if self._tail.mark() != self._tail.stored_mark:
+            with self._env.reserved_space():
+                self._commit(LogChange(self._state()))
+
+    def _release(self) -> None:
+        with self._view_changed:
+            self._view = None
+            self._view_changed.notify_all()
+        self._tail.file.close()
+        try:
+            self._env.close()
+        finally:
+            self._lock.release()
 
     # -- helpers for changes ----------------------------------------------------------------
 
@@ -412,14 +452,41 @@ class RecordStorage(StableStorage):
             )
         return view
 
-    def _publish(self, state: LogState, cache: EntryCache, generation: int) -> None:
-        """Make the last committed transaction visible to readers."""
-        view = _View(state, cache, generation, self._env.last_txn_id())
-        with self._view_changed:
-            self._view = view
-            self._view_changed.notify_all()
+    def _commit(
+        self,
+        change: LogChange,
+        meta: Mapping[bytes, bytes | None] | None = None,
+        *,
+        garbage_blocks: int = 0,
+    ) -> None:
+        """Store the entries of the tail file, `change` and `meta` in one transaction.
 
-    def _publish_change(self, view: _View, change: LogChange, sizes: Sequence[int]) -> None:
+        Args:
+            meta: records to write; None deletes one.
+            garbage_blocks: delete up to this number of compacted blocks.
+        """
+        view, env, tail, state = self._current(), self._env, self._tail, change.state
+        has_garbage = self._has_garbage or state.compacted_index > view.state.compacted_index
+        meta, mark = {**(meta or {})}, tail.mark()
+        if mark != tail.stored_mark:
+            meta[schema.TAIL_KEY] = schema.encode_tail_mark(mark)
+        with env.writing() as txn:
+            sizes, checksums = entry_blocks.change_log(
+                env, txn, tail.merged(change), self._checksums
+            )
+            if has_garbage and garbage_blocks:
+                has_garbage = entry_blocks.delete_compacted(
+                    env, txn, state, max_blocks=garbage_blocks
+                )
+            for key, data in meta.items():
+                checksums = records.put_record(env, txn, checksums, key, data)
+            checksums = records.put_state(env, txn, view.state, state, checksums)
+        self._has_garbage, self._checksums = has_garbage, checksums
+        self._publish(view, change, sizes[len(sizes) - len(change.entries) :])
+        tail.on_stored(mark)
+
+    def _publish(self, view: _View, change: LogChange, sizes: Sequence[int]) -> None:
+        """Make the last committed transaction visible to readers."""
         cache, generation = view.cache, view.generation
         if change.discard_all:
             cache = EntryCache(change.state.compacted_index + 1)
@@ -429,22 +496,17 @@ class RecordStorage(StableStorage):
             generation += 1
         if change.entries:
             cache = cache.extended(change.entries, sizes, self._cache_bytes)
-        self._publish(change.state, cache, generation)
-
-    def _delete_compacted(self, view: _View, state: LogState, blocks: int) -> None:
-        """Store `state`, and delete some of the entries that are compacted in it."""
-        with self._env.writing() as txn:
-            has_garbage = entry_blocks.delete_compacted(self._env, txn, state, max_blocks=blocks)
-            checksums = records.put_state(self._env, txn, view.state, state, self._checksums)
-        self._has_garbage, self._checksums = has_garbage, checksums
-        self._publish(state, view.cache, view.generation)
+        view = _View(change.state, cache, generation, self._env.last_txn_id())
+        with self._view_changed:
+            self._view = view
+            self._view_changed.notify_all()
 
     def _free_pages(self, state: LogState) -> None:
         """Delete all compacted entries, and make their pages available for the next write."""
         while self._has_garbage:
-            self._delete_compacted(self._current(), state, _BLOCKS_FOR_SPACE)
+            self._commit(LogChange(state), garbage_blocks=_BLOCKS_FOR_SPACE)
         for _ in range(_TRANSACTIONS_UNTIL_REUSE):
-            self._delete_compacted(self._current(), state, _BLOCKS_FOR_SPACE)
+            self._commit(LogChange(state))
 
     # -- helpers for reads ------------------------------------------------------------------
 
@@ -531,6 +593,18 @@ class RecordStorage(StableStorage):
                 )
 
 
+def _is_plain_append(before: LogState, change: LogChange) -> bool:
+    """Return True if `change` only adds entries, and perhaps raises the commit index."""
+    after, old, new = change.state, before.hard_state, change.state.hard_state
+    return (
+        bool(change.entries)
+        and change.discard_from is None
+        and after.snapshot is before.snapshot
+        and after.membership is before.membership
+        and (old.term, old.vote) == (new.term, new.vote)
+    )
+
+
 @dataclass(slots=True)
 class _View:
     """The committed state that readers see. Each write replaces it as a whole."""
@@ -545,80 +619,3 @@ class _View:
 
 class _StaleView(Exception):
     """The entries to read are no longer those of the view."""
-
-
-class EntryCache:
-    """The last entries of the log, decoded, in memory. Most reads need only these.
-
-    Readers on other threads can use a cache while the writer changes it. Therefore `extended` may
-    only append to the existing lists, and all other changes create a new cache. Readers must not
-    read after the `last_index` of their view.
-    """
-
-    __slots__ = ("_base", "_entries", "_sums", "first")
-
-    def __init__(self, first: int) -> None:
-        #: Index of the first cached entry, or of the next entry if the cache is empty.
-        self.first = first
-        self._entries: list[Entry] = []
-        # Running total of the encoded sizes. It starts with `_base`, which counts evicted entries.
-        self._sums: list[int] = []
-        self._base = 0
-
-    def __len__(self) -> int:
-        return len(self._entries)
-
-    def entry(self, index: int) -> Entry:
-        """Return the entry at `index`, which must be in the cache."""
-        return self._entries[index - self.first]
-
-    def entries(self, low: int, high: int, max_size_bytes: int | None) -> list[Entry]:
-        """Return the entries `[low, high)` like `StableStorage.entries`. `low` must be cached."""
-        start, end = low - self.first, high - self.first
-        if max_size_bytes is not None:
-            before = self._sums[start - 1] if start else self._base
-            fitting = bisect_right(self._sums, before + max_size_bytes, start, end)
-            end = min(end, max(fitting, start + 1))
-        return self._entries[start:end]
-
-    def extended(
-        self, entries: Sequence[Entry], sizes: Iterable[int], limit_bytes: int
-    ) -> EntryCache:
-        """Append entries with their encoded sizes in bytes. Return the cache to use from now on.
-
-        This is a new one without the oldest entries if the cache exceeds `limit_bytes` of memory.
-        """
-        last = self._sums[-1] if self._sums else self._base
-        sums = accumulate(sizes, initial=last)
-        next(sums)
-        self._entries += entries
-        self._sums += sums
-        if len(self._sums) <= _MAX_CACHED_ENTRIES and self._memory_bytes(0) <= limit_bytes:
-            return self
-        return self._evict(int(limit_bytes * _CACHE_SHARE_KEPT))
-
-    def without_from(self, index: int) -> EntryCache:
-        """Return a new cache without the entries from `index` on."""
-        cache = EntryCache(min(index, self.first))
-        keep = max(index - self.first, 0)
-        cache._entries = self._entries[:keep]
-        cache._sums = self._sums[:keep]
-        cache._base = self._base
-        return cache
-
-    def _memory_bytes(self, position: int) -> int:
-        """Return the estimated memory of the entries from list position `position` on."""
-        before = self._sums[position - 1] if position else self._base
-        return 2 * (self._sums[-1] - before) + _ENTRY_OVERHEAD_BYTES * (len(self._sums) - position)
-
-    def _evict(self, limit_bytes: int) -> EntryCache:
-        """Return a new cache with the last entries that need up to `limit_bytes` of memory."""
-        cut = bisect_left(
-            range(len(self._sums)), -limit_bytes, key=lambda position: -self._memory_bytes(position)
-        )
-        cut = max(cut, len(self._sums) - int(_MAX_CACHED_ENTRIES * _CACHE_SHARE_KEPT))
-        cache = EntryCache(self.first + cut)
-        cache._entries = self._entries[cut:]
-        cache._sums = self._sums[cut:]
-        cache._base = self._sums[cut - 1] if cut else self._base
-        return cache

@@ -12,6 +12,7 @@ import copy
 import logging
 from bisect import bisect_right
 from collections.abc import Callable, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 from random import Random
@@ -26,8 +27,14 @@ from raftify.raft.storage.backend import UNLIMITED, StorageSpace
 from raftify.raft.storage.log_state import LogState
 from raftify.raft.storage.records import format as schema
 from raftify.raft.storage.records import metadata as records
-from raftify.raft.storage.records.directory import DATA_FILE, SNAPSHOT_DIRECTORY, LogDirectory
+from raftify.raft.storage.records.directory import (
+    DATA_FILE,
+    SNAPSHOT_DIRECTORY,
+    TAIL_FILE,
+    LogDirectory,
+)
 from raftify.raft.storage.records.format import Origins
+from raftify.raft.storage.records.tail import read_tail
 from raftify.raft.storage.snapshot_files import SnapshotFiles
 from raftify.raft.wire.codec import decode_snapshot
 from raftify.raft.wire.records import decode_membership
@@ -46,6 +53,7 @@ from raftify.testing.simulation.disk.lmdb import (
     Tables,
     undo,
 )
+from raftify.testing.simulation.disk.tail import SimulatedTailFile
 
 #: The directory of archived log entries on each simulated disk.
 ARCHIVE_DIRECTORY = "archive"
@@ -133,9 +141,10 @@ class SimulatedDisk:
             folder = SimulatedFolder(self._path / SNAPSHOT_DIRECTORY, self._folder, handle)
             files = SnapshotFiles(folder, self._make_id)
             lock = _Lock(lambda: self._release(handle))
-            directory = LogDirectory.from_environment(
-                self._path, lock, environment, files, self._origin
+            tail = SimulatedTailFile(
+                self._path / TAIL_FILE, self._tables, handle, self._random, self._folder.image
             )
+            directory = LogDirectory.from_environment(lock, environment, files, self._origin, tail)
         except BaseException:
             self._release(handle)
             raise
@@ -333,7 +342,7 @@ class SimulatedDisk:
         return self._report("stale record", _restore_old_record(self._tables, self._random))
 
     def flip_bit(self) -> str | None:
-        """Flip one bit of a record, of its key, or of a snapshot or archive file.
+        """Flip one bit of a record, of its key, or of a tail, snapshot or archive file.
 
         Returns the name of the record or file; None if the disk is empty.
         """
@@ -377,7 +386,7 @@ class _Storage(LmdbStorage):
     measure: Callable[[], StorageSpace] | None = None
 
     def space_check(self) -> Callable[[], StorageSpace] | None:
-        return self.measure
+        return None if self.measure is None else self._with_tail(self.measure)
 
     def archive_folder(self, path: Path) -> SimulatedFolder:
         return self.archive
@@ -399,8 +408,10 @@ class DurableLog:
 
     def __init__(self, tables: Tables) -> None:
         self._tables = tables
-        self._state_record: bytes | None = None
-        self._state = LogState()
+        self._version: tuple[object, ...] = ()
+        self._state = self._stored_state = LogState()
+        #: The terms of the entries in the tail file.
+        self._tail_terms: list[int] = []
         self._snapshot_record: bytes | None = None
         self._snapshot_index = 0
         self._membership_record: bytes | None = None
@@ -459,6 +470,8 @@ class DurableLog:
             return state.compacted_term
         if not state.compacted_index < index <= state.last_index:
             return None
+        if index > self._stored_state.last_index:
+            return self._tail_terms[index - self._stored_state.last_index - 1]
         keys = self._tables.log.keys
         at = bisect_right(keys, schema.pack_key(index)) - 1
         if at < 0:
@@ -468,15 +481,28 @@ class DurableLog:
         return terms[offset] if offset < len(terms) else None
 
     def _current(self) -> LogState:
-        record = self._tables.meta.values.get(schema.STATE_KEY)
-        if record is not self._state_record:
-            self._state_record = record
+        tables = self._tables
+        record = tables.meta.values.get(schema.STATE_KEY)
+        version = (record, tables.tail.changes)
+        if version != self._version:
+            self._version = version
             value = _value_of(schema.STATE_KEY, record)
             if record is None:
-                self._state = LogState()
+                self._state = self._stored_state = LogState()
             elif value is not None:
-                self._state = schema.decode_state(value).state
+                with suppress(RaftifyError):
+                    self._read_tail(schema.decode_state(value))
         return self._state
+
+    def _read_tail(self, record: schema.StateRecord) -> None:
+        meta = self._tables.meta.values
+        identity = _value_of(schema.IDENTITY_KEY, meta.get(schema.IDENTITY_KEY))
+        mark = _value_of(schema.TAIL_KEY, meta.get(schema.TAIL_KEY))
+        store_id = schema.decode_identity(identity).store_id if identity else ""
+        file = SimulatedTailFile(Path(TAIL_FILE), self._tables)
+        tail = read_tail(file, store_id, schema.decode_tail_mark(mark), record.state, record.txn_id)
+        self._stored_state, self._state = record.state, tail.state
+        self._tail_terms = [e.term for b in tail.blocks for e in b.entries(0, b.end, TAIL_FILE)]
 
     def _terms_of(self, key: bytes) -> list[int]:
         value = self._tables.log.values[key]
@@ -511,9 +537,10 @@ def _tear_last_transaction(tables: Tables, random: Random) -> str | None:
     A record can also be torn: it then has the beginning of the new value and the end of the old
     one.
     """
-    if not tables.commits:
+    transactions = [c for c in tables.commits if c.changes[0].table is not tables.tail]
+    if not transactions:
         return None
-    commit = tables.commits.pop()
+    tables.commits.remove(commit := transactions[-1])
     torn = [change for change in commit.changes if random.random() < 0.5]
     torn = torn or [random.choice(commit.changes)]
     names = []
@@ -570,6 +597,11 @@ def _flip_bit(tables: Tables, folders: Sequence[StoredFolder], random: Random) -
         name, file = random.choice(files)
         file.data[random.randrange(len(file.data))] ^= 1 << random.randrange(8)
         return name
+    if tables.tail.keys and random.random() < 0.2:
+        key = random.choice(tables.tail.keys)
+        used = tables.tail.values[key].rstrip(b"\0") or b"\0"
+        tables.tail.put(key, _with_flipped_bit(used, random) + tables.tail.values[key][len(used) :])
+        return _describe(tables.tail, key)
     if not all_records:
         return None
     table, key = random.choice(all_records)
@@ -590,6 +622,8 @@ def _with_flipped_bit(data: bytes, random: Random) -> bytes:
 
 
 def _describe(table: StoredTable, key: bytes) -> str:
+    if table.name == b"tail":
+        return f"the page at byte {int.from_bytes(key)} of the tail file"
     if table.name == schema.LOG_DB and len(key) == 8:
         return f"the run at index {schema.unpack_key(key, 'the log')}"
     return f"the record {key.decode('ascii', 'replace')!r}"

@@ -31,16 +31,19 @@ _HEADROOM_BYTES: Final = 16 << 20
 class StoredTable:
     """Records sorted by key."""
 
-    __slots__ = ("keys", "name", "size_bytes", "values")
+    __slots__ = ("changes", "keys", "name", "size_bytes", "values")
 
     def __init__(self, name: bytes) -> None:
         self.name = name
         self.keys: list[bytes] = []
         self.values: dict[bytes, bytes] = {}
         self.size_bytes = 0
+        #: The number of calls of `put`.
+        self.changes = 0
 
     def put(self, key: bytes, value: bytes | None) -> bytes | None:
         """Store `value`, or remove the record if `value` is None. Return the previous value."""
+        self.changes += 1
         before = self.values.get(key)
         if value is None:
             if before is not None:
@@ -69,12 +72,12 @@ class KeyChange:
     before: bytes | None
 
 
-@dataclass(slots=True)
+@dataclass(slots=True, eq=False)
 class Commit:
     """A committed transaction, with the data to undo it.
 
     Attributes:
-        number: the id of the transaction.
+        number: the id of the transaction. A write to the tail file has that of the next one.
         folder: the snapshot files before the transaction, see `StoredFolder.image`.
     """
 
@@ -88,12 +91,14 @@ class Tables:
     """The committed records, and the last transactions.
 
     Attributes:
+        tail: the pages of the tail file by their offset; see `SimulatedTailFile`.
         last_txn_id: id of the last committed transaction.
         peak_bytes: maximum size so far. The file of an LMDB environment never shrinks.
     """
 
     log: StoredTable = field(default_factory=lambda: StoredTable(LOG_DB))
     meta: StoredTable = field(default_factory=lambda: StoredTable(META_DB))
+    tail: StoredTable = field(default_factory=lambda: StoredTable(b"tail"))
     last_txn_id: int = 0
     peak_bytes: int = 0
     commits: deque[Commit] = field(default_factory=lambda: deque(maxlen=_MAX_UNDO))

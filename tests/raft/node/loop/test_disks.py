@@ -119,6 +119,7 @@ async def test_an_io_error_during_a_call_stops_the_node_with_this_error(
     cluster.network.isolate(node.name)
     await writing
     node.crash()
+    node.storage.open().close()  # the entries of the tail file would be cached
     # After the restart, only the last entries are cached in memory, and not the last committed one.
     node.start()
     await cluster.until(lambda: node.runtime.state.running is RunningState.RUNNING)

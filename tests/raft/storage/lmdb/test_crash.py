@@ -31,7 +31,14 @@ def test_kill_at_each_system_call_leaves_a_complete_state(
     died = _tally("kill_points", tmp_path, seeds=3 * SOAK)
     if died == {"impossible": 1}:
         pytest.skip("this machine does not support seccomp filters")
-    assert died.keys() >= {"pages", "sync", "meta page", "snapshot sync", "snapshot name"}
+    assert died.keys() >= {
+        "pages",
+        "sync",
+        "meta page",
+        "second copy",
+        "snapshot sync",
+        "snapshot name",
+    }
     # If a call fails, the writer must raise one of these errors, and must not report corruption.
     assert min(died["StorageError"], died["StorageFull"]) >= 3
     assert not died.keys() & {"StorageCorrupted", "something else"}
@@ -92,7 +99,7 @@ storage = LmdbStorage.create(sys.argv[1])
 storage.initialize(IDENTITY, MEMBERS)
 print("begin", file=sys.stderr, flush=True)
 for i in range(2, 52):
-    storage.write(WriteBatch(entries=make_entries(i, i + 1, size=100 * i)))
+    storage.write(WriteBatch(entries=make_entries(i, i + 1, size=100 if i % 2 else 70_000 + i)))
 """
 #: LMDB writes this many bytes of a meta page.
 _META_BYTES = "120"
@@ -101,8 +108,8 @@ _META_BYTES = "120"
 @pytest.mark.real
 @pytest.mark.skipif(not Path("/usr/bin/strace").exists(), reason="needs strace")
 def test_pages_are_synced_before_the_meta_page(tmp_path: Path) -> None:
-    """Each write must sync its pages, and then write the meta page with a synchronous descriptor.
-    `page_images` relies on this order."""
+    """A transaction must sync its pages, and then write the meta page with a synchronous
+    descriptor. `page_images` relies on this order. A small append has two copies and one sync."""
     trace = tmp_path / "trace"
     calls = "openat,pwrite64,writev,pwritev,fsync,fdatasync,msync,write"
     command = ["strace", "-f", "-e", f"trace={calls}", "-o", str(trace), sys.executable, "-c"]
@@ -114,15 +121,19 @@ def test_pages_are_synced_before_the_meta_page(tmp_path: Path) -> None:
         if "log.mdb" in line and "O_DSYNC" in line
     }
     assert synced_at_once
-    letters = ""
+    letters = tail = ""
     for line in after.splitlines():
         call, _, arguments = line.split(maxsplit=1)[-1].partition("(")
         is_meta = call == "pwrite64" and f", {_META_BYTES}, " in arguments
-        if is_meta:
+        if call == "openat" and "log.tail" in line:
+            tail = line.rpartition("= ")[2]
+        elif call == "pwrite64" and arguments.partition(",")[0] == tail:
+            letters += "t"
+        elif is_meta:
             assert arguments.partition(",")[0] in synced_at_once
             letters += "m"
         elif call in ("writev", "pwritev", "pwrite64"):
             letters += "p"
         elif call in ("fdatasync", "fsync", "msync"):
             letters += "s"
-    assert re.fullmatch("(p+sm){50}", letters), letters
+    assert re.fullmatch("ss(p+smtts){25}", letters), letters  # first the new file and its name

@@ -22,7 +22,8 @@ from tests.support.forked_python import PYTHON
 
 
 def make_store(directory: Path) -> LmdbStorage:
-    storage = LmdbStorage.create(directory)
+    """Without a cache, each write is one transaction and one block."""
+    storage = LmdbStorage.create(directory, Config(entry_cache_bytes=0))
     fill(storage)
     return storage
 
@@ -192,10 +193,11 @@ def test_killed_reader_does_not_prevent_page_reuse(tmp_path: Path) -> None:
 
 _REPLACE = """
 import sys
+from raftify.raft.config import Config
 from raftify.core.types import HardState
 from raftify.raft.storage import LmdbStorage, WriteBatch
 from tests.raft.storage.making import *
-storage = LmdbStorage.create(sys.argv[1])
+storage = LmdbStorage.create(sys.argv[1], Config(entry_cache_bytes=0))
 for low in range(302, 3002, 100):
     storage.write(WriteBatch(entries=make_entries(low, low + 100, term=5)))
 print("ready", flush=True)

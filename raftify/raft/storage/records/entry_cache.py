@@ -1,0 +1,102 @@
+"""`EntryCache`: the last entries of a log in memory."""
+
+from __future__ import annotations
+
+from bisect import bisect_left, bisect_right
+from collections.abc import Iterable, Sequence
+from itertools import accumulate
+from typing import Final
+
+from raftify.core.types import Entry
+
+#: Estimated memory for a cached entry, in addition to twice its encoded size (its data and its
+#: encoded form). Measured with tracemalloc on CPython 3.11.
+_ENTRY_OVERHEAD_BYTES: Final = 300
+#: When the cache exceeds its limit, it is reduced to this share of it, so that this happens rarely.
+_CACHE_SHARE_KEPT: Final = 0.75
+#: With more entries, reducing the cache and collecting garbage delay writes by 10 ms and more.
+_MAX_CACHED_ENTRIES: Final = 1 << 14
+
+
+class EntryCache:
+    """The last entries of the log, decoded, in memory. Most reads need only these.
+
+    Readers on other threads can use a cache while the writer changes it. Therefore `extended` may
+    only append to the existing lists, and all other changes create a new cache. Readers must not
+    read after the `last_index` of their view.
+    """
+
+    __slots__ = ("_base", "_entries", "_sums", "first")
+
+    def __init__(self, first: int) -> None:
+        #: Index of the first cached entry, or of the next entry if the cache is empty.
+        self.first = first
+        self._entries: list[Entry] = []
+        # Running total of the encoded sizes. It starts with `_base`, which counts evicted entries.
+        self._sums: list[int] = []
+        self._base = 0
+
+    def __len__(self) -> int:
+        return len(self._entries)
+
+    @staticmethod
+    def can_keep(count: int, size_bytes: int, limit_bytes: int) -> bool:
+        """Return True if `extended` never evicts the last `count` entries with `size_bytes`."""
+        memory_bytes = 2 * size_bytes + _ENTRY_OVERHEAD_BYTES * count
+        fits = memory_bytes <= int(limit_bytes * _CACHE_SHARE_KEPT)
+        return fits and count <= int(_MAX_CACHED_ENTRIES * _CACHE_SHARE_KEPT)
+
+    def entry(self, index: int) -> Entry:
+        """Return the entry at `index`, which must be in the cache."""
+        return self._entries[index - self.first]
+
+    def entries(self, low: int, high: int, max_size_bytes: int | None) -> list[Entry]:
+        """Return the entries `[low, high)` like `StableStorage.entries`. `low` must be cached."""
+        start, end = low - self.first, high - self.first
+        if max_size_bytes is not None:
+            before = self._sums[start - 1] if start else self._base
+            fitting = bisect_right(self._sums, before + max_size_bytes, start, end)
+            end = min(end, max(fitting, start + 1))
+        return self._entries[start:end]
+
+    def extended(
+        self, entries: Sequence[Entry], sizes: Iterable[int], limit_bytes: int
+    ) -> EntryCache:
+        """Append entries with their encoded sizes in bytes. Return the cache to use from now on.
+
+        This is a new one without the oldest entries if the cache exceeds `limit_bytes` of memory.
+        """
+        last = self._sums[-1] if self._sums else self._base
+        sums = accumulate(sizes, initial=last)
+        next(sums)
+        self._entries += entries
+        self._sums += sums
+        if len(self._sums) <= _MAX_CACHED_ENTRIES and self._memory_bytes(0) <= limit_bytes:
+            return self
+        return self._evict(int(limit_bytes * _CACHE_SHARE_KEPT))
+
+    def without_from(self, index: int) -> EntryCache:
+        """Return a new cache without the entries from `index` on."""
+        cache = EntryCache(min(index, self.first))
+        keep = max(index - self.first, 0)
+        cache._entries = self._entries[:keep]
+        cache._sums = self._sums[:keep]
+        cache._base = self._base
+        return cache
+
+    def _memory_bytes(self, position: int) -> int:
+        """Return the estimated memory of the entries from list position `position` on."""
+        before = self._sums[position - 1] if position else self._base
+        return 2 * (self._sums[-1] - before) + _ENTRY_OVERHEAD_BYTES * (len(self._sums) - position)
+
+    def _evict(self, limit_bytes: int) -> EntryCache:
+        """Return a new cache with the last entries that need up to `limit_bytes` of memory."""
+        cut = bisect_left(
+            range(len(self._sums)), -limit_bytes, key=lambda position: -self._memory_bytes(position)
+        )
+        cut = max(cut, len(self._sums) - int(_MAX_CACHED_ENTRIES * _CACHE_SHARE_KEPT))
+        cache = EntryCache(self.first + cut)
+        cache._entries = self._entries[cut:]
+        cache._sums = self._sums[cut:]
+        cache._base = self._sums[cut - 1] if cut else self._base
+        return cache
