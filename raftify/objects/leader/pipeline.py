@@ -55,6 +55,9 @@ _SWEEP_BYTES: Final = 4 << 20
 _CALL_BYTES: Final = 512
 #: The number of entries that are not applied yet. It limits the bytes of the overlay, too.
 _MAX_ENTRIES: Final = 4
+#: Seconds after an entry in which the next batch can wait for more requests. Without a limit, the
+#: calls of a cluster with distant members would wait for a further round trip.
+_GATHER_SECONDS: Final = 0.02
 #: Seconds between two checks of a condition without an event: a time limit, the role, the store.
 _CHECK_INTERVAL: Final = 0.05
 #: Seconds before requests are executed again after a refused entry.
@@ -127,7 +130,7 @@ class Pipeline:
         #: The overlay has changes that may never be applied.
         self._must_reset = False
         self._cluster_uid = self._restore_id = ""
-        self._elapsed_offset = 0.0
+        self._elapsed_offset = self._gather_until = 0.0
         self._no_space_until = self._no_job_failure_log_until = 0.0
         self._warning_ends: dict[str, asyncio.TimerHandle] = {}
 
@@ -270,6 +273,9 @@ class Pipeline:
                 self._changed.clear()
                 await self._changed.wait()
                 continue
+            if self._should_gather():
+                await self._gather()
+                continue
             if leadership.is_transferring:
                 await leadership.wait_until_not_transferring()
                 continue
@@ -289,6 +295,24 @@ class Pipeline:
                 return
             finally:
                 self._put_back(calls[count:])
+
+    def _should_gather(self) -> bool:
+        """Return True while the next batch is smaller than those that are being replicated.
+
+        An entry costs the members as much as 50 small commands. If each request started one,
+        16 callers would form four groups instead of two. A single caller never waits.
+        """
+        if self._steps or self._loop.time() >= self._gather_until:
+            return False
+        return len(self._queue) < min(sum(len(a.calls) for a in self._appended), _MAX_REQUESTS)
+
+    async def _gather(self) -> None:
+        self._changed.clear()
+        try:
+            async with asyncio.timeout_at(self._gather_until):
+                await self._changed.wait()
+        except TimeoutError:
+            self._gather_until = 0.0
 
     async def _execute(
         self, leadership: Leadership, requests: list[Request], *, is_reset: bool
@@ -347,6 +371,7 @@ class Pipeline:
             return
         future = leadership.append(batch.entry, use_reserve=not batch.enlarges)
         self._appended.append(appended := _Appended(batch, calls))
+        self._gather_until = self._loop.time() + _GATHER_SECONDS
         future.add_done_callback(partial(self._on_applied, appended))
 
     def _warn(self, text: str) -> None:

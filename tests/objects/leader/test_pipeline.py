@@ -148,7 +148,7 @@ async def test_the_executor_pauses_while_its_entries_are_not_applied(members: Me
     calls = []
     for _ in range(10):
         calls.append(asyncio.create_task(members.call(leader, Ledger.deposit, 1)))
-        await asyncio.sleep(0.01)
+        await asyncio.sleep(0.03)  # no batch waits for the next request
     assert len(RUNS) == 4
     leader.unstall()
     assert (await asyncio.gather(*calls), len(RUNS)) == ([*range(1, 11)], 10)
@@ -286,3 +286,24 @@ async def test_a_job_does_not_take_all_large_requests(
     requests = [leader.runtime.api.request(bytes(600_000), timeout=10) for _ in range(6)]
     await asyncio.gather(*requests, return_exceptions=True)
     assert max(counts) == 2
+
+
+@replicated(Ledger)
+async def test_a_small_batch_waits_for_more_requests_but_not_for_long(members: Members) -> None:
+    leader, *followers = await roles_with_sessions(members)
+    calls: list[asyncio.Task[int]] = []
+
+    async def runs_after(count: int, seconds: float = 0.004) -> int:
+        calls.extend(
+            asyncio.create_task(members.call(leader, Ledger.deposit, 1)) for _ in range(count)
+        )
+        await asyncio.sleep(seconds)
+        return len(RUNS)
+
+    for follower in followers:
+        follower.pause()
+    assert [await runs_after(count) for count in (2, 1, 1, 1)] == [2, 2, 4, 4]
+    assert await runs_after(0, 0.02) == 5
+    for follower in followers:
+        follower.resume()
+    assert await asyncio.gather(*calls) == [1, 2, 3, 4, 5]
