@@ -47,7 +47,7 @@ RECOVERY_STEP: Final = 10**9
 IDLE: Final = -1
 
 
-class Request(Struct, array_like=True):
+class Request(Struct, array_like=True, gc=False):
     """A request of a `Session`, with the leader's clocks at its arrival.
 
     Attributes:

@@ -79,14 +79,15 @@ class Head(Struct, array_like=True, frozen=True):
     recoveries: int = 0
 
 
-class Changes(Struct, array_like=True):
+# Optimized: without `gc`, the collector runs less often. These objects are in no reference cycle.
+class Changes(Struct, array_like=True, gc=False):
     """Changes of records. The ranges are deleted first. The value None deletes a record."""
 
     records: dict[bytes, bytes | None] = {}
     ranges: list[tuple[bytes, bytes]] = []
 
 
-class LoggedTransaction(Struct, array_like=True):
+class LoggedTransaction(Struct, array_like=True, gc=False):
     """A transaction that has changed records. `command` is empty for one of the framework."""
 
     revision: int
