@@ -263,7 +263,7 @@ def starting_late(watch: Any) -> Any:
 #: For each rule: an attribute, and a function that returns its faulty version.
 BUGS: dict[str, tuple[object, str, Callable[[Any], Any]]] = {
     "one holder": (Coordination, "_position_of", lambda f: lambda *a: f(*a[:-1], 2)),
-    "lost before the next holder": (leases.Lease, "_expire", lambda _: lambda *_: asyncio.sleep(0)),
+    "lost before the next holder": (leases.Lease, "_expire", lambda _: lambda *_: None),
     "no lease ends early": (store, "StoredLease", lambda f: lambda *a: f(*a[:2], a[2] - 0.1, a[3])),
     "no lease ends late": (store, "StoredLease", lambda f: lambda *a: f(*a[:2], a[2] + 1.1, a[3])),
     RECOVERY_RULE: (store, "_RECOVERY_STEP", lambda _: 0),

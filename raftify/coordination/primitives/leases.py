@@ -115,7 +115,11 @@ class Lease:
         self._scope: asyncio.Timeout | None = None
         self._renewal = connection.renewals.get(validity.ttl) or Renewal(connection, validity.ttl)
         self._renewal.leases[self] = own.lease
-        self._tasks = [connection.spawn(run()) for run in (self._expire, self._watch)]
+        #: Optimized: a short block needs only timers, which cost far less than tasks.
+        self._tasks: list[asyncio.Task[None] | asyncio.TimerHandle] = [
+            self._loop.call_later(_WATCH_DELAY, self._start_watch)
+        ]
+        self._expiry = self._loop.call_later(validity.remaining(), self._expire)
         connection.on_close[self._end] = None
 
     @property
@@ -149,6 +153,7 @@ class Lease:
         self._lost_for_threads.set()
         self._connection.on_close.pop(self._end, None)
         self._renewal.discard(self)
+        self._expiry.cancel()
         while self._tasks:
             self._tasks.pop().cancel()
         if self._scope and not self._scope.expired():
@@ -191,15 +196,19 @@ class Lease:
     def _begin_block(self, has_owner: Callable[[], bool]) -> None:
         self._has_owner = has_owner
         # With many waiters, the checks for a suspend would cost too much before their turn.
-        self._tasks.append(self._connection.spawn(self._expire(_CHECK_INTERVAL)))
+        self._expire(_CHECK_INTERVAL)
 
-    async def _expire(self, interval: float = math.inf) -> None:
-        while (seconds := self._validity.remaining()) > 0:  # noqa: ASYNC110 - waits for a time
-            await asyncio.sleep(min(seconds, interval))
-        self._end()
+    def _expire(self, interval: float = math.inf) -> None:
+        self._expiry.cancel()
+        if self._lost.is_set() or (seconds := self._validity.remaining()) <= 0:
+            self._end()
+        else:
+            self._expiry = self._loop.call_later(min(seconds, interval), self._expire, interval)
+
+    def _start_watch(self) -> None:
+        self._tasks.append(self._connection.spawn(self._watch()))
 
     async def _watch(self) -> None:
-        await asyncio.sleep(_WATCH_DELAY)
         connection, key, revision = self._connection, self._own.key, self.token
         kvs: tuple[StoredKey, ...] = (self._own,)
         with suppress(RaftifyError):  # without reads, a deletion would remain unnoticed

@@ -154,6 +154,7 @@ async def test_a_loss_is_reported(
     with pytest.raises(LeaseLost):  # noqa: PT012 - the end of the block raises it
         async with cluster.lock("a") as lease:
             if cause == "suspend":
+                await asyncio.sleep(0.01)  # between two checks, and between two renewals
                 monkeypatch.setattr(leases, "_suspended_seconds", lambda: 10)
             elif cause == "partition":
                 probe.world.network.isolate("client1")
@@ -311,7 +312,10 @@ async def test_a_lease_does_not_outlast_an_outage(
     grant = Coordination._grant_own
 
     def grant_and_fail(*args: Any) -> int:
-        asyncio.get_running_loop().call_later(0.5 * (lost == "release"), network.isolate, "client1")
+        if lost == "release":
+            asyncio.get_running_loop().call_later(0.5, network.isolate, "client1")
+        else:
+            network.isolate("client1")
         return grant(*args)
 
     with patch.object(Coordination, "_grant_own", grant_and_fail):
