@@ -186,24 +186,9 @@ class RaftServiceClient(MembershipChanges):
             ProposalTooLarge: the entry exceeds the leader's `Config.max_proposal_bytes`.
         """
         wanted = data if type(data) is bytes else payload(data)
-        seconds = checked_seconds(timeout, self._timeout)
-        endpoints = self._endpoints
-        started = endpoints.enter()
-        leader, address = endpoints.leader, endpoints.leader_address
-        if leader is None:
-            return await self._call(started, seconds).run(
-                lambda node, remaining: node.propose(wanted, timeout=remaining)
-            )
-        calls = endpoints.begin_call()
-        try:
-            return await leader.propose(wanted, timeout=seconds)
-        except RaftifyError as error:
-            failure = error
-        finally:
-            calls.ended += 1
-        call = self._call(started, seconds)
-        await call.handle_error(failure, address)
-        return await call.run(lambda node, remaining: node.propose(wanted, timeout=remaining))
+        return await self._on_leader(
+            lambda node, remaining: node.propose(wanted, timeout=remaining), timeout
+        )
 
     async def propose_many(
         self, data: Sequence[bytes | AbstractLogEntry], *, timeout: float | None = None
@@ -542,9 +527,25 @@ class RaftServiceClient(MembershipChanges):
     async def _on_leader(
         self, operation: NodeRequest[T], timeout: float | None, *, repeatable: bool = False
     ) -> T:
-        seconds = checked_seconds(timeout, self._timeout)
-        started = self._endpoints.enter()
-        return await self._call(started, seconds, repeatable=repeatable).run(operation)
+        seconds, endpoints = checked_seconds(timeout, self._timeout), self._endpoints
+        started = endpoints.enter()
+        leader, address = endpoints.leader, endpoints.leader_address
+        if leader is None:
+            return await self._call(started, seconds, repeatable=repeatable).run(operation)
+        # Optimized: the first attempt needs no `LeaderCall`.
+        calls = endpoints.begin_call()
+        try:
+            result = await operation(leader, seconds)
+        except RaftifyError as error:
+            failure = error
+        else:
+            endpoints.confirm_leader(leader)
+            return result
+        finally:
+            calls.ended += 1
+        call = self._call(started, seconds, repeatable=repeatable)
+        await call.handle_error(failure, address)
+        return await call.run(operation)
 
     def _call(self, started: float, seconds: float, *, repeatable: bool = False) -> LeaderCall:
         return LeaderCall(
