@@ -153,7 +153,9 @@ class RaftLoopQueue:
     def put_persisted(self, number: int) -> None:
         """Report that the Readies up to `number` are durable."""
         self.persisted_number = number
-        self.wake()
+        # Unlike `wake`, this causes no further iteration if `RaftLoop` itself reports a Ready.
+        if self._waiter is not None and not self._waiter.done():
+            self._waiter.set_result(None)
 
     def notify_capacity(self) -> None:
         """Wake the callers of `put_messages` if the queue has capacity again."""
