@@ -70,7 +70,7 @@ class AbstractStateMachine(ABC):
     `apply`, `query`, `snapshot` and `restore` are never called at the same time. Each of them can
     be a plain `def` or an `async def`. A plain `def` runs on a thread of the state machine, so a
     slow call does not delay heartbeats. An `async def` runs on the event loop and must not block,
-    because that loop sends the heartbeats. It costs less per entry.
+    because that loop sends the heartbeats. It costs less per entry; see `is_short_entry`, too.
     """
 
     #: The log index of the entry that `apply` receives, or of the state that `restore` receives.
@@ -122,6 +122,15 @@ class AbstractStateMachine(ABC):
         If it raises, the caller gets QueryFailed and the node continues.
         """
         raise NotImplementedError(f"{type(self).__name__} has no query method")
+
+    def is_short_entry(self, data: bytes) -> bool:
+        """Return True if a plain `apply` of `data` may run on the event loop, in the current state.
+
+        This method is optional, and runs on the event loop. It saves two thread switches for a
+        small batch. Return True only if `apply` takes less than a millisecond and never waits for a
+        disk or a lock, because that loop sends the heartbeats. `data` can be any bytes.
+        """
+        return False
 
     def applied_index(self) -> int | None:
         """Return the index of the last entry in the state that this object loaded from a disk.

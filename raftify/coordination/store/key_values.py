@@ -388,6 +388,13 @@ class KeyValueStore:
             self._drop_history(min(oldest + 1, self.revision))
         return self.revision + 1
 
+    def is_cleanup_near(self) -> bool:
+        """Return True if a small write can compact the history, or sort many deadlines."""
+        leases = len(self.leases)
+        return self.history_bytes + _MAX_PUT_BYTES > self.limits.history_bytes or (
+            leases > _FEW_KEYS and len(self.deadlines) > 2 * (leases - 1)
+        )
+
     def append_key(self, kv: StoredKey) -> None:
         """Add a key of a snapshot. It must follow all other keys."""
         self.sorted_keys.append(kv.key)

@@ -19,6 +19,14 @@ from raftify.raft.state_machine import BinaryWriter, StreamingStateMachine
 #: number of queues is reported by name, with this many bytes of it.
 _REPORTED_QUEUES: Final = 50
 _NAME_BYTES: Final = 100
+#: The commands that change a few keys or leases, and their largest size; see `is_short_entry`.
+_SHORT_COMMANDS: Final = frozenset(
+    method.key
+    for method in protocol.COMMANDS.values()
+    if method.name in {"put", "grant", "renew", "request_lock", "write_item", "enqueue", "release"}
+)
+_SHORT_BYTES: Final = 4096
+_SHORT_KEYS: Final = 4
 
 
 class CoordinationMachine(StreamingStateMachine):
@@ -78,6 +86,18 @@ class CoordinationMachine(StreamingStateMachine):
                 f"the entry does not belong to version {protocol.VERSION} of the coordination "
                 "service: install the release of the other members, or check the data directory"
             ) from None
+
+    def is_short_entry(self, data: bytes) -> bool:
+        key, _, encoded = data[:_SHORT_BYTES].partition(b" ")
+        if len(data) > _SHORT_BYTES or key not in _SHORT_COMMANDS:
+            return False
+        if self.state.is_cleanup_near() or self.entry_recoveries > self.state.recoveries:
+            return False
+        if (method := protocol.COMMANDS[key]).name != "release":
+            return True
+        arguments = method.decode_arguments(encoded)
+        lease = self.state.leases.get(arguments[0]) if arguments else None
+        return lease is None or len(lease.keys) <= _SHORT_KEYS
 
     def apply(self, data: bytes) -> bytes:
         name, arguments = self._decode(data)

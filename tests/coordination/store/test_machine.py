@@ -422,3 +422,30 @@ async def test_a_member_without_data_answers_no_stale_read(members: ServiceMembe
         await node.call(lambda _: local.read(Coordination.current_revision))
     await members.start_service(node)
     assert await node.call(lambda _: local.read(Coordination.current_revision)) == 1
+
+
+def test_commands_that_can_take_long_stay_off_the_event_loop() -> None:
+    machine = CoordinationMachine()
+    state, is_short = machine.state, machine.is_short_entry
+    put, release = request("put", Put(b"a")), request("release", 1, "done", 0.0)
+    state.grant(9, 1)
+    assert all(map(is_short, (put, release, request("request_lock", "a", 9.0, 1, b""))))
+    assert not any(map(is_short, (b"", request("expire"), request("put", Put(b"a", bytes(5000))))))
+    assert is_short(release[:-1])  # it is rejected
+    for number in range(5):
+        state.put(Put(b"%d" % number, lease=1))
+    assert (is_short(put), is_short(release)) == (True, False)
+
+    machine.entry_recoveries = 1  # the next write deletes the history
+    assert not is_short(put)
+    machine.apply(put)
+    state.set_limit("history_bytes", 1 << 20)
+    assert not is_short(put)
+    state.limits = Limits()
+
+    for lease_id in range(2, 401):
+        state.grant(9, lease_id)
+    for lease_id in range(1, 201):
+        assert is_short(put)
+        state.revoke(lease_id)
+    assert not is_short(release)  # the next end of a lease sorts all deadlines

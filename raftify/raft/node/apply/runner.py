@@ -28,6 +28,7 @@ from raftify.errors import (
 )
 from raftify.raft.node.shared.state import StateMachineCall
 from raftify.raft.sessions import (
+    REQUEST,
     SESSION_PREFIX,
     Rejection,
     SessionTable,
@@ -54,6 +55,9 @@ _BATCH_SECONDS: Final = 0.02
 _RESULT_BYTES: Final = 1 << 20
 #: Seconds after which a batch of coroutines yields to the event loop.
 _LOOP_SHARE_SECONDS: Final = 0.002
+#: A larger batch is applied on the thread, also if its entries are short: the switch costs little
+#: for each of them. So the event loop needs no pause between short entries.
+_MAX_SHORT_ENTRIES: Final = 32
 #: Seconds after which `query_some` starts no further query.
 _QUERY_SECONDS: Final = 0.002
 #: Seconds until a call is repeated after StorageFull. A call that takes long is repeated later.
@@ -63,8 +67,9 @@ _SPACE_RETRY_SECONDS: Final = 0.2
 class StateMachineRunner:
     """The only caller of the user's state machine. Its calls never overlap.
 
-    Coroutine functions run on the event loop, all others on the state machine's thread. Exceptions
-    in `apply`, `snapshot` and `restore` become StateMachineError, except RejectEntry in `apply`.
+    Coroutine functions and short entries run on the event loop, all other calls on the state
+    machine's thread. Exceptions in `apply`, `snapshot` and `restore` become StateMachineError,
+    except RejectEntry in `apply`.
     """
 
     def __init__(self, state_machine: AbstractStateMachine, executors: Executors) -> None:
@@ -99,6 +104,11 @@ class StateMachineRunner:
         self._call = StateMachineCall(state_machine)
         self._is_inconsistent = False
         self._apply_is_async = inspect.iscoroutinefunction(state_machine.apply)
+        # A persistent state machine can wait for disk space.
+        self._has_short_entries = (
+            self.persistent is None
+            and type(state_machine).is_short_entry is not AbstractStateMachine.is_short_entry
+        )
 
     # -- changes of the state ---------------------------------------------------------------
 
@@ -116,10 +126,28 @@ class StateMachineRunner:
             elif self._apply_is_async:
                 with self._call:
                     results = await self._apply_on_loop(first_index, payloads)
-            else:
-                results = await self._run(self._apply_on_thread, first_index, payloads)
+            elif not (results := self._apply_short(first_index, payloads)):
+                results = await self._run(self._apply_plain, first_index, payloads)
             self._is_inconsistent = False
             return results
+
+    def _apply_short(self, first_index: int, payloads: Sequence[bytes | None]) -> list[bytes]:
+        """Apply the first entries on the event loop, as long as they are short."""
+        results: list[bytes] = []
+        if self._has_short_entries and len(payloads) <= _MAX_SHORT_ENTRIES:
+            with self._call:
+                for index, payload in enumerate(payloads, first_index):
+                    if payload is None or not self._is_short(index, payload):
+                        break
+                    results += self._apply_plain(index, [payload])
+        return results
+
+    def _is_short(self, index: int, payload: bytes) -> bool:
+        data = payload[REQUEST.size :] if payload.startswith(SESSION_PREFIX) else payload
+        try:
+            return self.state_machine.is_short_entry(data)
+        except Exception as error:
+            raise self._failure("is_short_entry", index, error) from error
 
     def _omit(self, first_index: int, payloads: Sequence[bytes | None]) -> list[bytes]:
         """Update only the sessions, for entries that the state machine has stored already."""
@@ -288,7 +316,7 @@ class StateMachineRunner:
                 yield_at = loop.time() + _LOOP_SHARE_SECONDS
         return results
 
-    def _apply_on_thread(self, first_index: int, payloads: Sequence[bytes | None]) -> list[bytes]:
+    def _apply_plain(self, first_index: int, payloads: Sequence[bytes | None]) -> list[bytes]:
         # `loop.time` of uvloop must not be called from another thread.
         clock = self._worker.clock
         machine, apply, sessions = self.state_machine, self.state_machine.apply, self.sessions

@@ -14,6 +14,7 @@ from raftify.concurrency.threads import Executors, ThreadWorker
 from raftify.core.types import ConfState, SnapshotMetadata
 from raftify.errors import NodeStopped, StateMachineError
 from raftify.raft.node.apply.runner import StateMachineRunner
+from raftify.raft.sessions import OPEN_ENTRY, REQUEST, SESSION_PREFIX
 from raftify.raft.state_machine import BinaryWriter, StreamingStateMachine
 from tests.support.machines import PlainTally, Tally
 
@@ -236,4 +237,26 @@ async def test_large_results_end_a_batch(make_machine: type[Large | PlainLarge])
     worker = ThreadWorker("test")
     runner = StateMachineRunner(make_machine(), executors(worker))
     assert len(await runner.apply(1, [b"small"] * 100)) <= 2
+    await worker.close()
+
+
+class PartlyShort(PlainTally):
+    """Responds with the place at which `apply` runs."""
+
+    def is_short_entry(self, data: bytes) -> bool:
+        return data == b"short"
+
+    def apply(self, data: bytes) -> bytes:  # type: ignore[override]  # as in PlainTally
+        return b"loop" if threading.current_thread() is threading.main_thread() else b"thread"
+
+
+async def test_only_short_entries_of_a_small_batch_run_on_the_event_loop() -> None:
+    worker = ThreadWorker("test")
+    runner = StateMachineRunner(PartlyShort(), executors(worker))
+    (session_id,) = await runner.apply(1, [OPEN_ENTRY])
+    request = REQUEST.pack(SESSION_PREFIX, int.from_bytes(session_id), 0, 0) + b"short"
+    assert await runner.apply(2, [request, b"short", b"long"]) == [b"loop"] * 2
+    assert await runner.apply(4, [b"long", b"short"]) == [b"thread"] * 2
+    assert await runner.apply(6, [request]) == [b"loop"]  # the stored result
+    assert {*await runner.apply(7, [b"short"] * 33)} == {b"thread"}
     await worker.close()
