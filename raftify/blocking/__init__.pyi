@@ -323,6 +323,7 @@ class RaftServiceClient:
         attempt_timeout: float,
         source: random.Random,
         tls: TlsConfig | None = None,
+        spread_reads: bool = False,
     ) -> None: ...
     def add_learner(
         self,

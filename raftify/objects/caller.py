@@ -9,7 +9,6 @@ from collections.abc import AsyncGenerator, Callable
 from contextlib import aclosing
 from typing import Any, Concatenate, Final, Generic, ParamSpec, Self, TypeVar, cast
 
-from raftify.concurrency.tasks import Deadline
 from raftify.concurrency.watch import ClusterWatch, Contact
 from raftify.errors import ConfigError, LocalApplyPending, NodeStopped, RaftifyError, ShapeMismatch
 from raftify.errors.arguments import check_bool, check_int, seconds
@@ -152,7 +151,8 @@ class StateCaller(Generic[S]):
 
         The read is linearizable: it sees all commands that returned before it began (thesis section
         6.4). It runs on a thread, and sees the state of one moment while commands continue. What it
-        changes is dropped. After a cancellation or the timeout, its next access to a record raises.
+        changes is dropped. After the timeout, its next access to a record raises. On a node, a
+        cancellation has this effect, too.
 
         Raises:
             Exception: one of the query's `raises`, or any exception of a function without @query.
@@ -163,10 +163,10 @@ class StateCaller(Generic[S]):
             NoLeader, DeadlineExceeded: no response within the timeout.
             NodeStopped: the node is not running.
         """
-        if not callable(query) or inspect.iscoroutinefunction(query):
-            raise ConfigError(f"`read` needs a plain function of the state, not {query!r:.60}")
         method = self._definition.method_of(query)
         if method is None:
+            if not callable(query) or inspect.iscoroutinefunction(query):
+                raise ConfigError(f"`read` needs a plain function of the state, not {query!r:.60}")
             name = getattr(query, "__qualname__", "function")
             if inspect.isfunction(query) and query in self._functions:
                 raise ConfigError(
@@ -184,18 +184,20 @@ class StateCaller(Generic[S]):
         (target, _), timeout = self._connected(), self._timeout or self._config.proposal_timeout
         if self._is_stale or isinstance(target, Raft):
             return await target.query(data, stale=self._is_stale, timeout=timeout)
-        deadline = Deadline(timeout)
-        handover = Deadline(min(2 * self._config.election_timeout, timeout / 2))
+        now = asyncio.get_running_loop().time
+        start, remaining = now(), timeout
         while True:
             try:
-                return await target.query(data, timeout=deadline.remaining(minimum=0.001))
+                return await target.query(data, timeout=remaining)
             except ShapeMismatch:
-                if not handover.remaining():
+                handover = start + min(2 * self._config.election_timeout, timeout / 2) - now()
+                if handover <= 0:
                     raise
             except RaftifyError as error:
                 name_timeout(error, timeout)
                 raise
-            await asyncio.sleep(min(_RETRY_INTERVAL, handover.remaining()))
+            await asyncio.sleep(min(_RETRY_INTERVAL, handover))
+            remaining = max(start + timeout - now(), 0.001)
 
     async def watch(
         self,

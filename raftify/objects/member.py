@@ -14,7 +14,7 @@ from typing import Final, cast
 from raftify.concurrency.event_loop import monotonic
 from raftify.concurrency.tasks import Deadline
 from raftify.concurrency.threads import MACHINE_THREAD, InterruptibleExecutor, ThreadWorker
-from raftify.errors import ConfigError, NodeStopped, StorageError
+from raftify.errors import ConfigError, NodeStopped, QueryFailed, RaftifyError, StorageError
 from raftify.errors.timeouts import timed_out
 from raftify.objects.caller import R, S, StateCaller
 from raftify.objects.jobs.effect_runs import EffectRuns
@@ -127,13 +127,47 @@ class MemberService:
             return await self.history.position()
         if data.startswith(PAGE_PREFIX):
             return await self._read_records(lambda reader: answer_page_query(reader, data))
-        definition = self._definition
-        method = definition.queries.get(split_call(data)[0])
-        return await self.read(
-            lambda reader, context: run_query(definition, reader, data, context),
-            method.label if method else "a query",
-            (method and method.time_limit) or self._config.proposal_timeout,
-        )
+        return await self._run_read(partial(self._run_query, data), *self._label_and_limit(data))
+
+    def start_query(self, data: bytes, future: asyncio.Future[bytes]) -> None:
+        """See `Service.query`. The rare cases, including errors, take the way of `query`."""
+        in_task = partial(self._query_in_task, data, future)
+        if data == POSITION_QUERY or data.startswith(PAGE_PREFIX):
+            in_task()
+        else:
+            label, limit = self._label_and_limit(data)
+            self._reads.start(partial(self._run_query, data), label, limit, future, in_task)
+
+    def _query_in_task(self, data: bytes, future: asyncio.Future[bytes]) -> None:
+        async def answer() -> None:
+            try:
+                result = await self.query(data)
+                if not future.done():
+                    future.set_result(result)
+            except RaftifyError as error:
+                if not future.done():
+                    future.set_exception(error)
+            finally:
+                if not future.done() and self._raft.metrics().has_ended:
+                    future.set_exception(NodeStopped("the node has stopped"))
+                elif not future.done():  # the text of other exceptions may be confidential
+                    future.set_exception(QueryFailed("the query failed: see the member's log"))
+
+        task = asyncio.create_task(answer())
+        self._threads.background.add(task, "answer a query")
+        future.add_done_callback(lambda _: task.cancel())
+
+    def _label_and_limit(self, data: bytes) -> tuple[str, float]:
+        method = self._definition.queries.get(split_call(data)[0])
+        if method is None:
+            return "a query", self._config.proposal_timeout
+        return method.label, method.time_limit or self._config.proposal_timeout
+
+    def _run_query(
+        self, data: bytes, reader: Reader, context: Context, shape: bytes | None
+    ) -> bytes:
+        readable = self._shapes.view.readable(reader, shape)
+        return run_query(self._definition, readable, data, context)
 
     def stream(self, data: bytes) -> AsyncIterator[bytes]:
         return self.history.stream(data)

@@ -40,6 +40,8 @@ class _Read:
     label: str
     time_limit: float
     future: asyncio.Future[Any]
+    #: Is called instead of passing on an exception of the function or of the store.
+    on_error: Callable[[], None] | None = None
 
 
 @dataclass(slots=True)
@@ -97,6 +99,20 @@ class Reads:
             while not self._replica.is_usable and not self._is_closed:  # noqa: ASYNC110 - rare
                 await asyncio.sleep(_RETRY_INTERVAL)
         raise NodeStopped("the node has stopped")
+
+    def start(
+        self,
+        function: Callable[[Reader, Context, bytes | None], R],
+        label: str,
+        time_limit: float,
+        future: asyncio.Future[R],
+        on_error: Callable[[], None],
+    ) -> None:
+        """Like `run`, without a task. If `function` or the store raises, call `on_error`."""
+        if self._is_closed:
+            raise NodeStopped("the node has stopped")
+        self._queue.append(_Read(function, label, time_limit, future, on_error))
+        self._start_group()
 
     def close(self) -> None:
         """End the idle threads. The cancelled tasks of `Threads.background` end the others."""
@@ -168,6 +184,8 @@ class Reads:
         seconds = 0.0  # it counts the checks, so that a pause of the process does not count
         while not job.done():
             _deliver(group)
+            # No limit counts the requests of the ended reads of `start`.
+            self._queue = deque(read for read in self._queue if not read.future.done())
             seconds += _SHARE_SECONDS
             if (read := group.running) is not None:
                 if seconds > read.time_limit:
@@ -211,6 +229,8 @@ def _deliver(group: _Group) -> None:
             continue
         if error is None:
             read.future.set_result(result)
+        elif read.on_error is not None:
+            read.on_error()
         elif isinstance(error, Exception) and not isinstance(error, StopIteration):
             read.future.set_exception(error)
         else:  # a future cannot pass on StopIteration, and SystemExit would end the event loop

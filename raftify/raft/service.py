@@ -65,6 +65,10 @@ class Service(Protocol):
         Unless the query is stale, the state machine has applied all writes that were acknowledged
         before it. The call is cancelled at the caller's deadline.
 
+        Each call costs a task. To avoid that for the queries of clients, a service can also have
+        the method `start_query(data, future)`. It later sets bytes or a RaftifyError, unless the
+        future is done: the node fails it at the deadline, and cancels it if the client has gone.
+
         Raises:
             RaftifyError: for the caller. After any other exception it receives QueryFailed.
         """

@@ -139,8 +139,10 @@ class FakeRemote:
         self.node.applied.append(data)
         return b"applied " + data
 
-    async def query(self, data: bytes, *, timeout: float, stale: bool = False) -> bytes:
-        await self.node.enter("query", timeout, leader_only=not stale)
+    async def query(
+        self, data: bytes, *, timeout: float, stale: bool = False, local: bool = False
+    ) -> bytes:
+        await self.node.enter("query", timeout, leader_only=not (stale or local))
         return b"answer to " + data
 
     async def wait_for_member(self, node_id: int, *, timeout: float) -> int:

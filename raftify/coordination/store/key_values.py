@@ -346,6 +346,11 @@ class KeyValueStore:
         return map(self.values.__getitem__, keys)
 
     def _range(self, request: Range, size: ResultSize) -> OpResult:
+        if request == Range(request.key):  # optimized: the current value of one key
+            if (kv := self.values.get(request.key)) is None:
+                return OpResult(self.revision)
+            size.add(len(kv.key) + len(kv.value))
+            return OpResult(self.revision, (kv,), 1)
         span, later = self._span(request.key, request.end), self._later_events(request)
         current = OpResult(self.revision, total=span.stop - span.start)
         return finish(range_result(request, current, self._in_span(span), later, size))

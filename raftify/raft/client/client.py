@@ -36,6 +36,7 @@ from raftify.raft.client.membership import MembershipChanges, first_members
 from raftify.raft.client.payloads import message as checked_message
 from raftify.raft.client.payloads import payload, payloads
 from raftify.raft.client.session import Session
+from raftify.raft.client.spread_reads import SpreadReads
 from raftify.raft.config import Config, TlsConfig
 from raftify.raft.config.protection import Secrets, with_arguments, with_environment
 from raftify.raft.peers import (
@@ -114,6 +115,7 @@ def create_client(
         attempt_timeout=settings.request_timeout,
         source=source if source is not None else random.Random(),
         tls=settings.tls,
+        spread_reads=settings.spread_reads,
     )
 
 
@@ -148,12 +150,14 @@ class RaftServiceClient(MembershipChanges):
         attempt_timeout: float,
         source: random.Random,
         tls: TlsConfig | None = None,
+        spread_reads: bool = False,
     ) -> None:
         self._tls = tls
         self._endpoints = endpoints
         self._timeout = timeout
         self._attempt_timeout = attempt_timeout
         self._random = source
+        self._spread = SpreadReads(endpoints, source) if spread_reads else None
         #: The addresses that the next stream avoids.
         self._failed_streams: set[str] = set()
         self._open_streams: Counter[str] = Counter()
@@ -279,6 +283,8 @@ class RaftServiceClient(MembershipChanges):
         """Return the response of the leader's state machine to a query, without a log entry.
 
         The read is linearizable: it sees all writes that were acknowledged before the call.
+        Concurrent reads share their messages and their read index. With `Config.spread_reads`,
+        another member can respond. Cancelling the call does not interrupt the query.
 
         Args:
             stale: let the node at the client's first address answer from its local state, which may
@@ -287,16 +293,32 @@ class RaftServiceClient(MembershipChanges):
         Raises:
             QueryFailed: the state machine has no `query`, or `query` raised an exception.
         """
-        question = payload(data, "a query")
-        if check_bool("stale", stale):
+        question = data if type(data) is bytes else payload(data, "a query")
+        if stale is not False and check_bool("stale", stale):
             return await self._on_node(
                 lambda node, remaining: node.query(question, timeout=remaining, stale=True), timeout
             )
-        return await self._on_leader(
-            lambda node, remaining: node.query(question, timeout=remaining),
-            timeout,
-            repeatable=True,
-        )
+        seconds = checked_seconds(timeout, self._timeout)
+        if self._spread is not None:
+            return await self._spread.query(question, seconds, self._query_leader)
+        return await self._query_leader(question, seconds)
+
+    async def _query_leader(self, data: bytes, seconds: float) -> bytes:
+        endpoints = self._endpoints
+        started = endpoints.enter()
+        leader, address, failure = endpoints.leader, endpoints.leader_address, None
+        if leader is not None:  # optimized: the first attempt needs no `LeaderCall`
+            calls = endpoints.begin_call()
+            try:
+                return await leader.query(data, timeout=seconds)
+            except RaftifyError as error:
+                failure = error
+            finally:
+                calls.ended += 1
+        call = self._call(started, seconds, repeatable=True)
+        if failure is not None:
+            await call.handle_error(failure, address)
+        return await call.run(lambda node, remaining: node.query(data, timeout=remaining))
 
     async def read_index(self, *, timeout: float | None = None) -> int:
         """Return the leader's commit index after a quorum has confirmed the leader.

@@ -159,6 +159,10 @@ class EndpointTracker:
         every = (self.leader_address, *self.seeds, *members)
         return list(dict.fromkeys(address for address in every if address))
 
+    def member_addresses(self) -> list[str]:
+        """Return the address of each member."""
+        return [peer.address for peer in self._membership.peers.values() if _readable(peer.address)]
+
     def address_of(self, node_id: int) -> str:
         """Return a member's address, or an empty string."""
         return self._membership.address_of(node_id)

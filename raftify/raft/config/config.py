@@ -169,6 +169,8 @@ class Config:
         max_client_bytes: maximum size of the requests and responses of clients that this node
             holds; at least four times `max_grpc_message_bytes` applies. One caller gets half of it.
             Its calls wait when it has a quarter. See docs/operations/memory.md.
+        spread_reads: a client sends its linearizable reads to a random member instead of the
+            leader. If that member is slow or fails, the leader answers.
         max_response_bytes: maximum size of the response to a read of the etcd API; at least
             `max_grpc_message_bytes` applies. Above that size, a node holds one response at a time,
             in addition to `max_client_bytes`. gRPC cannot send 2 GiB.
@@ -232,6 +234,7 @@ class Config:
     max_client_calls: int = 1_000
     max_client_bytes: int = 128 * MIB
     max_response_bytes: int = 256 * MIB
+    spread_reads: bool = False
 
     def __setattr__(self, name: str, value: object) -> None:
         if name in _PATHS and isinstance(value, str | os.PathLike):

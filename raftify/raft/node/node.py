@@ -216,7 +216,7 @@ class RaftNode(Generic[Machine_co]):
         leader = self.leader = LeaderClient(context)
         transfer = self.transfer = LeaderTransfer(context)
         self.automatic_transfer = AutomaticTransfer(context, transfer)
-        self.reads = ReadBatcher(context, leader, runner)
+        self.reads = ReadBatcher(context, runner, leader.read_index, context.latencies.read)
         self._comparison = StateComparison(context, runner, self._applier, leader, transfer)
         self._persistent = PersistentState(context, runner, self._applier, transfer)
         self._turns = SnapshotTurns(context, runner, leader, transfer)
@@ -267,13 +267,17 @@ class RaftNode(Generic[Machine_co]):
 
     def _create_services(self) -> None:
         """Create the parts that answer callers and peers."""
-        context, discovery = self.context, self._discovery
-        self.service = ServiceHost(context, self._runner)
-        self.api = self.leader.local = NodeService(
+        context, discovery, runner = self.context, self._discovery, self._runner
+        self.service = ServiceHost(context, runner)
+        self.api: NodeService = NodeService(
             context,
             raft_loop=self._raft_loop,
             requests=self._requests,
-            runner=self._runner,
+            # The program has another batcher, so clients cannot use up its limit.
+            leader_reads=ReadBatcher(context, runner, lambda t: self.api.read_index(timeout=t)),
+            local_reads=ReadBatcher(context, runner, self.leader.read_index),
+            stale_reads=ReadBatcher(context, runner, None),
+            runner=runner,
             service=self.service,
             membership=self._membership,
             transfer=self.transfer,
@@ -284,6 +288,7 @@ class RaftNode(Generic[Machine_co]):
             discovery=discovery,
             report=self.report,
         )
+        self.leader.local = self.api
         self._peer_service = PeerServiceImpl(
             context,
             api=self.api,

@@ -158,11 +158,14 @@ class NodeApi(Protocol):
         """Return the commit index after a quorum has confirmed the leader (thesis section 6.4)."""
         ...
 
-    async def query(self, data: bytes, *, timeout: float, stale: bool = False) -> bytes:
+    def query(
+        self, data: bytes, *, timeout: float, stale: bool = False, local: bool = False
+    ) -> Awaitable[bytes]:
         """Return the response of the state machine's `query`.
 
         Only the leader responds, after a quorum has confirmed it. With `stale`, any node responds
-        from its local state.
+        from its local state. With `local`, any node responds after it has applied a read index of
+        the leader, so the read is linearizable.
 
         Raises:
             QueryFailed: the state machine has no `query`, or `query` raised an exception.

@@ -278,20 +278,26 @@ class ProposeResponse(_message.Message):
     def __init__(self, result: _Optional[bytes] = ..., applied_index: _Optional[int] = ...) -> None: ...
 
 class ProposeItem(_message.Message):
-    __slots__ = ("request_id", "data", "timeout_ms", "is_request", "client_name", "client_is_administrator")
+    __slots__ = ("request_id", "data", "timeout_ms", "is_request", "client_name", "client_is_administrator", "stale", "local", "is_read_index")
     REQUEST_ID_FIELD_NUMBER: _ClassVar[int]
     DATA_FIELD_NUMBER: _ClassVar[int]
     TIMEOUT_MS_FIELD_NUMBER: _ClassVar[int]
     IS_REQUEST_FIELD_NUMBER: _ClassVar[int]
     CLIENT_NAME_FIELD_NUMBER: _ClassVar[int]
     CLIENT_IS_ADMINISTRATOR_FIELD_NUMBER: _ClassVar[int]
+    STALE_FIELD_NUMBER: _ClassVar[int]
+    LOCAL_FIELD_NUMBER: _ClassVar[int]
+    IS_READ_INDEX_FIELD_NUMBER: _ClassVar[int]
     request_id: int
     data: bytes
     timeout_ms: int
     is_request: bool
     client_name: str
     client_is_administrator: bool
-    def __init__(self, request_id: _Optional[int] = ..., data: _Optional[bytes] = ..., timeout_ms: _Optional[int] = ..., is_request: bool = ..., client_name: _Optional[str] = ..., client_is_administrator: bool = ...) -> None: ...
+    stale: bool
+    local: bool
+    is_read_index: bool
+    def __init__(self, request_id: _Optional[int] = ..., data: _Optional[bytes] = ..., timeout_ms: _Optional[int] = ..., is_request: bool = ..., client_name: _Optional[str] = ..., client_is_administrator: bool = ..., stale: bool = ..., local: bool = ..., is_read_index: bool = ...) -> None: ...
 
 class ProposeBatch(_message.Message):
     __slots__ = ("items",)
@@ -330,14 +336,16 @@ class ReadIndexResponse(_message.Message):
     def __init__(self, index: _Optional[int] = ...) -> None: ...
 
 class QueryRequest(_message.Message):
-    __slots__ = ("data", "timeout_ms", "stale")
+    __slots__ = ("data", "timeout_ms", "stale", "local")
     DATA_FIELD_NUMBER: _ClassVar[int]
     TIMEOUT_MS_FIELD_NUMBER: _ClassVar[int]
     STALE_FIELD_NUMBER: _ClassVar[int]
+    LOCAL_FIELD_NUMBER: _ClassVar[int]
     data: bytes
     timeout_ms: int
     stale: bool
-    def __init__(self, data: _Optional[bytes] = ..., timeout_ms: _Optional[int] = ..., stale: bool = ...) -> None: ...
+    local: bool
+    def __init__(self, data: _Optional[bytes] = ..., timeout_ms: _Optional[int] = ..., stale: bool = ..., local: bool = ...) -> None: ...
 
 class QueryResponse(_message.Message):
     __slots__ = ("result",)

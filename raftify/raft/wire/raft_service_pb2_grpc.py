@@ -39,6 +39,11 @@ class RaftServiceStub(object):
                 request_serializer=raftify_dot_raft_dot_wire_dot_raft__service__pb2.ProposeRequest.SerializeToString,
                 response_deserializer=raftify_dot_raft_dot_wire_dot_raft__service__pb2.ProposeResponse.FromString,
                 )
+        self.QueryStream = channel.stream_stream(
+                '/raftify.RaftService/QueryStream',
+                request_serializer=raftify_dot_raft_dot_wire_dot_raft__service__pb2.ProposeBatch.SerializeToString,
+                response_deserializer=raftify_dot_raft_dot_wire_dot_raft__service__pb2.ProposeResults.FromString,
+                )
         self.ReadIndex = channel.unary_unary(
                 '/raftify.RaftService/ReadIndex',
                 request_serializer=raftify_dot_raft_dot_wire_dot_raft__service__pb2.ReadIndexRequest.SerializeToString,
@@ -179,6 +184,13 @@ class RaftServiceServicer(object):
 
     def Propose(self, request, context):
         """Missing associated documentation comment in .proto file."""
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def QueryStream(self, request_iterator, context):
+        """Clients and followers: many queries and read indexes over one stream. It appends nothing.
+        """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
@@ -350,6 +362,11 @@ def add_RaftServiceServicer_to_server(servicer, server):
                     servicer.Propose,
                     request_deserializer=raftify_dot_raft_dot_wire_dot_raft__service__pb2.ProposeRequest.FromString,
                     response_serializer=raftify_dot_raft_dot_wire_dot_raft__service__pb2.ProposeResponse.SerializeToString,
+            ),
+            'QueryStream': grpc.stream_stream_rpc_method_handler(
+                    servicer.QueryStream,
+                    request_deserializer=raftify_dot_raft_dot_wire_dot_raft__service__pb2.ProposeBatch.FromString,
+                    response_serializer=raftify_dot_raft_dot_wire_dot_raft__service__pb2.ProposeResults.SerializeToString,
             ),
             'ReadIndex': grpc.unary_unary_rpc_method_handler(
                     servicer.ReadIndex,
@@ -548,6 +565,23 @@ class RaftService(object):
         return grpc.experimental.unary_unary(request, target, '/raftify.RaftService/Propose',
             raftify_dot_raft_dot_wire_dot_raft__service__pb2.ProposeRequest.SerializeToString,
             raftify_dot_raft_dot_wire_dot_raft__service__pb2.ProposeResponse.FromString,
+            options, channel_credentials,
+            insecure, call_credentials, compression, wait_for_ready, timeout, metadata)
+
+    @staticmethod
+    def QueryStream(request_iterator,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.stream_stream(request_iterator, target, '/raftify.RaftService/QueryStream',
+            raftify_dot_raft_dot_wire_dot_raft__service__pb2.ProposeBatch.SerializeToString,
+            raftify_dot_raft_dot_wire_dot_raft__service__pb2.ProposeResults.FromString,
             options, channel_credentials,
             insecure, call_credentials, compression, wait_for_ready, timeout, metadata)
 

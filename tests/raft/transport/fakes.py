@@ -278,8 +278,10 @@ class FakeNode:
         if self.error is not None:
             raise self.error
 
-    async def query(self, data: bytes, *, timeout: float, stale: bool = False) -> bytes:
-        self._called("query", data, stale, timeout=timeout)
+    async def query(
+        self, data: bytes, *, timeout: float, stale: bool = False, local: bool = False
+    ) -> bytes:
+        self._called("query", data, stale, *([local] if local else []), timeout=timeout)
         return self.answer
 
     async def wait_for_member(self, node_id: int, *, timeout: float) -> int:

@@ -71,6 +71,7 @@ REQUESTS: Final[Mapping[str, Mapping[str, tuple[bytes, str]]]] = {
     "Messages": {"empty": (b"", "MalformedMessage")},
     "InstallSnapshot": {"empty": (b"", "MalformedMessage")},
     "ProposeStream": {"empty": (b"", "OK")},
+    "QueryStream": {"empty": (b"", "OK")},
     "SendMessage": {
         "empty": (b"", "PermissionDenied"),
         "without a sender": (message(**{"from": 0}), "PermissionDenied"),

@@ -25,6 +25,7 @@ from raftify.raft.transport import connect
 from raftify.raft.transport.incoming import budget, propose_server, sockets
 from raftify.raft.transport.incoming.services import ServiceMethod, ServiceRouter
 from raftify.raft.transport.interface import RemoteNode, VerifiedCaller
+from raftify.raft.transport.outgoing.remote_node import RpcClient
 from raftify.raft.wire import raft_service_pb2 as pb
 from raftify.testing.simulation import virtual_time
 from tests.raft.transport.fakes import PATIENCE, Machines, Running
@@ -59,6 +60,11 @@ def held(one: Running) -> int:
     return one.transport._budget.held
 
 
+async def unary_query(remote: RemoteNode, data: bytes = b"") -> bytes:
+    assert isinstance(remote, RpcClient)
+    return await RpcClient.query(remote, data, timeout=PATIENCE)
+
+
 async def until(condition: Callable[[], object]) -> None:
     async with asyncio.timeout(PATIENCE):
         while not condition():  # noqa: ASYNC110 - the budget has no event
@@ -77,6 +83,32 @@ async def test_unread_responses_stop_only_their_caller_and_are_freed(
     assert not attacker.is_closed
     monkeypatch.setattr(budget, "_UNREAD_SECONDS", 0)
     await until(lambda: attacker.is_closed and not held(one))
+
+
+async def test_a_stream_builds_only_the_responses_that_have_room(
+    one: Running, remote: RemoteNode, attacker: RawConnection
+) -> None:
+    one.node.answer = bytes(MIB)
+    batch = pb.ProposeBatch(items=[pb.ProposeItem(request_id=n) for n in range(500)])
+    await attacker.send_message(attacker.call("QueryStream"), batch.SerializeToString())
+    await until(lambda: held(one) >= LIMIT // 4)
+    assert await remote.query(b"", timeout=PATIENCE) == one.node.answer
+    assert len(one.node.calls) <= 5
+    await attacker.close()
+    await until(lambda: not held(one))
+
+
+async def test_unexpectedly_large_responses_of_a_stream_are_dropped(
+    one: Running, remote: RemoteNode
+) -> None:
+    for _ in range(20):  # the node now expects small responses
+        await remote.query(b"", timeout=PATIENCE)
+    one.node.answer = bytes(MIB)
+    queries = [remote.query(b"", timeout=PATIENCE) for _ in range(30)]
+    results = await asyncio.gather(*queries, return_exceptions=True)
+    assert {type(result) for result in results} == {bytes, Overloaded}
+    await until(lambda: not held(one))
+    assert not one.transport._budget._reserved
 
 
 async def test_expensive_requests_of_one_caller_do_not_share_an_iteration_of_the_event_loop(
@@ -183,7 +215,7 @@ async def test_only_32_queries_of_a_caller_are_forwarded_at_a_time(
 
     monkeypatch.setattr(budget.ClientBudget, "must_wait", lambda *_: False)
     monkeypatch.setattr(one.node, "query", query)
-    queries = asyncio.gather(*(remote.query(b"", timeout=PATIENCE) for _ in range(40)))
+    queries = asyncio.gather(*(unary_query(remote) for _ in range(40)))
     accounts = one.transport._budget._accounts
     await until(lambda: len(started) >= 32 and any(a.calls == 40 for a in accounts.values()))
     await remote.get_peers(timeout=PATIENCE)
@@ -271,6 +303,7 @@ async def test_many_large_calls_of_a_reading_client_succeed(
     one.node.answer = data = bytes(MIB - 100)
     queries = [remote.query(data, timeout=PATIENCE) for _ in range(20)]
     assert await asyncio.gather(*queries) == [data] * 20
+    assert await asyncio.gather(*(unary_query(remote, data) for _ in range(20))) == [data] * 20
     proposals = [remote.propose(data, timeout=PATIENCE) for _ in range(20)]
     assert await asyncio.gather(*proposals) == [b"re:" + data] * 20
     await until(lambda: not held(one))
@@ -429,7 +462,7 @@ async def test_slow_queries_do_not_delay_the_proposals_of_their_caller(
     monkeypatch.setattr(budget, "_RELAYED_QUERIES", 1000)
     monkeypatch.setattr(budget, "_RESERVATION_SECONDS", 2 * PATIENCE)
     one.node.block("query")
-    queries = asyncio.gather(*(remote.query(b"", timeout=PATIENCE) for _ in range(200)))
+    queries = asyncio.gather(*(unary_query(remote) for _ in range(200)))
     await until(lambda: sum(len(each.waiting) for each in one.transport._budget._waiting) > 190)
     for _ in range(2):
         assert await remote.propose(b"renewal", timeout=PATIENCE / 4) == b"re:renewal"

@@ -459,8 +459,8 @@ async def test_cancelling_a_call_cancels_it(
         finally:
             ended.set()
 
-    monkeypatch.setattr(one.node, "read_index", never)
-    calling = asyncio.ensure_future(remote.read_index(timeout=60))
+    monkeypatch.setattr(one.node, "make_snapshot", never)
+    calling = asyncio.ensure_future(remote.make_snapshot(timeout=60))
     await reached.wait()
     calling.cancel()
     with pytest.raises(asyncio.CancelledError):

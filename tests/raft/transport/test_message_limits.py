@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import threading
+from typing import cast
 
 import pytest
 
@@ -14,6 +15,7 @@ from raftify.raft.peers import MAX_METADATA_BYTES, Membership, Peer, Peers
 from raftify.raft.transport import connect
 from raftify.raft.transport.incoming import server
 from raftify.raft.transport.interface import Handshake
+from raftify.raft.transport.outgoing.remote_node import RpcClient
 from raftify.raft.wire.framing import unpack_batch
 from tests.raft.transport.fakes import CLUSTER, FakeNode, Machines, message
 
@@ -50,7 +52,7 @@ class TestCalls:
         one = await machines.start(1, config=SMALL)
         remote = connect(one.address, Config())
         with pytest.raises(ProposalTooLarge, match=r"max_grpc_message_bytes.*vs. 2097152"):
-            await remote.query(bytes(3 * MIB), timeout=20)
+            await RpcClient.query(cast("RpcClient", remote), bytes(3 * MIB), timeout=20)
         await remote.close()
         assert one.node.calls == []
 
@@ -58,7 +60,7 @@ class TestCalls:
         one = await machines.start(1)
         remote = connect(one.address, SMALL)
         with pytest.raises(ProposalTooLarge, match=r"max_grpc_message_bytes.*vs. 2097152"):
-            await remote.query(bytes(3 * MIB), timeout=20)
+            await RpcClient.query(cast("RpcClient", remote), bytes(3 * MIB), timeout=20)
         await remote.close()
 
     async def test_a_response_above_the_limit_of_the_client(self, machines: Machines) -> None:
@@ -66,7 +68,7 @@ class TestCalls:
         one.node.answer = bytes(3 * MIB)
         remote = connect(one.address, SMALL)
         with pytest.raises(TransportError, match=r"the response .*max_grpc_message_bytes"):
-            await remote.query(b"?", timeout=20)
+            await RpcClient.query(cast("RpcClient", remote), b"?", timeout=20)
         await remote.close()
 
     async def test_the_outcome_is_unknown_if_the_response_to_a_mutation_is_too_large(

@@ -130,7 +130,10 @@ async def unread_ranges(member: Member) -> None:
 async def unread_queries(member: Member) -> None:
     """The same with queries, which followers forward to the leader."""
     query = _request(protocol.QUERIES, "range", Range(_RANGE.key, _RANGE.range_end))
-    await member.send("Query", pb.QueryRequest(data=query).SerializeToString(), calls=200)
+    await asyncio.gather(
+        member.send("Query", pb.QueryRequest(data=query).SerializeToString(), calls=200),
+        member.send("QueryStream", _batch(*[query] * 200), calls=5),
+    )
 
 
 async def largest_ranges(member: Member) -> None:
@@ -162,7 +165,7 @@ async def endless_puts(member: Member) -> None:
 
 async def incomplete_requests(member: Member) -> None:
     """Send all but the last byte of large messages."""
-    methods = ("ProposeStream", "Query", _WATCH, "/grpc.health.v1.Health/Check")
+    methods = ("ProposeStream", "QueryStream", "Query", _WATCH, "/grpc.health.v1.Health/Check")
     message = bytes(7 * MIB)
     await asyncio.gather(*(member.send(name, message, calls=50, missing=1) for name in methods))
 

@@ -41,8 +41,8 @@ _TOO_MANY_PIECES = Config().max_send_queue_bytes // MIB + 5
 #: request and keeps a connection without calls for 120 s. The rest is a reserve.
 LONGER_THAN_ALL_TIMEOUTS = 165.0
 _BidiCall = grpc.aio.StreamStreamCall[bytes, bytes]
-_STREAMING_CALLS = ("Messages", "InstallSnapshot", "ProposeStream")
-_MAY_BE_IDLE = ("Messages", "ProposeStream")
+_STREAMING_CALLS = ("Messages", "InstallSnapshot", "ProposeStream", "QueryStream")
+_MAY_BE_IDLE = ("Messages", "ProposeStream", "QueryStream")
 
 
 @asynccontextmanager

@@ -213,7 +213,7 @@ async def test_not_even_a_member_can_use_up_the_terms(cluster: Cluster) -> None:
 @with_tls
 async def test_each_role_can_make_only_its_calls(cluster: Cluster) -> None:
     join = {"GetPeers", "Discover", "RequestId", "ChangeConfig"}
-    read = {"GetPeers", "ReadIndex", "Query", "ReadStream", "DebugNode"}
+    read = {"GetPeers", "ReadIndex", "Query", "QueryStream", "ReadStream", "DebugNode"}
     allowed = {
         "outsider": join,
         "removed": join,
@@ -428,7 +428,7 @@ async def test_responses_contain_no_store_id_and_only_read_state_has_data(cluste
     for target in (await cluster.targets())[:2]:
         async with admin.connect(target) as connection:
             # RaiseFeatureLevel would wait for the learners.
-            for name in CALLS - {"ProposeStream", "RaiseFeatureLevel"}:
+            for name in CALLS - {"ProposeStream", "QueryStream", "RaiseFeatureLevel"}:
                 for as_node in (False, True):
                     if await connection.call(name, requests.get(name, b""), as_node=as_node) is OK:
                         succeeded.add(name)

@@ -147,6 +147,15 @@ class LeaderClient:
             result=result,
         )
 
+    async def read_index(self, timeout: float) -> int:
+        """See `NodeApi.read_index`."""
+        return await self.call(
+            lambda leader, remaining: leader.read_index(timeout=remaining),
+            timeout=timeout,
+            what="the read",
+            repeatable=True,
+        )
+
     async def transfer_leader(self, to: int, *, timeout: float) -> int:
         """See `NodeApi.transfer_leader`. Returns when this node follows the new leader."""
         state, what = self._state, "the transfer of leadership"

@@ -3,17 +3,16 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable
-from typing import Final
+from collections.abc import Awaitable, Callable
 
 from raftify.concurrency.tasks import Deadline
 from raftify.core.types import Message, Snapshot
 from raftify.errors import (
-    ConfigError,
     PeerRejected,
     SnapshotTemporarilyUnavailable,
 )
 from raftify.errors.timeouts import timed_out
+from raftify.raft.node.apply.reads import ReadBatcher
 from raftify.raft.node.apply.runner import StateMachineRunner
 from raftify.raft.node.apply.state_comparison import StateComparison
 from raftify.raft.node.leader.leader_transfer import LeaderTransfer
@@ -30,9 +29,6 @@ from raftify.raft.node.start.first_membership import initialize
 from raftify.raft.peers import ClusterView, DiscoveryAnswer, Membership, Peers
 from raftify.raft.wire.report import NodeReport
 
-#: A time of the event loop that has passed. It marks the queries that `on_tick` has ended.
-_ENDED: Final = -1.0
-
 
 class NodeService:
     """Implements `NodeApi`. Requests for the leader fail with NotLeader on other nodes.
@@ -46,6 +42,9 @@ class NodeService:
         *,
         raft_loop: RaftLoop,
         requests: RequestQueue,
+        leader_reads: ReadBatcher,
+        local_reads: ReadBatcher,
+        stale_reads: ReadBatcher,
         runner: StateMachineRunner,
         service: ServiceHost,
         membership: MembershipService,
@@ -70,8 +69,9 @@ class NodeService:
         self._turns = turns
         self._discovery = discovery
         self._report = report
-        #: The time limits of the linearizable queries that need the state machine.
-        self._queries: dict[asyncio.Timeout, bytes] = {}
+        self._leader_reads = leader_reads
+        self._local_reads = local_reads
+        self._stale_reads = stale_reads
         # Other parts implement these calls completely.
         self.request = service.request
         self.read_stream = service.read_stream
@@ -104,37 +104,27 @@ class NodeService:
         self._requests.read(future, loop.time() + timeout)
         return await future
 
-    async def query(self, data: bytes, *, timeout: float, stale: bool = False) -> bytes:
-        if not isinstance(data, bytes):
-            raise ConfigError(f"a query must be bytes, not {type(data).__name__}")
-        limit = asyncio.timeout(timeout)
-        try:
-            async with limit:
-                if not stale:
-                    index = await self.read_index(timeout=timeout)
-                    self._queries[limit] = data
-                    await self._state.wait_for_applied(index, timeout=timeout)
-                    if self._service.has_queries:  # they do not wait for the state machine
-                        self._queries.pop(limit, None)
-                return await self._service.query(data)
-        except TimeoutError:
-            if limit.when() == _ENDED:
-                raise self._executor.not_leader() from None
-            raise timed_out("no response to the query", timeout) from None
-        finally:
-            self._queries.pop(limit, None)
+    def query(
+        self, data: bytes, *, timeout: float, stale: bool = False, local: bool = False
+    ) -> Awaitable[bytes]:
+        reads = self._stale_reads if stale else self._local_reads if local else self._leader_reads
+        service = self._service
+        if service.has_plain_query or service.start_query is not None:
+            return reads.start(data, timeout, service.start_query)
+        return reads.read(data, timeout, service.query)
 
     def on_tick(self) -> None:
         """Send the waiting queries of a former leader to the next one, because it may be stuck.
 
         The running query and its copies stay, because they could block the next leader, too.
         """
-        if self._queries and not self._state.is_leader:
-            running = self._runner.running
-            queries, self._queries = self._queries, {}
-            for limit, data in queries.items():
-                if not limit.expired() and (running is None or running.query != data):
-                    limit.reschedule(_ENDED)
+        for reads in (self._leader_reads, self._local_reads, self._stale_reads):
+            reads.on_tick()
+        if not self._state.is_leader:
+            # The queries of a service do not wait for the state machine after they have started.
+            self._leader_reads.fail_waiting(
+                self._executor.not_leader, coroutines=not self._service.has_queries
+            )
 
     # -- the first membership, and discovery ------------------------------------------------
 

@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 import asyncio
+import inspect
 import secrets
 from collections import deque
-from collections.abc import AsyncIterator, Awaitable
+from collections.abc import AsyncIterator, Awaitable, Callable
 from dataclasses import dataclass
+from functools import partial
 from typing import Final
 
 from raftify.errors import (
@@ -58,6 +60,12 @@ class ServiceHost:
         self._runner = runner
         self._service: Service | None = None
         self.has_queries = False
+        #: A plain `query` of the state machine answers, so queries can share a thread switch.
+        self.has_plain_query = self._has_machine_query() and not inspect.iscoroutinefunction(
+            runner.state_machine.query
+        )
+        #: The optional method of the service; see `Service.query`.
+        self.start_query: Callable[[bytes, asyncio.Future[bytes]], None] | None = None
         has_certificate = config.tls is not None and config.tls.node_name
         name = context.state.name if has_certificate else ""
         #: The caller of this node's program.
@@ -77,6 +85,9 @@ class ServiceHost:
         if self._service is not None:
             raise ConfigError("this node has a service already: call `serve` only once")
         self._service, self.has_queries, self._is_starting = service, queries, False
+        self.has_plain_query &= not queries
+        if queries and (start := getattr(service, "start_query", None)) is not None:
+            self.start_query = partial(self._start_query, start)
         self._state.notify()
 
     def on_tick(self) -> None:
@@ -201,6 +212,15 @@ class ServiceHost:
             raise
         except Exception as error:
             raise self._failure("query", QueryFailed, error) from error
+
+    def _start_query(
+        self, start: Callable[..., None], data: bytes, future: asyncio.Future[bytes]
+    ) -> None:
+        try:
+            start(data, future)
+        except Exception as error:  # noqa: BLE001 - passed to the caller
+            if not future.done():
+                future.set_exception(self._failure("query", QueryFailed, error))
 
     def _has_machine_query(self) -> bool:
         return type(self._runner.state_machine).query is not AbstractStateMachine.query

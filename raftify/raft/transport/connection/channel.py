@@ -289,6 +289,7 @@ class RaftStub(Protocol):
     Messages: StreamUnaryMultiCallable[bytes, pb.MessagesClosed | None]
     InstallSnapshot: StreamUnaryMultiCallable[pb.SnapshotChunk, pb.SnapshotReceipt | None]
     ProposeStream: StreamStreamMultiCallable[pb.ProposeBatch, pb.ProposeResults | None]
+    QueryStream: StreamStreamMultiCallable[pb.ProposeBatch, pb.ProposeResults | None]
 
 
 def stub_of(channel: Channel) -> RaftStub:

@@ -201,7 +201,7 @@ def decode_request(parse: Callable[[bytes], _Q], name: str, data: bytes) -> _Q:
     if rpc is not None and not rpc.has_payload and len(data) > _SMALL_BYTES:
         raise MalformedMessage(f"a {what} has {len(data)} bytes; the limit is {_SMALL_BYTES}")
     within = _MESSAGE_FIELD if name == "SendMessage" else 0
-    max_fields = _MAX_PROPOSALS if name == "ProposeStream" else _MAX_FIELDS
+    max_fields = _MAX_PROPOSALS if name in ("ProposeStream", "QueryStream") else _MAX_FIELDS
     check_fields(data, max_fields, f"a {what}", within=within)
     return codec.decode_with(parse, data, what)
 

@@ -25,10 +25,17 @@ from raftify.raft.transport.interface import VerifiedCaller
 T = TypeVar("T")
 #: A "stream" is a call that waits for a message of `Service.stream`. A "probe" is a health check.
 #: A "long" call is a `ServiceMethod` that can be idle for any time: a watch, or a waiting lock.
-CallKind = Literal["call", "stream", "probe", "long"]
+#: "queries" is the stream of queries that each reading client keeps open.
+CallKind = Literal["call", "stream", "probe", "long", "queries"]
 
 #: The calls of all callers of a role, in units of `Config.max_client_calls`.
-_CAPACITY: Final[dict[CallKind, int]] = {"call": 2, "stream": 1, "probe": 1, "long": 24}
+_CAPACITY: Final[dict[CallKind, int]] = {
+    "call": 2,
+    "stream": 1,
+    "probe": 1,
+    "long": 24,
+    "queries": 2,
+}
 #: The part of a connection's calls that can be streams and long calls. Short calls need the rest.
 _LONG_SHARE: Final = 0.8
 #: A call can always hold a message of this size, so that small calls succeed during an overload.
@@ -290,6 +297,26 @@ class ClientBudget:
         self._reserved += size
         self._reservations[call] = size, asyncio.get_running_loop().time() + seconds
 
+    def multiply(self, call: ClientCall, wanted: int) -> tuple[int, int]:
+        """Repeat the reservation of `call` up to `wanted` times; return the number and the size."""
+        account, (size, _) = call.account, self._reservations.get(call, (0, 0))
+        if not size:
+            return wanted if account.is_member else 1, 0
+        room = self.limit - self._reserved - account.reserved - account.held
+        count = max(min(wanted, 1 - -room // (2 * size)), 1)  # the rule of `_has_room`
+        self.resize(call, (count - 1) * size)
+        return count, size
+
+    def resize(self, call: ClientCall, change: int) -> None:
+        """Change the size of the reservation of `call`, unless it has ended."""
+        if (reservation := self._reservations.pop(call, None)) is not None:
+            if size := reservation[0] + change:
+                self._reservations[call] = size, reservation[1]
+            call.account.reserved += change
+            self._reserved += change
+            if self._waiting:
+                self.wake()
+
     async def wait_and_reserve(self, call: ClientCall, seconds: float) -> None:
         granted = asyncio.get_running_loop().create_future()
         call.account.waiting.append(waiter := (granted, call, seconds))
@@ -413,7 +440,8 @@ class ClientCall:
     """The bytes of one call or stream. `ClientBudget.admit` creates it."""
 
     __slots__ = (
-        "_budget", "_connection", "_kept", "_request", "_response", "account", "is_long", "peer",
+        "_budget", "_connection", "_kept", "_request", "_response", "_unit", "account", "is_long",
+        "peer",
     )  # fmt: skip
 
     def __init__(
@@ -430,7 +458,7 @@ class ClientCall:
         self._connection = connection
         self.account = account
         self.peer = peer
-        self._request = self._response = self._kept = 0
+        self._request = self._response = self._kept = self._unit = 0
 
     @property
     def has_room(self) -> bool:
@@ -485,6 +513,27 @@ class ClientCall:
                 raise self.refusal() from None
         elif not self.account.is_member:
             budget.reserve(self, _RESERVATION_SECONDS)
+
+    async def reserve_queries(self, wanted: int) -> tuple[ClientCall, int]:
+        """Like `reserve`, for up to `wanted` queries of a stream.
+
+        Returns their number, and the object for `hold_result` and `end_queries`.
+        """
+        part = ClientCall(self._budget, self.account, self._connection, self.peer, is_long=False)
+        await part.reserve()
+        count, part._unit = self._budget.multiply(part, wanted)
+        return part, count
+
+    def hold_result(self, size: int) -> bool:
+        """Count the result of a query until `add` releases it, or return False without room."""
+        self.account.estimate = max(self.account.estimate, size)
+        if is_accepted := self._accepts(size):
+            self.add(size)
+        return is_accepted
+
+    def end_queries(self, count: int) -> None:
+        """Release the reservations of `count` queries."""
+        self._budget.resize(self, -count * self._unit)
 
     async def reserve_large_response(self) -> None:
         """Wait until this call has the node's only place for `Config.max_response_bytes`.

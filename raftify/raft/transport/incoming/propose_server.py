@@ -48,6 +48,9 @@ class ProposeSession:
     An entry costs no task, and usually no callback.
     """
 
+    #: The name of the RPC.
+    NAME = "ProposeStream"
+
     def __init__(
         self,
         node: NodeApi,
@@ -57,7 +60,7 @@ class ProposeSession:
         caller: VerifiedCaller,
         *,
         call: ClientCall,
-        writes: Calls,
+        calls: Calls,
         leader: LeaderApi | None = None,
     ) -> None:
         """Create a session.
@@ -65,14 +68,14 @@ class ProposeSession:
         Args:
             message_bytes: size of the largest message that both ends accept.
             call: counts the proposals and their results, also those that outlast the stream.
-            writes: records the proposals of a client. A member records its own.
+            calls: records the proposals of a client. A member records its own.
             leader: processes the proposals of a client. None: `node` does, if it leads.
         """
-        self._node = node
+        self._node, self._leader = node, leader
         self._propose = (leader or node).propose
         self._request = (leader or node).request
         self._sender, self._is_member = caller.for_service(), bool(caller.node_id)
-        self._writes = Calls() if self._is_member else writes
+        self._calls = Calls() if self._is_member else calls
         self._owner = owner_for(caller)
         self._default_timeout = config.proposal_timeout
         self._message_limit = max_payload_bytes(message_bytes)
@@ -133,12 +136,18 @@ class ProposeSession:
         self._results_ready.set()
 
     async def _read_batch(self, read: Callable[[], Awaitable[object]]) -> bool:
-        call, account = self._call, self._call.account
+        call = self._call
         if not isinstance(data := await call.read(read), bytes):
             return False
-        items = decode_request(pb.ProposeBatch.FromString, "ProposeStream", data).items
+        items = decode_request(pb.ProposeBatch.FromString, self.NAME, data).items
         size = len(data) + len(items) * _PARSED_BYTES
         del data
+        await self._start(items, size)
+        return True
+
+    async def _start(self, items: Sequence[pb.ProposeItem], size: int) -> None:
+        """Pass on a batch, which occupies `size` bytes while it waits."""
+        call, account = self._call, self._call.account
         if len(items) <= _STEP and account.proposals < MAX_PENDING:
             size = 0  # the batch does not wait
         call.add(size)
@@ -155,7 +164,6 @@ class ProposeSession:
                 self._submit(items[begin : begin + _STEP])
         finally:
             call.add(-size)
-        return True
 
     async def _wait_for_capacity(self) -> None:
         while self._pending >= MAX_PENDING or self._pending_bytes > self._max_bytes:
@@ -167,14 +175,17 @@ class ProposeSession:
         self._pending_bytes += size
         self._call.add(proposals * _PENDING_BYTES + size)
 
+    def _refuse(self, items: Sequence[pb.ProposeItem], error: RaftifyError) -> None:
+        refusal = error_to_wire(error)
+        self._calls.errors[type(error).__name__] += len(items)
+        self._count(len(items), 0)
+        self._results += [(item.request_id, refusal) for item in items]
+        self._results_ready.set()
+
     def _submit(self, items: Sequence[pb.ProposeItem]) -> None:
         propose, default, owner = self._propose, self._default_timeout, self._owner
         if not (self._is_member or self._call.has_room or _is_small(items)):
-            refusal = error_to_wire(overloaded := self._call.refusal())
-            self._writes.errors[type(overloaded).__name__] += len(items)
-            self._count(len(items), 0)
-            self._results += [(item.request_id, refusal) for item in items]
-            self._results_ready.set()
+            self._refuse(items, self._call.refusal())
             return
         requests: list[_Request] = []
         size = 0
@@ -197,7 +208,7 @@ class ProposeSession:
         timer = future.get_loop().call_later(_BATCH_WAIT, self._end_batch, future)
         self._batches[future] = (requests, timer)
         future.add_done_callback(self._end_batch)
-        self._writes.follow(future)
+        self._calls.follow(future)
 
     # -- results ----------------------------------------------------------------------------
 
@@ -233,7 +244,7 @@ class ProposeSession:
                 self._results.append((request_id, result))
             else:
                 self._results.append((request_id, error_to_wire(result)))
-                self._writes.count(result)
+                self._calls.count(result)
         self._count(0, change)
         self._call.account.proposals -= len(self._results) - before
         self._call.account.progress.set()

@@ -24,6 +24,7 @@ from raftify.raft.transport.incoming.admission import INSTALL_SNAPSHOT, MESSAGES
 from raftify.raft.transport.incoming.budget import CallKind, ClientBudget, ClientCall
 from raftify.raft.transport.incoming.health_service import health_methods
 from raftify.raft.transport.incoming.propose_server import ProposeSession
+from raftify.raft.transport.incoming.query_server import QuerySession
 from raftify.raft.transport.incoming.recheck import CallRechecker
 from raftify.raft.transport.incoming.services import CallContext, ServiceRouter
 from raftify.raft.transport.incoming.snapshot_receiver import SnapshotReceiver
@@ -262,6 +263,16 @@ class RaftServicer(RaftServiceServicer):
     # -- clients ----------------------------------------------------------------------------
 
     async def ProposeStream(self, _requests: object, context: RpcContext) -> None:
+        await self._serve_stream(PROPOSE, context)
+
+    async def QueryStream(self, _requests: object, context: RpcContext) -> None:
+        await self._serve_stream(QUERY, context)
+
+    async def _serve_stream(self, rpc: Rpc[Any, Any], context: RpcContext) -> None:
+        """Serve the stream that has the roles of `rpc`."""
+        writes, latencies = rpc.is_mutation, self._service.latencies
+        create = ProposeSession if writes else partial(QuerySession, logger=self._logger)
+
         async def write_to_node(results: bytes) -> None:
             # The caller waits until it has applied the entries, too.
             self._service.broadcast_commit()
@@ -270,25 +281,25 @@ class RaftServicer(RaftServiceServicer):
         async def read_from_machine() -> object:
             batch = await context.read()
             # The machine may have been removed since the last batch.
-            self._authorize(PROPOSE, context)
+            self._authorize(rpc, context)
             return batch
 
         async def serve() -> None:
-            caller = self._authorize(PROPOSE, context)
-            call = self._budget.admit(caller, context.peer())
+            caller = self._authorize(rpc, context)
+            call = self._budget.admit(caller, context.peer(), "call" if writes else "queries")
             with self._until_revoked(context):
                 await self.send_accepted(context)
                 limit = negotiated_message_bytes(
                     context.invocation_metadata(), self._config.max_grpc_message_bytes
                 )
-                session = ProposeSession(
+                session = create(
                     self._service.api,
                     self._config,
-                    write_to_node if caller.node_id else context.write,
+                    write_to_node if writes and caller.node_id else context.write,
                     limit,
                     caller,
                     call=call,
-                    writes=self._service.latencies.write,
+                    calls=latencies.write if writes else latencies.read,
                     leader=self._leader_for(caller, context),
                 )
                 self._sessions.add(session)
@@ -298,7 +309,7 @@ class RaftServicer(RaftServiceServicer):
                 finally:
                     self._sessions.discard(session)
 
-        await self._run_call("ProposeStream", context, self._other_calls, serve)
+        await self._run_call(f"{rpc.name}Stream", context, self._other_calls, serve)
 
     async def _serve_unary(self, rpc: Rpc[Q, A], request: Q, context: RpcContext) -> A:
         async def serve() -> A:

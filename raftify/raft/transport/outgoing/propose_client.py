@@ -1,4 +1,4 @@
-"""The client side of the proposal stream: many proposals share one stream to a node.
+"""The client side of the proposal stream and of the query stream to a node.
 
 An entry costs far less on a stream than as a unary call. Results arrive in any order.
 """
@@ -78,6 +78,12 @@ class ProposalStream:
     The stream is opened for the first proposal, and reopened for the first one after a failure.
     """
 
+    _RPC = "ProposeStream"
+    #: The singular and the plural for error messages.
+    _ITEM, _ITEMS = "proposal", "proposals"
+    #: The error after the loss of a response.
+    _LOST: type[RaftifyError] = OutcomeUnknown
+
     def __init__(self, address: str, config: Config, dialer: Dialer, metadata: Metadata) -> None:
         self._loop = asyncio.get_running_loop()
         self._address = address
@@ -128,16 +134,16 @@ class ProposalStream:
         if len(data) > self._own_limit:
             return self._too_large(data)
         return Overloaded(
-            f"{self._unsent_bytes} bytes of proposals wait for the node at {self._address}. "
-            "Send fewer proposals at the same time, or increase Config.max_send_queue_bytes "
+            f"{self._unsent_bytes} bytes of {self._ITEMS} wait for the node at {self._address}. "
+            "Send fewer at the same time, or increase Config.max_send_queue_bytes "
             f"({self._config.max_send_queue_bytes})"
         )
 
     def _too_large(self, data: bytes) -> ProposalTooLarge:
         return ProposalTooLarge(
-            f"the proposal has {len(data)} bytes and exceeds Config.max_grpc_message_bytes, which "
-            f"is {self._config.max_grpc_message_bytes} here and {self._max_bytes} for the node at "
-            f"{self._address}"
+            f"the {self._ITEM} has {len(data)} bytes and exceeds Config.max_grpc_message_bytes, "
+            f"which is {self._config.max_grpc_message_bytes} here and {self._max_bytes} for the "
+            f"node at {self._address}"
         )
 
     async def close(self) -> None:
@@ -149,7 +155,7 @@ class ProposalStream:
             await settle(task)
         why = "was closed by this program"
         self._fail_sent(
-            OutcomeUnknown(
+            self._LOST(
                 f"the connection to {self._address} {why} before the response, for example because "
                 "the node was silent and another one leads now"
             )
@@ -173,8 +179,8 @@ class ProposalStream:
                 self._fail_unsent(error)
             except Exception as error:
                 # No proposal may wait for a task that has failed.
-                self._fail_sent(OutcomeUnknown(f"sending proposals failed: {error!r}"))
-                self._fail_unsent(PeerUnreachable(f"sending proposals failed: {error!r}"))
+                self._fail_sent(self._LOST(f"sending {self._ITEMS} failed: {error!r}"))
+                self._fail_unsent(PeerUnreachable(f"sending {self._ITEMS} failed: {error!r}"))
                 raise
 
     async def _run_stream(self) -> None:
@@ -185,7 +191,7 @@ class ProposalStream:
         """
         stub = await self._dialer.stub(timeout=self._config.request_timeout)
         limit = (LIMIT_KEY, str(self._config.max_grpc_message_bytes))
-        call = stub.ProposeStream(metadata=(*self.metadata, limit))
+        call: _Call = getattr(stub, self._RPC)(metadata=(*self.metadata, limit))
         reading: asyncio.Task[None] | None = None
         # A new stream to a slow node would wait behind all its other calls again.
         patience = self._unsent[-1][1] - self._loop.time() if self._unsent else 0
@@ -227,7 +233,7 @@ class ProposalStream:
         while not (call.done() or reading.done()):
             if self._dialer.is_revoked():
                 reason = f"a certificate of the connection to {self._address} was revoked"
-                self._fail_sent(OutcomeUnknown(f"{reason} before the response arrived"))
+                self._fail_sent(self._LOST(f"{reason} before the response arrived"))
                 raise PeerUnreachable(reason)
             if self._unsent:
                 batch = self._take_batch()
@@ -272,9 +278,7 @@ class ProposalStream:
         with suppress(grpc.aio.AioRpcError):
             async for results in call:
                 if results is None:
-                    self._fail_sent(
-                        OutcomeUnknown(f"the response of {self._address} cannot be read")
-                    )
+                    self._fail_sent(self._LOST(f"the response of {self._address} cannot be read"))
                     call.cancel()
                     return
                 self.applied_index = results.applied_index
@@ -295,17 +299,12 @@ class ProposalStream:
     def _on_broken(self, error: grpc.aio.AioRpcError | None) -> None:
         """Fail the proposals that were sent; raise the error for those that were not."""
         how = describe(error) if error is not None else "the node closed it"
-        self._fail_sent(
-            OutcomeUnknown(
-                f"the proposal stream to {self._address} failed before the response arrived ({how})"
-            )
-        )
+        stream = f"the {self._ITEM} stream to {self._address}"
+        self._fail_sent(self._LOST(f"{stream} failed before the response arrived ({how})"))
         typed = typed_error_in(error) if error is not None else None
         if typed is None or isinstance(typed, NodeStopped):
             # These proposals were not sent, so their outcome is known.
-            raise PeerUnreachable(
-                f"the proposal stream to {self._address} failed before this proposal ({how})"
-            )
+            raise PeerUnreachable(f"{stream} failed before this {self._ITEM} ({how})")
         raise typed
 
     def _fail_sent(self, error: RaftifyError) -> None:
@@ -331,7 +330,9 @@ class ProposalStream:
         late = [i for i, (_, deadline, _, _) in self._sent.items() if deadline <= now]
         _fail(
             map(self._sent.pop, late),
-            DeadlineExceeded(f"{self._address} did not respond to a proposal before its deadline"),
+            DeadlineExceeded(
+                f"{self._address} did not respond to a {self._ITEM} before its deadline"
+            ),
         )
         deadlines = [deadline for _, deadline, _, _ in self._sent.values()]
         # Expired proposals stay in the queue. `_take_batch` skips them.
@@ -344,7 +345,22 @@ class ProposalStream:
             self._schedule_sweep(min(deadlines))
 
     def _not_sent_in_time(self) -> PeerUnreachable:
-        return PeerUnreachable(f"a proposal to {self._address} was not sent before its deadline")
+        return PeerUnreachable(
+            f"a {self._ITEM} to {self._address} was not sent before its deadline"
+        )
+
+
+class QueryStream(ProposalStream):
+    """Sends reads in the same way. A read has no effect, so it can be repeated after a failure."""
+
+    _RPC = "QueryStream"
+    _ITEM, _ITEMS = "query", "queries"
+    _LOST = PeerUnreachable
+
+    def _on_broken(self, error: grpc.aio.AioRpcError | None) -> None:
+        if error is not None and isinstance(typed := typed_error_in(error), NodeStopped):
+            self._fail_sent(typed)  # a client then avoids this node
+        super()._on_broken(error)
 
 
 def _fail(proposals: Iterable[_Proposal], error: RaftifyError) -> None:

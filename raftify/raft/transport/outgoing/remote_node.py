@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Sequence
+from collections.abc import Awaitable, Callable, Sequence
 from typing import Final
 
 import grpc
@@ -36,6 +36,7 @@ from raftify.raft.transport.interface import Handshake
 from raftify.raft.transport.outgoing.propose_client import (
     CANCEL_SECONDS,
     ProposalStream,
+    QueryStream,
     request_fields,
 )
 from raftify.raft.transport.protocol import rpcs
@@ -79,8 +80,12 @@ class RpcClient(ABC):
             request.timeout_ms = max(1, min(int(timeout * 1000), 0xFFFFFFFF))
         return await self._send(rpc, request, timeout)
 
-    async def query(self, data: bytes, *, timeout: float, stale: bool = False) -> bytes:
-        request = pb.QueryRequest(data=data, stale=stale)
+    def query(
+        self, data: bytes, *, timeout: float, stale: bool = False, local: bool = False
+    ) -> Awaitable[bytes]:
+        return self._query(pb.QueryRequest(data=data, stale=stale, local=local), timeout)
+
+    async def _query(self, request: pb.QueryRequest, timeout: float) -> bytes:
         return (await self._call(rpcs.QUERY, request, timeout=timeout)).result
 
     async def read_stream(self, stream_id: str, data: bytes, *, timeout: float) -> StreamPart:
@@ -216,7 +221,7 @@ class RpcClient(ABC):
 
 
 class GrpcRemoteNode(RpcClient):
-    """A connection to a node over gRPC. All calls share one channel and one proposal stream.
+    """A connection to a node over one gRPC channel. Proposals and reads use streams.
 
     It can be used in one event loop after the other, for example in several calls of `asyncio.run`,
     and connects again in each.
@@ -242,7 +247,7 @@ class GrpcRemoteNode(RpcClient):
         self._caller = caller
         self._metadata = caller_metadata(cluster_id, to_id, cluster_uid, caller, forward=forward)
         self._on_closed = on_closed
-        #: The event loop of `_dialer` and `_proposals`; None before the first call.
+        #: The event loop of `_dialer` and of the streams; None before the first call.
         self._loop: asyncio.AbstractEventLoop | None = None
 
     @property
@@ -252,19 +257,20 @@ class GrpcRemoteNode(RpcClient):
     def bind(
         self, cluster_id: str, cluster_uid: str, *, forward: bool, caller: Handshake | None = None
     ) -> None:
-        """See `RemoteNode.bind`. A proposal stream that is already open is not affected."""
+        """See `RemoteNode.bind`. A stream that is already open is not affected."""
         if caller is not None:
             self._caller, self._to_id = caller, caller.to_id
         self._metadata = caller_metadata(
             cluster_id, self._to_id, cluster_uid, self._caller, forward=forward
         )
         if self._loop is not None:
-            self._proposals.metadata = self._metadata
+            self._proposals.metadata = self._queries.metadata = self._metadata
 
     async def close(self) -> None:
         """Close the connection. Pending calls fail. A second call has no effect."""
         self._enter_loop()
         await self._proposals.close()
+        await self._queries.close()
         await self._dialer.close()
         if self._on_closed is not None:
             self._on_closed(self)
@@ -292,6 +298,7 @@ class GrpcRemoteNode(RpcClient):
         self._loop = loop
         self._dialer = Dialer(self.address, self._config, name=self._name)
         self._proposals = ProposalStream(self.address, self._config, self._dialer, self._metadata)
+        self._queries = QueryStream(self.address, self._config, self._dialer, self._metadata)
 
     def propose(self, data: bytes, *, timeout: float) -> asyncio.Future[bytes]:
         self._enter_loop()
@@ -302,6 +309,22 @@ class GrpcRemoteNode(RpcClient):
     ) -> asyncio.Future[bytes]:
         self._enter_loop()
         return self._proposals.propose(data, timeout, request_fields(caller))
+
+    def query(
+        self, data: bytes, *, timeout: float, stale: bool = False, local: bool = False
+    ) -> Awaitable[bytes]:
+        self._enter_loop()
+        fields = {"stale": stale, "local": local} if stale or local else None
+        return self._queries.propose(data, timeout, fields)
+
+    async def read_index(self, *, timeout: float) -> int:
+        if self._caller is None:  # a client tests a node with it, so it must not wait for queries
+            return await super().read_index(timeout=timeout)
+        self._enter_loop()
+        result = await self._queries.propose(b"", timeout, {"is_read_index": True})
+        if len(result) != 8:
+            raise MalformedMessage(f"the read index of {self.address} cannot be read")
+        return int.from_bytes(result)
 
     async def _send(self, rpc: Rpc[Q, A], request: Q, timeout: float) -> A:
         self._enter_loop()

@@ -11,9 +11,10 @@
 6. Add an example call to tests/raft/transport/test_bad_requests.py and test_calls.py.
    Add its roles to the table in docs/operations/security.md.
 
-The streaming RPCs (Messages, InstallSnapshot, ProposeStream) are in separate modules. The first two
-are for nodes of the cluster. ProposeStream has the roles of Propose. It also carries the requests
-for a `Service`.
+The streaming RPCs are in separate modules. Messages and InstallSnapshot are for nodes of the
+cluster. ProposeStream has the roles of Propose, and also carries the requests for a `Service`.
+QueryStream has the roles of Query, and also carries the ReadIndex of members. The unary Propose and
+Query serve generated stubs in other languages, and the simulation.
 """
 
 from __future__ import annotations
@@ -49,6 +50,11 @@ A = TypeVar("A")
 #: Seconds by which the node's timeout is shorter than the caller's deadline, so that the caller
 #: receives the node's error instead of gRPC's DEADLINE_EXCEEDED.
 _DEADLINE_MARGIN: Final = 0.1
+
+
+def with_margin(remaining: float) -> float:
+    """Return the node's timeout for a caller that waits for `remaining` seconds."""
+    return remaining - min(_DEADLINE_MARGIN, remaining / 10)
 
 
 @dataclass(frozen=True, slots=True)
@@ -113,10 +119,11 @@ class Rpc(Generic[Q, A]):
         timeout_ms = getattr(request, "timeout_ms", 0)
         timeout = timeout_ms / 1000 if timeout_ms else math.inf
         if remaining is not None:
-            timeout = max(min(timeout, remaining - min(_DEADLINE_MARGIN, remaining / 10)), 0.0)
+            timeout = max(min(timeout, with_margin(remaining)), 0.0)
         elif not timeout_ms:
             timeout = getattr(config, self.default_timeout)
-        if leader is not None and self.for_leader and not getattr(request, "stale", False):
+        is_for_member = getattr(request, "stale", False) or getattr(request, "local", False)
+        if leader is not None and self.for_leader and not is_for_member:
             response = await leader.forward(
                 lambda node, remaining: self.handler(node, request, remaining),
                 timeout=timeout,
@@ -147,7 +154,9 @@ async def _read_index(
 
 
 async def _query(node: NodeApi, request: pb.QueryRequest, timeout: float) -> pb.QueryResponse:
-    result = await node.query(request.data, timeout=timeout, stale=request.stale)
+    result = await node.query(
+        request.data, timeout=timeout, stale=request.stale, local=request.local
+    )
     return pb.QueryResponse(result=result)
 
 

@@ -26,7 +26,7 @@ from raftify.raft.transport.interface import (
     VerifiedCaller,
 )
 from raftify.raft.transport.outgoing.propose_client import request_fields
-from raftify.raft.transport.outgoing.remote_node import GrpcRemoteNode
+from raftify.raft.transport.outgoing.remote_node import GrpcRemoteNode, RpcClient
 from raftify.raft.transport.protocol.authorization import authorize, caller_of, check_request
 from raftify.raft.transport.protocol.handshake import caller_metadata, wants_forwarding
 from raftify.raft.transport.protocol.rpcs import RPCS, A, Q, Rpc
@@ -49,6 +49,10 @@ _REQUEST = "Request"
 
 class SimulatedRemote(GrpcRemoteNode):
     """Implements `RemoteNode`: a connection from `source`, a node or a client, to a node."""
+
+    # Each read is a message, so that the network can delay or lose it alone.
+    query = RpcClient.query
+    read_index = RpcClient.read_index
 
     def __init__(
         self,

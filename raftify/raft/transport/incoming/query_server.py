@@ -1,0 +1,174 @@
+"""The server side of the query stream: passes on the reads of one caller."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Awaitable, Callable, Sequence
+from typing import Any, Final
+
+from raftify.concurrency.tasks import Deadline
+from raftify.errors import Overloaded, QueryFailed, RaftifyError, TransportError
+from raftify.raft.transport.incoming.budget import SMALL_BYTES, ClientCall
+from raftify.raft.transport.incoming.propose_server import ProposeSession
+from raftify.raft.transport.interface import LeaderApi, NodeApi
+from raftify.raft.transport.protocol.rpcs import with_margin
+from raftify.raft.wire import raft_service_pb2 as pb
+from raftify.raft.wire.codec import error_to_wire
+
+#: Seconds for which a result can wait for the last one of its group. It is not counted meanwhile.
+_BATCH_WAIT: Final = 0.02
+
+#: The request id of a read, the size of its data, and the future of its result.
+_Request = tuple[int, int, asyncio.Future[bytes]]
+_Read = Callable[[NodeApi, bytes, float], Awaitable[bytes]]
+
+
+class QuerySession(ProposeSession):
+    """Serves one stream of reads. It never proposes, so a read-only client may open it.
+
+    The size of a result is known only when it exists. So each read first reserves bytes, as a unary
+    call does (decision 42). The reads that start together share their work in the node.
+    """
+
+    NAME = "QueryStream"
+
+    def __init__(self, *args: Any, logger: logging.Logger, **kwargs: Any) -> None:
+        super().__init__(*args, **kwargs)
+        self._logger = logger
+        #: The groups of reads with their reservation, by the future of the last read.
+        self._running: dict[asyncio.Future[bytes], tuple[ClientCall, list[_Request]]] = {}
+
+    async def serve(self, read: Callable[[], Awaitable[object]]) -> None:
+        """See `ProposeSession.serve`. The end of the stream cancels its reads."""
+        try:
+            await super().serve(read)
+        finally:
+            running, self._running = self._running, {}
+            for part, requests in running.values():
+                part.end_queries(len(requests))
+                for _, _, future in requests:
+                    if not future.cancel() and not future.cancelled():
+                        future.exception()  # otherwise asyncio would log it
+            self._results.clear()
+            self._count(-self._pending, -self._pending_bytes)
+
+    async def _start(self, items: Sequence[pb.ProposeItem], size: int) -> None:
+        call, loop, begin = self._call, asyncio.get_running_loop(), 0
+        arrival = loop.time()
+        if call.is_far_above_share and not self._is_member:
+            raise call.refusal()
+        call.add(size)
+        try:
+            while begin < len(items):
+                if begin:
+                    await self._wait_for_capacity()
+                    await call.wait_for_slice()
+                try:
+                    part, count = await call.reserve_queries(len(items) - begin)
+                except Overloaded as error:
+                    self._refuse(items[begin:], error)
+                    return
+                self._start_reads(items[begin : begin + count], part, loop.time() - arrival)
+                begin += count
+        finally:
+            call.add(-size)
+
+    def _start_reads(
+        self, items: Sequence[pb.ProposeItem], part: ClientCall, waited: float
+    ) -> None:
+        loop, requests, size = asyncio.get_running_loop(), list[_Request](), 0
+        future: asyncio.Future[bytes]
+        for item in items:
+            data = item.data
+            timeout = max(with_margin(item.timeout_ms / 1000 or self._default_timeout) - waited, 0)
+            try:
+                future = asyncio.ensure_future(self._begin(item, data, timeout))
+            except RaftifyError as error:
+                future = loop.create_future()
+                future.set_exception(error)
+            requests.append((item.request_id, len(data), future))
+            size += len(data)
+        self._count(len(items), size)
+        self._follow(part, requests)
+        # The reads of a batch usually end together, so the others need no callback.
+        timer = loop.call_later(_BATCH_WAIT, self._take, future)
+        future.add_done_callback(lambda _: timer.cancel())
+        self._calls.follow(future)
+
+    def _begin(self, item: pb.ProposeItem, data: bytes, timeout: float) -> Awaitable[bytes]:
+        if item.stale or item.local:
+            return self._node.query(data, timeout=timeout, stale=item.stale, local=item.local)
+        read: _Read = _read_index if item.is_read_index else _query
+        if self._leader is None:
+            return read(self._node, data, timeout)
+        return self._relay(self._leader, read, data, timeout)
+
+    async def _relay(self, leader: LeaderApi, read: _Read, data: bytes, timeout: float) -> bytes:
+        deadline = Deadline(timeout)
+        await self._call.wait_to_relay()
+        return await leader.forward(
+            lambda node, remaining: read(node, data, remaining),
+            timeout=deadline.remaining(),
+            what="the read",
+            repeatable=True,
+        )
+
+    # -- results ----------------------------------------------------------------------------
+
+    def _follow(self, part: ClientCall, requests: list[_Request]) -> None:
+        last = requests[-1][2]
+        self._running[last] = part, requests
+        last.add_done_callback(self._take)
+
+    def _take(self, last: asyncio.Future[bytes]) -> None:
+        """Take the available results of a group, and follow each other read alone."""
+        if last not in self._running:
+            return
+        part, requests = self._running.pop(last)
+        results, before, freed, small = self._results, len(self._results), 0, 0
+        for request in requests:
+            request_id, size, future = request
+            if not future.done():
+                self._follow(part, [request])
+                continue
+            freed += size
+            result: bytes | pb.Error
+            if future.cancelled():  # by the program's code
+                result = self._error(QueryFailed("the query was cancelled"))
+            elif (error := future.exception()) is not None:
+                result = self._error(error)
+            elif len(result := future.result()) <= SMALL_BYTES:
+                small += len(result)
+            elif len(result) > self._message_limit:
+                result = self._error(_too_large(len(result)))
+            elif part.hold_result(len(result)):
+                self._pending_bytes += len(result)
+            else:
+                result = self._error(part.refusal())
+            results.append((request_id, result))
+        self._count(0, small - freed)
+        part.end_queries(len(results) - before)
+        self._results_ready.set()
+
+    def _error(self, error: BaseException) -> pb.Error:
+        if not isinstance(error, RaftifyError):
+            self._logger.error("answering %s failed", self.NAME, exc_info=error)
+            error = TransportError("internal error; see the log of this node")
+        self._calls.count(error)
+        return error_to_wire(error)
+
+
+def _query(node: NodeApi, data: bytes, timeout: float) -> Awaitable[bytes]:
+    return node.query(data, timeout=timeout)
+
+
+async def _read_index(node: NodeApi, _data: bytes, timeout: float) -> bytes:
+    return (await node.read_index(timeout=timeout)).to_bytes(8)
+
+
+def _too_large(size: int) -> QueryFailed:
+    return QueryFailed(
+        f"the response to the query has {size} bytes and does not fit into "
+        "Config.max_grpc_message_bytes of the node or of the client"
+    )
