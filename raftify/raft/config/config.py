@@ -398,7 +398,7 @@ class Config:
         ]
         return problems + [
             f"{name} must be True or False, not {value!r:.20}"
-            for name in ("archive_compacted_logs", "insecure", "learner")
+            for name in ("archive_compacted_logs", "insecure", "learner", "spread_reads")
             if not isinstance(value := getattr(self, name), bool)
         ]
 
