@@ -10,7 +10,7 @@ from typing import Final
 
 from raftify.concurrency.tasks import Deadline
 from raftify.core.types import INVALID_ID
-from raftify.errors import RaftifyError, TransferRejected
+from raftify.errors import NotLeader, RaftifyError, TransferRejected
 from raftify.raft.node.shared.context import NodeContext
 from raftify.raft.peers import label_of
 from raftify.raft.wire.report import MemberHealth
@@ -172,16 +172,32 @@ class LeaderTransfer:
         deadline = Deadline(timeout)
         to = await self._executor.submit(start, timeout)
         target = label_of(state.membership, to)
+        was_connected, why = (
+            self._activity.version_of(to) is not None,
+            "within one election timeout",
+        )
+
+        def is_lost() -> bool:
+            return was_connected and self._activity.version_of(to) is None
+
+        def abort(future: asyncio.Future[None], _deadline: float) -> None:
+            if self._raw.lead_transferee == to:
+                self._raw.transfer_leader(state.node_id)
+            future.set_result(None)
+
         await state.wait_until(
-            lambda: state.leader_id == to or not self._raw.lead_transferee,
+            lambda: state.leader_id == to or not self._raw.lead_transferee or is_lost(),
             timeout=deadline.remaining(),
             what=f"the transfer to {target}",
         )
+        if self._raw.lead_transferee == to:  # writes need not wait for a target that has stopped
+            why = "before its connection failed"
+            with suppress(NotLeader):
+                await self._executor.submit(abort, deadline.remaining())
         if state.leader_id == state.node_id:
             self._not_ready_until[to] = asyncio.get_running_loop().time() + self._failure_memory
             raise TransferRejected(
-                f"{target} did not become leader within one election timeout: check that it is "
-                "running and has caught up"
+                f"{target} did not become leader {why}: check that it is running and has caught up"
             )
         await state.wait_until(
             lambda: state.leader_id != INVALID_ID,

@@ -16,7 +16,13 @@ from random import Random
 import pytest
 
 from raftify.core.raw_node import RawNode
-from raftify.errors import ConfigError, DeadlineExceeded, LeadershipLost, RaftifyError
+from raftify.errors import (
+    ConfigError,
+    DeadlineExceeded,
+    LeadershipLost,
+    RaftifyError,
+    TransferRejected,
+)
 from raftify.raft.client import create_client
 from raftify.raft.config import Config
 from raftify.testing.simulation import LinkConditions, SimulatedCluster, SimulatedNode
@@ -417,3 +423,19 @@ async def test_a_voter_with_a_negative_priority_leads_only_if_no_other_can(
         assert leader_id(cluster) == small.id
         third.start()
         await cluster.until(lambda: leader_id(cluster) == third.id, 5)
+
+
+@simulated()
+async def test_a_transfer_ends_when_its_target_stops(cluster: SimulatedCluster) -> None:
+    """Writes waited for a whole election timeout, for example during a rolling release."""
+    leader = await cluster.leader()
+    target = next(node for node in cluster.running() if node is not leader)
+    await cluster.wait_applied()
+    await asyncio.sleep(0.5)  # the leader learns that the target is connected
+    start, transfer = cluster.now, asyncio.create_task(leader.raft.transfer_leader(target.id))
+    target.crash(power_lost=False)
+    with pytest.raises(TransferRejected, match="before its connection failed"):
+        await transfer
+    assert leader.raft.is_leader()
+    assert not leader.runtime.context.raw.lead_transferee
+    assert cluster.now - start < cluster.config.election_timeout / 2
