@@ -576,6 +576,8 @@ class RaftNode(Generic[Machine_co]):
         timeout = self.config.shutdown_timeout
         if self.state.removal_confirmed:
             await self._record_removal(timeout)
+        if (write := self.storage.final_write()) is not None:
+            self.context.executors.storage.run(write)  # the next step waits for it
         if not await self.context.executors.close(timeout=timeout, logger=self.logger):
             return
         self._last_report = self.inspect()

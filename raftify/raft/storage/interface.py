@@ -291,6 +291,14 @@ class StableStorage(ABC):
         Called from the storage thread when space is short.
         """
 
+    def final_write(self) -> Callable[[], None] | None:
+        """Return a function that does the writes of `close` in advance, or None if there are none.
+
+        The node calls the function on the storage thread, and then `close` on the event loop. The
+        function raises no exception.
+        """
+        return None
+
     @abstractmethod
     def close(self) -> None:
         """Release all files and locks. Further calls have no effect."""

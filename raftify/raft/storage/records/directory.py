@@ -371,11 +371,11 @@ class LocalTailFile:
                 count = os.pwrite(self._file.fileno(), data, offset)
             if count != len(data):
                 raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
-        getattr(os, "fdatasync", os.fsync)(self._file.fileno())
+        _sync_data(self._file.fileno())
 
     def sync(self) -> None:
         with open(self.path, "r+b", opener=private_opener) as file:
-            os.fsync(file.fileno())
+            _sync_data(file.fileno())
 
     def check(self) -> None:
         if (identity := self._identity) is not None:
@@ -396,6 +396,13 @@ class LocalTailFile:
         if file is not None:
             with contextlib.suppress(OSError):
                 file.close()
+
+
+def _sync_data(descriptor: int) -> None:
+    if sys.platform == "darwin":  # `fsync` leaves the data in the cache of the drive
+        fcntl.fcntl(descriptor, fcntl.F_FULLFSYNC)
+    else:
+        getattr(os, "fdatasync", os.fsync)(descriptor)
 
 
 class DirectoryLock:

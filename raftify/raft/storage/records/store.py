@@ -113,6 +113,9 @@ class RecordStorage(StableStorage):
         self._last_block = (0, contents.last_block)
         # True if compacted entries may still have to be deleted.
         self._has_garbage = contents.state.last_index > 0
+        # True during a write, and after one has failed or was interrupted. The disk can then have
+        # more than `_view`, so a transaction in `close` could corrupt the log.
+        self._is_write_unfinished = False
         self._tail = tail = Tail(directory.tail_file, contents.tail, directory.tail)
         cache = EntryCache(contents.state.last_index + 1)
         if tail.entries:
@@ -320,10 +323,12 @@ class RecordStorage(StableStorage):
         count, size_bytes = len(tail.entries) + len(sizes), tail.size_bytes + sum(sizes)
         if not EntryCache.can_keep(count, size_bytes, self._cache_bytes):
             return False
+        self._is_write_unfinished = True
         if not tail.append(change, encoded, sizes, view.txn_id):
             return False
         cache = view.cache.extended(change.entries, sizes, self._cache_bytes)
         self._view = _View(change.state, cache, view.generation, view.txn_id)
+        self._is_write_unfinished = False
         return True
 
     def save_snapshot(self, snapshot: Snapshot) -> None:
@@ -404,16 +409,25 @@ class RecordStorage(StableStorage):
         low = indexes.start + bisect_right(indexes, MAX_RECOVERED_TERM, key=self.term)
         return self.entries(low, indexes.stop)
 
-    def close(self) -> None:
+    def final_write(self) -> Callable[[], None] | None:
+        return self._write_before_close if self._tail.stored_mark.is_open else None
+
+    def _write_before_close(self) -> None:
         with self._write_lock:
-            if self._view is None:
+            if self._view is None or self._is_write_unfinished:
                 return
             try:
                 self._end_tail()
             except StorageError as error:
                 self._logger.warning("the last entries stay in %s: %s", self._tail.file.path, error)
-            finally:
-                self._release()
+
+    def close(self) -> None:
+        try:
+            self._write_before_close()
+        finally:
+            with self._write_lock:
+                if self._view is not None:
+                    self._release()
 
     def _end_tail(self) -> None:
         """Move all entries to the database, and remove the tail file."""
@@ -470,6 +484,7 @@ class RecordStorage(StableStorage):
         meta, mark = {**(meta or {})}, tail.mark()
         if mark != tail.stored_mark:
             meta[schema.TAIL_KEY] = schema.encode_tail_mark(mark)
+        self._is_write_unfinished = True
         with env.writing() as txn:
             sizes, checksums = entry_blocks.change_log(
                 env, txn, tail.merged(change), self._checksums
@@ -484,6 +499,7 @@ class RecordStorage(StableStorage):
         self._has_garbage, self._checksums = has_garbage, checksums
         self._publish(view, change, sizes[len(sizes) - len(change.entries) :])
         tail.on_stored(mark)
+        self._is_write_unfinished = False
 
     def _publish(self, view: _View, change: LogChange, sizes: Sequence[int]) -> None:
         """Make the last committed transaction visible to readers."""

@@ -29,7 +29,7 @@ from contextlib import suppress
 from dataclasses import dataclass, replace
 from typing import Final, NamedTuple
 
-from raftify.errors import StorageCorrupted, StorageFull
+from raftify.errors import StorageCorrupted, StorageError
 from raftify.raft.storage.backend import (
     FULL_ERRORS,
     RECOVERY_HINT,
@@ -131,7 +131,7 @@ class Tail:
 
     Attributes:
         entries, size_bytes: the entries that only the file has, and their encoded size.
-        may_start: False after a full disk, so that not every write tries to create the file.
+        may_start: False after an error, so that not every write tries to create the file.
     """
 
     def __init__(self, file: TailFile, mark: schema.TailMark, found: TailContents) -> None:
@@ -154,7 +154,8 @@ class Tail:
         key = _key_of(store_id)
         first = _pack(key, _Record(self._number + 1, txn_id, 0, 0, b""))
         self.may_start = False
-        with suppress(StorageFull), os_errors(self.file.path, "create the file"):
+        # For example, no space or no free file descriptor. The transaction reports a failed disk.
+        with suppress(OSError, StorageError):
             self.file.create(2 * first.ljust(self._half, b"\0"))
             self._key, self._position, self.may_start = key, len(first), True
             self._number += 1

@@ -132,3 +132,24 @@ async def test_an_io_error_during_a_call_stops_the_node_with_this_error(
     cluster.network.heal()
     node.start()
     await cluster.wait_applied()
+
+
+@simulated()
+async def test_a_stop_does_not_write_on_the_event_loop(
+    cluster: SimulatedCluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """`close` runs there, so the storage thread must move the entries of the tail file before."""
+    leader = await cluster.leader()
+    await write(leader, "k")
+    storage, tables, writes = leader.runtime.storage, leader.storage._tables, []
+    close = storage.close
+
+    def counting_close() -> None:
+        before = tables.last_txn_id
+        close()
+        writes.append(tables.last_txn_id - before)
+
+    monkeypatch.setattr(storage, "close", counting_close)
+    assert tables.tail.keys
+    await leader.stop()
+    assert (writes, tables.tail.keys) == ([0], [])

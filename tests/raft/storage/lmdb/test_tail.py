@@ -5,11 +5,13 @@ from __future__ import annotations
 import errno
 import os
 import shutil
+import sys
 from collections.abc import Iterator
 from contextlib import closing, suppress
 from dataclasses import replace
 from pathlib import Path
 from random import Random
+from unittest.mock import ANY, Mock
 
 import pytest
 
@@ -18,6 +20,7 @@ from raftify.errors import StorageCorrupted, StorageError
 from raftify.raft.config import Config
 from raftify.raft.storage import LmdbStorage, LogReader, StableStorage, WriteBatch
 from raftify.raft.storage.records.directory import LocalTailFile, set_aside_log, take_back_log
+from raftify.raft.storage.records.entry_cache import EntryCache
 from raftify.raft.storage.records.tail import PAGE_BYTES
 from raftify.testing.simulation.disk.disk import SimulatedDisk
 from raftify.testing.simulation.disk.files import ProcessIsDead
@@ -96,6 +99,20 @@ def test_appends_need_no_transaction_and_survive_a_crash(storage: LmdbStorage) -
         append(storage, 25)
         check_log(crashed(storage), storage.last_index())
     assert storage._env.last_txn_id() == first + 2
+
+
+@pytest.mark.parametrize("low", range(2, LAST + 1))
+def test_replaced_entries_do_not_return_after_a_crash(tmp_path: Path, low: int) -> None:
+    """Entry 2 is in LMDB. Fault runs rarely replace entries of the file, because a new term has
+    usually caused a transaction before."""
+    expected = make_entries(2, low) + make_entries(low, low + 1, term=2)
+    with closing(LmdbStorage.create(tmp_path / "live")) as storage:
+        storage.initialize(IDENTITY, MEMBERS)
+        for entry in make_entries(2, LAST + 1):
+            storage.write(WriteBatch(entries=[entry]))
+        storage.write(WriteBatch(entries=expected[-1:], hard_state=HardState(2, 0, 1)))
+        with closing(LmdbStorage.create(crashed(storage))) as again:
+            assert again.entries(2, again.last_index() + 1) == expected
 
 
 def test_a_clean_stop_moves_all_entries_to_lmdb(storage: LmdbStorage) -> None:
@@ -237,6 +254,46 @@ def test_a_failed_write_never_counts(
             storage.write(WriteBatch(entries=make_entries(LAST + 1, LAST + 5)))
     append(storage, 2)  # LMDB has space
     check_log(crashed(storage), LAST + 2)
+
+
+@pytest.mark.parametrize("size", [10, 100_000])
+def test_a_stop_after_an_interrupted_write_does_not_damage_the_log(
+    storage: LmdbStorage, monkeypatch: pytest.MonkeyPatch, size: int
+) -> None:
+    """The write is durable in the file or in LMDB, but the state in memory does not have it."""
+    with monkeypatch.context() as patch:
+        patch.setattr(EntryCache, "extended", Mock(side_effect=KeyboardInterrupt))
+        with pytest.raises(KeyboardInterrupt):
+            append(storage, size=size)
+    storage.close()
+    with closing(LmdbStorage.create(path_of(storage))) as again:
+        assert again.entries(2, LAST + 1) == make_entries(2, LAST + 1, size=10)
+        assert again.last_index() == LAST + 1
+
+
+def test_appends_need_no_free_file_descriptor(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    error = OSError(errno.EMFILE, os.strerror(errno.EMFILE))
+    with closing(LmdbStorage.create(tmp_path / "live")) as storage:
+        storage.initialize(IDENTITY, MEMBERS)
+        with monkeypatch.context() as patch:
+            patch.setattr(os, "open", Mock(side_effect=error))
+            append(storage, LAST - 1)
+        check_log(crashed(storage), LAST)
+
+
+def test_an_append_flushes_the_cache_of_the_drive_on_macos(
+    storage: LmdbStorage, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """There, `fsync` leaves the data in that cache. LMDB also uses F_FULLFSYNC."""
+    fcntl = pytest.importorskip("fcntl")
+    with monkeypatch.context() as patch:
+        patch.setattr(sys, "platform", "darwin")
+        patch.setattr(fcntl, "F_FULLFSYNC", 51, raising=False)
+        patch.setattr(fcntl, "fcntl", call := Mock())
+        append(storage)
+    call.assert_called_once_with(ANY, 51)
 
 
 def test_a_node_starts_on_a_full_disk_after_a_crash() -> None:
