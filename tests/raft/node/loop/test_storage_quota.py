@@ -77,7 +77,10 @@ async def test_a_full_cluster_rejects_only_proposals(
     cluster: SimulatedCluster, sizes: tuple[int, ...]
 ) -> None:
     one, two, three = await start(cluster, *sizes)
-    written = await burst(one) + await burst(two)
+    written = await burst(one)
+    # The leader trusts the last report of a follower, which may not include committed entries yet.
+    await cluster.wait_applied()
+    written += await burst(two)
     await cluster.until(lambda: is_reported(two) and is_reported(three))
     remedy = "free disk space" if sizes[0] == SMALL else "see the cause in `raftify-cli status`"
     async with cluster.client() as client:
