@@ -58,7 +58,8 @@ def default_actors(context: RunContext) -> list[Actor]:
 
 def workload_clients(context: RunContext) -> list[WorkloadClient]:
     """Return the clients that the run configuration defines."""
-    return [WorkloadClient(context, f"client {i}") for i in range(1, context.config.clients + 1)]
+    numbers = range(1, context.config.clients + 1)
+    return [WorkloadClient(context, f"client {i}", spread_reads=i % 2 == 0) for i in numbers]
 
 
 class Supervisor(Actor):
@@ -131,9 +132,10 @@ class WorkloadClient(Actor):
     its deadline plus `GRACE`, unless the node was paused or its clock was wrong.
     """
 
-    def __init__(self, context: RunContext, name: str) -> None:
+    def __init__(self, context: RunContext, name: str, *, spread_reads: bool = False) -> None:
         super().__init__(context)
         self.name = name
+        self._spread_reads = spread_reads
         self.random = Random(f"{context.config.seed}/{name}")
         self._client: RaftServiceClient | None = None
 
@@ -293,7 +295,9 @@ class WorkloadClient(Actor):
                 for node in context.cluster.nodes.values()
                 if not context.machine_of(node).disk_lost
             ]
-            self._client = context.cluster.client(*addresses, name=self.name, timeout=timeout)
+            self._client = context.cluster.client(
+                *addresses, name=self.name, timeout=timeout, spread_reads=self._spread_reads
+            )
         try:
             async with asyncio.timeout(timeout + GRACE):
                 result = await begin(self._client)

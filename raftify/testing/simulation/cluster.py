@@ -333,7 +333,9 @@ class SimulatedCluster(NodeEnvironment[Machine_co]):
         """Return the nodes with a running process, including paused ones."""
         return [node for node in self.nodes.values() if node.running]
 
-    def client(self, *addresses: str, name: str = "", timeout: float = 10.0) -> RaftServiceClient:
+    def client(
+        self, *addresses: str, name: str = "", timeout: float = 10.0, spread_reads: bool = False
+    ) -> RaftServiceClient:
         """Return a client on a new machine.
 
         Args:
@@ -342,6 +344,7 @@ class SimulatedCluster(NodeEnvironment[Machine_co]):
             name: name of the client's machine in the network and in traces. By default, "client1"
                 and so on.
             timeout: default timeout of the client's calls in seconds.
+            spread_reads: turn on `Config.spread_reads` for this client.
         """
         if not name:
             self._clients += 1
@@ -361,7 +364,7 @@ class SimulatedCluster(NodeEnvironment[Machine_co]):
         return create_client(
             addresses or [node.address for node in self.nodes.values()],
             timeout=timeout,
-            config=self.config,
+            config=replace(self.config, spread_reads=True) if spread_reads else self.config,
             connect=connect,
             source=Random(f"{self.seed}/{name}"),
         )
