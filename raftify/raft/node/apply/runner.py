@@ -53,10 +53,10 @@ _WRITE_BYTES: Final = 1 << 20
 _BATCH_SECONDS: Final = 0.02
 #: It also returns after results of this size, because an entry can be much smaller than its result.
 _RESULT_BYTES: Final = 1 << 20
-#: Seconds after which a batch of coroutines yields to the event loop.
+#: Seconds after which coroutines and short entries yield to the event loop.
 _LOOP_SHARE_SECONDS: Final = 0.002
 #: A larger batch is applied on the thread, also if its entries are short: the switch costs little
-#: for each of them. So the event loop needs no pause between short entries.
+#: for each of them.
 _MAX_SHORT_ENTRIES: Final = 32
 #: Seconds after which `query_some` starts no further query.
 _QUERY_SECONDS: Final = 0.002
@@ -109,6 +109,8 @@ class StateMachineRunner:
             self.persistent is None
             and type(state_machine).is_short_entry is not AbstractStateMachine.is_short_entry
         )
+        #: Seconds that short entries have taken since their last pause.
+        self._short_seconds = 0.0
 
     # -- changes of the state ---------------------------------------------------------------
 
@@ -119,6 +121,9 @@ class StateMachineRunner:
         is shorter. None stands for an entry that the state machine does not receive; its result is
         empty.
         """
+        if self._short_seconds > _LOOP_SHARE_SECONDS:  # a backlog would otherwise delay heartbeats
+            self._short_seconds = 0.0
+            await asyncio.sleep(0)
         async with self._lock:
             self._begin_change("apply")
             if first_index <= self.stored_index:
@@ -135,11 +140,16 @@ class StateMachineRunner:
         """Apply the first entries on the event loop, as long as they are short."""
         results: list[bytes] = []
         if self._has_short_entries and len(payloads) <= _MAX_SHORT_ENTRIES:
+            clock = self._worker.clock
+            start = clock() - self._short_seconds
             with self._call:
                 for index, payload in enumerate(payloads, first_index):
                     if payload is None or not self._is_short(index, payload):
                         break
                     results += self._apply_plain(index, [payload])
+                    self._short_seconds = clock() - start
+                    if self._short_seconds > _LOOP_SHARE_SECONDS:
+                        break
         return results
 
     def _is_short(self, index: int, payload: bytes) -> bool:

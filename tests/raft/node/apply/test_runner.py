@@ -260,3 +260,25 @@ async def test_only_short_entries_of_a_small_batch_run_on_the_event_loop() -> No
     assert await runner.apply(6, [request]) == [b"loop"]  # the stored result
     assert {*await runner.apply(7, [b"short"] * 33)} == {b"thread"}
     await worker.close()
+
+
+@pytest.mark.parametrize("batch", [1, 32])
+async def test_a_backlog_of_short_entries_does_not_block_the_event_loop(
+    batch: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    worker, machine, applied = ThreadWorker("test"), PartlyShort(), list[bytes]()
+    monkeypatch.setattr(machine, "apply", lambda data: applied.append(data) or b"")  # type: ignore[func-returns-value]
+    monkeypatch.setattr(worker, "clock", lambda: len(applied) * 0.0009)
+    runner = StateMachineRunner(machine, executors(worker))
+
+    async def apply_all() -> None:
+        while len(applied) < 100:
+            await runner.apply(len(applied) + 1, [b"short"] * batch)
+
+    task = asyncio.create_task(apply_all())
+    while not task.done():
+        before = len(applied)
+        await asyncio.sleep(0)
+        assert len(applied) - before <= 3
+    await task
+    await worker.close()
