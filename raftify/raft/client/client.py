@@ -298,27 +298,15 @@ class RaftServiceClient(MembershipChanges):
             return await self._on_node(
                 lambda node, remaining: node.query(question, timeout=remaining, stale=True), timeout
             )
-        seconds = checked_seconds(timeout, self._timeout)
         if self._spread is not None:
+            seconds = checked_seconds(timeout, self._timeout)
             return await self._spread.query(question, seconds, self._query_leader)
-        return await self._query_leader(question, seconds)
+        return await self._query_leader(question, timeout)
 
-    async def _query_leader(self, data: bytes, seconds: float) -> bytes:
-        endpoints = self._endpoints
-        started = endpoints.enter()
-        leader, address, failure = endpoints.leader, endpoints.leader_address, None
-        if leader is not None:  # optimized: the first attempt needs no `LeaderCall`
-            calls = endpoints.begin_call()
-            try:
-                return await leader.query(data, timeout=seconds)
-            except RaftifyError as error:
-                failure = error
-            finally:
-                calls.ended += 1
-        call = self._call(started, seconds, repeatable=True)
-        if failure is not None:
-            await call.handle_error(failure, address)
-        return await call.run(lambda node, remaining: node.query(data, timeout=remaining))
+    def _query_leader(self, data: bytes, timeout: float | None) -> Awaitable[bytes]:
+        return self._on_leader(
+            lambda node, remaining: node.query(data, timeout=remaining), timeout, repeatable=True
+        )
 
     async def read_index(self, *, timeout: float | None = None) -> int:
         """Return the leader's commit index after a quorum has confirmed the leader.

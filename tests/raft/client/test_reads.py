@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import random
-from dataclasses import replace
 from unittest.mock import patch
 
 import pytest
@@ -84,8 +83,7 @@ async def test_a_read_waits_for_a_running_round_but_does_not_use_it(
 async def test_clients_spread_their_reads_over_all_members(
     cluster: SimulatedCluster[Counting],
 ) -> None:
-    cluster.config = replace(cluster.config, spread_reads=True)
-    async with cluster.client() as client:
+    async with cluster.client(spread_reads=True) as client:
         for number in range(1, 9):
             await client.propose(b"%d" % number)
             assert len((await client.query(b"")).split()) == number
@@ -154,3 +152,16 @@ async def test_the_leader_replaces_a_bad_member(
             durations.append(cluster.now - start)
     assert durations[0] < 2 * MIN_PATIENCE
     assert max(durations[1:]) < MIN_PATIENCE
+
+
+@simulated(machine=Counting)
+async def test_a_response_to_a_read_confirms_a_silent_leader(cluster: SimulatedCluster) -> None:
+    async with cluster.client() as client:
+        await client.propose(b"a")
+        endpoints, reading = client._endpoints, asyncio.create_task(client.query(b""))
+        await asyncio.sleep(0)
+        leader = endpoints.leader
+        assert leader is not None
+        endpoints.leader, endpoints.silent = None, (leader, endpoints.leader_address)
+        assert await reading == b"a"
+        assert endpoints.leader is leader
