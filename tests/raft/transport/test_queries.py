@@ -9,6 +9,7 @@ import pytest
 
 from raftify.errors import (
     DeadlineExceeded,
+    Overloaded,
     PeerUnreachable,
     ProposalTooLarge,
     QueryFailed,
@@ -17,7 +18,7 @@ from raftify.errors import (
 from raftify.raft.config import Config
 from raftify.raft.transport import connect
 from raftify.raft.transport.outgoing.remote_node import GrpcRemoteNode
-from tests.raft.transport.fakes import PATIENCE, Running
+from tests.raft.transport.fakes import PATIENCE, Machines, Running
 
 pytestmark = pytest.mark.real
 
@@ -114,3 +115,25 @@ async def test_the_stream_passes_on_only_reads(one: Running, remote: GrpcRemoteN
     await remote.query(b"a", timeout=PATIENCE, local=True)
     await remote._queries.propose(b"b", PATIENCE, {"is_request": True})
     assert one.node.calls == [("query", b"a", False, True), ("query", b"b", False)]
+
+
+async def test_one_caller_cannot_take_all_places_for_reads(
+    machines: Machines, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    one = await machines.start(1, config=Config(max_pending_requests=8))
+    monkeypatch.setattr(one.node, "query", queries := Queries())
+    greedy, other = connect(one.address, Config()), connect(one.address, Config())
+    try:
+        for _ in range(20):  # the node now expects small responses
+            await greedy.query(b"", timeout=PATIENCE)
+        pending = asyncio.gather(*(greedy.query(b"wait", timeout=PATIENCE) for _ in range(4)))
+        await queries.until_waiting(4)
+        with pytest.raises(Overloaded, match="4 queries of this caller"):
+            await greedy.query(b"", timeout=PATIENCE)
+        assert await other.query(b"a", timeout=PATIENCE) == b"a"
+        queries.finish.set()
+        await pending
+        assert await greedy.query(b"a", timeout=PATIENCE) == b"a"
+    finally:
+        await greedy.close()
+        await other.close()

@@ -132,6 +132,8 @@ class _Account:
     #: The proposals of all its streams that have no result yet, and an event for a decrease.
     proposals: int = 0
     progress: asyncio.Event = field(default_factory=asyncio.Event)
+    #: The queries of all its streams that have started and have no result yet.
+    queries: int = 0
     waiting: deque[tuple[asyncio.Future[None], ClientCall, float]] = field(default_factory=deque)
     turn: asyncio.Lock = field(default_factory=asyncio.Lock)
     large_response: asyncio.Lock = field(default_factory=asyncio.Lock)
@@ -518,10 +520,19 @@ class ClientCall:
         """Like `reserve`, for up to `wanted` queries of a stream.
 
         Returns their number, and the object for `hold_result` and `end_queries`.
+
+        Raises:
+            Overloaded: also if the caller has half of the node's places for reads. Reservations do
+                not limit slow queries, because they end.
         """
         part = ClientCall(self._budget, self.account, self._connection, self.peer, is_long=False)
         await part.reserve()
+        account, limit = self.account, (self._budget.config.max_pending_requests + 1) // 2
+        if not account.is_member and (wanted := min(wanted, limit - account.queries)) <= 0:
+            self._budget.release(part)
+            raise Overloaded(f"{limit} queries of this caller are running: use fewer at a time")
         count, part._unit = self._budget.multiply(part, wanted)
+        account.queries += count
         return part, count
 
     def hold_result(self, size: int) -> bool:
@@ -533,6 +544,7 @@ class ClientCall:
 
     def end_queries(self, count: int) -> None:
         """Release the reservations of `count` queries."""
+        self.account.queries -= count
         self._budget.resize(self, -count * self._unit)
 
     async def reserve_large_response(self) -> None:
