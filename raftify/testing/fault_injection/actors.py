@@ -159,7 +159,7 @@ class WorkloadClient(Actor):
         if chance < 0.1:
             await self._write_by_client()
             return
-        if chance < 0.15:
+        if chance < 0.15 or (self._spread_reads and 0.7 < chance < 0.9):
             await self._query_by_client()
             return
         node = context.find_node(random)
