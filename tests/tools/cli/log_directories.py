@@ -80,6 +80,7 @@ def create_long_log(path: Path, count: int) -> None:
     entries = [Entry(term=2, index=i, data=b"proposal %d" % i) for i in range(2, count + 2)]
     for start in range(0, count, 1000):
         storage.write(WriteBatch(entries=entries[start : start + 1000]))
+        storage.write(WriteBatch())  # a transaction, so that the batch is one block
     storage.close()
 
 

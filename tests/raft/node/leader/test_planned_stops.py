@@ -136,12 +136,12 @@ async def test_shutdown_does_not_wait_long_for_a_failed_transfer(cluster: Simula
     await cluster.wait_applied()
     leader = await cluster.leader()
     best = min(others(cluster, leader), key=lambda node: node.id)
-    # The leader does not know about the crash yet.
-    best.crash()
+    best.pause()  # unlike a crash, this does not end its connections
     began = cluster.now
     await leader.stop()
     # The core aborts a leader transfer after ten ticks of 0.1 s.
     assert 0.5 < cluster.now - began < 2.5
+    best.resume()
 
 
 @simulated()

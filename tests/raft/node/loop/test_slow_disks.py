@@ -113,11 +113,12 @@ async def test_a_transfer_to_a_silent_voter_ends(cluster: SimulatedCluster) -> N
         node.disk_latency = 1.0
     for entry in (b"a", b"b", b"c", b"d"):
         await leader.raft.propose(entry)
-    target.crash()
+    target.pause()
     began = cluster.now
     with pytest.raises(TransferRejected):
         await leader.raft.transfer_leader(target.id, timeout=15)
     assert 3.5 < cluster.now - began < 4.5
+    target.resume()
 
 
 @with_machines()
