@@ -30,11 +30,11 @@ class _Job(NamedTuple):
 class LogWriter:
     """Writes the batches of Readies on the storage thread, in order.
 
-    While a transaction is being synced, further batches are queued. They are merged into the next
-    transaction (group commit), so no timer is needed.
+    While a write is being synced, further batches are queued. They are merged into the next
+    write (group commit), so no timer is needed.
 
     A batch that contains only a new commit index is not written immediately. Its hard state is part
-    of the next transaction. If it is lost in a crash, the node learns the commit index again
+    of the next write. If it is lost in a crash, the node learns the commit index again
     (decision 7).
 
     Invariant: `on_persisted(n)` is called only when batch n and all earlier ones are durable.
@@ -115,9 +115,9 @@ class LogWriter:
         self._write.add_done_callback(lambda done: self._on_written(done, number))
 
     def _take_jobs(self) -> list[_Job]:
-        """Return the queued jobs that fit into one transaction, at least one.
+        """Return the queued jobs that fit into one write, at least one.
 
-        Only the first job of a transaction may contain a snapshot: a snapshot replaces the log, so
+        Only the first job of a write may contain a snapshot: a snapshot replaces the log, so
         earlier entries must be written before it.
         """
         end = 1

@@ -62,8 +62,8 @@ from raftify.raft.wire.records import SnapshotSink
 
 _T = TypeVar("_T")
 
-#: A compaction and each later write delete this number of compacted blocks. LMDB reads a page of
-#: each, which takes milliseconds if the page is no longer in memory. Appends wait meanwhile.
+#: A compaction and the transaction of each later write delete this number of compacted blocks. LMDB
+#: reads a page of each, which takes milliseconds if it is not in memory. Appends wait meanwhile.
 _BLOCKS_PER_WRITE: Final = 64
 #: The same for each transaction while space is short, when all blocks must be deleted at once.
 _BLOCKS_FOR_SPACE: Final = 1024
