@@ -6,7 +6,7 @@ import asyncio
 from collections import deque
 from collections.abc import Callable, Sequence
 from contextlib import suppress
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from typing import Final
 
 from raftify.core.types import EntryType, Message, MessageType
@@ -35,6 +35,20 @@ _SNAPSHOT_STEP: Final = 1 << 20
 REPORTS: Final = frozenset(
     {MessageType.APPEND_RESPONSE, MessageType.HEARTBEAT_RESPONSE, MessageType.REQUEST_VOTE_RESPONSE}
 )
+
+
+@dataclass(slots=True)
+class _Report:
+    """The space of another node. Positions are values of `StorageQuota._admitted`."""
+
+    #: The node had received at least the entries up to this position.
+    position: int
+    #: The next value of `position`, for the time when the node acknowledges `next_index`.
+    next_position: int
+    next_index: int
+    space: int = UNLIMITED
+    #: Further space for entries that may use the reserve.
+    reserve: int = 0
 
 
 class StorageQuota:
@@ -66,10 +80,10 @@ class StorageQuota:
         self._is_behind = False
         self._has_refused_snapshot = False
         #: The space that the other nodes have reported in the term `_reports_term`.
-        self._reports: dict[int, int] = {}
+        self._reports: dict[int, _Report] = {}
         self._reports_term = 0
-        #: The same, for entries that may use the reserve.
-        self._reports_with_reserve: dict[int, int] = {}
+        #: `_admitted` before that term.
+        self._term_position = 0
         self._wake = asyncio.Event()
 
     # -- the space of this node -------------------------------------------------------------
@@ -213,35 +227,48 @@ class StorageQuota:
 
     def on_report(self, message: Message) -> None:
         """Record the space of the sender. The type of `message` is in `REPORTS`."""
-        if message.term != self._raw.term:
+        raw, admitted = self._raw, self._admitted
+        if message.term != raw.term:
             return
         if message.term != self._reports_term:
-            self._reports, self._reports_with_reserve = {}, {}
-            self._reports_term = message.term
-        if self._raw.is_member(message.from_):
-            space = UNLIMITED if message.available_bytes is None else message.available_bytes
-            self._reports[message.from_] = space
-            self._reports_with_reserve[message.from_] = space + message.reserve_bytes
+            self._reports, self._reports_term = {}, message.term
+            self._term_position = admitted - raw.uncommitted_size
+        if not raw.is_member(message.from_):
+            return
+        if (report := self._reports.get(message.from_)) is None:
+            report = _Report(self._term_position, admitted, raw.last_index)
+            self._reports[message.from_] = report
+        report.space = UNLIMITED if message.available_bytes is None else message.available_bytes
+        report.reserve = message.reserve_bytes
+        is_acknowledged = message.msg_type is MessageType.APPEND_RESPONSE and not message.reject
+        if is_acknowledged and message.index >= report.next_index:
+            last_index = raw.last_index
+            report.position = admitted if message.index >= last_index else report.next_position
+            report.next_position, report.next_index = admitted, last_index
+
+    def _peer_spaces(self, *, use_reserve: bool = False) -> dict[int, int]:
+        """Return the space that each other node has after it has received all entries."""
+        # A snapshot replaces the entries that the log does not have anymore.
+        admitted, first = self._admitted, self._counted - self._space.log_bytes
+        return {
+            i: max(r.space + use_reserve * r.reserve - admitted + max(r.position, first), 0)
+            for i, r in self._reports.items()
+        }
 
     def _peers_with(self, size: int, *, use_reserve: bool = False) -> set[int]:
-        """Return the other active nodes that have reported at least this space."""
+        """Return the other active nodes that have at least this space."""
         is_inactive = self._context.activity.is_inactive
-        reports = self._reports_with_reserve if use_reserve else self._reports
-        return {i for i, space in reports.items() if space >= size and not is_inactive(i)}
-
-    def _uncommitted_bytes(self) -> int:
-        """Return the size of the entries that the reports of a quorum may not include yet."""
-        raw = self._raw
-        return raw.uncommitted_size + (raw.last_index - raw.committed) * _ENTRY_OVERHEAD
+        spaces = self._peer_spaces(use_reserve=use_reserve)
+        return {i for i, space in spaces.items() if space >= size and not is_inactive(i)}
 
     def available_for_entries(self) -> int:
         """Return the size of the largest entry that `check` accepts without the reserve."""
-        own_id, uncommitted = self._context.state.node_id, self._uncommitted_bytes()
+        own_id, others = self._context.state.node_id, self._peer_spaces().values()
         space = 0 if self._is_full else self._available
-        if space + uncommitted > min(self._reports.values(), default=UNLIMITED):
-            for size in sorted({space + uncommitted, *self._reports.values()}, reverse=True):
+        if space > min(others, default=UNLIMITED):
+            for size in sorted({space, *others}, reverse=True):
                 if self._raw.has_quorum({own_id, *self._peers_with(size)}):
-                    space = min(space, size - uncommitted)
+                    space = min(space, size)
                     break
         return max(space - _ENTRY_OVERHEAD, 0)
 
@@ -255,8 +282,7 @@ class StorageQuota:
             if count == 1 and size <= self._measured + self._space.log_bytes:
                 self._refuse(size, is_proposal=True)
             raise self._exceeded({own_id}, self._remedy)
-        size += self._uncommitted_bytes()
-        if size > min(self._reports.values(), default=UNLIMITED):
+        if size > min(self._peer_spaces().values(), default=UNLIMITED):
             active, fitting = self._peers_with(0), self._peers_with(size, use_reserve=use_reserve)
             if raw.has_quorum({own_id, *active}) and not raw.has_quorum({own_id, *fitting}):
                 # The reports do not contain the cause.

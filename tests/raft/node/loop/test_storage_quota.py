@@ -78,8 +78,6 @@ async def test_a_full_cluster_rejects_only_proposals(
 ) -> None:
     one, two, three = await start(cluster, *sizes)
     written = await burst(one)
-    # The leader trusts the last report of a follower, which may not include committed entries yet.
-    await cluster.wait_applied()
     written += await burst(two)
     await cluster.until(lambda: is_reported(two) and is_reported(three))
     remedy = "free disk space" if sizes[0] == SMALL else "see the cause in `raftify-cli status`"
@@ -99,6 +97,18 @@ async def test_a_full_cluster_rejects_only_proposals(
     one.storage.size_bytes = two.storage.size_bytes = LARGE
     await cluster.until(lambda: not is_reported(one) and not is_reported(two))
     await write(cluster, [ENTRY])
+
+
+@simulated(0, snapshot_entries=0, snapshot_bytes=0)
+async def test_a_report_of_a_follower_lacks_the_entries_that_it_has_not_received(
+    cluster: SimulatedCluster,
+) -> None:
+    """Both followers would refuse a second burst, and its callers would get a timeout."""
+    leader, _, late = await start(cluster, LARGE, SMALL, SMALL)
+    cluster.network.isolate(late.name)
+    assert await burst(leader)
+    cluster.network.heal()
+    assert not await burst(leader)
 
 
 @pytest.mark.parametrize("limit", ["disk", "map"])
