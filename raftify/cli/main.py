@@ -17,7 +17,6 @@ from raftify.cli.commands.completion import add_completion
 from raftify.cli.commands.describe import add_describe
 from raftify.cli.commands.jobs import add_jobs
 from raftify.cli.commands.recover import add_recover
-from raftify.cli.commands.replay import add_replay
 from raftify.cli.commands.serve import add_quota, add_serve
 from raftify.cli.commands.status import add_status, add_web_console
 from raftify.cli.format import Decoders, MachineDecoder
@@ -103,7 +102,7 @@ def make_parser(prog: str = PROGRAM) -> argparse.ArgumentParser:
     parser: argparse.ArgumentParser = ProfileParser(
         prog=prog,
         description="Run and inspect the nodes of a raftify cluster, change its members and "
-        "transfer\nleadership. `status`, `describe`, `replay` and `member list` change nothing.",
+        "transfer\nleadership. `status`, `describe` and `member list` change nothing.",
         epilog=f"`{prog} COMMAND --help` shows the options of a command.\n\n{EPILOG}"
         "  3  only `status`: there is no leader, or this machine cannot find out\n",
         formatter_class=argparse.RawDescriptionHelpFormatter,
@@ -125,7 +124,6 @@ def make_parser(prog: str = PROGRAM) -> argparse.ArgumentParser:
     add_secret(commands)
     add_certs(commands)
     add_serve(commands)
-    add_replay(commands)
     add_completion(commands, parser)
     return parser
 

@@ -53,8 +53,9 @@ def add_command(
     *,
     details: str = "",
     changes: bool = False,
+    has_json: bool = True,
 ) -> argparse.ArgumentParser:
-    """Add a command with the option `--raw`.
+    """Add a command with the option `--json`, unless `has_json` is False.
 
     Args:
         purpose: one line for the list of commands, in lower case and without a full stop.
@@ -71,13 +72,14 @@ def add_command(
         formatter_class=argparse.RawDescriptionHelpFormatter,
     )
     parser.set_defaults(run=run, changes=changes)
-    parser.add_argument(
-        "--raw",
-        "--json",
-        dest="raw",
-        action="store_true",
-        help="print JSON for scripts, one object per line; binary data is in hexadecimal",
-    )
+    if has_json:
+        parser.add_argument(
+            "--json",
+            "--raw",
+            dest="raw",
+            action="store_true",
+            help="print JSON for scripts, one object per line; binary data is in hexadecimal",
+        )
     return parser
 
 

@@ -7,7 +7,6 @@ import asyncio
 import re
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
-from dataclasses import replace
 from typing import Final, TypeVar
 
 from raftify.cli.format import Decoders
@@ -37,7 +36,7 @@ from raftify.core.types import ConfChangeV2
 from raftify.errors import ConfChangeRejected, ConfigError, RaftifyError
 from raftify.errors.text import printable
 from raftify.raft.client import RaftServiceClient
-from raftify.raft.peers import ClusterView, InitialRole, Membership, Peer, Peers
+from raftify.raft.peers import ClusterView, Membership, Peer, Peers
 from raftify.raft.wire.report import describe_membership
 
 #: Default time limit of changes in seconds. It includes elections and the catch-up of a learner.
@@ -164,9 +163,6 @@ def _add_new_member_commands(members: Commands) -> None:
     )
     learner.add_argument(
         "member", type=member, metavar="ID=HOST:PORT", help="id and address of the node"
-    )
-    learner.add_argument(
-        "--metadata", default="", metavar="TEXT", help="any text to store with the member"
     )
     learner.add_argument(
         "--no-wait", action="store_true", help="do not wait until the learner has caught up"
@@ -305,11 +301,7 @@ async def _add_voters(client: RaftServiceClient, arguments: argparse.Namespace) 
 async def _add_learner(client: RaftServiceClient, arguments: argparse.Namespace) -> Membership:
     peer: Peer = arguments.member
     return await client.add_learner(
-        peer.node_id,
-        peer.address,
-        metadata=arguments.metadata.encode(errors="surrogateescape"),
-        blocking=not arguments.no_wait,
-        if_index=arguments.if_index,
+        peer.node_id, peer.address, blocking=not arguments.no_wait, if_index=arguments.if_index
     )
 
 
@@ -420,14 +412,6 @@ def add_cluster(commands: Commands) -> None:
     init.add_argument(
         "members", type=member, nargs="+", metavar="ID=HOST:PORT", help="id and address of a voter"
     )
-    init.add_argument(
-        "--learner",
-        type=member,
-        action="append",
-        default=[],
-        metavar="ID=HOST:PORT",
-        help="id and address of a learner; can be given several times",
-    )
     transfer = add_command(
         commands, "transfer", "transfer leadership to another voter", _transfer, changes=True
     )
@@ -459,8 +443,7 @@ def add_cluster(commands: Commands) -> None:
 
 
 def _init(arguments: argparse.Namespace, _decoders: Decoders) -> None:
-    learners = [replace(peer, initial_role=InitialRole.LEARNER) for peer in arguments.learner]
-    peers = Peers([*arguments.members, *learners])
+    peers = Peers(arguments.members)
     _print_membership(_call(arguments, lambda client: client.initialize(peers)), raw=arguments.raw)
 
 

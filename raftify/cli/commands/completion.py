@@ -6,7 +6,6 @@ import argparse
 
 from raftify.cli.format import Decoders
 from raftify.cli.options import Commands, add_command
-from raftify.cli.output import print_json
 from raftify.errors.arguments import require_extra
 
 
@@ -16,16 +15,11 @@ def add_completion(commands: Commands, program: argparse.ArgumentParser) -> None
         import shtab  # noqa: PLC0415 - optional
 
         _mark_paths(program, shtab.FILE)
-        script = shtab.complete(program, arguments.shell)
-        if arguments.raw:
-            print_json({"script": script})
-        else:
-            print(script)
+        print(shtab.complete(program, arguments.shell))
 
     details = f'For the current shell: eval "$({program.prog} completion bash)"'
-    command = add_command(
-        commands, "completion", "print a script for shell completion", run, details=details
-    )
+    purpose = "print a script for shell completion"
+    command = add_command(commands, "completion", purpose, run, details=details, has_json=False)
     command.add_argument("shell", choices=("bash", "zsh", "fish"), help="your shell")
 
 

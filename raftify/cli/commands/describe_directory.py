@@ -86,7 +86,7 @@ def describe_logs(path: Path, selection: Selection, *, raw: bool, decoders: Deco
             corrupted one have been printed.
     """
     with LogReader.open(path) as reader:
-        warn_unregistered_reader(reader)
+        _warn_unregistered_reader(reader)
         low, high = selection.bounds(reader.first_index, reader.last_index)
         entries, decoders = _read_entries(reader, low, high), _with_transactions(decoders, reader)
         if raw:
@@ -96,7 +96,7 @@ def describe_logs(path: Path, selection: Selection, *, raw: bool, decoders: Deco
             _print_summary(count, "log", reader.first_index, reader.last_index)
 
 
-def warn_unregistered_reader(reader: LogReader) -> None:
+def _warn_unregistered_reader(reader: LogReader) -> None:
     """Print a warning if a node that starts now could not detect `reader`."""
     if not reader.is_registered_reader:
         print_warning(
@@ -211,7 +211,7 @@ def describe_metadata(path: Path, *, raw: bool, decoders: Decoders) -> None:
         StorageError: there is no log at `path`, or it is corrupted.
     """
     with LogReader.open(path) as reader:
-        warn_unregistered_reader(reader)
+        _warn_unregistered_reader(reader)
         metadata = read_metadata(reader)
         state = _decode_snapshot(reader, decoders)
     if state is not None:

@@ -26,9 +26,10 @@ async def test_create_and_change_a_cluster(tmp_path: Path, cli: CliProcess) -> N
     async with LocalCluster(tmp_path, learner_max_lag=10) as cluster:
         nodes = [await cluster.waiting(i) for i in (1, 2, 3, 4)]
         one, two, three, four = (node.address for node in nodes)
-        created = await cli.run_json("init", one, f"1={one}", f"2={two}", "--learner", f"3={three}")
-        assert (created["voters"], created["learners"]) == ([1, 2], [3])
+        created = await cli.run_json("init", one, f"1={one}", f"2={two}")
+        assert (created["voters"], created["learners"]) == ([1, 2], [])
         await nodes[0].raft.wait(20).leader()
+        await cli.run_json("member", "add-learner", one, f"3={three}")
         assert (await nodes[0].raft.propose(b"a", timeout=30)) == b"a:1"
 
         code, out, err = await cli.run("member", "list", two)
@@ -38,11 +39,8 @@ async def test_create_and_change_a_cluster(tmp_path: Path, cli: CliProcess) -> N
         listed = await cli.run_json("member", "list", f"127.0.0.1:1,{two}")
         assert listed["leader_id"] in (1, 2)
 
-        learner = await cli.run_json(
-            "member", "add-learner", two, f"4={four}", "--metadata", "rack 7"
-        )
+        learner = await cli.run_json("member", "add-learner", two, f"4={four}")
         assert learner["learners"] == [3, 4]
-        assert nodes[0].raft.get_peers()[4].metadata == b"rack 7"
         promoted = await cli.run_json("member", "promote", one, 3, 4)
         assert promoted["voters"] == [1, 2, 3, 4]
         demoted = await cli.run_json("member", "demote", one, 2, "--if-index", promoted["index"])
