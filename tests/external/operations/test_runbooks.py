@@ -243,9 +243,9 @@ def test_lost_majority(cluster: Cluster) -> None:
 def test_upgrade(cluster: Cluster) -> None:
     before, version = cluster.voters(), cluster.build_wheel("Upgrade")
     with cluster.writing():
-        cluster.refuses(
-            "Upgrade", "test 0.2.0 '!=' 0.2.0", WHEEL="raftify_py-0.2.0-py3-none-any.whl"
-        )
+        old = raftify.__version__
+        same = f"raftify_py-{old}-py3-none-any.whl"
+        cluster.refuses("Upgrade", f"test {old} '!=' {old}", WHEEL=same)
         cluster.refuses("Upgrade", "sort -cV", WHEEL="raftify_py-0.0-py3-none-any.whl")
         broken = "raftify_py-9.0-py3-none-any.whl"
         cluster.refuses("Upgrade", "is invalid", f"touch {broken}", WHEEL=broken)
