@@ -349,23 +349,28 @@ class ModelForm(FieldsForm):
             _set(instance, "__pydantic_private__", self._private() if self._private else None)
         return instance
 
-    def _adopt(self, extra: dict[str, Any], values: dict[str, Any], plain: dict[Any, Any]) -> None:
-        """Move the extra values for which a later release has added a field with their type."""
+    def _adopt(
+        self, extra: dict[str, Any], values: dict[str, Any], plain: dict[Any, Any]
+    ) -> set[str]:
+        """Move the extra values for which a later release has added a field. Return the fields."""
+        names = set()
         for attribute in self.attributes:
             if attribute.stored_name in extra and attribute.stored_name not in plain:
                 with suppress(Mismatch):
                     attribute.form.write(extra[attribute.stored_name], 0)
                     values[attribute.name] = extra.pop(attribute.stored_name)
+                    names.add(attribute.name)
+        return names
 
     def validate(self, values: dict[str, Any], plain: dict[Any, Any]) -> None:
-        # A field can differ from its default although it is not in `model_fields_set`. pydantic
-        # validates no default, so a generated one, such as `now()`, need not pass the validators.
-        given = {
-            a.name: values[a.name]
-            for a in self.attributes
-            if not (_has_default(a, plain) or (a.factory and not a.is_constant))
-        }
-        given |= {name: values[name] for name in self._given(plain)} | given.pop(EXTRA, {})
+        # pydantic validates no default. But the caller selects the list of unset fields, so only a
+        # comparison with a constant can show that a value is the default.
+        fields, extra = values.copy(), dict(values.get(EXTRA, ()))
+        names = self._given(plain) | {a.name for a in self.attributes if not _has_default(a, plain)}
+        names |= self._adopt(extra, fields, plain)
+        if repeated := extra.keys() & self._names:
+            raise ValueError(f"the extra value {min(repeated)} has the name of a field")
+        given = {name: fields[name] for name in names - {EXTRA}} | extra
         _run_pydantic(self.owner, values["root"] if self.owner.__pydantic_root_model__ else given)
 
 
@@ -384,8 +389,6 @@ def _run_pydantic(owner: Any, values: object) -> None:
         ]
         if problems:
             raise ValueError("; ".join(problems)) from None
-    except (TypeError, AttributeError, LookupError):
-        return  # a validator expects raw input, such as a text that it splits
 
 
 def without_defaults(plain: Any) -> Any:

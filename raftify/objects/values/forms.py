@@ -549,14 +549,20 @@ class LaterForm(Form):
         return self.target.unwrap()
 
 
-def limits_in(notes: Iterable[Any]) -> Iterator[tuple[str, Any]]:
-    """Yield the limits in the metadata of `Annotated`, such as `Field(ge=0)` or `Meta(ge=0)`."""
+def constraints_in(notes: Iterable[Any]) -> Iterator[Any]:
+    """Yield the metadata of `Annotated` that can restrict a value, such as `Field(ge=0)`."""
     for note in notes:
         if type(note).__module__.partition(".")[0] in ("annotated_types", "pydantic", "msgspec"):
-            yield from limits_in(getattr(note, "metadata", ()))
-            for name in _CHECKS:
-                if (limit := getattr(note, name, None)) is not None:
-                    yield name, limit
+            yield from constraints_in(getattr(note, "metadata", ()))
+            yield note
+
+
+def limits_in(notes: Iterable[Any]) -> Iterator[tuple[str, Any]]:
+    """Yield the limits that `LimitedForm` can check."""
+    for note in constraints_in(notes):
+        for name in _CHECKS:
+            if (limit := getattr(note, name, None)) is not None:
+                yield name, limit
 
 
 class LimitedForm(Form):

@@ -29,7 +29,7 @@ from raftify.objects.values.aliases import (
     split_alias,
 )
 from raftify.objects.values.classes import EXTRA, MISSING, Attribute, FieldsForm, Purpose
-from raftify.objects.values.forms import ANY, SCALARS, Form, LimitedForm, limits_in
+from raftify.objects.values.forms import ANY, SCALARS, Form, LimitedForm, constraints_in, limits_in
 from raftify.objects.values.scalars import Conversion, Extension, real_class, text_conversion
 
 #: Hints of pydantic whose values have another class.
@@ -51,6 +51,8 @@ _ABSTRACT: Final[dict[Any, tuple[Any, ...]]] = {
 }
 _EMPTY: Final = (list, dict, set, frozenset, tuple, deque, OrderedDict, Counter, Decimal)
 _QUALIFIERS: Final = ("Required", "NotRequired", "ReadOnly", "Final")
+#: Attributes of metadata whose checks only pydantic runs. `func` is that of a validator.
+_PYDANTIC_CHECKS: Final = ("pattern", "multiple_of", "max_digits", "decimal_places", "func")
 
 
 class _Option(NamedTuple):
@@ -82,7 +84,8 @@ class FormBuilder:
         self.classes: list[FieldsForm] = []
         self._known: list[tuple[object, FieldsForm]] = []
         self._open: list[tuple[object, forms.LaterForm]] = []
-        self._allows_enum_values = False
+        #: The class whose fields are being built.
+        self._owner: Any = None
 
     def finish(self) -> None:
         for form in reversed(self.classes):
@@ -110,11 +113,13 @@ class FormBuilder:
                     literals.setdefault(type(value), []).append(value)
                 continue
             form = self._single(option, place)
-            if self._allows_enum_values and isinstance(form, forms.EnumForm):
+            allows_values = getattr(self._owner, "model_config", {}).get("use_enum_values")
+            if allows_values and isinstance(form, forms.EnumForm):
                 for member in option:
                     literals.setdefault(type(member.value), []).append(member.value)
-            if self.purpose is Purpose.ARGUMENT and (limits := [*limits_in(notes)]):
-                form = LimitedForm(form, limits)
+            if self.purpose is Purpose.ARGUMENT:
+                self._check_constraints(notes, place)
+                form = LimitedForm(form, limits) if (limits := [*limits_in(notes)]) else form
             aliases = [note.name for note in notes if isinstance(note, StoredAs)]
             members.append((aliases[0] if aliases else None, form))
         members += [(None, _literal(kind, values, place)) for kind, values in literals.items()]
@@ -126,6 +131,24 @@ class FormBuilder:
         if len(tagged) == 1:
             return tagged[0][1]
         return forms.UnionForm(tagged, guesses=self.purpose is not Purpose.RECORD)
+
+    def _check_constraints(self, notes: tuple[Any, ...], place: str) -> None:
+        """Refuse metadata of an argument that would run foreign code, or would have no effect."""
+        for note in constraints_in(notes):
+            kind = type(note).__name__
+            if kind == "ImportString":
+                raise ConfigError(
+                    f"{place} is an ImportString, so a caller could import any module on a "
+                    "member: use an Enum or a Literal"
+                )
+            checks = [name for name in _PYDANTIC_CHECKS if getattr(note, name, None) is not None]
+            is_run = hasattr(self._owner, "__pydantic_validator__") or kind.endswith("Serializer")
+            if checks and not is_run:
+                raise ConfigError(
+                    f"{place} has the check `{kind if checks == ['func'] else checks[0]}`, which "
+                    "runs only for a field of a pydantic model: pass a model, or check the value "
+                    "in the method"
+                )
 
     def _single(self, hint: Any, place: str) -> Form:
         kind, arguments = get_origin(hint) or hint, get_args(hint)
@@ -172,10 +195,9 @@ class FormBuilder:
         else:
             raise _unsupported(kind, place)
         self._known.append(((kind, arguments), form))
-        outer, self._open = (self._allows_enum_values, self._open), []
-        self._allows_enum_values = getattr(kind, "model_config", {}).get("use_enum_values", False)
+        outer, self._owner, self._open = (self._owner, self._open), kind, []
         self.define(form, _declarations(kind, _type_arguments(kind, arguments), place), place)
-        self._allows_enum_values, self._open = outer
+        self._owner, self._open = outer
         return form
 
     def define(self, form: FieldsForm, fields: abc.Iterable[Declaration], place: str) -> None:

@@ -4,14 +4,13 @@ from __future__ import annotations
 
 import enum
 from dataclasses import dataclass, field
-from datetime import UTC, datetime, timedelta
 from decimal import Decimal
 from typing import Annotated, Any
 from uuid import UUID, uuid4
 
 import pydantic
 import pytest
-from msgspec import msgpack
+from msgspec import Meta, msgpack
 
 from raftify.errors import (
     CommandFailed,
@@ -39,8 +38,18 @@ class Price(pydantic.BaseModel):
 
     @pydantic.field_validator("tags", mode="before")
     @classmethod
-    def split(cls, text: str) -> list[str]:
-        return text.split(",")
+    def split(cls, tags: str | list[str]) -> list[str]:
+        return tags.split(",") if isinstance(tags, str) else tags
+
+
+class File(pydantic.BaseModel, extra="allow"):
+    name: str = pydantic.Field(default_factory=lambda: uuid4().hex, pattern="^[a-z0-9]+$")
+    unit: str = "kB"
+
+    @pydantic.field_validator("unit")
+    @classmethod
+    def known(cls, unit: str) -> str:
+        return {"kB": "kB", "MB": "MB"}[unit]
 
 
 @dataclass
@@ -70,6 +79,10 @@ def test_validators_do_not_change_an_argument_again() -> None:
     [
         (Price, {"cents": 13}, "not this one"),
         (Price, {"cents": 13, 0: ["cents"]}, "not this one"),  # it claims to be unset
+        (File, {"name": "../x", 0: ["name"]}, "should match pattern"),
+        (File, {"name": "../x", "__pydantic_extra__": {"name": "x"}}, "has the name of a field"),
+        (File, {"__pydantic_extra__": {"name": "../x"}}, "should match pattern"),
+        (File, {"name": "../x", "unit": "GB"}, "does not accept its fields: 'GB'"),
         (Items, {"names": []}, "no names. .* must accept their own result"),
         (pydantic.PositiveInt, 0, "violates gt=0"),
         (Annotated[str, pydantic.Field(max_length=1)], "ab", "violates max_length=1"),
@@ -81,15 +94,27 @@ def test_the_leader_validates_arguments(hint: Any, plain: object, message: str) 
         taking(hint).decode_arguments(msgpack.encode({"value": plain}))
 
 
-def test_the_leader_does_not_validate_a_generated_default() -> None:
-    class Booking(pydantic.BaseModel):
-        start: pydantic.FutureDatetime = pydantic.Field(default_factory=lambda: datetime.now(UTC))
+def test_a_generated_default_arrives_unchanged() -> None:
+    file = File()
+    assert call(taking(File), taking(File), file) == file
 
-    pay, booking = taking(Booking), Booking()
-    assert call(pay, pay, booking) == booking
-    booking.start -= timedelta(days=1)
-    with pytest.raises(UnsupportedCommand, match="in the future"):
-        call(pay, pay, booking)
+
+class Plugin(pydantic.BaseModel):
+    module: pydantic.ImportString[Any]
+
+
+@pytest.mark.parametrize(
+    ("hint", "message"),
+    [
+        (Plugin, "could import any module"),
+        (Annotated[str, pydantic.Field(pattern="^a$")], "the check `pattern`"),
+        (list[Annotated[int, Meta(multiple_of=2)]], "the check `multiple_of`"),
+        (Annotated[str, pydantic.AfterValidator(str.strip)], "the check `AfterValidator`"),
+    ],
+)
+def test_an_argument_has_no_check_that_is_dangerous_or_ignored(hint: Any, message: str) -> None:
+    with pytest.raises(ConfigError, match=message):
+        taking(hint)
 
 
 def test_a_refused_value_gets_no_advice_to_deploy() -> None:
