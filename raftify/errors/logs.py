@@ -9,6 +9,8 @@ from dataclasses import dataclass
 from datetime import UTC, datetime
 from typing import Final
 
+from raftify.errors.text import printable
+
 #: A warning is logged this many times within these seconds.
 _MAX_REPEATS: Final = 3
 _REPEAT_SECONDS: Final = 60.0
@@ -61,7 +63,9 @@ class _Handler(logging.StreamHandler):  # type: ignore[type-arg]  # of standard 
         stack = logging.Formatter().formatException(record.exc_info) if record.exc_info else ""
         stack = "\n".join(filter(None, (stack, record.stack_info)))
         if not self.as_json:
-            return f"{time} {record.levelname} {record.name}: {message}\n{stack}".rstrip("\n")
+            # An exception can contain a client's text, which must not look like a log line.
+            lines = (f"\n  {printable(line)}" for line in stack.splitlines())
+            return f"{time} {record.levelname} {record.name}: {message}{''.join(lines)}"
         values = {"time": time, "level": record.levelname, "logger": record.name}
         return json.dumps(values | {"message": message} | ({"traceback": stack} if stack else {}))
 

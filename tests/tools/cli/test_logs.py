@@ -40,7 +40,13 @@ def test_a_traceback_is_part_of_the_json_line(log: Log) -> None:
     record: dict[str, object] = {"msg": "a\nb", "exc_info": (OSError, OSError("full"), None)}
     (line,) = map(json.loads, log(record, as_json=True))
     assert (line["message"], line["traceback"]) == ("a\nb", "OSError: full")
-    assert log(record)[-1] == "OSError: full"
+    assert log(record)[-1] == "  OSError: full"
+
+
+def test_an_exception_cannot_forge_a_line_or_control_the_terminal(log: Log) -> None:
+    error = ValueError("\x1b]0;\n2026-01-01 INFO")
+    lines = log({"msg": "failed", "exc_info": (ValueError, error, None)})
+    assert lines[1:] == ["  ValueError: \ufffd]0;", "  2026-01-01 INFO"]
 
 
 def test_repeated_warnings_are_counted(log: Log) -> None:
