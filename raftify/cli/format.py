@@ -11,6 +11,7 @@ import codecs
 import importlib
 import importlib.util
 import inspect
+import stat
 import sys
 from collections.abc import Callable
 from dataclasses import dataclass
@@ -115,7 +116,7 @@ def import_callable(name: str) -> Callable[[bytes], object]:
         raise ConfigError(f"invalid name {name!r}: write package.module:Name")
     try:
         if importlib.util.find_spec(module_name.partition(".")[0]) is None:
-            sys.path.append(str(Path.cwd()))
+            _search_current_directory()
         found: object = importlib.import_module(module_name)
     except Exception as error:
         raise ConfigError(f"cannot import {module_name}: {reason_of(error)}") from error
@@ -128,6 +129,15 @@ def import_callable(name: str) -> Callable[[bytes], object]:
     if not callable(found):
         raise ConfigError(f"{name} must be a class or a function, not {type(found).__name__}")
     return cast("Callable[[bytes], object]", found)
+
+
+def _search_current_directory() -> None:
+    if sys.platform != "win32" and Path.cwd().stat().st_mode & stat.S_IWOTH:
+        raise PermissionError(
+            "it is not installed, and all users can put code into the current directory. Use "
+            "another directory, or set PYTHONPATH"
+        )
+    sys.path.append(str(Path.cwd()))
 
 
 def _restore(machine: MachineDecoder, file: BinaryIO) -> object:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import argparse
 import asyncio
 import json
+import shlex
 from collections.abc import AsyncIterator
 from datetime import UTC, datetime
 from typing import Any, Final
@@ -109,7 +110,7 @@ def _print_job(job: dict[str, Any], *, raw: bool) -> None:
     if raw:
         print_json(job)
         return
-    print(printable(f"{job['state']:8} {job['name']}"))
+    print(printable(f"{job['state']:8} {shlex.quote(job['name'])}"))
     for label, value in (
         ("effect", _call(job["effect"], job["effect_arguments"])),
         ("then" if job["effect"] else "command", _call(job["command"], job["arguments"])),

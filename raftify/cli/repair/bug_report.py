@@ -14,6 +14,7 @@ from typing import Final
 from raftify.cli.format import Decoders
 from raftify.cli.options import Commands, add_address, add_command, client_config, open_poller
 from raftify.cli.output import print_result, print_warning
+from raftify.concurrency.files import private_opener
 from raftify.errors import ConfigError, RaftifyError
 from raftify.raft.transport.outgoing.remote_node import GrpcRemoteNode
 from raftify.raft.wire.report import NodeReport, is_problem_of_node
@@ -91,5 +92,7 @@ def _bug_report(arguments: argparse.Namespace, _decoders: Decoders) -> None:
     path: Path = arguments.path
     if path.exists():
         raise ConfigError(f"{path} exists: use another name")
-    path.write_text(json.dumps(asyncio.run(_collect(arguments)), indent=1) + "\n")
+    report = asyncio.run(_collect(arguments))
+    with open(path, "x", encoding="utf-8", opener=private_opener) as file:  # follows no link
+        file.write(json.dumps(report, indent=1) + "\n")
     print_result({"path": str(path)}, f"Saved {path}", raw=arguments.raw)

@@ -25,7 +25,8 @@ from raftify import (
     serve,
 )
 from raftify.cli.main import EXIT_FAILED, EXIT_OK, EXIT_USAGE
-from raftify.objects.store.jobs import Jobs
+from raftify.cli.objects.jobs import _described, _print_job
+from raftify.objects.store.jobs import JobRecord, Jobs
 from raftify.raft.transport.connection.authority import Authority
 from tests.support.cli_process import CliProcess
 from tests.support.ports import free_address
@@ -179,3 +180,9 @@ async def test_a_command_names_the_kind_of_cluster_that_it_needs(
         for action in ("list", "resume"):
             error = await cli.run_rejected("jobs", action, second)
             assert error.startswith("this command needs a cluster of a State class, but")
+
+
+def test_a_name_is_quoted_for_the_shell(capsys: pytest.CaptureFixture[str]) -> None:
+    job = _described(JobRecord("$(reboot)", "", (0, 0), 0, "post"))
+    _print_job(job, raw=False)
+    assert capsys.readouterr().out.splitlines()[0].endswith(" '$(reboot)'")

@@ -317,6 +317,8 @@ def test_a_bug_report_has_no_user_data(run: Run) -> None:
 
     with patch("raftify.cli.repair.bug_report.GrpcRemoteNode", remote):
         code, output = run("bug-report a:1 file", nodes)
+        Path("link").symlink_to("target")
+        assert (run("bug-report a:1 link", nodes)[0], Path("target").exists()) == (2, False)
     assert (code, output.startswith("Saved file\nwarning: the stacks of c:1")) == (0, True)
     assert run("bug-report a:1 file", nodes)[0] == 2
     text = Path("file").read_text()

@@ -14,8 +14,15 @@ from unittest.mock import AsyncMock, Mock
 import pytest
 
 from raftify import Client, State, command
+from raftify.cli.format import import_callable
 from raftify.cli.main import main
-from raftify.errors import CommittedLogConflict, NodeRemoved, PeerRejected, StoreIdMismatch
+from raftify.errors import (
+    CommittedLogConflict,
+    ConfigError,
+    NodeRemoved,
+    PeerRejected,
+    StoreIdMismatch,
+)
 from raftify.raft.storage import LogReader
 from tests.support.cli_process import CliProcess
 from tests.support.ports import free_address
@@ -132,3 +139,13 @@ async def test_files_in_the_current_directory_replace_no_library(
         cwd=tmp_path, PYTHONDONTWRITEBYTECODE="yes",  # a fork would have the libraries already
     ) as server:  # fmt: skip
         await read_until(server, "node 1 serves")
+
+
+def test_a_directory_that_all_users_can_change_is_not_searched(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    (tmp_path / "shared_module.py").write_text("class Own: ...")
+    tmp_path.chmod(0o1777)
+    monkeypatch.chdir(tmp_path)
+    with pytest.raises(ConfigError, match="all users can put code into the current directory"):
+        import_callable("shared_module:Own")
