@@ -5,6 +5,9 @@
     CLEAN         exists only between a clean stop and the next start
 
 A new file has a new name. So an open reader keeps its old file, together with the reader table.
+
+The files have no version. A release that changes their format must also change `_checksum`. Each
+release then ignores the marker of the other one, and builds the records from the log.
 """
 
 from __future__ import annotations

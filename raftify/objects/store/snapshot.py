@@ -13,10 +13,11 @@ from typing import Annotated, BinaryIO, Final
 
 from msgspec import DecodeError, Meta, msgpack
 
-from raftify.errors import ConfigError, StorageCorrupted
+from raftify.errors import ConfigError, StorageCorrupted, UnsupportedStorageVersion
 from raftify.objects.store.records import END, MAX_KEY_BYTES, Reader
 
-MAGIC: Final = b"raftify records 1\n"
+_FORMAT_NAME: Final = b"raftify records "
+MAGIC: Final = _FORMAT_NAME + b"1\n"
 #: A block takes about a millisecond, during which the other threads wait for the GIL.
 _BLOCK_RECORDS: Final = 1000
 _BLOCK_BYTES: Final = 1 << 18
@@ -53,11 +54,17 @@ def read_records(file: BinaryIO) -> Iterator[list[tuple[bytes, bytes]]]:
 
     Raises:
         ConfigError: another state machine has written the snapshot.
+        UnsupportedStorageVersion: a newer release has written it.
         StorageCorrupted: it is damaged.
     """
-    if file.read(len(MAGIC)) != MAGIC:
+    if (start := file.read(len(MAGIC))) != MAGIC:
         while file.read(_READ_BYTES):  # the file verifies its checksum at its end
             pass
+        if start.startswith(_FORMAT_NAME):
+            raise UnsupportedStorageVersion(
+                "the snapshot of the records has the format of a newer release of raftify: install "
+                "the release that wrote it"
+            )
         raise ConfigError("the snapshot is not that of a State class: check the data directory")
     last = b""
     while size := int.from_bytes(_read(file, 4)):

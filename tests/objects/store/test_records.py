@@ -18,7 +18,13 @@ from unittest.mock import Mock
 import pytest
 from msgspec import msgpack
 
-from raftify.errors import ConfigError, RejectEntry, StorageCorrupted, StorageError
+from raftify.errors import (
+    ConfigError,
+    RejectEntry,
+    StorageCorrupted,
+    StorageError,
+    UnsupportedStorageVersion,
+)
 from raftify.objects.store.lmdb_file import LmdbRecords
 from raftify.objects.store.records import (
     MAX_KEY_BYTES,
@@ -154,6 +160,8 @@ def test_an_invalid_snapshot_changes_nothing(replica: Replica, tmp_path: Path, r
         replica.restore(MAGIC + rest)
     with pytest.raises(ConfigError, match="not that of a State class"):
         replica.restore(rest)
+    with pytest.raises(UnsupportedStorageVersion, match="newer release"):
+        replica.restore(b"raftify records 2\n" + rest)
     assert (contents(replica.reader()), {*tmp_path.rglob("*")}) == ({b"a": b"1"}, files)
 
 

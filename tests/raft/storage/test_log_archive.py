@@ -14,6 +14,7 @@ from raftify.errors import (
     StorageCorrupted,
     StorageFull,
     StorageIdentityMismatch,
+    UnsupportedStorageVersion,
 )
 from raftify.raft.storage import backend
 from raftify.raft.storage.backend import DiskFile, LocalDirectory
@@ -36,6 +37,16 @@ def test_appended_entries_can_be_read(tmp_path: Path) -> None:
     assert [*reader.entries(0, 100)] == everything
     assert [*reader.entries(9, 11)] == everything[7:9]
     assert [*reader.entries(11, 11)] == []
+
+
+def test_a_newer_format_is_not_reported_as_damage(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    with monkeypatch.context() as patch:
+        patch.setattr("raftify.raft.storage.history.log_archive._FORMAT", "raftify archive 2")
+        open_archive(tmp_path).append(make_entries(2, 4))
+    with pytest.raises(UnsupportedStorageVersion, match="'raftify archive 2'"):
+        [*ArchiveReader(tmp_path).entries(2, 4)]
 
 
 def test_new_directories_are_synced(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -26,6 +26,7 @@ from raftify.errors import (
     StorageCorrupted,
 )
 from raftify.raft.node.start.open_store import open_backend
+from raftify.raft.peers import MAX_FEATURE_LEVEL
 from raftify.raft.storage.history.backup_file import (
     read_backup,
 )
@@ -181,6 +182,13 @@ def test_a_file_is_not_replaced_by_less_data(file: Path) -> None:
 def test_impossible_numbers_with_a_correct_checksum(file: Path, fields: Any) -> None:
     file.write_bytes(sample(**fields))
     assert (main(["verify", str(file)]), restore(file, file.parent / "data")) == (1, 2)
+    assert [*file.parent.iterdir()] == [file]
+
+
+def test_a_newer_backup_is_not_reported_as_damaged(file: Path, capsys: Capture) -> None:
+    file.write_bytes(sample(feature_level=MAX_FEATURE_LEVEL + 1))
+    assert (main(["verify", str(file)]), restore(file, file.parent / "data")) == (2, 2)
+    assert capsys.readouterr().err.count("needs a newer release") == 2
     assert [*file.parent.iterdir()] == [file]
 
 

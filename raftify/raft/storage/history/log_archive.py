@@ -30,6 +30,7 @@ from raftify.errors import (
     NotALogDirectory,
     StorageCorrupted,
     StorageIdentityMismatch,
+    UnsupportedStorageVersion,
 )
 from raftify.errors.arguments import check_int
 from raftify.raft.config.load import absolute_path
@@ -250,7 +251,10 @@ def _read_header(file: BinaryIO, segment: Segment) -> StoreIdentity:
         raise _corrupted(segment, "the checksum of its first line is wrong")
     format_name, *owner = json.loads(text)
     if format_name != _FORMAT:
-        raise _corrupted(segment, f"its format is {format_name!r} instead of {_FORMAT!r}")
+        raise UnsupportedStorageVersion(
+            f"{segment.path} has the format {format_name!r} instead of {_FORMAT!r}: install the "
+            "release of raftify that wrote it"
+        )
     return StoreIdentity(*owner)
 
 
