@@ -115,9 +115,10 @@ GENERATE_stub := $(MODULE) scripts.generate.blocking_stub
 GENERATE_dashboard := $(MODULE) scripts.generate.dashboard
 GENERATE_golden := $(MODULE) pytest tests/core/golden --rewrite-golden
 GENERATE_screenshots := $(MODULE) scripts.generate.screenshots
+GENERATE_release_data := $(MODULE) scripts.generate.release_data
 
-generate: $(DEV) ## write the generated files: WHAT=protos, stub and dashboard by default; golden and screenshots on request
-	$(foreach what,$(call choose,WHAT,protos stub dashboard,protos stub dashboard golden screenshots),$(GENERATE_$(what)) &&) true
+generate: $(DEV) ## write the generated files: WHAT=protos, stub and dashboard by default; golden, screenshots and release_data on request
+	$(foreach what,$(call choose,WHAT,protos stub dashboard,protos stub dashboard golden screenshots release_data),$(GENERATE_$(what)) &&) true
 
 release-check: ## build the package, install it in an empty environment, and run a program of the README
 	@PYTHON="$(PYTHON)" scripts/release_check.sh

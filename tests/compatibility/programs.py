@@ -1,0 +1,111 @@
+"""The programs whose data is in `releases/`, one for each layer, and a reader of these archives.
+
+The archives never change. So change a class here only as a user could change it.
+"""
+
+from __future__ import annotations
+
+import json
+import os
+import tarfile
+from contextlib import AbstractAsyncContextManager
+from dataclasses import dataclass
+from datetime import UTC, datetime, timedelta
+from decimal import Decimal
+from pathlib import Path
+from typing import Any
+
+from raftify import (
+    AbstractStateMachine,
+    Config,
+    Node,
+    Raft,
+    State,
+    Table,
+    command,
+    context,
+    query,
+    serve,
+)
+
+RELEASES = Path(__file__).with_name("releases")
+LAYERS = ("machine", "objects", "coordination")
+#: The wall clock while an archive is written.
+WRITTEN = datetime(2026, 1, 1, tzinfo=UTC)
+#: The header with the exact time of a file. The records of a clean stop are used only with it.
+MTIME_NS = "comment"
+SHORT_TICKS = Config(cluster_id="compatibility", tick_interval=0.02)
+
+
+class Words(AbstractStateMachine):
+    def __init__(self) -> None:
+        self.words: list[str] = []
+
+    def apply(self, data: bytes) -> bytes:
+        self.words.append(data.decode())
+        return b"%d" % len(self.words)
+
+    def query(self, data: bytes) -> bytes:
+        return self.snapshot()
+
+    def snapshot(self) -> bytes:
+        return json.dumps(self.words).encode()
+
+    def restore(self, data: bytes) -> None:
+        self.words = json.loads(data)
+
+    def digest(self) -> bytes:
+        return self.snapshot()
+
+
+@dataclass
+class Order:
+    price: Decimal
+    day: datetime
+    tags: set[str]
+    is_expired: bool = False
+
+
+class Shop(State):
+    orders: Table[tuple[str, int], Order]
+    count: int = 0
+
+    @command
+    def order(self, name: str, price: Decimal) -> int:
+        self.count += 1
+        self.orders[name, self.count] = Order(price, WRITTEN, {"new", name})
+        context().schedule(timedelta(hours=1), Shop.expire, name, self.count).named(name)
+        return self.count
+
+    @command
+    def expire(self, name: str, number: int) -> None:
+        self.orders[name, number].is_expired = True
+
+    @query
+    def all_orders(self) -> dict[tuple[str, int], Order]:
+        return dict(self.orders)
+
+
+def open_node(layer: str, address: str, data_dir: Path) -> AbstractAsyncContextManager[Any]:
+    """Return a `Raft`, a `Node` or a `Cluster`. It is the only member of its cluster."""
+    options: dict[str, Any] = {
+        "address": address,
+        "cluster": [address],
+        "data_dir": data_dir,
+        "name": "one",
+        "config": SHORT_TICKS,
+    }
+    if layer == "machine":
+        return Raft.open(Words(), **options)
+    return Node(Shop, **options) if layer == "objects" else serve(**options)
+
+
+def unpack(archive: Path, layer: str, directory: Path) -> None:
+    """Write the files of one layer to `directory`."""
+    with tarfile.open(archive) as tar:
+        for member in tar:
+            if member.name.startswith(f"{layer}/") and (file := tar.extractfile(member)):
+                path = directory / member.name.removeprefix(f"{layer}/")
+                path.parent.mkdir(parents=True, exist_ok=True)
+                path.write_bytes(file.read())
+                os.utime(path, ns=(0, int(member.pax_headers[MTIME_NS])))

@@ -1,0 +1,128 @@
+"""This release opens the data directories and the backups of all releases.
+
+`scripts/generate/release_data.py` has written the archives, and describes their contents.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import logging
+from decimal import Decimal
+from pathlib import Path
+
+import pytest
+
+from raftify import Cluster, Node, Raft, WaitTimeout, create_client
+from raftify.cli.main import main
+from raftify.errors import StorageCorrupted
+from raftify.raft.storage import LogReader
+from raftify.raft.wire.report import decode_report
+from raftify.version import VERSION
+from tests.compatibility.programs import LAYERS, RELEASES, WRITTEN, Order, Shop, open_node, unpack
+from tests.support.ports import free_address
+from tests.support.quick_start import quick_start  # noqa: F401 - a fixture
+
+each_release = pytest.mark.parametrize(
+    "archive", sorted(RELEASES.glob("*.tar.xz")), ids=lambda path: path.name
+)
+each_layer = pytest.mark.parametrize("layer", LAYERS)
+
+
+def test_this_release_has_an_archive() -> None:
+    series = VERSION.rpartition(".")[0]
+    assert [*RELEASES.glob(f"{series}.*.tar.xz")], "run `make generate WHAT=release_data`"
+
+
+async def check_machine(raft: Raft, source: str) -> None:
+    assert json.loads(await raft.query(b"")) == ["ann", "bob", "eve"]
+    assert await raft.propose(b"new") == b"4"
+    assert set(raft.metrics().membership.blocked_names) == {"early", "late"}
+
+
+async def check_objects(node: Node[Shop], source: str) -> None:
+    assert await node.with_options(key="first").call(Shop.order, "ann", Decimal("1.50")) == 1
+    are_timers_paused = source == "backup"
+    changes = await node.watch()
+    while not are_timers_paused and not await node.read(
+        lambda shop: all(order.is_expired for order in shop.orders.values())
+    ):
+        await anext(changes)
+    await changes.aclose()
+    assert await node.read(Shop.all_orders) == {
+        (name, n): Order(Decimal(f"{n}.50"), WRITTEN, {"new", name}, not are_timers_paused)
+        for n, name in enumerate(["ann", "bob", "eve"], 1)
+    }
+    assert await node.call(Shop.order, "new", Decimal(4)) == 4
+
+
+async def check_coordination(cluster: Cluster, source: str) -> None:
+    prices, mail = cluster.map("prices", int), cluster.queue("mail", str)
+    assert {item.key: item.value for item in await prices.items()} == {"ann": 1, "bob": 2}
+    state = cluster.raft.state_machine().state
+    assert state.leases[state.values[b"maps/prices/ann"].lease].ttl == 3600
+    assert await mail.size() == 3
+    for expected in ("ann", "eve"):
+        async with mail.take(wait=10) as job:
+            assert job.item == expected
+    lock = cluster.lock("report", wait=0)
+    if source == "stopped":  # its holder has released it
+        async with lock:
+            return
+    with pytest.raises(WaitTimeout):
+        await lock.__aenter__()
+
+
+@pytest.mark.real
+@pytest.mark.usefixtures("same_machine")
+@pytest.mark.parametrize("source", ["stopped", "crashed", "backup"])
+@each_layer
+@each_release
+async def test_a_node_continues_with_old_data(
+    archive: Path, layer: str, source: str, tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    """The repeated call of an old client gets its first response, and has no second effect."""
+    caplog.set_level(logging.INFO)
+    unpack(archive, layer, tmp_path)
+    address, data = free_address(), tmp_path / source
+    if source == "backup":
+        data = tmp_path / "restored"
+        options = [f"--data-dir={data}", f"--address={address}"]
+        assert main(["restore", str(tmp_path / "backup"), *options]) == 0
+    call = json.loads((tmp_path / "call.json").read_text())
+    async with asyncio.timeout(50), open_node(layer, address, data) as node:
+        await (node if isinstance(node, Raft) else node.raft).ready(timeout=30)
+        async with create_client(address) as client:
+            response = await getattr(client, call["method"])(bytes.fromhex(call["request"]))
+        assert response.hex() == call["response"]
+        await globals()[f"check_{layer}"](node, source)
+    if layer == "objects":
+        assert ("builds its state from the log" in caplog.text) == (source != "stopped")
+
+
+@each_layer
+@each_release
+def test_the_crashed_node_needs_its_snapshot_and_its_tail_file(
+    archive: Path, layer: str, tmp_path: Path
+) -> None:
+    """Otherwise the test above would not cover their formats."""
+    unpack(archive, layer, tmp_path)
+    with LogReader.open(tmp_path / "crashed") as log:
+        assert 1 < log.snapshot.metadata.index < log.last_index
+    request = json.loads((tmp_path / "call.json").read_text())["request"]
+    last_word = b"eve"
+    assert last_word in bytes.fromhex(request)
+    assert last_word in (tmp_path / "crashed/log.tail").read_bytes()
+    (tmp_path / "crashed/log.tail").unlink()
+    with pytest.raises(StorageCorrupted, match="is missing"):
+        LogReader.open(tmp_path / "crashed")
+
+
+@each_layer
+@each_release
+def test_the_report_of_an_old_node_is_understood(archive: Path, layer: str, tmp_path: Path) -> None:
+    unpack(archive, layer, tmp_path)
+    report = decode_report((tmp_path / "report.json").read_text())
+    assert archive.name == f"{report.version}.tar.xz"
+    assert report.is_leader
+    assert report.membership.peers[1].name == "one"
