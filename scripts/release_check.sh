@@ -1,6 +1,6 @@
 #!/bin/sh
-# Build the sdist and the wheel into dist/, install the wheel in an empty environment, and run the README's
-# first program twice. PYTHON is the interpreter.
+# Build the sdist and the wheel into dist/, check their files, install the wheel in an empty environment, and
+# run the README's first program twice. PYTHON is the interpreter.
 set -eu
 cd "$(dirname "$0")/.."
 python=${PYTHON:-python3}
@@ -12,6 +12,13 @@ trap 'rm -rf "$work"' EXIT
 rm -rf dist
 "$work/build/bin/python" -m build --outdir dist . >"$work/build.log" 2>&1 || { cat "$work/build.log" >&2; exit 1; }
 "$work/build/bin/twine" check --strict dist/*
+
+# Both contain the files of git, and no others. The sdist omits the settings of CI.
+git ls-files raftify | sort >"$work/expected"
+"$python" -c 'import sys, zipfile; print(*zipfile.ZipFile(sys.argv[1]).namelist(), sep="\n")' dist/*.whl |
+  grep -v '[.]dist-info/' | sort | diff "$work/expected" -
+git ls-files | grep -v '^[.][a-z]*/' | sort >"$work/expected"
+tar -tzf dist/*.tar.gz | cut -d/ -f2- | grep -vx PKG-INFO | sort | diff "$work/expected" -
 
 "$python" -m venv "$work/user"
 "$work/user/bin/pip" install --quiet --disable-pip-version-check --only-binary :all: dist/*.whl
