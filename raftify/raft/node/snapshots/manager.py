@@ -15,6 +15,7 @@ from raftify.core.membership.progress import ProgressState
 from raftify.core.types import Entry, Snapshot, SnapshotMetadata
 from raftify.errors import (
     Compacted,
+    InvariantViolation,
     LogTemporarilyUnavailable,
     RaftifyError,
     SnapshotOutOfDate,
@@ -316,7 +317,11 @@ class SnapshotManager:
             snapshot = Snapshot(descriptor.encode(), metadata)
         finally:
             await self._writer.run(_abort, sinks)
-        snapshot = await self._save(snapshot, latest)
+        # A start reads no entry up to the snapshot, so the stored membership must contain them.
+        # Its write can wait behind a slow one, and `_save` would then overtake it.
+        state, needed = self._state, memberships[0].index
+        await state.wait_forever_until(lambda: state.durable_membership.index >= needed)
+        snapshot = await self._save(snapshot, latest, needed)
         if self._latencies.is_on:
             self._latencies.snapshot.observe_since(start)
         return snapshot
@@ -337,7 +342,9 @@ class SnapshotManager:
         self._bytes_at_snapshot = self._sizes.total
         return SnapshotMetadata(membership.conf_state, index, term)
 
-    async def _save(self, snapshot: Snapshot, previous: Snapshot) -> Snapshot:
+    async def _save(
+        self, snapshot: Snapshot, previous: Snapshot, membership_index: int
+    ) -> Snapshot:
         """Replace `previous`, the latest snapshot, by `snapshot`, and compact the log."""
 
         def save() -> None:
@@ -345,6 +352,8 @@ class SnapshotManager:
             if latest != previous and latest.metadata.index >= snapshot.metadata.index:
                 # This node requested it from the leader, and the state is to be replaced by it.
                 raise SnapshotOutOfDate("a snapshot was received meanwhile")
+            if self._storage.membership().index < membership_index:
+                raise InvariantViolation("the membership of a snapshot is not stored yet")
             self._storage.save_snapshot(snapshot)
 
         try:

@@ -1,0 +1,34 @@
+"""A start takes the membership from the storage, and reads no entry up to the snapshot."""
+
+from __future__ import annotations
+
+import pytest
+
+from raftify.core.types import Snapshot
+from raftify.testing.simulation import SimulatedCluster
+from tests.support.simulation import simulated
+
+
+@simulated()
+async def test_a_snapshot_is_not_stored_before_its_membership(
+    cluster: SimulatedCluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """After a crash between the two, the node would keep the old voters: a second quorum."""
+    leader, follower = cluster.nodes[1], cluster.nodes[2]
+    storage, state = follower.runtime.storage, follower.runtime.state
+    save, stored = storage.save_snapshot, []
+
+    def save_snapshot(snapshot: Snapshot) -> None:
+        stored.append(storage.membership().index)
+        save(snapshot)
+
+    monkeypatch.setattr(storage, "save_snapshot", save_snapshot)
+    await cluster.wait_applied()
+    follower.disk_latency = 0.3
+    change = await leader.raft.add_learner(9, "absent:1", blocking=False)
+    await leader.raft.propose(b"the write of the membership waits behind this entry")
+    await cluster.until(lambda: state.applied >= change.index)
+    follower.disk_latency = 0.0001
+    assert storage.membership().index < change.index
+    await follower.raft.make_snapshot()
+    assert stored == [change.index]
