@@ -10,7 +10,7 @@ from dataclasses import dataclass, replace
 from typing import Final
 
 from raftify.core.types import EntryType, Message, MessageType
-from raftify.errors import QuotaExceeded, StorageFull
+from raftify.errors import QuotaExceeded, StorageError, StorageFull
 from raftify.raft.node.apply.applier import EMPTY_PROPOSAL
 from raftify.raft.node.leader.leader_transfer import LeaderTransfer
 from raftify.raft.node.shared.context import NodeContext
@@ -364,6 +364,10 @@ class _LimitedSink:
 
     def write(self, data: bytes, /) -> int:
         if len(data) > self._allowed:
-            self._allowed = min(self._check_disk(len(data)), _SNAPSHOT_STEP)
+            try:
+                self._allowed = min(self._check_disk(len(data)), _SNAPSHOT_STEP)
+            except StorageError:
+                self.abort()  # otherwise a program that ignores the error would finish the file
+                raise
         self._allowed -= len(data)
         return self._sink.write(data)

@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 from raftify.core.types import Message
-from raftify.errors import OutcomeUnknown, QuotaExceeded, StorageFull
+from raftify.errors import OutcomeUnknown, QuotaExceeded, StorageError, StorageFull
 from raftify.raft.client import create_client
 from raftify.raft.sessions import RESERVE_HEADER
 from raftify.testing.simulation import SimulatedCluster, SimulatedNode
@@ -192,6 +192,18 @@ async def test_a_snapshot_does_not_use_the_last_free_space(cluster: SimulatedClu
     with pytest.raises(StorageFull, match="no space for the snapshot"):
         await node.raft.make_snapshot()
     await node.raft.propose(ENTRY)
+
+
+@simulated(0)
+async def test_a_snapshot_cannot_be_finished_after_a_refused_write(
+    cluster: SimulatedCluster,
+) -> None:
+    [node] = await start(cluster, SMALL)
+    sink = node.runtime.quota.create_snapshot_sink()
+    with pytest.raises(StorageFull):
+        sink.write(b"x" * SMALL)
+    with pytest.raises(StorageError):
+        sink.finish()
 
 
 @simulated(1, snapshot_entries=0, snapshot_bytes=0)
