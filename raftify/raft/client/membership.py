@@ -202,6 +202,9 @@ class MembershipChanges(ABC):
         JoinRejected: an id belonged to a removed node.
         NoLeader: no leader accepted the change within `timeout` seconds.
         OutcomeUnknown (DeadlineExceeded, LeadershipLost): the change may or may not take effect.
+
+    A new voter needs several steps. If there is no leader between them, the completed steps stay,
+    although the call raises NoLeader. Repeat the call.
     """
 
     #: The certificates of the caller.

@@ -14,6 +14,7 @@ from raftify.errors import (
     ConfigError,
     DeadlineExceeded,
     JoinRejected,
+    OutcomeUnknown,
     UnsupportedFeatureLevel,
 )
 from raftify.errors.timeouts import timed_out
@@ -97,16 +98,29 @@ class MembershipService:
                         "a new voter needs two changes, but if_index applies to one: add it as a "
                         "learner, and then promote it"
                     )
+                check_active_quorum(change, membership, self._is_inactive)
                 await self.execute_change(learners, timeout=timeout, force=False)
-                ids = [single.node_id for single in learners.changes]
-                if change.transition is ConfChangeTransition.AUTO:
-                    await self._wait_for_promotion(ids, deadline.remaining())
-                else:
-                    for i in ids:
-                        await self.wait_for_member(i, timeout=deadline.remaining())
+                return await self._complete(change, learners, deadline)
         return await self.execute_change(
             change, timeout=deadline.remaining(), force=force, if_index=if_index
         )
+
+    async def _complete(
+        self, change: ConfChangeV2, learners: ConfChangeV2, deadline: Deadline
+    ) -> Membership:
+        """Execute `change` after its new voters were added as `learners`."""
+        ids = [single.node_id for single in learners.changes]
+        try:
+            if change.transition is ConfChangeTransition.AUTO:
+                await self._wait_for_promotion(ids, deadline.remaining())
+            else:
+                for i in ids:
+                    await self.wait_for_member(i, timeout=deadline.remaining())
+            return await self.execute_change(change, timeout=deadline.remaining())
+        except ConfChangeRejected as error:
+            raise OutcomeUnknown(
+                f"the new members were added, but the rest of the change was rejected: {error}"
+            ) from error
 
     async def _wait_for_promotion(self, ids: Sequence[int], timeout: float) -> None:
         """Wait until `JoiningMembers` has promoted the learners `ids`."""

@@ -258,3 +258,16 @@ async def test_a_removal_is_not_reported_before_it_is_persisted(
     await leader.raft.propose(b"alone")
     with pytest.raises(RaftifyError):
         await removal
+
+
+@simulated()
+async def test_a_change_with_a_new_voter_is_rejected_before_its_first_step(
+    cluster: SimulatedCluster,
+) -> None:
+    leader, (second, third) = await others(cluster)
+    third.crash()
+    await asyncio.sleep(3)
+    before = membership(leader)
+    with pytest.raises(ConfChangeRejected, match="1 of 2 voters cannot commit"):
+        await leader.raft.change_config(add={9: "new:1"}, remove=[leader.id, second.id])
+    assert membership(leader) == before
