@@ -660,8 +660,7 @@ class Raft(MembershipChanges, ServiceCalls, Generic[Machine_co]):
             Overloaded: `Config.max_pending_requests` reads are waiting.
         """
         node = self._node
-        index: int = await node.reads.read(None, seconds(timeout, node.config.proposal_timeout))
-        return index
+        return await node.reads.read_index(seconds(timeout, node.config.proposal_timeout))
 
     # -- membership; see also MembershipChanges ---------------------------------------------
 

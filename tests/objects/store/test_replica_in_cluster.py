@@ -303,6 +303,18 @@ async def test_an_entry_that_meets_a_damaged_page_is_applied_after_the_rebuild(
 
 
 @simulated(0)
+async def test_read_index_waits_until_a_damaged_store_is_rebuilt(
+    cluster: Cluster, tmp_path: Path
+) -> None:
+    members = Members(cluster, tmp_path)
+    [node] = await members.create(1)
+    await members.put(b"a")
+    node.machine.damage = "a test"
+    await node.raft.read_index()
+    assert not node.machine.damage
+
+
+@simulated(0)
 async def test_a_damaged_store_gets_no_checkpoint(cluster: Cluster, tmp_path: Path) -> None:
     members = Members(cluster, tmp_path)
     [node] = await members.create(1)

@@ -120,6 +120,19 @@ class ReadBatcher:
         self._round: asyncio.Future[None] | None = None
         self._waiting = 0
 
+    async def read_index(self, timeout: float) -> int:
+        """See `Raft.read_index`. A damaged state is incomplete until it has been built again."""
+        runner, end = self._runner, asyncio.get_running_loop().time() + timeout
+        index: int = await self.read(None, timeout)
+        if runner.damage:
+            with naming_timeout(timeout):
+                await self._state.wait_until(
+                    lambda: not runner.damage,
+                    timeout=max(end - asyncio.get_running_loop().time(), 0),
+                    what="the repair of this node's state",
+                )
+        return index
+
     def answer_with(self, answer: _Answer) -> None:
         """Let `answer` replace the state machine's `query`."""
         self._answer = answer
