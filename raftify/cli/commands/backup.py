@@ -203,6 +203,11 @@ def _check_replaces(new: BackupHeader, path: Path) -> None:
     cluster = new.snapshot.membership
     if old.snapshot.membership.cluster_uid not in (cluster.cluster_uid, *cluster.predecessor_uids):
         raise ConfigError(f"{path} is a backup of another cluster: move it, or use another name")
+    if old.last_index > new.last_index:  # `initialize` creates the same UID again
+        raise ConfigError(
+            f"{path} has entries up to index {old.last_index}, but the cluster only up to "
+            f"{new.last_index}, so it can be the last copy of them: move it, or use another name"
+        )
 
 
 @contextmanager

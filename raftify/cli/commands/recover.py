@@ -11,7 +11,7 @@ from typing import Final
 from raftify.cli.format import Decoders
 from raftify.cli.options import Commands, add_command, with_port
 from raftify.cli.output import key_value_table, make_console, print_json, print_result
-from raftify.cli.repair.directory import LogSummary
+from raftify.cli.repair.directory import LogSummary, last_log_set_aside
 from raftify.errors import NotALogDirectory, Rejected
 from raftify.raft.node.start.open_store import open_backend
 from raftify.raft.peers import reachable_address
@@ -106,9 +106,9 @@ def _open_storage(path: Path) -> RecordStorage:
             raise
         is_empty = True
     if is_empty:
-        if not has_log_set_aside(path):
+        if (old := last_log_set_aside(path)) is None:
             raise NotALogDirectory(f"{path} has no entries: its node never was in a cluster")
-        take_back_log(path)
+        take_back_log(path, old)
     return open_backend("rocksdb" if (path / ROCKSDB_NAME).is_dir() else "lmdb", path)
 
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import argparse
 import json
 from collections.abc import Sequence
+from contextlib import suppress
 from dataclasses import dataclass
 from datetime import UTC, datetime
 from pathlib import Path
@@ -43,6 +44,17 @@ def voter_sets(membership: Membership) -> list[list[LoggedMember]]:
     return [_members(membership, ids) for ids in (conf.voters, conf.voters_outgoing) if ids]
 
 
+def last_log_set_aside(path: Path) -> Path | None:
+    """Return the newest log in a subdirectory, except empty ones: each copy adds one of those."""
+    for old in reversed(logs_set_aside(path)):
+        # After a crash in `take_back_log`, a part of the files is already moved.
+        with suppress(StorageError), LogReader.open(old) as log:
+            if not log.last_index:
+                continue
+        return old
+    return None
+
+
 @dataclass(frozen=True, slots=True)
 class LogSummary:
     """The output of `recover --last-entry --json`.
@@ -67,7 +79,7 @@ class LogSummary:
         """Return the summary of the log that `recover` would continue."""
         if _is_empty(path):
             return cls()
-        for directory in (path, *logs_set_aside(path)[-1:]):
+        for directory in filter(None, (path, last_log_set_aside(path))):
             with LogReader.open(directory) as log:
                 if (index := log.last_index) and log.identity:
                     last = next(log.entries(max(index, log.first_index)), log.snapshot.metadata)

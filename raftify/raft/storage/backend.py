@@ -50,7 +50,8 @@ DIRECTORY_MODE: Final = 0o700
 _GROUP_AND_OTHERS: Final = 0o077
 #: The names that raftify creates in a log directory, and in an archive (with store ids).
 LOG_NAMES: Final = re.compile(
-    r"(LOCK|ORIGIN|log\.(mdb|tail|rocksdb))(\.new)?(-lock)?|snapshots|old-\d+|CONFLICT|restore\.new"
+    r"(LOCK|ORIGIN|log\.(mdb|tail|rocksdb))(\.new)?(-lock)?|snapshots|old-\d+|CONFLICT"
+    r"|restore\.(new|moving)"
 )
 ARCHIVE_NAMES: Final = re.compile(r"\d{20}-\d{20}\.entries(\.tmp)?|[0-9a-f]{32}")
 

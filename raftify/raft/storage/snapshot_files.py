@@ -52,8 +52,8 @@ class SnapshotFiles:
         self._pending = PendingSnapshots()
         self._latest = SnapshotDescriptor()
 
-    def open(self, latest: SnapshotDescriptor) -> None:
-        """Create the directory if needed, and delete all files except that of `latest`.
+    def open(self, latest: SnapshotDescriptor, *, keep_others: bool = False) -> None:
+        """Create the directory if needed, and delete the other files unless `keep_others` is set.
 
         Raises:
             StorageCorrupted: the file of `latest` is missing or has a wrong size.
@@ -64,7 +64,7 @@ class SnapshotFiles:
             self._check_size(latest)
         for name in self.directory.names():
             is_ours = name.endswith((FINISHED_SUFFIX, UNFINISHED_SUFFIX))
-            if is_ours and name != name_of(latest.file_id):
+            if is_ours and name != name_of(latest.file_id) and not keep_others:
                 self.directory.remove(name)
 
     def path_of(self, file_id: str) -> Path:

@@ -62,7 +62,7 @@ def test_no_file_is_opened_through_a_link(
         create,
         lambda: LogReader.open(data),
         lambda: set_aside_log(data),
-        lambda: take_back_log(data),
+        lambda: take_back_log(data, data / "old-1"),
         lambda: run("recover", str(data), "--yes"),
         lambda: run("serve", "--address=a:1", "--cluster=a:1", f"--data-dir={data}"),
     ]

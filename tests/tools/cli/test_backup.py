@@ -241,6 +241,19 @@ def test_root_restores_for_the_owner_of_a_mount_point(file: Path) -> None:
     assert [p.name for p in directory.rglob("*") if p.stat().st_uid != 1234] == ["lost+found"]
 
 
+def test_a_backup_with_more_entries_is_not_replaced(file: Path, capsys: Capture) -> None:
+    assert backup([whole(sample(index=5))], file) == 2
+    assert ("the last copy" in capsys.readouterr().err, file.read_bytes()) == (True, sample())
+
+
+def test_a_repeated_restore_keeps_data_that_was_moved_back(file: Path) -> None:
+    directory = file.parent / "data"
+    (directory / "restore.new").mkdir(parents=True)
+    (directory / "log.mdb").write_text("the only log")
+    assert restore(file, directory) == 2
+    assert (directory / "log.mdb").read_text() == "the only log"
+
+
 def test_invalid_arguments(tmp_path: Path, file: Path) -> None:
     assert restore(file, tmp_path) == 2
     assert restore(file, tmp_path / "data", "--earlier-restores=69") == 2

@@ -15,6 +15,7 @@ from typing import Any
 import pytest
 
 from raftify.cli.main import EXIT_FAILED, EXIT_OK, EXIT_USAGE, main
+from raftify.cli.repair.directory import LogSummary
 from raftify.core.types import Entry, EntryType, HardState
 from raftify.errors import InvariantViolation
 from raftify.raft.peers import Membership, Peer, Peers
@@ -169,6 +170,24 @@ def test_a_log_that_was_set_aside_is_continued(
     storage.close()
 
 
+def test_an_empty_log_does_not_hide_an_older_one(tmp_path: Path, capsys: Capture) -> None:
+    """The directory was copied twice, and its node was started after each copy."""
+    create_survivor(tmp_path)
+    for _ in range(2):
+        set_aside_log(tmp_path)
+        open_storage(tmp_path).close()
+    assert LogSummary.of(tmp_path).index == recover_json(capsys, tmp_path)["index"] == 7
+
+
+def test_a_copy_keeps_the_snapshots_of_a_newer_log(tmp_path: Path) -> None:
+    (original := tmp_path / "original").mkdir()
+    create_survivor(original)
+    copy = shutil.copytree(original, tmp_path / "copy")
+    (newer := copy / "snapshots" / "newer.snapshot").write_bytes(b"state")
+    open_storage(copy).close()
+    assert newer.exists()
+
+
 def test_the_command_can_be_repeated_after_a_crash(
     tmp_path: Path, capsys: Capture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -189,7 +208,7 @@ def test_the_command_can_be_repeated_after_a_crash(
 
         with monkeypatch.context() as patch, suppress(KeyboardInterrupt):
             patch.setattr(os, "rename", rename)
-            take_back_log(path)
+            take_back_log(path, path / "old-1")
         assert recover_json(capsys, path)["index"] == 7
         with LogReader.open(path) as log:
             assert [*log.verify()] == []

@@ -10,7 +10,7 @@ A log directory contains:
     ORIGIN          reveals copies of the directory, see `origin.py`
     CONFLICT        written by `raftify-cli serve` after CommittedLogConflict; prevents its start
     old-1/          a log that `set_aside_log` has moved, with its snapshots
-    restore.new/    exists until `raftify-cli restore` is complete
+    restore.new/    exists until `raftify-cli restore` is complete, at last as restore.moving/
 """
 
 from __future__ import annotations
@@ -75,6 +75,8 @@ ROCKSDB_NAME: Final = "log.rocksdb"
 NEW_SUFFIX: Final = ".new"
 _SET_ASIDE_PREFIX: Final = "old-"
 _RESTORE_DIRECTORY: Final = "restore.new"
+#: Its name while the files are moved up. Only then can files beside it belong to the restore.
+_MOVING_DIRECTORY: Final = "restore.moving"
 _RESTORED_NAMES: Final = (ORIGIN_FILE, SNAPSHOT_DIRECTORY, DATA_FILE, ROCKSDB_NAME)
 
 #: Errors of the operating system if another process has the lock. Other errors mean that the file
@@ -138,8 +140,9 @@ class LogDirectory:
         with environment.reading() as txn:
             contents = records.read_contents(environment, txn)
         tail = contents.read_tail(tail_file)
-        files.open(decode_descriptor(contents.state.snapshot))
         was_copied = is_copy(contents, origin)
+        # If an old log was copied over a newer one, other files can be the last newer data.
+        files.open(decode_descriptor(contents.state.snapshot), keep_others=was_copied)
         if not was_copied:
             contents = replace_origin(environment, contents, origin)
         return cls(
@@ -184,7 +187,7 @@ def restored_directory(path: Path) -> Iterator[Path]:
         ConfigError: the directory is not empty.
         StorageError: it is locked, or cannot be written.
     """
-    temporary = path / _RESTORE_DIRECTORY
+    temporary, moving = path / _RESTORE_DIRECTORY, path / _MOVING_DIRECTORY
     with os_errors(path, "restore the backup to"):
         make_directories(path)
         _check_has_no_data(path)
@@ -192,7 +195,7 @@ def restored_directory(path: Path) -> Iterator[Path]:
         try:
             _check_has_no_data(path)
             make_directories(temporary)
-            for old in (*temporary.iterdir(), *(path / name for name in _RESTORED_NAMES)):
+            for old in (*temporary.iterdir(), *(path / name for name in _RESTORED_NAMES), moving):
                 if old.is_dir():
                     shutil.rmtree(old)
                 old.unlink(missing_ok=True)
@@ -200,20 +203,22 @@ def restored_directory(path: Path) -> Iterator[Path]:
             if sys.platform != "win32" and os.geteuid() == 0 != (owner := path.stat()).st_uid:
                 for new in (path / LOCK_FILE, *temporary.rglob("*")):
                     os.lchown(new, owner.st_uid, owner.st_gid)
-            for name in _RESTORED_NAMES:
-                if (temporary / name).exists():
-                    (temporary / name).rename(path / name)
+            temporary.rename(moving)
             sync_directory(path)
-            shutil.rmtree(temporary)
+            for name in _RESTORED_NAMES:
+                if (moving / name).exists():
+                    (moving / name).rename(path / name)
+            sync_directory(path)
+            shutil.rmtree(moving)
             sync_directory(path)
         finally:
             lock.release()
 
 
 def _check_has_no_data(path: Path) -> None:
-    names = {child.name for child in path.iterdir()} - {LOCK_FILE, "lost+found"}
-    if _RESTORE_DIRECTORY in names:
-        names -= {_RESTORE_DIRECTORY, *_RESTORED_NAMES, DATA_FILE + "-lock"}
+    names = {child.name for child in path.iterdir()} - {LOCK_FILE, "lost+found", _RESTORE_DIRECTORY}
+    if _MOVING_DIRECTORY in names:
+        names -= {_MOVING_DIRECTORY, *_RESTORED_NAMES, DATA_FILE + "-lock"}
     # A restore would delete or overwrite the target of a link.
     names |= {child.name for child in path.iterdir() if child.is_symlink()}
     if names:
@@ -224,9 +229,10 @@ def _check_has_no_data(path: Path) -> None:
 
 
 def _check_not_restoring(path: Path) -> None:
-    if (path / _RESTORE_DIRECTORY).exists():
+    if (path / _RESTORE_DIRECTORY).exists() or (path / _MOVING_DIRECTORY).exists():
         raise NotALogDirectory(
-            f"`raftify-cli restore` did not finish in {path}: repeat it, or empty the directory"
+            f"`raftify-cli restore` did not finish in {path}: repeat it. If you have moved the "
+            f"earlier data back, delete {_RESTORE_DIRECTORY} instead"
         )
 
 
@@ -257,8 +263,8 @@ def set_aside_log(path: Path) -> None:
         lock.release()
 
 
-def take_back_log(path: Path) -> None:
-    """Undo the last `set_aside_log`. The current log must be empty, and is deleted.
+def take_back_log(path: Path, old: Path) -> None:
+    """Move the log in `old`, one of `logs_set_aside`, back. This deletes the current, empty log.
 
     After a crash at any step, the log is complete in one of the two places, and repeating the call
     is safe.
@@ -269,7 +275,6 @@ def take_back_log(path: Path) -> None:
     """
     lock = DirectoryLock(path / LOCK_FILE)
     try:
-        old = logs_set_aside(path)[-1]
         (path / DATA_FILE).unlink(missing_ok=True)
         shutil.rmtree(path / ROCKSDB_NAME, ignore_errors=True)
         if (old / SNAPSHOT_DIRECTORY).exists():
