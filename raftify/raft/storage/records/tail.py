@@ -87,6 +87,8 @@ def read_tail(
             problem = "is truncated" if data else "is missing"
         raise _corrupted(file, f"{problem}, and the node did not stop cleanly")
     records = sorted(record for record in copies if record.number > mark.number)
+    if not mark.is_open:  # the transaction after the creation of the file can have failed
+        records = [record for record in records if record.block or record.txn_id > txn_id]
     last_index, commit = state.last_index, state.hard_state.commit
     blocks = []
     for number, record in enumerate(records, mark.number + 1):

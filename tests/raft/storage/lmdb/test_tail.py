@@ -16,9 +16,10 @@ from unittest.mock import ANY, Mock
 import pytest
 
 from raftify.core.types import Entry, HardState
-from raftify.errors import StorageCorrupted, StorageError
+from raftify.errors import StorageCorrupted, StorageError, StorageFull
 from raftify.raft.config import Config
 from raftify.raft.storage import LmdbStorage, LogReader, StableStorage, WriteBatch
+from raftify.raft.storage.lmdb.environment import LmdbEnvironment
 from raftify.raft.storage.records.directory import LocalTailFile, set_aside_log, take_back_log
 from raftify.raft.storage.records.entry_cache import EntryCache
 from raftify.raft.storage.records.tail import PAGE_BYTES
@@ -223,7 +224,7 @@ def test_a_stop_keeps_the_file_of_another_directory(storage: LmdbStorage, tmp_pa
 def test_the_file_is_set_aside_with_its_log(storage: LmdbStorage) -> None:
     set_aside_log(directory := crashed(storage))
     LmdbStorage.create(directory).close()
-    take_back_log(directory)
+    take_back_log(directory, directory / "old-1")
     check_log(directory, LAST)
 
 
@@ -335,3 +336,18 @@ def test_a_power_failure_in_each_write_keeps_the_acknowledged_entries(size: int)
         assert last - acknowledged in (0, 1)
         lost_last.add(last == acknowledged)
     assert lost_last == {False, True}
+
+
+def test_a_full_disk_at_two_starts_does_not_look_like_a_lost_record(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Each start creates the file, and then fails in the transaction that would record this."""
+    new_store(tmp_path).close()
+    for _ in range(2):
+        with closing(LmdbStorage.create(tmp_path)) as storage, monkeypatch.context() as patch:
+            patch.setattr(LmdbEnvironment, "writing", Mock(side_effect=StorageFull("no space")))
+            with pytest.raises(StorageFull):
+                append(storage)
+            storage.close()
+    with closing(LmdbStorage.create(tmp_path)) as storage:
+        assert storage.last_index() == LAST
