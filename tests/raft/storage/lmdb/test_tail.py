@@ -343,11 +343,10 @@ def test_a_full_disk_at_two_starts_does_not_look_like_a_lost_record(
 ) -> None:
     """Each start creates the file, and then fails in the transaction that would record this."""
     new_store(tmp_path).close()
-    for _ in range(2):
-        with closing(LmdbStorage.create(tmp_path)) as storage, monkeypatch.context() as patch:
-            patch.setattr(LmdbEnvironment, "writing", Mock(side_effect=StorageFull("no space")))
-            with pytest.raises(StorageFull):
+    with monkeypatch.context() as patch:
+        patch.setattr(LmdbEnvironment, "writing", Mock(side_effect=StorageFull("no space")))
+        for _ in range(2):
+            with closing(LmdbStorage.create(tmp_path)) as storage, pytest.raises(StorageFull):
                 append(storage)
-            storage.close()
     with closing(LmdbStorage.create(tmp_path)) as storage:
         assert storage.last_index() == LAST
