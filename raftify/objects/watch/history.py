@@ -116,7 +116,8 @@ class ChangeHistory:
         with self._lock:
             if head.revision <= self._head.revision:
                 return  # for example, while the records are rebuilt from the log
-            if entry is None or previous.cluster_uid not in ("", head.cluster_uid):
+            has_other_uid = previous.cluster_uid not in ("", head.cluster_uid)
+            if entry is None or has_other_uid or previous.recoveries != head.recoveries:
                 # A snapshot or a recovery has replaced the records.
                 self._entries, self._bytes, self._start = [], 0, head.revision
             elif entry.transactions:

@@ -6,6 +6,7 @@ import asyncio
 import logging
 import sys
 from contextlib import closing, nullcontext, suppress
+from functools import partial
 from typing import Any
 
 import pytest
@@ -13,6 +14,7 @@ import pytest
 from raftify import State, command
 from raftify.core.types import Entry
 from raftify.errors import (
+    ChangesLost,
     CommandFailed,
     DeadlineExceeded,
     NodeStopped,
@@ -45,6 +47,10 @@ from tests.objects.leader.ledger import (
 from tests.support.states import Bank, Members, SimulatedClient, replicated
 
 
+async def first_change(node: Any, *, after: int) -> None:
+    await asyncio.wait_for(anext(await node.watch(after=after)), 10)
+
+
 @pytest.mark.parametrize("earlier_restores", [0, 2])
 @replicated(Ledger, 1, invariants=False)
 async def test_a_recovery_skips_the_revisions_of_the_lost_clusters(
@@ -64,6 +70,8 @@ async def test_a_recovery_skips_the_revisions_of_the_lost_clusters(
         await members.restart(node)
         after = await members.call(node, Ledger.revision)
         assert after == before + 1 + (1 + earlier_restores) * RECOVERY_STEP
+        with pytest.raises(ChangesLost):  # also for a revision of the last lost cluster
+            await members.callers[node].run(partial(first_change, after=after - RECOVERY_STEP))
         await members.restart(node)
         assert await members.call(node, Ledger.revision) == after + 1
 
