@@ -71,6 +71,20 @@ def _decode_date(kind: Any, text: str) -> object:
     return kind.fromisoformat(text)
 
 
+def _unordered(plain: object) -> object:
+    if isinstance(plain, dict):
+        return {key: _unordered(plain[key]) for key in sorted(plain)}
+    return sorted(map(_unordered, plain), key=repr) if isinstance(plain, list) else plain
+
+
+def _check_unchanged(data: bytes, decoded: object) -> None:
+    """The decoder omits unknown fields, and runs `__post_init__` again. A set has no order."""
+    if (again := msgspec.json.encode(decoded, enc_hook=_encode_date)) != data:
+        written, read = (_unordered(json.loads(each, parse_int=float)) for each in (data, again))
+        if written != read:
+            raise ValueError("a reader would get other fields or values")
+
+
 class JsonCodec(Generic[V]):
     """Converts between JSON and values of the type `kind`."""
 
@@ -87,7 +101,8 @@ class JsonCodec(Generic[V]):
         decoder = self._decoder
         to_plain = partial(msgspec.to_builtins, value, str_keys=True, enc_hook=_encode_date)
         try:
-            decoder.decode(data := msgspec.json.encode(value, enc_hook=_encode_date))
+            data = msgspec.json.encode(value, enc_hook=_encode_date)
+            _check_unchanged(data, decoder.decode(data))
             # In JSON, bytes would pass for a string, and infinity for None.
             plain = to_plain(builtin_types=(bytes, bytearray))
             msgspec.convert(plain, decoder.type, str_keys=True, dec_hook=decoder.dec_hook)

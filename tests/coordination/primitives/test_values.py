@@ -1,0 +1,72 @@
+"""A map or a queue returns a value as it was written, or refuses it."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from datetime import UTC, date, datetime
+from decimal import Decimal
+from enum import Enum
+from typing import Any, TypedDict
+from uuid import UUID
+
+import pytest
+
+from raftify.coordination.primitives.maps import JsonCodec
+from raftify.errors import ConfigError
+
+
+@dataclass(frozen=True)
+class Task:
+    retries: int = 0
+
+
+@dataclass(frozen=True)
+class Mail(Task):
+    to: str = ""
+
+
+@dataclass
+class Price:
+    cents: int
+
+    def __post_init__(self) -> None:
+        self.cents *= 100
+
+
+class Point(TypedDict):
+    x: int
+
+
+class Color(Enum):
+    RED = "red"
+    BLUE = "blue"
+
+
+@pytest.mark.parametrize(
+    ("kind", "value"),
+    [(Task, Mail(1, "ann")), (Task, {"retires": 5}), (Point, {"x": 1, "y": 2}), (Price, Price(2))],
+)
+def test_a_value_that_would_change_is_refused(kind: Any, value: object) -> None:
+    with pytest.raises(ConfigError, match="other fields or values"):
+        JsonCodec(kind).encode(value)
+
+
+@pytest.mark.parametrize(
+    ("kind", "value"),
+    [
+        (float, 1),
+        (dict[int, str], {10: "a", 2: "b"}),
+        (dict[UUID, date], {UUID(int=1): date(2030, 1, 1)}),
+        (set[int], {8, 0, 16}),
+        (set[Color], {*Color}),
+        (set[str | None], {"a", None}),
+        (frozenset[Task], frozenset({Task(1), Task(2)})),
+        (
+            tuple[Decimal, datetime, bytes],
+            (Decimal("1.50"), datetime(2030, 1, 1, tzinfo=UTC), b"a"),
+        ),
+    ],
+)
+def test_other_values_return(kind: Any, value: object) -> None:
+    codec = JsonCodec(kind)
+    assert codec.decode(codec.encode(value), b"key") == value
