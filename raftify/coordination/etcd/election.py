@@ -66,7 +66,12 @@ async def _acquire(call: EtcdCall, name: bytes, lease: int, value: bytes) -> tup
             if own != holder or own.version == 1:  # otherwise an earlier call has the lock
                 # A repeated call writes the key again, and must keep it.
                 unchanged = Compare(key, "mod_revision", "==", own.mod_revision)
-                removal = Txn((unchanged,), (TxnOp(delete=DeleteRange(key)),))
+                delete = (TxnOp(delete=DeleteRange(key)),)
+                if own.version > 1:  # the earlier call can have got the lock since
+                    first = own.create_revision - 1
+                    is_oldest = Compare(name + b"/", "create_revision", ">", first, name + b"0")
+                    delete = (TxnOp(txn=Txn((is_oldest,), (), delete)),)
+                removal = Txn((unchanged,), delete)
                 await node.call(KeyValueStore.txn, removal)
         raise
 

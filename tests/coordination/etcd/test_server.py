@@ -19,8 +19,8 @@ from grpc import StatusCode as Code
 
 from raftify import Config
 from raftify.cli.main import main
+from raftify.coordination.etcd import election, kv, watch
 from raftify.coordination.etcd import etcd_pb2 as pb
-from raftify.coordination.etcd import kv, watch
 from raftify.coordination.etcd.methods import METHODS
 from raftify.coordination.etcd.server import serve_etcd
 from raftify.coordination.store.key_values import KeyValueStore as Store
@@ -295,6 +295,34 @@ async def test_a_cancelled_lock_keeps_the_key_of_its_repetition(server: Server) 
     await server.node.wait_for_change(after=index)
     await server.call("Unlock", pb.UnlockRequest(key=held.key))
     assert (await second).key == own.key
+
+
+@pytest.mark.long
+async def test_a_cancelled_repetition_keeps_a_lock_that_the_first_call_has_got(
+    server: Server, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    await server.start()
+    held = await server.call("Lock", pb.LockRequest(name=b"a"))
+    stream, is_slow = await server.watch(), asyncio.Event()
+    wait_for_turn = election._wait_for_turn
+
+    async def slow_repetition(call: Any, name: bytes, own: Any) -> int:
+        if own.version > 1:
+            is_slow.set()
+            await asyncio.Event().wait()
+        return await wait_for_turn(call, name, own)
+
+    monkeypatch.setattr(election, "_wait_for_turn", slow_repetition)
+    first = server.call("Lock", pb.LockRequest(name=b"a"))
+    own = (await stream.read()).events[0].kv
+    second = server.call("Lock", pb.LockRequest(name=b"a", lease=own.lease))
+    await is_slow.wait()
+    await server.call("Unlock", pb.UnlockRequest(key=held.key))
+    await first
+    index = server.node.raft.metrics().committed
+    second.cancel()
+    await server.node.wait_for_change(after=index)
+    assert (await server.call("Range", pb.RangeRequest(key=own.key))).count == 1
 
 
 @pytest.mark.long
