@@ -18,6 +18,7 @@ from raftify.errors import (
     CommandFailed,
     LocalApplyPending,
     NoLeader,
+    OutcomeUnknown,
     QueryFailed,
     RejectEntry,
     UnsupportedCommand,
@@ -58,9 +59,9 @@ class StoreCaller:
         except RejectEntry as error:
             raise UnsupportedCommand(str(error)) from None
         except LocalApplyPending as error:
-            error.result = method.decode_result(error.result, CommandFailed)
+            error.result = method.decode_result(error.result, OutcomeUnknown)
             raise
-        result: R = method.decode_result(response, CommandFailed)
+        result: R = method.decode_result(response, OutcomeUnknown)
         return result
 
     async def read(
