@@ -6,6 +6,7 @@ import inspect
 from collections.abc import Callable, Hashable
 from dataclasses import dataclass
 from datetime import timedelta
+from logging import Logger
 from types import MappingProxyType
 from typing import Any, Final, Literal
 
@@ -129,7 +130,11 @@ def _check_not_a_dataclass(kind: Any) -> None:
 
 def _check_constant(owner: type, name: str, value: Any) -> None:
     """Raise ConfigError for a mutable attribute that is not a field."""
-    is_constant = isinstance(value, Hashable | MappingProxyType) or name.isupper()
+    kind = type(value)
+    is_code = callable(value) or hasattr(kind, "__get__") or isinstance(value, Logger | None)
+    # An object whose hash is its identity, such as a counter, can change.
+    is_value = isinstance(value, Hashable) and kind.__hash__ is not object.__hash__
+    is_constant = is_code or is_value or kind is MappingProxyType or name.isupper()
     if not is_constant and "ClassVar" not in str(inspect.get_annotations(owner).get(name)):
         raise ConfigError(
             f"{owner.__name__}.{name} is not replicated, because it has no type hint: add one. "

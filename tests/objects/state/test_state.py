@@ -87,6 +87,7 @@ class Account:
         ("x: Table[float, int]", "no stored order"),
         ("x: int = 'a'", r"A\.x"),
         ("x = {}", "A.x is not replicated, because it has no type hint"),
+        ("ids = iter(range(9))", "A.ids is not replicated"),
         ("pass\nclass B:\n x = []\nclass C(B, A): ...", "B.x is not replicated"),
         ("x: 'Missing' = None\nA()", "Missing"),
         ("def __init__(self): ...", "`__init__`"),
