@@ -6,7 +6,9 @@ import asyncio
 from collections.abc import Awaitable, Callable
 from typing import Final
 
+from raftify.concurrency.fork import FORK_HINT, forbid_after_fork
 from raftify.errors import (
+    ConfigError,
     DeadlineExceeded,
     LocalApplyPending,
     NoLeader,
@@ -185,6 +187,8 @@ class Session:
         self._opening = asyncio.get_running_loop().create_future()
         try:
             self._id = int.from_bytes(await self._register(deadline))
+            # Two processes would use the same numbers, and get the results of each other.
+            forbid_after_fork(self, ConfigError(f"this session cannot be used: {FORK_HINT}"))
         except (OutcomeUnknown, LocalApplyPending) as error:
             raise NoLeader(
                 "the session was not registered before the deadline, so the request was not sent"

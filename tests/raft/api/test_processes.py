@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import asyncio
 import os
+import subprocess
+import sys
 from pathlib import Path
 
 import pytest
@@ -84,3 +86,26 @@ async def test_calls_from_a_thread_without_an_event_loop(tmp_path: Path) -> None
             return asyncio.run_coroutine_threadsafe(raft.propose(b"e"), loop).result(20)
 
         assert await asyncio.to_thread(propose) == b"e:1"
+
+
+FORKED_SESSION = """
+import asyncio, os
+from raftify import ConfigError, Session
+
+async def propose(data, timeout):
+    return b"\\1"
+
+session = Session(propose, 1)
+asyncio.run(session.propose(b"first"))
+if not os.fork():
+    try:
+        asyncio.run(session.propose(b"second"))
+    except ConfigError:
+        os._exit(0)
+    os._exit(1)
+assert os.wait()[1] == 0
+"""
+
+
+def test_a_forked_process_cannot_use_the_numbers_of_a_session() -> None:
+    subprocess.run([sys.executable, "-c", FORKED_SESSION], check=True)
