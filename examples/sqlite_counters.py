@@ -14,6 +14,7 @@ import json
 import shutil
 import sqlite3
 import sys
+import weakref
 from collections.abc import Callable
 from contextlib import closing
 from pathlib import Path
@@ -42,6 +43,7 @@ class SqliteCounters(StreamingStateMachine):
             Path(path).touch(0o600)
         # All calls of the node run on one thread, but not on the thread that creates the object.
         self._database = sqlite3.connect(path, check_same_thread=False)
+        weakref.finalize(self, self._database.close)
         # With a write-ahead log, a snapshot can be read while entries are applied.
         self._database.execute("PRAGMA journal_mode = WAL")
         # A power failure can undo the last transactions. The node then applies them again.

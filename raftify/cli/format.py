@@ -20,6 +20,7 @@ from typing import BinaryIO, Final, TypeAlias, cast
 
 from raftify.core.types import ConfChangeTransition, ConfChangeType, ConfChangeV2, Entry, EntryType
 from raftify.errors import ConfigError, MalformedMessage
+from raftify.errors.arguments import signature_of
 from raftify.raft.node.apply.applier import EMPTY_PROPOSAL
 from raftify.raft.node.loop.conf_applier import decode_change
 from raftify.raft.node.status.report import (
@@ -167,7 +168,7 @@ def _takes_bytes(machine: MachineDecoder) -> bool:
     if isinstance(machine, type):
         return not issubclass(machine, AbstractStateMachine)
     try:
-        inspect.signature(machine).bind(b"")
+        signature_of(machine).bind(b"")
     except TypeError:
         return False
     except ValueError:  # some functions written in C have no signature
@@ -177,7 +178,7 @@ def _takes_bytes(machine: MachineDecoder) -> bool:
 
 def _create_empty(machine: MachineDecoder) -> AbstractStateMachine:
     try:
-        inspect.signature(machine).bind()
+        signature_of(machine).bind()
     except TypeError as error:
         raise ConfigError(
             "the state machine needs arguments: give --machine a function that returns an empty one"

@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+import sys
+from collections.abc import Callable, Iterable
 from importlib.util import find_spec
-from inspect import iscoroutinefunction
+from inspect import Signature, iscoroutinefunction, signature
 from typing import Final
 
 from raftify.errors import ConfigError
@@ -25,6 +26,15 @@ def seconds(timeout: float | None, default: float) -> float:
             f"{short_repr(timeout)}"
         )
     return timeout
+
+
+def signature_of(function: Callable[..., object]) -> Signature:
+    """Return the signature of a user's function, also if its hints name undefined classes."""
+    if sys.version_info >= (3, 14):  # by default, it would evaluate the hints
+        from annotationlib import Format  # noqa: PLC0415 - new in 3.14
+
+        return signature(function, annotation_format=Format.FORWARDREF)
+    return signature(function)
 
 
 def check_bool(name: str, value: object) -> bool:

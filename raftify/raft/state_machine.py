@@ -10,6 +10,7 @@ from types import MappingProxyType
 from typing import TYPE_CHECKING, Any, BinaryIO, Final, Protocol, Self, cast
 
 from raftify.errors import ConfigError
+from raftify.errors.arguments import signature_of
 
 if TYPE_CHECKING:
     # typing_extensions is part of every type checker and not needed at run time.
@@ -184,7 +185,7 @@ class AbstractStateMachine(ABC):
         if cls.applied_index is not AbstractStateMachine.applied_index:
             raise _must_write(cls, "decode", "would overwrite the state on the disk")
         try:
-            inspect.signature(cls).bind()
+            signature_of(cls).bind()
         except TypeError as error:
             raise _must_write(cls, "decode", "has no arguments for `__init__`") from error
         machine = cls()

@@ -33,6 +33,7 @@ ORDER = {
 #: The folders and modules that may import each third-party library.
 USERS = {
     "aiohttp": ["raft/transport", "coordination/etcd", "monitoring"],
+    "annotationlib": ["errors/arguments.py"],  # in the standard library since Python 3.14
     "cronsim": ["objects/state/periods.py"],
     "cryptography": ["raft/transport/connection"],
     "gevent": ["concurrency/greenlets.py"],

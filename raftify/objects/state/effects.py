@@ -10,7 +10,7 @@ from dataclasses import dataclass
 from typing import Any, Final, Generic, ParamSpec, Protocol, TypeVar, overload
 
 from raftify.errors import ConfigError
-from raftify.errors.arguments import check_int, seconds
+from raftify.errors.arguments import check_int, seconds, signature_of
 from raftify.objects.store.jobs import MAX_NAME_BYTES
 from raftify.objects.values.methods import Method
 
@@ -164,7 +164,7 @@ def _define(limits: EffectLimits, function: Any) -> EffectFunction[..., Any, Any
     is_generator = inspect.isgeneratorfunction(function) or inspect.isasyncgenfunction(function)
     if not inspect.isfunction(function) or is_generator or not function.__name__.isidentifier():
         raise ConfigError(f"@effect needs a function without `yield`, not {function!r:.60}")
-    if "self" in [*inspect.signature(function).parameters][:1]:
+    if "self" in [*signature_of(function).parameters][:1]:
         raise ConfigError(
             f"the effect {function.__name__} runs outside of a transaction, so it cannot have "
             "`self`: define it outside of the class, and pass the data as arguments"

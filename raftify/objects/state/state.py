@@ -11,7 +11,7 @@ from datetime import timedelta
 from typing import TYPE_CHECKING, Any, ClassVar, Literal, NoReturn, TypeVar, overload
 
 from raftify.errors import ConfigError
-from raftify.errors.arguments import MAX_SECONDS, check_int
+from raftify.errors.arguments import MAX_SECONDS, check_int, signature_of
 from raftify.objects.state.context import used_after_end
 from raftify.objects.state.definition import Definition, Marker, definition_of
 from raftify.objects.state.memory import DirectAccess
@@ -210,7 +210,7 @@ def _mark(
 ) -> Any:
     is_lazy = (inspect.iscoroutinefunction, inspect.isgeneratorfunction, inspect.isasyncgenfunction)
     is_plain = inspect.isfunction(function) and not any(check(function) for check in is_lazy)
-    if not is_plain or not inspect.signature(function).parameters:
+    if not is_plain or not signature_of(function).parameters:
         raise ConfigError(
             f"@{kind} needs a method with `self` and without `async` or `yield`, not "
             f"{function!r:.60}"
@@ -223,7 +223,7 @@ def _mark(
         raise ConfigError(f"time_limit must be a positive number of seconds: {time_limit!r:.60}")
     if every is not None:
         check_period(every)
-        _, *parameters = inspect.signature(function).parameters.values()
+        _, *parameters = signature_of(function).parameters.values()
         if any(parameter.default is parameter.empty for parameter in parameters):
             raise ConfigError(
                 f"{function.__qualname__} is periodic, so it gets no arguments: give them defaults"

@@ -12,11 +12,11 @@ from copy import deepcopy
 from dataclasses import dataclass, fields
 from enum import Enum
 from functools import cached_property
-from inspect import signature
 from typing import Any, Final
 
 from msgspec.msgpack import Ext
 
+from raftify.errors.arguments import signature_of
 from raftify.objects.values.aliases import class_name
 from raftify.objects.values.budget import BUDGET
 from raftify.objects.values.forms import (
@@ -262,7 +262,7 @@ class DataclassForm(FieldsForm):
         is_frozen = self.owner.__dataclass_params__.frozen
         self.is_immutable = is_frozen and self._has_immutable_fields
         if self.purpose is Purpose.ARGUMENT:
-            self._parameters = signature(self.owner).parameters.keys()
+            self._parameters = signature_of(self.owner).parameters.keys()
             # The value of an `InitVar` is not known.
             can_create = hasattr(self.owner, "__post_init__") and self._parameters <= self._names
             self.validates = self._is_pydantic or can_create

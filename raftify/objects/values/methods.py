@@ -17,6 +17,7 @@ from msgspec import MsgspecError, Raw, Struct, convert, msgpack
 
 from raftify import errors
 from raftify.errors import ConfigError, RaftifyError, UnsupportedCommand
+from raftify.errors.arguments import signature_of
 from raftify.errors.text import short_line
 from raftify.objects.values.budget import BUDGET, FREE_BYTES, ArgumentBudget, OverBudget
 from raftify.objects.values.classes import MISSING, Attribute, FieldsForm, Purpose, without_defaults
@@ -125,7 +126,7 @@ class Method:
         self.function, self.kind, self.label = function, kind, label
         self.raises, self.time_limit = raises, time_limit
         self.name = label.rpartition(".")[2]
-        parameters = [*inspect.signature(function).parameters.values()][kind != "effect" :]
+        parameters = [*signature_of(function).parameters.values()][kind != "effect" :]
         self._signature = inspect.Signature(parameters)
         self._positional = [p.name for p in parameters if p.kind is not p.KEYWORD_ONLY]
         #: The number of arguments if all can be passed by position.

@@ -338,7 +338,7 @@ class CheckedFile(io.RawIOBase):
         return self._file.tell()
 
     def close(self) -> None:
-        if not self.closed:
+        if not self.closed and hasattr(self, "_file"):  # also called after `__init__` has failed
             self._file.close()
         super().close()
 

@@ -32,7 +32,7 @@ from typing import (
 from uuid import UUID
 
 from raftify.errors import ConfigError
-from raftify.errors.arguments import require_extra
+from raftify.errors.arguments import require_extra, signature_of
 from raftify.objects.values.hints import hints_of
 from raftify.objects.values.methods import Method
 
@@ -300,7 +300,7 @@ def _create(kind: Any, arguments: Arguments) -> Expression:
 @cache
 def _parameters(method: Method) -> list[inspect.Parameter]:
     hints = method.parameters
-    _, *parameters = inspect.signature(method.function).parameters.values()
+    _, *parameters = signature_of(method.function).parameters.values()
     return [parameter.replace(annotation=hints[parameter.name]) for parameter in parameters]
 
 
@@ -322,7 +322,7 @@ def _fields(kind: Any) -> dict[str, tuple[Any, bool]] | None:
     hints = get_type_hints(kind, include_extras=True)
     return {
         name: (hints.get(name, Any), parameter.default is parameter.empty)
-        for name, parameter in inspect.signature(kind).parameters.items()
+        for name, parameter in signature_of(kind).parameters.items()
     }
 
 

@@ -10,7 +10,7 @@ from random import Random
 from typing import Any, Final, NamedTuple
 
 from raftify.errors import ConfigError
-from raftify.errors.arguments import MAX_SECONDS
+from raftify.errors.arguments import MAX_SECONDS, signature_of
 from raftify.objects.jobs.effect_runs import call_function
 from raftify.objects.jobs.steps import EndEffect
 from raftify.objects.state.context import EFFECT_CONTEXT, Context
@@ -175,7 +175,7 @@ class RecordedEffect:
     def __init__(self, clock: Clock, driver: JobDriver, job: JobRecord) -> None:
         self.function = EFFECTS[job.effect]
         args, kwargs = self.function._method.decode_arguments(split_call(job.effect_call)[1])
-        self.arguments = inspect.signature(self.function._function).bind(*args, **kwargs).arguments
+        self.arguments = signature_of(self.function._function).bind(*args, **kwargs).arguments
         self.key = job.key
         self._clock, self._driver, self._job = clock, driver, job
         self._then = driver.definition.commands.get(job.command)
