@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import argparse
 import asyncio
+import io
 import signal
 import sys
 import tempfile
@@ -138,7 +139,8 @@ async def run(console: Console, directory: Path) -> bool:
     task = asyncio.current_task()
     assert task is not None
     # By default, SIGTERM would end the process without deleting the temporary directory.
-    asyncio.get_running_loop().add_signal_handler(signal.SIGTERM, task.cancel)
+    if sys.platform != "win32":
+        asyncio.get_running_loop().add_signal_handler(signal.SIGTERM, task.cancel)
     started = time.monotonic()
     async with Children() as children:
         cluster = ProcessCluster(children, directory, "examples.demo.node")
@@ -168,6 +170,8 @@ def main() -> int:
         problem = create_empty_directory(arguments.keep)
         if problem:
             parser.error(f"--keep: {problem}")
+    if isinstance(sys.stdout, io.TextIOWrapper):  # a pipe on Windows cannot encode the chart
+        sys.stdout.reconfigure(errors="replace")
     console = Console()
     try:
         if arguments.keep is not None:

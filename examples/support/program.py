@@ -46,8 +46,9 @@ def run_program(name: str, program: Coroutine[None, None, None], *, verbose: boo
 
 async def _run_until_signal(program: Coroutine[None, None, None]) -> None:
     task = asyncio.create_task(program)
-    for number in (signal.SIGINT, signal.SIGTERM):
-        asyncio.get_running_loop().add_signal_handler(number, task.cancel)
+    if sys.platform != "win32":  # there, asyncio.Runner cancels this task after Ctrl-C
+        for number in (signal.SIGINT, signal.SIGTERM):
+            asyncio.get_running_loop().add_signal_handler(number, task.cancel)
     with suppress(asyncio.CancelledError):
         await task
 

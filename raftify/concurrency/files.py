@@ -1,7 +1,8 @@
-"""Opens the files of a data directory without following links, and deletes large ones."""
+"""Opens the files of a data directory without following links, syncs and deletes them."""
 
 from __future__ import annotations
 
+import errno
 import os
 import re
 import signal
@@ -15,8 +16,12 @@ from typing import Final
 from raftify.concurrency.event_loop import monotonic
 from raftify.errors import StorageError
 
+if sys.platform != "win32":
+    import fcntl
+
 FILE_MODE: Final = 0o600
-_NO_FOLLOW: Final[int] = getattr(os, "O_NOFOLLOW", 0)  # Windows does not have it
+#: Windows lacks the first flag. Without the second, it removes a last byte 0x1A from the file.
+_FLAGS: Final[int] = getattr(os, "O_NOFOLLOW", 0) | getattr(os, "O_BINARY", 0)
 _STEP_BYTES: Final = 16 << 20
 #: The pause after a step, relative to its duration.
 _PAUSE_FACTOR: Final = 3
@@ -24,7 +29,26 @@ _PAUSE_FACTOR: Final = 3
 
 def private_opener(path: str | Path, flags: int) -> int:
     """Open a file unless it is a symbolic link, or create it with FILE_MODE. `open` can use it."""
-    return os.open(path, flags | _NO_FOLLOW, FILE_MODE)
+    return os.open(path, flags | _FLAGS, FILE_MODE)
+
+
+def sync_file(descriptor: int, *, data_only: bool = False) -> None:
+    """Write an open file or directory to the disk. Raises OSError.
+
+    Args:
+        data_only: the modification time need not be written, which is faster on Linux.
+    """
+    if sys.platform == "darwin":  # `fsync` leaves the data in the cache of the drive
+        try:
+            fcntl.fcntl(descriptor, fcntl.F_FULLFSYNC)
+        except OSError as error:
+            if error.errno not in (errno.ENOTSUP, errno.ENOTTY, errno.EINVAL):
+                raise
+            os.fsync(descriptor)  # a network file system offers nothing else
+    elif data_only and hasattr(os, "fdatasync"):
+        os.fdatasync(descriptor)
+    else:
+        os.fsync(descriptor)
 
 
 def reject_links(directory: Path, names: re.Pattern[str]) -> None:
@@ -84,8 +108,6 @@ def _is_only_user(descriptor: int) -> bool:
     """Return True if the file has no name, and no reader in any process. Raises OSError."""
     if sys.platform != "linux" or os.fstat(descriptor).st_nlink:
         return False
-    import fcntl  # noqa: PLC0415 - Windows does not have it
-
     # Linux refuses this lease while the file is open or mapped elsewhere. It reports a later
     # opening, through /proc, with a signal, which by default would end the process.
     fcntl.fcntl(descriptor, fcntl.F_SETSIG, signal.SIGURG)

@@ -55,6 +55,17 @@ def _exit_process() -> NoReturn:
         os._exit(1)
 
 
+def handle_signal(number: int, callback: Callable[[], object]) -> None:
+    """Replace the handler of a signal by a call on the running loop. Call it in the main task."""
+    loop, task = asyncio.get_running_loop(), asyncio.current_task()
+    if sys.platform == "win32":  # its event loops have no `add_signal_handler`
+        assert task is not None
+        previous = signal.signal(number, lambda *_: loop.call_soon_threadsafe(callback))
+        task.add_done_callback(lambda _: signal.signal(number, previous))
+    else:
+        loop.add_signal_handler(number, callback)
+
+
 @contextmanager
 def on_stop_signal(callback: Callable[[], None]) -> Iterator[None]:
     """Call `callback` on the event loop after SIGINT and SIGTERM, in addition to their handlers.

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import re
 from pathlib import Path
 
@@ -20,7 +21,7 @@ async def output_of(code: str, address: str, directory: Path) -> str:
     async with program("-c", code.replace(ADDRESS, address), cwd=directory) as process:
         output, _ = await process.communicate()
     assert process.returncode == 0, output.decode()
-    return output.decode()
+    return output.decode().replace(os.linesep, "\n")
 
 
 def test_the_state_machine_is_the_example() -> None:

@@ -42,7 +42,8 @@ def pytest_configure(config: pytest.Config) -> None:
     patch = pytest.MonkeyPatch()
     config.add_cleanup(patch.undo)
     for owner, name in _REAL_CALLS:
-        patch.setattr(owner, name, _recorded(getattr(owner, name)))
+        if hasattr(owner, name):  # Windows has no `fork`
+            patch.setattr(owner, name, _recorded(getattr(owner, name)))
 
 
 def _recorded(function: Any) -> Any:

@@ -33,6 +33,7 @@ from raftify.cli.output import (
     print_result,
     print_warning,
 )
+from raftify.concurrency.files import sync_file
 from raftify.errors import (
     Compacted,
     ConfigError,
@@ -235,7 +236,7 @@ async def _save(arguments: argparse.Namespace) -> None:
         await _download_from_any(arguments, file, progress)
         progress.step("syncing")
         file.flush()
-        os.fsync(file.fileno())
+        sync_file(file.fileno())
         file.close()
         backup = read_backup(partial, progress.step("verifying"))
         uid = re.sub(r"\W", "_", backup.header.snapshot.membership.cluster_uid[:12])
@@ -258,10 +259,13 @@ async def _save_to_output(arguments: argparse.Namespace) -> None:
     if sys.stdout.isatty():
         raise ConfigError("standard output is a terminal: redirect it, or pass a file name")
     with ProgressReport() as progress, ExitStack() as files:
-        with _partial_file(Path(tempfile.gettempdir())) as (partial, file):
+        with ExitStack() as temporary:
+            partial, file = temporary.enter_context(_partial_file(Path(tempfile.gettempdir())))
             await _download_from_any(arguments, file, progress)
             file.flush()
             backup = read_backup(partial, progress.step("verifying"))
+            if sys.platform == "win32":  # it cannot delete an open file
+                files.push(temporary.pop_all())
             source = files.enter_context(partial.open("rb"))
         # The file is deleted now, so SIGTERM can end a write that a reader blocks.
         with suppress(RuntimeError):
@@ -344,7 +348,7 @@ async def _download(
     while True:
         file.write(chunk.data)
         if file.tell() % _SYNC_BYTES < len(chunk.data):
-            os.fsync(file.fileno())
+            sync_file(file.fileno())
         update(file.tell(), chunk.total_bytes)
         if 0 < chunk.total_bytes <= file.tell():
             return

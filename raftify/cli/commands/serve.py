@@ -31,6 +31,7 @@ from raftify.cli.options import (
 from raftify.cli.output import print_result, print_warning
 from raftify.concurrency.event_loop import new_event_loop
 from raftify.concurrency.files import private_opener, reject_links
+from raftify.concurrency.lifespan import handle_signal
 from raftify.errors import (
     CertificateRejected,
     CommittedLogConflict,
@@ -134,7 +135,8 @@ def _serve(arguments: argparse.Namespace, _decoders: Decoders) -> None:
             f"with CommittedLogConflict: {conflict.read_text('utf-8', 'replace')}"
         )
     # Unlike `bug-report`, this works while the event loop is blocked.
-    faulthandler.register(signal.SIGUSR1, file=2)
+    if sys.platform != "win32":
+        faulthandler.register(signal.SIGUSR1, file=2)
     # First, because the module may configure logging.
     state = None if arguments.state is None else import_callable(arguments.state)
     configure_logs(level, as_json=as_json)
@@ -163,12 +165,12 @@ async def _run_node(state: Any, config: Config, arguments: argparse.Namespace) -
     task = asyncio.current_task()
     assert task is not None
     for number in (signal.SIGINT, signal.SIGTERM):
-        asyncio.get_running_loop().add_signal_handler(number, task.cancel)
+        handle_signal(number, task.cancel)
     start: Any = partial(serve, gateway=arguments.gateway)
     if state is not None:
         from raftify.objects.node import Node  # noqa: PLC0415
 
-        start = partial(Node, state, subprocess=True)
+        start = partial(Node, state, subprocess=sys.platform != "win32")  # it needs `fork`
     node = start(
         address=arguments.address,
         cluster=arguments.cluster if len(arguments.cluster) > 1 else arguments.cluster[0],

@@ -30,6 +30,7 @@ from raftify.cli.options import (
     positive_seconds,
 )
 from raftify.cli.output import format_bytes, make_console, print_json, print_result
+from raftify.concurrency.lifespan import handle_signal
 from raftify.errors.arguments import require_extra
 from raftify.monitoring import ANSWER_TIMEOUT
 from raftify.raft.peers import Address
@@ -106,7 +107,7 @@ async def _serve_console(arguments: argparse.Namespace) -> None:
 
     listen, stop = Address.parse(arguments.listen), asyncio.Event()
     for number in (signal.SIGINT, signal.SIGTERM):
-        asyncio.get_running_loop().add_signal_handler(number, stop.set)
+        handle_signal(number, stop.set)
     async with serve_console(
         listen,
         arguments.addresses,

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import argparse
 import json
+import os
+import sys
 from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import dataclass
@@ -161,7 +163,7 @@ def _set_aside(arguments: argparse.Namespace, _decoders: Decoders) -> None:
         return
     if not any(LOG_NAMES.fullmatch(child.name) for child in path.iterdir()):
         raise NotALogDirectory(f"{path} is not the data directory of a node")
-    if path.is_symlink() or path.is_mount():
+    if path.is_symlink() or os.path.ismount(path):  # on Windows, Path.is_mount needs 3.12
         raise ConfigError(f"{path} is a link or a mount point: move its content yourself")
     target = path.with_name(f"{path.name}.old-{datetime.now(UTC):%Y%m%dT%H%M%SZ}")
     lock = DirectoryLock(path / LOCK_FILE)
@@ -171,6 +173,8 @@ def _set_aside(arguments: argparse.Namespace, _decoders: Decoders) -> None:
                 f"{path} can have the only copy of some writes: see 'Contradicting logs' in "
                 "docs/operations/recovery.md, and then add --force"
             )
+        if sys.platform == "win32":  # it refuses to rename a directory with any open file
+            lock.release()
         with os_errors(path, "rename"):
             path.rename(target)
             sync_directory(path.parent)

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import math
 import os
+import sys
 import threading
 import time
 from collections.abc import AsyncIterator, Callable
@@ -34,6 +35,8 @@ _BATCH: Final = MAX_VALUES // 2
 
 
 def _suspended_seconds() -> float:
+    if sys.platform == "win32":
+        return 0.0  # the clock of the event loop includes a suspend
     # On macOS, CLOCK_MONOTONIC includes a suspend, and `time.monotonic` does not.
     clock = getattr(time, "CLOCK_BOOTTIME", time.CLOCK_MONOTONIC)
     return time.clock_gettime(clock) - monotonic()

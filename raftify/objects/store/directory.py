@@ -24,7 +24,7 @@ from threading import Lock
 from typing import Final
 from zlib import crc32
 
-from raftify.concurrency.files import private_opener, reject_links, remove_file
+from raftify.concurrency.files import private_opener, reject_links, remove_file, sync_file
 from raftify.errors import StorageError, StorageFull
 from raftify.objects.store.lmdb_file import LOCK_SUFFIX, LmdbRecords
 from raftify.objects.store.records import StoreReader
@@ -185,6 +185,6 @@ def _sync(path: Path) -> None:
         return
     descriptor = private_opener(path, os.O_RDONLY if is_directory else os.O_RDWR)
     try:
-        os.fsync(descriptor)
+        sync_file(descriptor)
     finally:
         os.close(descriptor)

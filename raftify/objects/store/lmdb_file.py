@@ -26,7 +26,8 @@ LOCK_SUFFIX: Final = "-lock"
 _MAX_READERS: Final = 4096
 _LOCK_FILE_BYTES: Final = (_MAX_READERS + 64) * 64
 _MIN_MAP_BYTES: Final = 64 << 20
-_MAX_MAP_BYTES: Final = min(8 << 40, sys.maxsize // 2)
+#: On Windows, the sparse file has the length of its map, and copy programs write all of it.
+_MAX_MAP_BYTES: Final = min(64 << 30 if sys.platform == "win32" else 8 << 40, sys.maxsize // 2)
 #: A stored value ends with the CRC-32 of its key and itself. The CRC-32 of all three is this.
 _RESIDUE: Final = 0x2144DF1C
 _OUT_OF_ORDER: Final = "its keys are not in order"

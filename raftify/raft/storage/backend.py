@@ -21,7 +21,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final, Protocol, Self, TypeAlias, runtime_checkable
 
-from raftify.concurrency.files import private_opener, remove_file
+from raftify.concurrency.files import private_opener, remove_file, sync_file
 from raftify.errors import StorageError, StorageFull
 
 if TYPE_CHECKING:
@@ -306,7 +306,7 @@ class DiskFile:
 
     def sync(self) -> None:
         self._file.flush()
-        os.fsync(self._file.fileno())
+        sync_file(self._file.fileno())
 
     def close(self) -> None:
         self._file.close()
@@ -344,7 +344,7 @@ def sync_directory(path: Path) -> None:
     with os_errors(path, "sync the directory"):
         descriptor = os.open(path, os.O_RDONLY)
         try:
-            os.fsync(descriptor)
+            sync_file(descriptor)
         finally:
             os.close(descriptor)
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import socket
+import sys
 from collections.abc import AsyncIterator
 from contextlib import AsyncExitStack, asynccontextmanager
 from typing import Any, Final
@@ -14,6 +15,7 @@ from aiohttp import web
 from raftify.concurrency.tasks import settle
 from raftify.errors import ConfigError
 from raftify.raft.config import TlsConfig
+from raftify.raft.config.secret import SecretTls
 from raftify.raft.peers import Address
 from raftify.raft.transport.connection.tls import server_context
 from raftify.raft.transport.grpc_transport import resolve_own_address
@@ -48,6 +50,11 @@ async def listen(
 
     At the limit, it closes a new connection, or with `evict` the oldest one.
     """
+    if sys.platform == "win32" and isinstance(tls, SecretTls):  # see `server_context`
+        raise ConfigError(
+            f"on Windows, the port {address} cannot use the secret: use the files of "
+            "`raftify-cli certs issue`"
+        )
     async with AsyncExitStack() as stack:
         stack.push_async_callback(_close, server)
         try:

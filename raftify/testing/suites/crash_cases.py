@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import random
 from collections.abc import Callable
 from dataclasses import replace
@@ -104,6 +105,8 @@ class CrashCases(Cases):
 
         Without `pause`, the store may contain one more step than the writer reported.
         """
+        if not hasattr(os, "fork"):
+            pytest.skip("the writers need `os.fork`, which Windows lacks")
         storage = location.open()
         storage.initialize(IDENTITY, MEMBERS)
         storage.close()

@@ -26,7 +26,7 @@ from io import FileIO
 from pathlib import Path
 from typing import Final, Self
 
-from raftify.concurrency.files import private_opener, reject_links
+from raftify.concurrency.files import private_opener, reject_links, sync_file
 from raftify.errors import (
     ConfigError,
     NotALogDirectory,
@@ -356,7 +356,7 @@ class LocalTailFile:
             with open(self.path, "xb", opener=private_opener) as file:
                 file.write(data)
                 file.flush()
-                os.fsync(file.fileno())
+                sync_file(file.fileno())
                 if sys.platform == "linux":  # a large folio would be written back as a whole
                     os.posix_fadvise(file.fileno(), 0, 0, os.POSIX_FADV_DONTNEED)
         except OSError:
@@ -376,11 +376,11 @@ class LocalTailFile:
                 count = os.pwrite(self._file.fileno(), data, offset)
             if count != len(data):
                 raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
-        _sync_data(self._file.fileno())
+        sync_file(self._file.fileno(), data_only=True)
 
     def sync(self) -> None:
         with open(self.path, "r+b", opener=private_opener) as file:
-            _sync_data(file.fileno())
+            sync_file(file.fileno(), data_only=True)
 
     def check(self) -> None:
         if (identity := self._identity) is not None:
@@ -401,13 +401,6 @@ class LocalTailFile:
         if file is not None:
             with contextlib.suppress(OSError):
                 file.close()
-
-
-def _sync_data(descriptor: int) -> None:
-    if sys.platform == "darwin":  # `fsync` leaves the data in the cache of the drive
-        fcntl.fcntl(descriptor, fcntl.F_FULLFSYNC)
-    else:
-        getattr(os, "fdatasync", os.fsync)(descriptor)
 
 
 class DirectoryLock:

@@ -17,12 +17,13 @@ import ctypes
 import os
 import secrets
 import struct
+import sys
 from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
 from typing import Final, Protocol
 
-from raftify.concurrency.files import private_opener
+from raftify.concurrency.files import private_opener, sync_file
 from raftify.errors import StorageFull
 from raftify.raft.storage.backend import Environment, os_errors, sync_directory
 from raftify.raft.storage.records import format as schema
@@ -90,10 +91,10 @@ class OriginFile:
                 file.write(f"{token}\n{_NOTE}")
                 file.flush()
                 # An administrator can run `raftify-cli recover` for the user of the service.
-                if os.name == "posix":
+                if sys.platform != "win32":
                     with suppress(OSError):
                         os.fchown(file.fileno(), self._path.with_name("LOCK").stat().st_uid, -1)
-                os.fsync(file.fileno())
+                sync_file(file.fileno())
         return _origin_of(self._next, token)
 
     def activate(self) -> None:
@@ -171,6 +172,8 @@ def _origin_of(path: Path, token: str) -> Origins:
 
 def _birth_time(path: Path) -> int | None:
     """Return the birth time of a file in nanoseconds, or None if it is unknown. Raises OSError."""
+    if sys.platform == "win32":
+        return None  # a renamed file gets the time of the file that it replaces ("tunneling")
     seconds = getattr(path.stat(), "st_birthtime", None)
     if seconds is not None:
         return int(seconds * 1e9)

@@ -25,6 +25,7 @@ from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.hazmat.primitives.kdf.hkdf import HKDF
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
+from raftify.concurrency.files import sync_file
 from raftify.errors import ConfigError
 from raftify.raft.config.secret import HOLDER_NAME, Secret, SecretTls
 from raftify.raft.config.tls import DOMAIN, MACHINE_NAME, ROLE_DOMAINS
@@ -463,5 +464,5 @@ def _write(path: Path, content: bytes) -> None:
     with tempfile.NamedTemporaryFile(dir=path.parent, delete=False) as file:
         file.write(content)
         file.flush()
-        os.fsync(file.fileno())
+        sync_file(file.fileno())
     Path(file.name).replace(path)

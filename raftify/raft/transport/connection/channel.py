@@ -60,7 +60,8 @@ _OWN_FILES: Final = 200
 #: A member needs at most five connections.
 PEER_PORT_CONNECTIONS: Final = 100
 _MIN_CONNECTIONS: Final = 64
-_NO_LIMIT: Final = (1 << 31) - 1
+#: gRPC aborts the process if the limit of connections is INT_MAX.
+_NO_LIMIT: Final = (1 << 31) - 2
 
 _Options = tuple[tuple[str, int | str], ...]
 
@@ -124,7 +125,7 @@ def server_options(config: Config, *, is_peer_port: bool = False) -> _Options:
 def max_connections(config: Config) -> int:
     """Return the maximum number of incoming connections; see `Config.max_connections`."""
     if config.max_connections:
-        return config.max_connections
+        return min(config.max_connections, _NO_LIMIT)
     if sys.platform == "win32":
         return _NO_LIMIT
     import resource  # noqa: PLC0415 - there is none on Windows

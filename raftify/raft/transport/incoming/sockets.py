@@ -37,6 +37,8 @@ def connected_sockets(ports: Container[int]) -> Iterator[tuple[tuple[str, str], 
 
     The other end is not sufficient, because a host can use one port for several connections.
     """
+    if sys.platform == "win32":
+        return
     names: list[str] = []
     with suppress(OSError):
         names = os.listdir("/dev/fd")  # noqa: PTH208 - the names are numbers
@@ -71,6 +73,8 @@ def free_memory() -> None:
 
 def resident_bytes() -> int:
     """Return the memory of the process without mapped files; 0 except on Linux."""
+    if sys.platform == "win32":
+        return 0
     with suppress(OSError), open("/proc/self/statm", "rb", buffering=0) as file:  # noqa: PTH123
         _, resident, shared, *_ = file.read().split()
         return (int(resident) - int(shared)) * os.sysconf("SC_PAGE_SIZE")
