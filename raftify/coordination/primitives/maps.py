@@ -92,7 +92,7 @@ class JsonCodec(Generic[V]):
         try:
             msgspec.json.schema(kind, schema_hook=_check_date)  # the decoder accepts any class
             self._decoder = msgspec.json.Decoder(kind, dec_hook=_decode_date)
-        except (TypeError, NameError):
+        except (TypeError, NameError, SyntaxError, ValueError):  # msgspec 0.19 compiles a str
             raise ConfigError(
                 f"{kind!r:.60} is not a type for JSON: use str, int, list[str], a dataclass, ..."
             ) from None
