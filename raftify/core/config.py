@@ -1,4 +1,4 @@
-"""RaftConfig, the settings of the Raft algorithm: those of raft-rs and a few additional ones."""
+"""RaftConfig, the settings of the Raft algorithm: those of raft-rs."""
 
 from __future__ import annotations
 
@@ -42,7 +42,8 @@ class RaftConfig:
             up to it are not delivered again.
         max_size_per_msg: maximum size of the entries in one append message. 0 sends one entry per
             message.
-        max_inflight_msgs: maximum number of unacknowledged append messages to one follower.
+        max_inflight_msgs: maximum number of unacknowledged append messages to one follower. It also
+            limits the reads that wait for the first commit of a new leader.
         check_quorum: a leader without contact to a quorum for one election timeout steps down
             (thesis section 6.2). Nodes that have a leader ignore vote requests (thesis section
             4.2.3).
@@ -52,7 +53,7 @@ class RaftConfig:
             twice that for the maximum.
         read_only_option: how the leader confirms that it may serve reads.
         skip_bcast_commit: do not send a new commit index immediately, but with the next append or
-            heartbeat.
+            heartbeat. `Raft` always turns it on, and sends a heartbeat when it becomes idle.
         batch_append: add new entries to an append message that is still queued.
         priority: if two logs are equally up to date, a node rejects candidates with a lower
             priority than its own. `Raft` also prefers a high priority in a transfer, and its
@@ -64,11 +65,6 @@ class RaftConfig:
             it has persisted them.
         disable_proposal_forwarding: a follower drops proposals instead of forwarding them to the
             leader.
-        step_down_on_removal: a leader that is no longer a voter steps down. raft-rs has no such
-            option: its removed leader continues to send heartbeats, which prevents the election of
-            a new leader.
-        max_waiting_reads: maximum number of reads that wait for the first commit of a new leader.
-            raft-rs drops them.
     """
 
     id: int = 0
@@ -89,8 +85,6 @@ class RaftConfig:
     max_committed_size_per_ready: int = _MIB
     max_apply_unpersisted_log_limit: int = 0
     disable_proposal_forwarding: bool = False
-    step_down_on_removal: bool = True
-    max_waiting_reads: int = 4096
 
     def election_tick_range(self) -> tuple[int, int]:
         """Return the range of the randomized election timeout. The upper bound is excluded."""
@@ -135,11 +129,14 @@ class RaftConfig:
             yield "id must not be 0"
         if not -(1 << 63) <= self.priority < 1 << 63:
             yield "priority must fit into a signed integer of 64 bits"
-        for name in ("id", "applied", "max_size_per_msg", "max_committed_size_per_ready"):
+        for name in (
+            "id",
+            "applied",
+            "max_size_per_msg",
+            "max_committed_size_per_ready",
+            "max_apply_unpersisted_log_limit",
+        ):
             if getattr(self, name) < 0:
-                yield f"{name} must not be negative"
-        for name in ("max_apply_unpersisted_log_limit", "max_waiting_reads"):
-            if not 0 <= getattr(self, name) <= NO_LIMIT:
                 yield f"{name} must not be negative"
         if self.heartbeat_tick <= 0:
             yield "heartbeat_tick must be greater than 0"

@@ -130,8 +130,7 @@ class RaftCore:
         self.max_committed_size_per_ready = config.max_committed_size_per_ready
         self.max_apply_unpersisted_log_limit = config.max_apply_unpersisted_log_limit
         self.disable_proposal_forwarding = config.disable_proposal_forwarding
-        self.step_down_on_removal = config.step_down_on_removal
-        self.max_waiting_reads = config.max_waiting_reads
+        self.max_waiting_reads = config.max_inflight_msgs
 
     # -- restored state ---------------------------------------------------------------------
 

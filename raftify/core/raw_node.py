@@ -256,8 +256,8 @@ class RawNode:
 
         Raises:
             NotLeader: this node is not the leader. Nothing is forwarded; retry at `leader_id`.
-            ProposalDropped: a leader transfer is in progress (LeaderTransferring), too many bytes
-                are uncommitted (Overloaded), or this leader was removed from the cluster.
+            ProposalDropped: a leader transfer is in progress (LeaderTransferring), or too many
+                bytes are uncommitted (Overloaded).
         """
         core = self.raft
         if core.role is not Role.LEADER:

@@ -49,7 +49,6 @@ def test_the_defaults_are_safe_and_valid() -> None:
     settings.validate()
     assert settings.check_quorum
     assert settings.pre_vote
-    assert settings.step_down_on_removal
     assert settings.max_apply_unpersisted_log_limit == 0
     assert settings.max_uncommitted_size < NO_LIMIT
     assert settings.election_tick_range() == (10, 20)
@@ -64,7 +63,7 @@ def test_all_invalid_settings_are_reported() -> None:
         max_election_tick=1,
         max_inflight_msgs=0,
         applied=-1,
-        max_waiting_reads=-1,
+        max_apply_unpersisted_log_limit=-1,
         read_only_option=1,  # type: ignore[arg-type] # a caller without mypy can do this
         check_quorum=False,
         max_uncommitted_size=1,
@@ -75,7 +74,7 @@ def test_all_invalid_settings_are_reported() -> None:
     for part in (
         "id must not be 0",
         "applied must not be negative",
-        "max_waiting_reads must not be negative",
+        "max_apply_unpersisted_log_limit must not be negative",
         "heartbeat_tick must be greater than 0",
         "min_election_tick 1 must not be less than election_tick",
         "min_election_tick 1 must be less than max_election_tick 1",

@@ -4,8 +4,6 @@ from __future__ import annotations
 
 from raftify.core.raw_node import RawNode
 from raftify.core.types import (
-    ConfChange,
-    ConfChangeType,
     ConfState,
     HardState,
     MessageType,
@@ -14,7 +12,6 @@ from raftify.core.types import (
     SnapshotMetadata,
 )
 from tests.core.network import (
-    Network,
     acknowledge_append,
     make_leader,
     persist_ready,
@@ -57,29 +54,6 @@ def test_a_single_voter_in_both_halves_answers_reads() -> None:
     make_leader(raw)
     raw.read_index(b"r")
     assert [(read.index, read.request_ctx) for read in raw.ready().read_states] == [(2, b"r")]
-
-
-def test_a_leader_that_is_not_the_only_voter_confirms_reads() -> None:
-    """raft-rs answers without a confirmation, although the only voter may have become leader."""
-    network = Network.of([1, 2], step_down_on_removal=False, check_quorum=True)
-    leader = network.elect(1)
-    leader.raw.propose_conf_change(b"", ConfChange(1, ConfChangeType.REMOVE_NODE, 1))
-    network.settle()
-    assert leader.raft.tracker.is_singleton()
-    assert role(leader.raw) is Role.LEADER
-    network.isolate(1)
-    network.elect(2)
-    network.propose(2, b"newer")
-    leader.raw.read_index(b"stale")
-    network.settle()
-    assert leader.reads == []
-
-    network.recover()
-    leader.raw.ping()
-    network.settle()
-    assert leader.reads == []
-    assert role(leader.raw) is Role.FOLLOWER
-    assert leader.dropped_reads == [b"stale"]
 
 
 def test_a_leader_elected_during_a_ready_sends_nothing_before_its_term_is_persisted() -> None:

@@ -40,8 +40,7 @@ def post_conf_change(core: RaftCore) -> ConfState:
         # the outgoing half still contains it, in order to complete the change (cockroach#105578,
         # etcd-io/raft#79). In raft-rs it never steps down, and prevents the election of a new
         # leader.
-        if core.step_down_on_removal:
-            core.become_follower(core.term, INVALID_ID)
+        core.become_follower(core.term, INVALID_ID)
         return conf_state
     if maybe_commit(core):
         # The new quorum can be smaller, so more entries may be committed.

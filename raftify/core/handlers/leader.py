@@ -65,13 +65,11 @@ def propose_entries(core: RaftCore, entries: list[Entry]) -> int:
     is replaced by an empty entry.
 
     Raises:
-        ProposalDropped: this leader was removed from the cluster, a leader transfer is in progress,
-            or the limit of uncommitted data is reached.
+        ProposalDropped: a leader transfer is in progress, or the limit of uncommitted data is
+            reached.
     """
     if not entries:
         raise InvariantViolation("a proposal needs at least one entry")
-    if core.tracker.get(core.id) is None:
-        raise ProposalDropped("this leader was removed from the cluster; retry at the new leader")
     if core.lead_transferee is not None:
         raise LeaderTransferring(f"leadership is being transferred to node {core.lead_transferee}")
     first_index = core.raft_log.last_index() + 1

@@ -55,7 +55,7 @@ def handle_read_index_as_leader(core: RaftCore, message: Message) -> None:
     """Answer a read after a quorum has confirmed that this node is still the leader.
 
     A new leader does not know the commit index before it has committed an entry in its term. Reads
-    wait for that, up to `max_waiting_reads`. raft-rs drops them.
+    wait for that, up to `RaftConfig.max_inflight_msgs` of them. raft-rs drops them.
     """
     if core.commit_to_current_term():
         _answer_or_confirm(core, [message])

@@ -132,7 +132,6 @@ def maybe_commit(core: RaftCore) -> bool:
     if index <= log.committed or not log.maybe_commit(index, core.term):
         return False
     own = core.tracker.get(core.id)
-    # A leader that was removed has no progress, but still commits entries for the other nodes.
     if own is not None:
         own.update_committed(log.committed)
     release_pending_reads(core)

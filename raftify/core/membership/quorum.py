@@ -159,10 +159,6 @@ class JointConfig:
     def is_joint(self) -> bool:
         return bool(self.outgoing.voters)
 
-    def is_singleton(self) -> bool:
-        """Return True if there is only one voter and the configuration is not joint."""
-        return not self.outgoing.voters and len(self.incoming.voters) == 1
-
     def ids(self) -> frozenset[int]:
         """Return the voters of both halves."""
         return self.incoming.voters | self.outgoing.voters

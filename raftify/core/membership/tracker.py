@@ -83,10 +83,6 @@ class ProgressTracker:
         """Return the progress of a node, or None if it is not a member."""
         return self.progress.get(node_id)
 
-    def is_singleton(self) -> bool:
-        """Return True if there is only one voter and the configuration is not joint."""
-        return self.conf.voters.is_singleton()
-
     def maximal_committed_index(self) -> tuple[int, bool]:
         """Return the highest index that a quorum has persisted, and whether groups were used.
 
@@ -116,7 +112,7 @@ class ProgressTracker:
         """Return True if `node_id` alone is a quorum, in both halves of a joint configuration.
 
         raft-rs uses `is_singleton` instead. That is False if the joint configuration has the same
-        single voter twice, and True for a leader that is not itself the only voter.
+        single voter twice.
         """
         return self.has_quorum((node_id,))
 

@@ -28,7 +28,6 @@ _CAN_BE_ZERO: Final = frozenset(
         "snapshot_keep_entries",
         "state_check_interval",
         "accept_state_difference_until",
-        "commit_broadcast_delay",
         "learner_max_lag",
         "max_connections",
         "compacted_log_size_threshold",
@@ -96,10 +95,6 @@ class Config:
         disk_stall_timeout: a disk hangs if a write takes longer than this. A leader with such a
             disk transfers its leadership also to a slow voter, and without a hold-down. Such a
             follower stops responding to heartbeats, and elections do not wait for it.
-        commit_broadcast_delay: time after the last commit until an idle leader broadcasts the
-            commit index. Under load the next append carries the index, which halves the number of
-            messages. 0 broadcasts every commit immediately, as raft-rs does. Reads by `read_index`
-            are not delayed.
         log_dir: log directory that `LmdbStorage.create` uses if it gets no path. Each node needs
             its own, because it contains the votes of the node.
         lmdb_map_size: maximum size of the LMDB file. The file is sparse: it occupies only the
@@ -150,10 +145,10 @@ class Config:
         max_pending_requests: maximum number of proposals, reads or peer messages that wait for
             processing. Further proposals and reads fail with Overloaded. Further messages of peers
             are delayed.
-        max_send_queue_bytes, max_send_queue_messages: maximum size and number of the messages that
-            wait to be sent to one peer. Further messages are dropped, and Raft sends them again
-            later. A single message can have this size, or `max_grpc_message_bytes` if that is
-            larger.
+        max_send_queue_bytes: maximum size of the messages that wait to be sent to one peer. At most
+            one message for each 16 KiB of it can wait. Further messages are dropped, and Raft sends
+            them again later. A single message can have this size, or `max_grpc_message_bytes` if
+            that is larger.
         max_grpc_message_bytes: maximum size of a gRPC message, in both directions. It must exceed
             `max_proposal_bytes` by 1 MiB, so that the leader can send each proposal, and should be
             the same on all nodes and clients. Larger messages between nodes are split. Every caller
@@ -195,7 +190,6 @@ class Config:
     request_timeout: float = 5.0
     shutdown_timeout: float = 10.0
     disk_stall_timeout: float = 5.0
-    commit_broadcast_delay: float = 0.01
 
     # -- log ---------------------------------------------------------------------------------------
 
@@ -228,7 +222,6 @@ class Config:
     max_proposal_bytes: int = 4 * MIB
     max_pending_requests: int = 65_536
     max_send_queue_bytes: int = 64 * MIB
-    max_send_queue_messages: int = 4_096
     max_grpc_message_bytes: int = 8 * MIB
     max_connections: int = 0
     max_client_calls: int = 1_000
@@ -265,7 +258,6 @@ class Config:
         path: str | Path | None = None,
         *,
         environment: Mapping[str, str] | None = None,
-        prefix: str = "RAFTIFY_",
     ) -> Self:
         """Read settings from a TOML file and from environment variables.
 
@@ -283,7 +275,7 @@ class Config:
             address = "10.0.0.1:7171"
             role = "voter"                  # optional: voter, learner or leader
 
-        The name of an environment variable is `prefix` and the setting in upper case. Two
+        The name of an environment variable is RAFTIFY_ and the setting in upper case. Two
         underscores separate a table from its setting:
 
             RAFTIFY_TICK_INTERVAL=0.2
@@ -300,7 +292,6 @@ class Config:
             path: the TOML file; None reads only the environment.
             environment: the variables, by default those of the process; `{}` reads only the file.
                 Variables take precedence over the file.
-            prefix: the prefix of the variables.
 
         Raises:
             ConfigError: the file cannot be read, or settings are invalid. The message names all of
@@ -308,7 +299,7 @@ class Config:
         """
         variables = os.environ if environment is None else environment
         table = {} if path is None else load.read_toml(path)
-        overrides = load.read_environment(variables, prefix)
+        overrides = load.read_environment(variables)
         source = overrides if any(map(overrides.get, _SECRET_KEYS)) else table
         secret, file = map(source.get, _SECRET_KEYS)
         table = load.deep_merge(table, overrides)

@@ -19,6 +19,7 @@ from typing import Any, Final, Union, get_args, get_origin, get_type_hints
 from raftify.errors import ConfigError
 from raftify.raft.peers import InitialRole, Peer, Peers
 
+_PREFIX: Final = "RAFTIFY_"
 #: Variables of `raftify-cli`. A node can have them in its environment.
 ADDRESS_VARIABLE: Final = "RAFTIFY_ADDRESS"
 PROFILE_VARIABLE: Final = "RAFTIFY_PROFILE"
@@ -67,23 +68,21 @@ def read_toml(path: str | Path) -> dict[str, Any]:
         raise ConfigError(f"{path!r} is not a valid path: {error}") from error
 
 
-def read_environment(environment: Mapping[str, str], prefix: str) -> dict[str, Any]:
-    """Return the variables that start with `prefix`, as nested tables of strings.
+def read_environment(environment: Mapping[str, str]) -> dict[str, Any]:
+    """Return the variables that start with RAFTIFY_, as nested tables of strings.
 
     Raises:
-        ConfigError: an argument is invalid, or a setting is both a value and a table.
+        ConfigError: `environment` is invalid, or a setting is both a value and a table.
     """
     if not isinstance(environment, Mapping) or not all(
         isinstance(text, str) for text in (*environment, *environment.values())
     ):
         # The value is not shown, because it can contain the secret.
         raise ConfigError("environment must be a mapping of strings, like os.environ")
-    if not isinstance(prefix, str):
-        raise ConfigError(f"prefix must be a string, not {prefix!r:.60}")
     result: dict[str, Any] = {}
     for variable in sorted(environment):
-        name = variable.removeprefix(prefix)
-        if not variable.startswith(prefix) or _KUBERNETES_SERVICE.fullmatch(name):
+        name = variable.removeprefix(_PREFIX)
+        if not variable.startswith(_PREFIX) or _KUBERNETES_SERVICE.fullmatch(name):
             continue
         if variable in _NO_SETTINGS:
             continue

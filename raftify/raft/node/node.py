@@ -173,12 +173,11 @@ class RaftNode(Generic[Machine_co]):
         return RawNode(self._raft_config(), log, random=self.random)
 
     def _raft_config(self) -> RaftConfig:
-        settings = self.config.raft_config
         return replace(
-            settings,
+            self.config.raft_config,
             id=self.state.node_id or _ANY_ID,
             applied=self.storage.latest_snapshot().metadata.index,
-            skip_bcast_commit=settings.skip_bcast_commit or self.config.commit_broadcast_delay > 0,
+            skip_bcast_commit=True,  # see `CommitBroadcaster`
         )
 
     def _create_loop_parts(self, log: WriteBehindLog) -> None:

@@ -134,10 +134,8 @@ def draw_node_config(random: Random, run_config: RunConfig) -> Config:
         max_inflight_msgs=pick([1, 2, 8, 256]),
         max_uncommitted_size=max(max_size_per_msg, pick([1000, 64 * MIB])),
         max_committed_size_per_ready=pick([0, 500, MIB]),
-        skip_bcast_commit=random.random() < 0.3,
         batch_append=random.random() < 0.3,
         priority=pick([0, 0, 0, 1, 5]),
-        max_waiting_reads=pick([1, 4096]),
     )
     return Config(
         raft_config=raft,
@@ -155,11 +153,9 @@ def draw_node_config(random: Random, run_config: RunConfig) -> Config:
         snapshot_chunk_bytes=pick([64, MIB]),
         disk_stall_timeout=pick([0.5, 5.0]),
         snapshot_timeout=pick([5.0, 60.0]),
-        commit_broadcast_delay=pick([0.0, 0.01, 0.1]),
         max_proposal_bytes=pick([run_config.max_proposal_bytes, 4 * MIB]),
         max_pending_requests=pick([8, 65_536]),
-        max_send_queue_messages=pick([4, 4096]),
-        max_send_queue_bytes=pick([2 * MIB, 64 * MIB]),
+        max_send_queue_bytes=pick([MIB // 16, 64 * MIB]),  # 4 or 4,096 messages
         archive_compacted_logs=run_config.archive_logs,
         compacted_log_size_threshold=0,
     )

@@ -189,28 +189,18 @@ class VoteRequiresUpToDateLog(Invariant):
 
 
 class LeaderIsVoter(Invariant):
-    """Only a voter can be leader, and a removed leader steps down (Raft thesis 4.2.2).
-
-    With `step_down_on_removal=False`, a leader remains leader after its removal, as in raft-rs. A
-    node without a vote can still not become leader.
-    """
+    """Only a voter can be leader, and a removed leader steps down (Raft thesis 4.2.2)."""
 
     cites = "Raft thesis 4.2.2"
     only_on_state_change = True
 
-    def __init__(self) -> None:
-        self._leader_of: dict[int, int] = {}
-
     def on_step(self, node: NodeView) -> None:
         core = node.raft
-        if core is None:
-            return
-        was_leader = self._leader_of.get(node.id) == core.term
-        is_leader = core.role is Role.LEADER
-        self._leader_of[node.id] = core.term if is_leader else 0
-        if not is_leader or node.id in core.tracker.conf.voters:
-            return
-        if not was_leader or core.step_down_on_removal:
+        if (
+            core is not None
+            and core.role is Role.LEADER
+            and node.id not in core.tracker.conf.voters
+        ):
             self.fail(
                 f"node {node.id} is leader of term {core.term}, but not a voter of "
                 f"{describe_configuration(core.tracker.conf)}"

@@ -127,7 +127,7 @@ def test_a_single_voter_answers_after_its_first_entry_is_persisted() -> None:
 
 
 def test_the_number_of_waiting_reads_is_limited() -> None:
-    raw = new_raw_node(initial_storage(VOTERS), max_waiting_reads=2)
+    raw = new_raw_node(initial_storage(VOTERS), max_inflight_msgs=2)
     make_leader(raw)
     for context in (b"1", b"2", b"3"):
         raw.read_index(context)

@@ -72,19 +72,16 @@ def test_ids_has_the_voters_of_both_halves() -> None:
 
 
 @pytest.mark.parametrize(
-    ("config", "is_joint", "is_singleton"),
+    ("config", "is_joint"),
     [
-        (joint(set(), set()), False, False),
-        (joint({1}, set()), False, True),
-        (joint({1, 2}, set()), False, False),
-        (joint({1}, {1}), True, False),
+        (joint(set(), set()), False),
+        (joint({1}, set()), False),
+        (joint({1, 2}, set()), False),
+        (joint({1}, {1}), True),
     ],
 )
-def test_is_joint_and_is_singleton(
-    config: JointConfig, *, is_joint: bool, is_singleton: bool
-) -> None:
+def test_is_joint(config: JointConfig, *, is_joint: bool) -> None:
     assert config.is_joint is is_joint
-    assert config.is_singleton() is is_singleton
 
 
 def test_describe_shows_the_voters_of_both_halves() -> None:

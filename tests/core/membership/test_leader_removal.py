@@ -2,15 +2,11 @@
 
 from __future__ import annotations
 
-import pytest
-
 from raftify.core.types import (
     ConfState,
-    Entry,
     MessageType,
     Role,
 )
-from raftify.errors import ProposalDropped
 from tests.core.changes import (
     ADD,
     LEARNER,
@@ -55,23 +51,6 @@ def test_a_demoted_leader_steps_down() -> None:
     network.elect(2)
     network.propose(2, b"x")
     assert network[1].applied == [b"x"]
-
-
-def test_without_step_down_on_removal_the_node_remains_leader() -> None:
-    network = Network.of(VOTERS, step_down_on_removal=False)
-    network.elect(1)
-    network[1].raw.propose_conf_change(b"", conf_change(REMOVE, 1))
-    network.settle()
-    assert network.leaders() == [1]
-    with pytest.raises(ProposalDropped, match="removed from the cluster"):
-        network[1].raw.propose(b"", b"x")
-    network.tick(1)
-    # Late responses commit entries for the other nodes, although the leader has no own progress.
-    core = network.raft(1)
-    core.append_entry([Entry()])
-    network.settle()
-    network.tick(1)
-    assert core.raft_log.committed == core.raft_log.last_index()
 
 
 def test_a_removed_node_votes_for_a_node_that_does_not_know_the_removal() -> None:

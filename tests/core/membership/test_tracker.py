@@ -47,7 +47,6 @@ def test_a_new_tracker_is_empty() -> None:
     assert tracked.conf == Configuration()
     assert tracked.progress == {}
     assert tracked.get(1) is None
-    assert not tracked.is_singleton()
 
 
 def test_apply_conf_adds_and_removes_progress() -> None:
@@ -101,11 +100,12 @@ def test_a_commit_needs_a_majority_of_the_voters() -> None:
         (tracker({1}), True),
         (tracker({1}, learners=frozenset({2})), True),
         (tracker({1, 2}), False),
-        (tracker({1}, frozenset({1})), False),
+        (tracker({1}, frozenset({1})), True),
+        (tracker({2}, learners=frozenset({1})), False),
     ],
 )
-def test_is_singleton(tracked: ProgressTracker, *, expected: bool) -> None:
-    assert tracked.is_singleton() is expected
+def test_is_sole_voter(tracked: ProgressTracker, *, expected: bool) -> None:
+    assert tracked.is_sole_voter(1) is expected
 
 
 def test_only_votes_of_voters_are_counted() -> None:

@@ -168,7 +168,7 @@ FUNCTIONS: Final[Table] = {
     "ArchiveReader": {"directory": "directory"},
     "Address.parse": {"text": "address"},
     "Peers": {"peers": "peers"},
-    "Config.load": {"path": "file", "environment": "environment", "prefix": "prefix"},
+    "Config.load": {"path": "file", "environment": "environment"},
     "LmdbStorage.create": {"log_dir": "directory", "config": "config", "logger": "logger"},
     "LogReader.open": {"path": "directory"},
     "RocksDbStorage.create": {"log_dir": "directory", "config": "config", "logger": "logger"},

@@ -176,7 +176,6 @@ KINDS: Final[Mapping[str, Kind]] = {
         None, (7, b"logs", ["logs"], Anything()),
         malicious=("/dev/null", "a\x00b", "/proc/nothing/here"),
     ),
-    "prefix": Kind("NONE_", (None, 7, b"x")),
     "file": Kind(None, (7, b"x", []), empty=("",), malicious=("/nowhere.toml", "/dev", "a\x00b")),
     "environment": Kind({}, (7, "A=1", [1], {"RAFTIFY_TICK_INTERVAL": 7}, {7: "x"})),
 }  # fmt: skip

@@ -105,9 +105,9 @@ def test_environment_takes_precedence_over_the_file(tmp_path: Path) -> None:
     assert Config.load(environment={"RAFTIFY_INITIAL_PEERS": ""}) == Config()
 
 
-def test_prefix_and_default_environment(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setenv("ORDERS_CLUSTER_ID", "mine")
-    assert Config.load(prefix="ORDERS_").cluster_id == "mine"
+def test_the_default_environment_is_that_of_the_process(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("RAFTIFY_CLUSTER_ID", "mine")
+    assert Config.load().cluster_id == "mine"
     assert Config.load(environment={}).cluster_id == "default"
 
 

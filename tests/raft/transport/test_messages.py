@@ -119,7 +119,7 @@ async def test_a_peer_that_does_not_respond_is_reported(
 async def test_a_full_send_queue_drops_messages_and_reports_it(
     machines: Machines,
 ) -> None:
-    config = Config(max_send_queue_messages=10)
+    config = Config(max_send_queue_bytes=10 * (16 << 10))  # ten messages
     one, two = await machines.start(1, config=config), await machines.start(2)
     two.node.may_receive.clear()
     one.knows(two)

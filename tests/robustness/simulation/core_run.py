@@ -84,12 +84,12 @@ class CoreNode:
         config = draw_node_config(self._random, self._run.config).raft_config
         config = replace(
             config,
+            skip_bcast_commit=self._random.random() < 0.3,  # a node always turns it on
             # A node rejects these two options.
             max_apply_unpersisted_log_limit=self._random.choice([0, 0, 0, 100]),
             disable_proposal_forwarding=self._random.random() < 0.2,
             id=self.id if self.applied else 99,
             applied=self.applied,
-            step_down_on_removal=self._random.random() < 0.9,
         )
         self.raw = RawNode(config, self.stored, random=self._random)
         if not self.applied:
@@ -475,9 +475,7 @@ class CoreRun:
         cores = [self.nodes[i].raft for i in members]
         leaders = [node for node in self.nodes.values() if node.raft.role is Role.LEADER]
         for leader in leaders:
-            if leader.id not in leader.raft.tracker.conf.voters:
-                leader.call(leader.raw.step_down)  # see `RaftConfig.step_down_on_removal`
-            elif leader.raft.tracker.conf.is_joint:
+            if leader.raft.tracker.conf.is_joint:
                 leader.call(partial(leader.raw.propose_conf_change, b"", ConfChangeV2()))
                 return False
         ends = {(core.raft_log.last_index(), core.raft_log.last_term()) for core in cores}

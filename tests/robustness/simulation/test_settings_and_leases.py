@@ -48,7 +48,6 @@ def test_random_settings_are_valid_and_cover_all_options() -> None:
     assert {bool(raft.min_election_tick) for raft in rafts} == {True, False}
     assert {bool(raft.max_election_tick) for raft in rafts} == {True, False}
     assert 2500 in {config.max_proposal_bytes for config in configs}
-    assert all(raft.step_down_on_removal for raft in rafts)
     for config in configs:
         Config.validate(config)
 

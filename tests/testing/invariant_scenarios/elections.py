@@ -148,14 +148,6 @@ def voter_is_leader(invariant: Invariant) -> None:
     invariant.on_step(node)
 
 
-@valid(LeaderIsVoter)
-def removed_leader_may_stay_if_configured(invariant: Invariant) -> None:
-    node = FakeNode(1, step_down_on_removal=False).lead(2)
-    invariant.on_step(node)
-    node.raft.restore_conf_state(ConfState((2, 3)), 1)
-    invariant.on_step(node)
-
-
 @violates(LeaderIsVoter, "not a voter")
 def non_voter_becomes_leader(invariant: Invariant) -> None:
     invariant.on_step(FakeNode(4).lead(2))

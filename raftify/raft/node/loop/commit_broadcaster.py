@@ -9,21 +9,22 @@ from typing import Final
 from raftify.errors import NodeStopped
 from raftify.raft.node.shared.context import NodeContext
 
+#: Seconds after the last commit until an idle leader sends the commit index.
+_DELAY: Final = 0.01
 #: See `CommitBroadcaster.broadcast_commits`.
 _BROADCAST_SECONDS: Final = 1.0
 
 
 class CommitBroadcaster:
-    """Sends heartbeats if followers lack a commit index after `Config.commit_broadcast_delay`.
+    """Sends heartbeats if followers lack a commit index shortly after the last commit.
 
-    Every append contains the commit index, so under load no separate message is needed.
+    Every append contains the commit index, so under load no separate message is needed. This
+    halves the number of messages. Reads by `read_index` are not delayed.
     """
 
     def __init__(self, context: NodeContext) -> None:
         self._raw = context.raw
         self._queue = context.queue
-        self._delay = context.config.commit_broadcast_delay
-        self._skips_broadcast = context.raw.skips_bcast_commit
         self._broadcast_until = 0.0
         self._committed = 0
         self._sent = 0
@@ -32,13 +33,11 @@ class CommitBroadcaster:
 
     def on_commit(self, index: int) -> None:
         """Record that the entries up to `index` are committed."""
-        if self._delay <= 0:
-            return  # the core sends each new commit index immediately
         loop = asyncio.get_running_loop()
         self._committed = index
         self._last_commit_time = loop.time()
         if self._timer is None:
-            self._timer = loop.call_later(self._delay, self._on_timer)
+            self._timer = loop.call_later(_DELAY, self._on_timer)
 
     def on_sent(self) -> None:
         """Record that appends with the current commit index were sent to all followers."""
@@ -47,7 +46,7 @@ class CommitBroadcaster:
     def on_tick(self, now: float) -> None:
         """End the effect of `broadcast_commits` when its time has passed."""
         if now >= self._broadcast_until:
-            self._raw.skip_bcast_commit(skip=self._skips_broadcast)
+            self._raw.skip_bcast_commit(skip=True)
 
     def broadcast_commits(self) -> None:
         """Send the commit index to the followers without delay, also after the next commits.
@@ -77,10 +76,10 @@ class CommitBroadcaster:
         if self._committed <= self._sent:
             return
         loop = asyncio.get_running_loop()
-        remaining = self._last_commit_time + self._delay - loop.time()
+        remaining = self._last_commit_time + _DELAY - loop.time()
         # Timers may fire slightly early. A very short timer might not advance the clock at all, and
         # would be started again and again.
-        if remaining > self._delay / 100:
+        if remaining > _DELAY / 100:
             self._timer = loop.call_later(remaining, self._on_timer)
             return
         self._sent = self._committed

@@ -45,19 +45,23 @@ from raftify.raft.transport.protocol.handshake import (
 from raftify.raft.wire import raft_service_pb2 as pb
 from raftify.raft.wire.framing import message_size, pack_batch, split
 
+#: The default of `Config.max_send_queue_bytes` allows 4,096 messages.
+_BYTES_PER_MESSAGE: Final = 16 << 10
+
 
 class SendQueue:
     """Messages that wait for one peer. `put` never waits. The sender waits for the event `filled`.
 
     Args:
         max_bytes: limit for the total size. A single message is accepted regardless of its size.
-        max_messages: limit for the number of messages.
+            The number of messages is limited in proportion, because small ones need more memory
+            than their size, and old heartbeats only delay the new ones.
     """
 
-    def __init__(self, *, max_bytes: int, max_messages: int) -> None:
+    def __init__(self, max_bytes: int) -> None:
         self.filled = asyncio.Event()
         self._max_bytes = max_bytes
-        self._max_messages = max_messages
+        self._max_messages = max_bytes // _BYTES_PER_MESSAGE
         self._waiting: deque[tuple[Message, int]] = deque()
         self._bytes = 0
 
@@ -157,9 +161,7 @@ class PeerStream:
         self._source = source
         self._logger = logger
         self._loop = asyncio.get_running_loop()
-        self._queue = SendQueue(
-            max_bytes=config.max_send_queue_bytes, max_messages=config.max_send_queue_messages
-        )
+        self._queue = SendQueue(config.max_send_queue_bytes)
         self._max_bytes = config.max_grpc_message_bytes
         self._closing = False
         self._was_connected = False

@@ -184,10 +184,7 @@ class _PeerStream:
         self.network = transport.network
         self.host = transport.host
         self._loop = asyncio.get_running_loop()
-        config = transport.config
-        self._queue = SendQueue(
-            max_bytes=config.max_send_queue_bytes, max_messages=config.max_send_queue_messages
-        )
+        self._queue = SendQueue(transport.config.max_send_queue_bytes)
         self._connection: _Connection | None = None
         self._connecting = False
         self._retry_scheduled = False
