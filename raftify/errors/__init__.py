@@ -12,7 +12,6 @@
     |   |   +-- QuotaExceeded           the leader or a majority has too little storage space
     |   +-- ConfChangeRejected          the membership change is impossible or unsafe
     |   |   +-- PendingConfChange       another membership change is in progress
-    |   |   +-- UnsupportedFeatureLevel  a member has an older release, or is not connected
     |   +-- TransferRejected            the selected node cannot become leader
     |   +-- JoinRejected                the cluster does not accept this node
     |   +-- RejectEntry                 the state machine's `apply` rejected the entry
@@ -26,7 +25,6 @@
     |   +-- StepLocalMessage            RawNode.step received a message type of this node only
     |   +-- StepPeerNotFound            RawNode.step received a response from a non-member
     +-- OutcomeUnknown                  the entry may or may not be applied, now or later
-    |   +-- LeadershipLost              the leader lost leadership before it applied the entry
     |   +-- DeadlineExceeded            the deadline passed before the request was complete
     |   +-- SessionExpired              the session expired before the request was repeated
     +-- CommandFailed                   a command raised or exceeded a limit; it had no effect
@@ -42,8 +40,6 @@
     |   +-- StorageFull                 the disk or the LMDB map is full
     |   +-- StorageCorrupted            stored data is damaged or inconsistent
     |   +-- StorageIdentityMismatch     the store belongs to another node or cluster
-    |   +-- StorageCopied               the store was copied or restored from a backup
-    |   +-- UnsupportedStorageVersion   a newer version of raftify wrote the store
     |   +-- StorageLocked               the store is already open
     |   +-- NotALogDirectory            the path contains no log
     +-- TransportError                  the communication with another node failed
@@ -53,7 +49,6 @@
     |   |   +-- NodeRemoved             this node was removed from the cluster
     |   |   +-- StoreIdMismatch         the node id is known with another store
     |   |   +-- CertificateRejected     a secret or certificate is missing or wrong
-    |   |   +-- CallNotImplemented      the release of the node does not have this call
     |   +-- MalformedMessage            received bytes cannot be decoded
     +-- NodeStopped                     the node is not running
     +-- StateMachineError               the user's state machine raised an exception
@@ -155,13 +150,6 @@ class PendingConfChange(ConfChangeRejected):
     """Another membership change is in progress. Retry after it has been applied."""
 
 
-class UnsupportedFeatureLevel(ConfChangeRejected):
-    """The feature level cannot be raised: a member has an older release, or is not connected.
-
-    The message names these members. Install the newest release on all of them, and try again.
-    """
-
-
 class TransferRejected(Rejected):
     """The selected node cannot become leader: it is no voter, is not running or lags behind."""
 
@@ -221,12 +209,9 @@ class StepPeerNotFound(Rejected):
 class OutcomeUnknown(RaftifyError):
     """The entry may be applied, now or later, or never.
 
+    The leader lost leadership or stopped, or the connection broke, before the response arrived.
     Retry only if the command is idempotent. Otherwise read the state first.
     """
-
-
-class LeadershipLost(OutcomeUnknown):
-    """The leader that appended the entry lost leadership before it applied the entry."""
 
 
 class DeadlineExceeded(OutcomeUnknown):
@@ -269,7 +254,11 @@ class LocalApplyPending(RaftifyError):
 
 
 class StorageError(RaftifyError):
-    """The log, a snapshot or their directory cannot be read or written."""
+    """The log, a snapshot or their directory cannot be read, written or used.
+
+    The message gives the reason and the solution, for example for a store that was copied from a
+    backup, or that a newer version of raftify wrote.
+    """
 
 
 class Compacted(StorageError):
@@ -313,18 +302,6 @@ class StorageIdentityMismatch(StorageError):
     """The store belongs to another node or cluster. Check the directory, node id and cluster id."""
 
 
-class StorageCopied(StorageError):
-    """The store was copied or restored from a backup, so votes and entries may be missing.
-
-    Start the node with an empty directory. If a majority of the voters is lost, `raftify-cli
-    recover` creates a new cluster from the store.
-    """
-
-
-class UnsupportedStorageVersion(StorageError):
-    """A newer version of raftify wrote this store or this log entry. Install that version."""
-
-
 class StorageLocked(StorageError):
     """The store is already open, in this process or in another one."""
 
@@ -348,7 +325,8 @@ class PeerUnreachable(TransportError):
 class PeerRejected(TransportError):
     """The handshake between two nodes, or with a client, failed.
 
-    The cluster, the node id or the store id does not match. The message names the difference.
+    The cluster, the node id or the store id does not match, or the release of the node does not
+    have the call. The message names the difference.
     """
 
     #: For NodeRemoved and StoreIdMismatch, which stop a node: shows that a member sent the error.
@@ -379,10 +357,6 @@ class CertificateRejected(PeerRejected):
 
     #: True if the caller has found that the certificate of the node has expired.
     has_expired = False
-
-
-class CallNotImplemented(PeerRejected):
-    """The node does not have this call: it runs an older release, or another program listens."""
 
 
 class MalformedMessage(TransportError):
@@ -440,5 +414,5 @@ def is_retryable(error: BaseException) -> bool:
     that proposes too fast has to slow down.
     """
     return isinstance(error, NotLeader | NoLeader | LeaderTransferring | PeerUnreachable) or (
-        type(error) in (ProposalDropped, PeerRejected, CallNotImplemented)
+        type(error) in (ProposalDropped, PeerRejected)
     )

@@ -13,7 +13,6 @@ from typing import Final
 from raftify.coordination.etcd import etcd_pb2 as pb
 from raftify.coordination.store.operations import KeyEvent, RevisionCompacted, StoredKey
 from raftify.errors import (
-    CallNotImplemented,
     NodeStopped,
     NoLeader,
     Overloaded,
@@ -135,7 +134,7 @@ class RemoteEvents:
                 continue
             except Exception as error:  # noqa: BLE001 - passed to the watches
                 logging.getLogger("raftify").info("the watches lost their connection: %s", error)
-                is_final = isinstance(error, CallNotImplemented | PermissionDenied | PeerRejected)
+                is_final = isinstance(error, PermissionDenied | PeerRejected)
                 self._reset(error if is_final or not isinstance(error, RaftifyError) else None)
             await asyncio.sleep(_RETRY_INTERVAL)
 

@@ -22,7 +22,7 @@ from raftify.errors import (
     ConfigError,
     MalformedMessage,
     StorageCorrupted,
-    UnsupportedStorageVersion,
+    StorageError,
 )
 from raftify.raft.state_machine import BinaryWriter
 
@@ -112,7 +112,7 @@ def read_snapshot(file: BinaryIO) -> Coordination:
 
     Raises:
         ConfigError: another state machine wrote it.
-        UnsupportedStorageVersion: it has another version.
+        StorageError: it has another version.
         StorageCorrupted: its content is invalid.
     """
     while file.read(_ARRAY_BYTES):  # the node verifies the checksum at the end of the file
@@ -123,7 +123,7 @@ def read_snapshot(file: BinaryIO) -> Coordination:
             "the snapshot is not that of the coordination service: check the data directory"
         )
     if (version := file.readline(20)) != b"%d\n" % VERSION:
-        raise UnsupportedStorageVersion(
+        raise StorageError(
             f"the snapshot has version {version.strip()!r} of the coordination service, and this "
             f"release of raftify has version {VERSION}: install the release that wrote it"
         )

@@ -13,7 +13,7 @@ from typing import Annotated, BinaryIO, Final
 
 from msgspec import DecodeError, Meta, msgpack
 
-from raftify.errors import ConfigError, StorageCorrupted, UnsupportedStorageVersion
+from raftify.errors import ConfigError, StorageCorrupted, StorageError
 from raftify.objects.store.records import END, MAX_KEY_BYTES, Reader
 
 _FORMAT_NAME: Final = b"raftify records "
@@ -54,14 +54,14 @@ def read_records(file: BinaryIO) -> Iterator[list[tuple[bytes, bytes]]]:
 
     Raises:
         ConfigError: another state machine has written the snapshot.
-        UnsupportedStorageVersion: a newer release has written it.
+        StorageError: a newer release has written it.
         StorageCorrupted: it is damaged.
     """
     if (start := file.read(len(MAGIC))) != MAGIC:
         while file.read(_READ_BYTES):  # the file verifies its checksum at its end
             pass
         if start.startswith(_FORMAT_NAME):
-            raise UnsupportedStorageVersion(
+            raise StorageError(
                 "the snapshot of the records has the format of a newer release of raftify: install "
                 "the release that wrote it"
             )

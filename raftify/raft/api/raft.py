@@ -153,7 +153,7 @@ class Raft(MembershipChanges, ServiceCalls, Generic[Machine_co]):
         Raises:
             ConfigError: an argument or a setting is invalid.
             StorageIdentityMismatch: the storage belongs to another node or cluster.
-            StorageCopied: the log directory was copied or restored from a backup.
+            StorageError: the log directory was copied or restored from a backup.
             StorageLocked: another node uses this storage object.
         """
         config = with_arguments(config, secret, insecure=insecure)
@@ -542,8 +542,7 @@ class Raft(MembershipChanges, ServiceCalls, Generic[Machine_co]):
             NoLeader: no leader accepted the entry within `timeout`. Nothing was appended.
             RejectEntry: `apply` rejected the entry.
             ProposalTooLarge, Overloaded, QuotaExceeded: nothing was appended.
-            OutcomeUnknown (also as LeadershipLost or DeadlineExceeded): the entry may or may not
-                take effect.
+            OutcomeUnknown (also as DeadlineExceeded): the entry may or may not take effect.
             LocalApplyPending: the entry took effect, but not yet on this node. It has the result.
             NodeStopped: this node stopped.
         """

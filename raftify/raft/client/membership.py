@@ -201,7 +201,7 @@ class MembershipChanges(ABC):
             remaining active voters could not form a quorum.
         JoinRejected: an id belonged to a removed node.
         NoLeader: no leader accepted the change within `timeout` seconds.
-        OutcomeUnknown (DeadlineExceeded, LeadershipLost): the change may or may not take effect.
+        OutcomeUnknown (also as DeadlineExceeded): the change may or may not take effect.
 
     A new voter needs several steps. If there is no leader between them, the completed steps stay,
     although the call raises NoLeader. Repeat the call.
@@ -522,7 +522,7 @@ class MembershipChanges(ABC):
         older releases are rejected, and their stores cannot be opened with them.
 
         Raises:
-            UnsupportedFeatureLevel: a member has an older release than another one, or is not
+            ConfChangeRejected: a member has an older release than another one, or is not
                 connected to the leader. The message names these members. Nothing was changed.
             ConfigError, NoLeader, OutcomeUnknown: see `MembershipChanges`.
         """

@@ -391,7 +391,7 @@ def test_an_invalid_snapshot_causes_a_typed_error_and_no_change() -> None:
     for invalid in [*lists, data[:-1], data[:-5], data + b"\0"]:
         with pytest.raises(errors.StorageCorrupted):
             machine.restore(invalid)
-    with pytest.raises(errors.UnsupportedStorageVersion, match="install the release"):
+    with pytest.raises(errors.StorageError, match="install the release"):
         machine.restore(data.replace(b"1\n", b"2\n", 1))
     with pytest.raises(errors.ConfigError, match="check the data directory"):
         machine.restore(b"cos\nabort\n(tR.")  # a pickle

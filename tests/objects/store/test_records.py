@@ -23,7 +23,6 @@ from raftify.errors import (
     RejectEntry,
     StorageCorrupted,
     StorageError,
-    UnsupportedStorageVersion,
 )
 from raftify.objects.store.lmdb_file import LmdbRecords
 from raftify.objects.store.records import (
@@ -160,7 +159,7 @@ def test_an_invalid_snapshot_changes_nothing(replica: Replica, tmp_path: Path, r
         replica.restore(MAGIC + rest)
     with pytest.raises(ConfigError, match="not that of a State class"):
         replica.restore(rest)
-    with pytest.raises(UnsupportedStorageVersion, match="newer release"):
+    with pytest.raises(StorageError, match="newer release"):
         replica.restore(b"raftify records 2\n" + rest)
     assert (contents(replica.reader()), {*tmp_path.rglob("*")}) == ({b"a": b"1"}, files)
 

@@ -12,7 +12,6 @@ from raftify.concurrency.tasks import settle
 from raftify.errors import (
     ConfigError,
     DeadlineExceeded,
-    LeadershipLost,
     LeaderTransferring,
     NodeStopped,
     NotLeader,
@@ -185,7 +184,7 @@ async def test_only_the_leader_of_the_term_appends(cluster: SimulatedCluster) ->
     leadership = leader.raft.leadership(term)
     assert list(await asyncio.gather(*map(leadership.append, (b"a", b"b")))) == [b"1", b"2"]
     cluster.network.isolate(leader.name)
-    with pytest.raises(LeadershipLost):
+    with pytest.raises(OutcomeUnknown, match="lost leadership"):
         await leadership.append(b"c")
 
 

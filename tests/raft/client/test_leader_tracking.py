@@ -11,7 +11,6 @@ from raftify.concurrency.backoff import MAX_DELAY
 from raftify.errors import (
     ConfChangeRejected,
     DeadlineExceeded,
-    LeadershipLost,
     LeaderTransferring,
     NodeStopped,
     NoLeader,
@@ -334,7 +333,6 @@ MUTATIONS: dict[str, Callable[[RaftServiceClient], object]] = {
     "error",
     [
         OutcomeUnknown("?"),
-        LeadershipLost("lost"),
         DeadlineExceeded("late"),
         NodeStopped("node 1 is stopping"),
     ],
@@ -397,7 +395,7 @@ async def test_a_restarted_leader_is_used_again() -> None:
 
 @pytest.mark.parametrize(
     "error",
-    [OutcomeUnknown("?"), LeadershipLost("lost"), DeadlineExceeded("late"), NodeStopped("bye")],
+    [OutcomeUnknown("?"), DeadlineExceeded("late"), NodeStopped("bye")],
     ids=lambda error: type(error).__name__,
 )
 @virtual_time

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from raftify.errors import UnsupportedStorageVersion
+from raftify.errors import StorageError
 from raftify.raft.peers import MAX_FEATURE_LEVEL
 from raftify.raft.storage import LmdbStorage, WriteBatch
 from raftify.raft.storage.records import format as schema
@@ -32,7 +32,7 @@ def test_the_format_version_follows_the_feature_level(tmp_path: Path) -> None:
     storage.write(WriteBatch(membership=NEWER))
     storage.close()
     assert version_of(tmp_path) == NEWER.feature_level
-    with pytest.raises(UnsupportedStorageVersion, match="Install the newer version again"):
+    with pytest.raises(StorageError, match="Install the newer version again"):
         LmdbStorage.create(tmp_path)
 
 

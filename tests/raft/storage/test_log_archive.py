@@ -12,9 +12,9 @@ from raftify.errors import (
     ConfigError,
     NotALogDirectory,
     StorageCorrupted,
+    StorageError,
     StorageFull,
     StorageIdentityMismatch,
-    UnsupportedStorageVersion,
 )
 from raftify.raft.storage import backend
 from raftify.raft.storage.backend import DiskFile, LocalDirectory
@@ -45,7 +45,7 @@ def test_a_newer_format_is_not_reported_as_damage(
     with monkeypatch.context() as patch:
         patch.setattr("raftify.raft.storage.history.log_archive._FORMAT", "raftify archive 2")
         open_archive(tmp_path).append(make_entries(2, 4))
-    with pytest.raises(UnsupportedStorageVersion, match="'raftify archive 2'"):
+    with pytest.raises(StorageError, match="'raftify archive 2'"):
         [*ArchiveReader(tmp_path).entries(2, 4)]
 
 

@@ -19,7 +19,7 @@ from raftify.errors import (
     ConfChangeRejected,
     MalformedMessage,
     RaftifyError,
-    UnsupportedStorageVersion,
+    StorageError,
 )
 from raftify.raft.node.apply.applier import EMPTY_PROPOSAL
 from raftify.raft.node.loop.proposals import EntryWaiters
@@ -120,7 +120,7 @@ class ConfChangeApplier:
                 self._logger.info("the feature level is %d since index %d", level, entry.index)
             case None:
                 # If this node ignored the entry, its state could differ from that of newer nodes.
-                raise UnsupportedStorageVersion(
+                raise StorageError(
                     f"entry {entry.index} was written by a newer release of raftify, because the "
                     "feature level of the cluster was raised: install that release on this node"
                 )

@@ -9,7 +9,7 @@ from typing import Final, NamedTuple
 
 from raftify.core.ready import Ready
 from raftify.core.types import Message, MessageType, Role, Snapshot
-from raftify.errors import LeadershipLost, MalformedMessage, RaftifyError, Rejected
+from raftify.errors import MalformedMessage, OutcomeUnknown, RaftifyError, Rejected
 from raftify.raft.node.apply.applier import Applier
 from raftify.raft.node.loop.catch_up import CatchUpPacer
 from raftify.raft.node.loop.commit_broadcaster import CommitBroadcaster
@@ -380,7 +380,7 @@ class RaftLoop:
 
     def _fail_requests_of_leader(self, term: int) -> None:
         def lost() -> RaftifyError:
-            return LeadershipLost(
+            return OutcomeUnknown(
                 f"{self._state.label} lost leadership (the term is now {term}) before the "
                 "entry was applied; it may still take effect"
             )

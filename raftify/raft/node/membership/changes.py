@@ -15,7 +15,6 @@ from raftify.errors import (
     DeadlineExceeded,
     JoinRejected,
     OutcomeUnknown,
-    UnsupportedFeatureLevel,
 )
 from raftify.errors.timeouts import timed_out
 from raftify.raft.node.loop.conf_applier import ConfChangeApplier
@@ -256,7 +255,7 @@ class MembershipService:
             if level <= membership.feature_level:
                 future.set_result(membership)
             elif missing:
-                raise UnsupportedFeatureLevel(
+                raise ConfChangeRejected(
                     f"the feature level cannot be raised to {level}: {', '.join(missing)}. Install "
                     "the newest release on all members and start them, or remove absent members"
                 )

@@ -7,7 +7,7 @@ from typing import Final
 
 from raftify.concurrency.tasks import Deadline
 from raftify.core.types import ConfChangeSingle, ConfChangeType, ConfChangeV2
-from raftify.errors import DeadlineExceeded, LeadershipLost, NodeRemoved, NodeStopped, RaftifyError
+from raftify.errors import DeadlineExceeded, NodeRemoved, NodeStopped, OutcomeUnknown, RaftifyError
 from raftify.raft.node.leader.leader_client import LeaderClient
 from raftify.raft.node.leader.leader_transfer import LeaderTransfer
 from raftify.raft.node.membership.checks import normalize_conf_change, voters_after
@@ -85,7 +85,7 @@ class VoterRemoval:
 
         Raises:
             DeadlineExceeded: not persisted within `timeout` seconds. The change is applied.
-            LeadershipLost: another node leads, and did not confirm it either.
+            OutcomeUnknown: another node leads, and did not confirm it either.
         """
         state = self._state
         deadline = Deadline(timeout)
@@ -142,7 +142,7 @@ class VoterRemoval:
             )
         except RaftifyError as error:
             # Even if this request was rejected, the original change is applied.
-            raise LeadershipLost(
+            raise OutcomeUnknown(
                 f"{self._state.label} lost leadership after the change was applied, but "
                 f"before a majority of the remaining voters confirmed it: {_ADVICE} ({error})"
             ) from error

@@ -13,7 +13,7 @@ from raftify.core.types import INVALID_ID, INVALID_INDEX, HardState
 from raftify.errors import (
     ConfigError,
     NodeRemoved,
-    StorageCopied,
+    StorageError,
     StorageIdentityMismatch,
     StorageLocked,
 )
@@ -74,10 +74,10 @@ def prepare_store(
 
     Raises:
         StorageIdentityMismatch: the storage belongs to another node or cluster.
-        StorageCopied: the storage was copied or restored from a backup.
         ConfigError: `initial_peers` does not contain this node at this address, or
             `bootstrap_from_snapshot` is set and the storage has a log, or a setting has no effect.
-        StorageError: the storage or the log archive cannot be opened.
+        StorageError: the storage or the log archive cannot be opened, or the storage was copied or
+            restored from a backup.
     """
     _check_settings_have_effect(storage, node_id, config)
     _check_not_copied(storage)
@@ -237,9 +237,9 @@ def was_member(storage: StableStorage) -> bool:
 
 
 def _check_not_copied(storage: StableStorage) -> None:
-    """Raise StorageCopied if votes and entries may be missing in the storage."""
+    """Raise StorageError if votes and entries may be missing in the storage."""
     if storage.was_copied():
-        raise StorageCopied(
+        raise StorageError(
             f"{storage.path} was copied or restored from a backup. Votes and entries that the node "
             "has acknowledged since may be missing, so it does not start. Start the machine with "
             "an empty directory instead, so that it joins the cluster with a new id. To move a "

@@ -25,7 +25,6 @@ from raftify.errors import (
     MalformedMessage,
     StorageCorrupted,
     StorageError,
-    UnsupportedStorageVersion,
 )
 from raftify.raft.peers import MAX_FEATURE_LEVEL
 from raftify.raft.storage.backend import from_os_error
@@ -134,8 +133,7 @@ def read_backup(
 
     Raises:
         StorageCorrupted: the file is damaged, or is not a backup.
-        UnsupportedStorageVersion: the backup needs a newer release.
-        StorageError: the file cannot be read.
+        StorageError: the file cannot be read, or needs a newer release.
     """
     try:
         if path.exists() and not path.is_file():
@@ -151,7 +149,7 @@ def read_backup(
     except MalformedMessage as error:
         raise StorageCorrupted(f"{path} is not a valid backup: {error}. Use another one") from error
     if header.snapshot.membership.feature_level > MAX_FEATURE_LEVEL:
-        raise UnsupportedStorageVersion(f"the backup {path} needs a newer release of raftify")
+        raise StorageError(f"the backup {path} needs a newer release of raftify")
     return VerifiedBackup(header, reader.size, checksum)
 
 

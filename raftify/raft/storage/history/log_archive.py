@@ -29,8 +29,8 @@ from raftify.errors import (
     MalformedMessage,
     NotALogDirectory,
     StorageCorrupted,
+    StorageError,
     StorageIdentityMismatch,
-    UnsupportedStorageVersion,
 )
 from raftify.errors.arguments import check_int
 from raftify.raft.config.load import absolute_path
@@ -251,7 +251,7 @@ def _read_header(file: BinaryIO, segment: Segment) -> StoreIdentity:
         raise _corrupted(segment, "the checksum of its first line is wrong")
     format_name, *owner = json.loads(text)
     if format_name != _FORMAT:
-        raise UnsupportedStorageVersion(
+        raise StorageError(
             f"{segment.path} has the format {format_name!r} instead of {_FORMAT!r}: install the "
             "release of raftify that wrote it"
         )

@@ -64,10 +64,10 @@ class LogReader:
             ConfigError: `path` is not a path.
             NotALogDirectory: the directory has no log.
             StorageCorrupted: the log is corrupted.
-            UnsupportedStorageVersion: a newer version of raftify wrote the log.
             StorageLocked: this process already has the log open. LMDB does not support to open it
                 twice.
-            StorageError: a node is running and this process may not write LMDB's reader table, or
+            StorageError: a newer version of raftify wrote the log; or a node is running and this
+                process may not write LMDB's reader table, or
                 the log is in RocksDB and `raftify-py[rocksdb]` is not installed.
         """
         if not isinstance(path, str | os.PathLike) or "\x00" in str(path):

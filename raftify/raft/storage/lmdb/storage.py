@@ -52,7 +52,7 @@ class LmdbStorage(RecordStorage):
 
         Raises:
             StorageLocked: this process or another one has the directory open.
-            UnsupportedStorageVersion: a newer version of raftify wrote the log.
+            StorageError: a newer version of raftify wrote the log.
             StorageCorrupted: the log is corrupted. Nothing was changed.
             NotALogDirectory: `log.mdb` is not a log, or there is a log of another backend.
             StorageFull: the disk is full.

@@ -15,7 +15,6 @@ from raftify.errors import (
     NotALogDirectory,
     StorageCorrupted,
     StorageError,
-    UnsupportedStorageVersion,
 )
 from raftify.raft.peers import MAX_FEATURE_LEVEL, MIN_FEATURE_LEVEL
 from raftify.raft.storage.backend import RECOVERY_HINT, Environment, TailFile, Transaction
@@ -139,7 +138,7 @@ def read_contents(env: Environment, txn: Transaction) -> Contents:
     The other entries are checked when they are read.
 
     Raises:
-        UnsupportedStorageVersion: a newer version of raftify wrote the store.
+        StorageError: a newer version of raftify wrote the store.
         NotALogDirectory: the file was not written by raftify.
         StorageCorrupted: a record is missing, stale, or has a wrong checksum.
     """
@@ -186,7 +185,7 @@ def _check_format(env: Environment, txn: Transaction) -> None:
         raise NotALogDirectory(f"{env.path} is an LMDB file, but was not written by raftify")
     version, highest = schema.decode_version(data), MAX_FEATURE_LEVEL
     if version > highest:
-        raise UnsupportedStorageVersion(
+        raise StorageError(
             f"{env.path} has storage format {version}, but this version of raftify supports only "
             f"formats up to {highest}. Install the newer version again"
         )

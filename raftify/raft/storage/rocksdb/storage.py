@@ -49,7 +49,7 @@ class RocksDbStorage(RecordStorage):
 
         Raises:
             StorageLocked: this process or another one has the directory open.
-            UnsupportedStorageVersion: a newer version of raftify wrote the log.
+            StorageError: a newer version of raftify wrote the log.
             StorageCorrupted: the log is corrupted.
             NotALogDirectory: the directory has a log of another backend.
             StorageFull: the disk is full.

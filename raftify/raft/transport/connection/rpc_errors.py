@@ -13,11 +13,11 @@ import grpc
 
 from raftify import errors
 from raftify.errors import (
-    CallNotImplemented,
     CertificateRejected,
     DeadlineExceeded,
     MalformedMessage,
     OutcomeUnknown,
+    PeerRejected,
     PeerUnreachable,
     ProposalTooLarge,
     RaftifyError,
@@ -194,9 +194,7 @@ def error_of_call(error: grpc.aio.AioRpcError, address: str, *, is_mutation: boo
         case _Code.UNAVAILABLE | _Code.CANCELLED:
             return PeerUnreachable(f"the connection to the {where} failed ({describe(error)})")
         case _Code.UNIMPLEMENTED:
-            return CallNotImplemented(
-                f"the {where} does not implement this call ({describe(error)})"
-            )
+            return PeerRejected(f"the {where} does not implement this call ({describe(error)})")
         case _Code.RESOURCE_EXHAUSTED if _TOO_LARGE in (error.details() or ""):
             return _too_large(error, where, is_mutation=is_mutation)
         case _Code.INVALID_ARGUMENT:

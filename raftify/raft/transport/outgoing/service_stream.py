@@ -10,7 +10,7 @@ from typing import NoReturn
 import grpc
 
 from raftify.concurrency.tasks import settle
-from raftify.errors import CallNotImplemented, PeerUnreachable, PermissionDenied
+from raftify.errors import PeerRejected, PeerUnreachable, PermissionDenied
 from raftify.raft.config import Config
 from raftify.raft.peers import ClusterView
 from raftify.raft.transport.connection.channel import Dialer
@@ -18,7 +18,7 @@ from raftify.raft.transport.connection.rpc_errors import StreamEnded, describe, 
 from raftify.raft.transport.protocol.handshake import caller_metadata
 
 _ERRORS = {
-    grpc.StatusCode.UNIMPLEMENTED: CallNotImplemented,
+    grpc.StatusCode.UNIMPLEMENTED: PeerRejected,
     grpc.StatusCode.PERMISSION_DENIED: PermissionDenied,
 }
 
@@ -44,7 +44,7 @@ async def run_stream(
         metadata: further gRPC metadata of the call.
 
     Raises:
-        CallNotImplemented, PermissionDenied: the node does not serve `method` to this caller.
+        PeerRejected, PermissionDenied: the node does not serve `method` to this caller.
         TransportError: the connection or the stream has ended.
     """
 

@@ -19,7 +19,7 @@ from raftify.core.raw_node import RawNode
 from raftify.errors import (
     ConfigError,
     DeadlineExceeded,
-    LeadershipLost,
+    OutcomeUnknown,
     RaftifyError,
     TransferRejected,
 )
@@ -227,7 +227,7 @@ async def test_a_leader_transfers_during_a_membership_change_that_it_cannot_pers
         old.stall()
         change = asyncio.create_task(old.raft.change_config(add_learners=[2], timeout=20))
         await cluster.until(lambda: leader_id(cluster) > 2, 6)
-        with pytest.raises(LeadershipLost):
+        with pytest.raises(OutcomeUnknown, match="lost leadership"):
             await change
 
 
@@ -345,7 +345,8 @@ async def test_calls_do_not_wait_for_the_stuck_apply_of_a_former_leader(
         calls = old.raft.propose(b"b"), other.raft.propose(b"c"), client.query(b"")
         local, forwarded, read = await asyncio.gather(*calls, return_exceptions=True)
         assert await repeated == b"a:1"
-    assert (type(local), type(forwarded)) == (LeadershipLost, LeadershipLost)
+    assert (type(local), type(forwarded)) == (OutcomeUnknown, OutcomeUnknown)
+    assert all("lost leadership" in str(error) for error in (local, forwarded))
     assert read == b"first a b c"
     old.unstall()
 

@@ -6,10 +6,10 @@ import pytest
 
 from raftify.errors import (
     ConfChangeRejected,
-    LeadershipLost,
     LeaderTransferring,
     NoLeader,
     NotLeader,
+    OutcomeUnknown,
     Overloaded,
     PeerUnreachable,
     ProposalDropped,
@@ -23,7 +23,7 @@ from tests.support.simulation import simulated
 
 REPEATED = [NotLeader, NoLeader, LeaderTransferring, ProposalDropped, PeerUnreachable]
 #: The last one may have taken effect. The others would fail again.
-RAISED = [Overloaded, ProposalTooLarge, ConfChangeRejected, LeadershipLost]
+RAISED = [Overloaded, ProposalTooLarge, ConfChangeRejected, OutcomeUnknown]
 
 
 async def count_calls(cluster: SimulatedCluster[Tally], error: RaftifyError) -> int:

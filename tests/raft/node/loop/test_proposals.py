@@ -6,7 +6,7 @@ import asyncio
 
 import pytest
 
-from raftify.errors import DeadlineExceeded, LeadershipLost, NotLeader, ProposalDropped
+from raftify.errors import DeadlineExceeded, NotLeader, OutcomeUnknown, ProposalDropped
 from raftify.raft.node.loop.proposals import EntryWaiters, ReadWaiters
 
 
@@ -62,9 +62,9 @@ async def test_fail_all_raises_a_separate_exception_for_each_waiter() -> None:
     futures = [make_future() for _ in range(3)]
     for i, future in enumerate(futures):
         waiters.add(term=1, index=i, future=future, deadline=9.0)
-    waiters.fail_all(lambda: LeadershipLost("lost"))
+    waiters.fail_all(lambda: OutcomeUnknown("lost"))
     for future in futures:
-        with pytest.raises(LeadershipLost):
+        with pytest.raises(OutcomeUnknown, match=r"^lost$"):
             await future
     assert len({id(future.exception()) for future in futures}) == 3
 

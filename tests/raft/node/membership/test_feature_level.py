@@ -8,18 +8,19 @@ from __future__ import annotations
 import sys
 from dataclasses import replace
 
+import grpc
 import pytest
 
 from raftify.core.types import Entry
 from raftify.errors import (
-    CallNotImplemented,
+    ConfChangeRejected,
     JoinRejected,
     PeerRejected,
-    UnsupportedFeatureLevel,
-    UnsupportedStorageVersion,
+    StorageError,
     is_retryable,
 )
 from raftify.raft.peers import FEATURE_LEVEL_RELEASES, MAX_FEATURE_LEVEL
+from raftify.raft.transport.connection.rpc_errors import error_of_call
 from raftify.raft.transport.interface import Handshake
 from raftify.raft.transport.protocol.handshake import (
     caller_metadata,
@@ -60,7 +61,7 @@ async def test_the_level_is_raised_when_all_members_are_connected(
     absent = await follower(cluster)
     absent.crash()
     leader = await cluster.leader()
-    with pytest.raises(UnsupportedFeatureLevel, match=rf"node {absent.id}\) is not connected"):
+    with pytest.raises(ConfChangeRejected, match=rf"node {absent.id}\) is not connected"):
         await leader.raft.raise_feature_level()
     assert membership(leader).feature_level == MAX_FEATURE_LEVEL
     absent.start()
@@ -103,7 +104,7 @@ async def test_nodes_of_an_older_release_are_rejected_after_the_step(
     check(old)
     with monkeypatch.context() as patch:
         patch.setattr(service, "check_handshake", lambda h: check(old if h == current else h))
-        with pytest.raises(UnsupportedFeatureLevel, match=rf"node {other.id}\) .* only level 1"):
+        with pytest.raises(ConfChangeRejected, match=rf"node {other.id}\) .* only level 1"):
             await leader.raft.raise_feature_level()
     service.check_handshake(current)
     await leader.raft.raise_feature_level()
@@ -124,7 +125,7 @@ async def test_nodes_stop_at_an_entry_of_a_newer_release(cluster: SimulatedClust
 
     context.queue.put_call(propose)
     for node in list(cluster.nodes.values())[:2]:
-        with pytest.raises(UnsupportedStorageVersion, match="written by a newer release"):
+        with pytest.raises(StorageError, match="written by a newer release"):
             await node.outcome()
 
 
@@ -157,4 +158,6 @@ def test_an_old_client_may_call_but_an_old_node_may_not_join(
 
 
 def test_a_call_that_a_node_does_not_have_is_sent_to_another_node() -> None:
-    assert is_retryable(CallNotImplemented())
+    metadata = grpc.aio.Metadata()
+    answer = grpc.aio.AioRpcError(grpc.StatusCode.UNIMPLEMENTED, metadata, metadata)
+    assert is_retryable(error_of_call(answer, "n:1", is_mutation=True))

@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from raftify.cli.main import main
-from raftify.errors import NoLeader, StorageCopied, StorageIdentityMismatch
+from raftify.errors import NoLeader, StorageError, StorageIdentityMismatch
 from raftify.raft.peers import Peers
 from raftify.raft.storage.records.directory import set_aside_log
 from tests.support.local_cluster import LocalCluster, LocalNode
@@ -108,7 +108,9 @@ async def test_a_copied_log_is_rejected_until_it_is_recovered(tmp_path: Path) ->
         shutil.rmtree(node.log_dir)
         shutil.copytree(tmp_path / "backup", node.log_dir)
         for _ in range(2):
-            with pytest.raises(StorageCopied, match=f"raftify-cli recover {node.log_dir}"):
+            with pytest.raises(
+                StorageError, match=f"was copied .* raftify-cli recover {node.log_dir}"
+            ):
                 cluster.restart(node)
         recover(node.log_dir)
         restored = cluster.restart(node)

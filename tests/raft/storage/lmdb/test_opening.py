@@ -17,7 +17,6 @@ from raftify.errors import (
     StorageCorrupted,
     StorageError,
     StorageLocked,
-    UnsupportedStorageVersion,
 )
 from raftify.raft.config import Config
 from raftify.raft.peers import MAX_FEATURE_LEVEL, MIN_FEATURE_LEVEL
@@ -151,14 +150,14 @@ def test_file_system_without_locks_is_reported(
 
 def test_other_format_versions_are_rejected(tmp_path: Path) -> None:
     make_store(tmp_path).close()
-    for number, error in (
-        (MAX_FEATURE_LEVEL + 1, UnsupportedStorageVersion),
-        (MIN_FEATURE_LEVEL - 1, StorageError),
+    for number, reason in (
+        (MAX_FEATURE_LEVEL + 1, "Install the newer version"),
+        (MIN_FEATURE_LEVEL - 1, "old raftify version"),
     ):
         version = schema.encode_version(number)
         put_record(tmp_path, schema.FORMAT_KEY, schema.pack_record(schema.FORMAT_KEY, version))
         for open_it in (LmdbStorage.create, LogReader.open):
-            with pytest.raises(error, match=f"format {number}"):
+            with pytest.raises(StorageError, match=f"format {number}.*{reason}"):
                 open_it(tmp_path)
 
 

@@ -21,7 +21,6 @@ from raftify.errors import (
     NotALogDirectory,
     StorageCorrupted,
     StorageError,
-    UnsupportedStorageVersion,
 )
 from raftify.raft.peers import MAX_FEATURE_LEVEL
 from raftify.raft.storage import LogReader, WriteBatch
@@ -198,7 +197,7 @@ def test_newer_format_version_is_rejected(tmp_path: Path) -> None:
     newer = replace(store.membership(), feature_level=MAX_FEATURE_LEVEL + 1)
     store.write(WriteBatch(membership=newer))
     store.close()
-    with pytest.raises(UnsupportedStorageVersion):
+    with pytest.raises(StorageError, match="Install the newer version"):
         LogReader.open(tmp_path)
 
 
