@@ -104,7 +104,7 @@ _LAZY = {
         "objects.client": ["Client"],
         "objects.node": ["Node"],
         "objects.state.context": ["Context", "context"],
-        "objects.state.effects": ["EffectFunction", "EffectFailure", "effect"],
+        "objects.state.effects": ["EffectFailure", "effect"],
         "objects.state.periods": ["Cron"],
         "objects.state.scheduling": ["Scheduled", "ScheduledEffect"],
         "objects.state.state": ["State", "command", "query"],
@@ -127,7 +127,7 @@ if TYPE_CHECKING:
     from raftify.objects.client import Client
     from raftify.objects.node import Node
     from raftify.objects.state.context import Context, context
-    from raftify.objects.state.effects import EffectFailure, EffectFunction, effect
+    from raftify.objects.state.effects import EffectFailure, effect
     from raftify.objects.state.periods import Cron
     from raftify.objects.state.scheduling import Scheduled, ScheduledEffect
     from raftify.objects.state.state import State, command, query
@@ -170,7 +170,6 @@ __all__ = [
     "Cron",
     "DeadlineExceeded",
     "EffectFailure",
-    "EffectFunction",
     "Election",
     "Entry",
     "EntryType",

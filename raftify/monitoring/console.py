@@ -18,8 +18,6 @@ from raftify.raft.config import Config
 from raftify.raft.peers import Address
 from raftify.raft.transport.http_listener import serve_app
 
-__all__ = ["add_console", "serve_console"]
-
 #: Seconds between two messages to a page.
 _SEND_INTERVAL: Final = 0.1
 #: Seconds between two pings.

@@ -16,7 +16,7 @@ from raftify.objects.leader.threads import Threads
 from raftify.objects.reads import MAX_RUNNING, MAX_SLOW, MAX_THREADS, Reads
 from raftify.objects.store.records import Changes
 from raftify.objects.store.replica import Replica
-from raftify.testing.simulation import virtual_time
+from raftify.testing.simulation.cluster import virtual_time
 
 
 class Thread:

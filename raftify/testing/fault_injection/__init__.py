@@ -19,16 +19,14 @@ from raftify.testing.fault_injection.context import (
     SimulationFailed,
     sleep_until_end,
 )
-from raftify.testing.fault_injection.kv_store import KeyValueWorkload
 from raftify.testing.fault_injection.program import main
-from raftify.testing.fault_injection.runner import ALL_FAULTS, RunReport, run_seed, summary
+from raftify.testing.fault_injection.runner import ALL_FAULTS, RunReport, run_seed
 from raftify.testing.fault_injection.workload import Workload
 
 __all__ = [
     "ALL_FAULTS",
     "Actor",
     "Fault",
-    "KeyValueWorkload",
     "RunContext",
     "RunReport",
     "SimulationFailed",
@@ -37,5 +35,4 @@ __all__ = [
     "main",
     "run_seed",
     "sleep_until_end",
-    "summary",
 ]

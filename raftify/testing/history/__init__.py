@@ -1,7 +1,7 @@
 """Linearizability checking of client histories.
 
 `Recorder` records the operations of clients as a `History`. `check` decides whether the history is
-linearizable with respect to a `Model`. `draw` and `save_html` visualize the result.
+linearizable with respect to a `Model`. `save_html` visualizes the result.
 Functions such as `monotonic_reads` check weaker guarantees.
 
 Example:
@@ -15,13 +15,12 @@ Example:
 See docs/testing/linearizability.md.
 """
 
-from raftify.testing.history.diagram import draw, save_html
+from raftify.testing.history.diagram import save_html
 from raftify.testing.history.history import History, Operation, Outcome
 from raftify.testing.history.linearizability import (
     CheckResult,
     Inconclusive,
     NotLinearizable,
-    Partition,
     Verdict,
     check,
 )
@@ -30,8 +29,6 @@ from raftify.testing.history.recorder import Call, Recorder
 from raftify.testing.history.session_checks import (
     Anomaly,
     CheckFailed,
-    KeyValueView,
-    RegisterView,
     applied_once,
     assert_no_anomalies,
     monotonic_reads,
@@ -51,19 +48,15 @@ __all__ = [
     "History",
     "Inconclusive",
     "KeyValue",
-    "KeyValueView",
     "Model",
     "NotLinearizable",
     "Operation",
     "Outcome",
-    "Partition",
     "Recorder",
-    "RegisterView",
     "Verdict",
     "applied_once",
     "assert_no_anomalies",
     "check",
-    "draw",
     "monotonic_reads",
     "no_failed_writes_applied",
     "no_lost_writes",

@@ -13,7 +13,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Hashable, Iterable
 from dataclasses import dataclass
-from typing import Any, Protocol
+from typing import Any
 
 from raftify.testing.history.history import Operation, Outcome, check_hashable, validate_operations
 
@@ -25,26 +25,23 @@ _NO_PHANTOM = "no phantom values"
 _READ_YOUR_WRITES = "read your writes"
 
 
-def read_your_writes(
-    history: Iterable[Operation], view: RegisterView | None = None
-) -> list[Anomaly]:
+def read_your_writes(history: Iterable[Operation]) -> list[Anomaly]:
     """Find reads that return an older value than the client's own last successful write.
 
     A value is older than another one if its write ended before the write of the other one was
     called. A missing key counts as the oldest value, unless the history deletes the key.
 
     Args:
-        history: the operations, in any order.
-        view: extracts the written and read values; default: `KeyValueView`.
+        history: operations of `KeyValue`, in any order.
 
     Raises:
         ValueError: a value is written to a key twice.
     """
-    view, operations, writes = index_history(history, view)
+    operations, writes = index_history(history)
     last_writes: dict[tuple[Hashable, Hashable], tuple[Operation, object]] = {}
     anomalies = []
     for operation in operations:
-        result = view.read(operation)
+        result = _read_by(operation)
         if result is not None:
             key, value = result
             write, own_value = last_writes.get((operation.client, key), (None, None))
@@ -57,39 +54,36 @@ def read_your_writes(
                         (write, operation),
                     )
                 )
-        written = view.wrote(operation)
+        written = _written_by(operation)
         if written is not None and operation.outcome is Outcome.OK:
             key, value = written
             last_writes[operation.client, key] = operation, value
     return anomalies
 
 
-def monotonic_reads(
-    history: Iterable[Operation], view: RegisterView | None = None
-) -> list[Anomaly]:
+def monotonic_reads(history: Iterable[Operation]) -> list[Anomaly]:
     """Find reads that return an older value than an earlier read of the same client.
 
     A value is older than another one if its write ended before the write of the other one was
     called. A missing key counts as the oldest value, unless the history deletes the key.
 
     Args:
-        history: the operations, in any order.
-        view: extracts the written and read values; default: `KeyValueView`.
+        history: operations of `KeyValue`, in any order.
 
     Raises:
         ValueError: a value is written to a key twice.
     """
-    view, operations, writes = index_history(history, view)
+    operations, writes = index_history(history)
     last_reads: dict[tuple[Hashable, Hashable], Operation] = {}
     anomalies = []
     for operation in operations:
-        result = view.read(operation)
+        result = _read_by(operation)
         if result is None:
             continue
         key, value = result
         earlier = last_reads.get((operation.client, key))
         if earlier is not None and earlier.precedes(operation):
-            _, earlier_value = view.read(earlier) or result
+            _, earlier_value = _read_by(earlier) or result
             write = writes.of(key, earlier_value)
             if write is not None and earlier_value != value and writes.is_older(key, value, write):
                 anomalies.append(
@@ -104,22 +98,21 @@ def monotonic_reads(
     return anomalies
 
 
-def no_phantom(history: Iterable[Operation], view: RegisterView | None = None) -> list[Anomaly]:
+def no_phantom(history: Iterable[Operation]) -> list[Anomaly]:
     """Find reads of values that no write can have produced.
 
     The write of a value must not have failed, and must have been called before the read ended.
 
     Args:
-        history: the operations, in any order.
-        view: extracts the written and read values; default: `KeyValueView`.
+        history: operations of `KeyValue`, in any order.
 
     Raises:
         ValueError: a value is written to a key twice.
     """
-    view, operations, writes = index_history(history, view)
+    operations, writes = index_history(history)
     anomalies = []
     for operation in operations:
-        result = view.read(operation)
+        result = _read_by(operation)
         if result is None or result[1] is None:
             continue
         key, value = result
@@ -245,44 +238,24 @@ Key = Hashable
 Value = Any
 
 
-class RegisterView(Protocol):
-    """Extracts the written and read values from operations.
-
-    Implement it to check requests other than those of `KeyValue`. Every value may be written to a
-    key only once.
-    """
-
-    def wrote(self, operation: Operation) -> tuple[Key, Value] | None:
-        """Return the key and value that the operation writes if it takes effect; None for a read.
-
-        The value is None if the operation deletes the key.
-        """
-
-    def read(self, operation: Operation) -> tuple[Key, Value] | None:
-        """Return the key and value that the operation read; None if it read nothing.
-
-        The value is None if the key did not exist.
-        """
+def _written_by(operation: Operation) -> tuple[Key, Value] | None:
+    """Return the key and value that a request of `KeyValue` writes; the value None deletes."""
+    match operation.input:
+        case ("put", key, value):
+            return key, value
+        case ("cas", key, _, value) if operation.output is not False:
+            return key, value
+        case ("delete", key):
+            return key, None
+    return None
 
 
-class KeyValueView:
-    """Extracts values from the operations `get`, `put`, `cas` and `delete` of `KeyValue`."""
-
-    def wrote(self, operation: Operation) -> tuple[Key, Value] | None:
-        match operation.input:
-            case ("put", key, value):
-                return key, value
-            case ("cas", key, _, value) if operation.output is not False:
-                return key, value
-            case ("delete", key):
-                return key, None
-        return None
-
-    def read(self, operation: Operation) -> tuple[Key, Value] | None:
-        match operation.input:
-            case ("get", key) if operation.outcome is Outcome.OK:
-                return key, operation.output
-        return None
+def _read_by(operation: Operation) -> tuple[Key, Value] | None:
+    """Return the key and value that a request of `KeyValue` read; None is a missing key."""
+    match operation.input:
+        case ("get", key) if operation.outcome is Outcome.OK:
+            return key, operation.output
+    return None
 
 
 class Writes:
@@ -292,12 +265,12 @@ class Writes:
         ValueError: two operations write the same value to a key, so reads of it are ambiguous.
     """
 
-    def __init__(self, history: Iterable[Operation], view: RegisterView) -> None:
+    def __init__(self, history: Iterable[Operation]) -> None:
         self._by_value: dict[tuple[Key, Value], Operation] = {}
         #: Deleted keys. A missing value there does not prove that a read is stale.
         self._deleted: set[Key] = set()
         for operation in history:
-            written = view.wrote(operation)
+            written = _written_by(operation)
             if written is None:
                 continue
             check_hashable(written, operation)
@@ -324,15 +297,12 @@ class Writes:
         return write is not None and write.precedes(than)
 
 
-def index_history(
-    history: Iterable[Operation], view: RegisterView | None
-) -> tuple[RegisterView, list[Operation], Writes]:
-    """Return the view, the operations in the order of their calls, and an index of the writes.
+def index_history(history: Iterable[Operation]) -> tuple[list[Operation], Writes]:
+    """Return the operations in the order of their calls, and an index of the writes.
 
     Raises:
         ValueError: a value is written to a key twice.
         TypeError: an element is not an `Operation`, or a value is not hashable.
     """
-    view = view or KeyValueView()
     operations = sorted(validate_operations(history), key=lambda operation: operation.called)
-    return view, operations, Writes(operations, view)
+    return operations, Writes(operations)

@@ -4,30 +4,24 @@ from raftify.testing.simulation.cluster import (
     SimulatedCluster,
     SimulationResult,
     simulate,
-    virtual_time,
 )
 from raftify.testing.simulation.disk.disk import SimulatedDisk
-from raftify.testing.simulation.loop import Deadlock, SimulatedLoop
 from raftify.testing.simulation.network.network import LinkConditions, SimulatedNetwork
 from raftify.testing.simulation.node import SimulatedNode
-from raftify.testing.simulation.observer import DurableView, InvariantFailure, NodeView, Observer
+from raftify.testing.simulation.observer import InvariantFailure, NodeView, Observer
 from raftify.testing.simulation.trace import Trace, sequence_diagram
 
 __all__ = [
-    "Deadlock",
-    "DurableView",
     "InvariantFailure",
     "LinkConditions",
     "NodeView",
     "Observer",
     "SimulatedCluster",
     "SimulatedDisk",
-    "SimulatedLoop",
     "SimulatedNetwork",
     "SimulatedNode",
     "SimulationResult",
     "Trace",
     "sequence_diagram",
     "simulate",
-    "virtual_time",
 ]

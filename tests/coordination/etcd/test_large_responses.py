@@ -39,7 +39,7 @@ from raftify.coordination.store.steps import finish, finished
 from raftify.errors import Overloaded
 from raftify.raft.transport.incoming import budget
 from raftify.raft.transport.interface import VerifiedCaller
-from raftify.testing.simulation import virtual_time
+from raftify.testing.simulation.cluster import virtual_time
 from tests.coordination.etcd.blocking_client import op_get
 from tests.coordination.etcd.running_server import MIB, Server
 from tests.support.attacks.raw_http2 import RawConnection

@@ -10,7 +10,7 @@ from unittest.mock import Mock
 from raftify.coordination.etcd.server import _monitor_leader
 from raftify.errors import DeadlineExceeded, PermissionDenied
 from raftify.raft.transport.incoming.recheck import CallRechecker
-from raftify.testing.simulation import virtual_time
+from raftify.testing.simulation.cluster import virtual_time
 
 STREAMS = 500
 

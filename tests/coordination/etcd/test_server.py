@@ -33,7 +33,7 @@ from raftify.raft.transport.connection.authority import issue_from_secret
 from raftify.raft.transport.incoming import budget
 from raftify.raft.transport.incoming.services import ServiceCall
 from raftify.raft.transport.interface import VerifiedCaller
-from raftify.testing.simulation import virtual_time
+from raftify.testing.simulation.cluster import virtual_time
 from tests.coordination.etcd.blocking_client import fails, op_get, op_put
 from tests.coordination.etcd.running_server import MIB, Server, create
 from tests.support.attacks.raw_http2 import RawConnection

@@ -15,7 +15,7 @@ from raftify.coordination.etcd import etcd_pb2 as pb
 from raftify.coordination.primitives import remote_events
 from raftify.coordination.store.callers import StoreCaller
 from raftify.errors import PeerUnreachable
-from raftify.testing.simulation import virtual_time
+from raftify.testing.simulation.cluster import virtual_time
 from tests.support.coordination import ServiceMembers, simulated_service
 
 T = TypeVar("T")

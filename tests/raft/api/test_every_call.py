@@ -26,7 +26,6 @@ WITHOUT_ROWS: Final = {
     "raftify.raft.transport.services": "tested with the etcd API in tests/coordination/etcd",
     "raftify.raft.config.protection": "tested in tests/raft/config/test_secret.py",
     "raftify.cli.main": "tested in tests/tools/cli",
-    "raftify.monitoring.console": "tested in tests/tools/monitoring",
     "raftify.blocking": "passes its arguments to the asyncio API",
     "raftify.testing*": "used only in tests, where any exception is sufficient",
 }

@@ -19,7 +19,7 @@ from raftify.raft.node.shared.state import NodeState
 from raftify.raft.peers import Membership
 from raftify.raft.storage.interface import StoreIdentity
 from raftify.raft.wire.report import RunningState
-from raftify.testing.simulation import SimulatedLoop
+from raftify.testing.simulation.loop import SimulatedLoop
 
 
 async def test_wait_for_leader_returns_a_leader_that_is_lost_immediately() -> None:

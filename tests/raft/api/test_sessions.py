@@ -30,7 +30,8 @@ from raftify.raft.sessions import (
     file_header,
     split_snapshot,
 )
-from raftify.testing.simulation import SimulatedCluster, SimulatedNode, virtual_time
+from raftify.testing.simulation import SimulatedCluster, SimulatedNode
+from raftify.testing.simulation.cluster import virtual_time
 from tests.support.machines import Tally
 from tests.support.simulation import follower, simulated, tally
 

@@ -9,7 +9,8 @@ import pytest
 
 from raftify.errors import NoLeader, PeerRejected
 from raftify.raft.storage.records.store import RecordStorage
-from raftify.testing.simulation import SimulatedCluster, SimulatedNode, virtual_time
+from raftify.testing.simulation import SimulatedCluster, SimulatedNode
+from raftify.testing.simulation.cluster import virtual_time
 from tests.support.fake_cluster import FakeCluster, address_of
 from tests.support.machines import Tally
 from tests.support.simulation import simulated, stop_all, tally

@@ -29,7 +29,7 @@ from raftify.errors import (
 )
 from raftify.raft.client import RaftServiceClient
 from raftify.raft.client.endpoints import PROBE_TIMEOUT, RETIREMENT, STOPPING_TIME
-from raftify.testing.simulation import virtual_time
+from raftify.testing.simulation.cluster import virtual_time
 from tests.support.fake_cluster import FakeCluster, address_of, now
 
 

@@ -20,7 +20,7 @@ from raftify.errors import (
     QueryFailed,
 )
 from raftify.raft.wire.records import decode_peers
-from raftify.testing.simulation import virtual_time
+from raftify.testing.simulation.cluster import virtual_time
 from tests.support.fake_cluster import FakeCluster, address_of
 from tests.support.local_cluster import LocalCluster, without_store_ids
 from tests.support.machines import Tally

@@ -28,7 +28,7 @@ from raftify.raft.client import create_client
 from raftify.raft.peers import Peer, Peers
 from raftify.raft.state_machine import AbstractLogEntry
 from raftify.raft.wire.records import decode_peers
-from raftify.testing.simulation import virtual_time
+from raftify.testing.simulation.cluster import virtual_time
 from tests.support.fake_cluster import FakeCluster, address_of, now
 
 

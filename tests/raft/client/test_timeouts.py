@@ -12,7 +12,8 @@ import pytest
 from raftify.errors import NoLeader, RaftifyError
 from raftify.errors.timeouts import name_timeout, timed_out
 from raftify.raft.wire.codec import decode_error, encode_error
-from raftify.testing.simulation import SimulatedCluster, virtual_time
+from raftify.testing.simulation import SimulatedCluster
+from raftify.testing.simulation.cluster import virtual_time
 from tests.support.fake_cluster import FakeCluster
 from tests.support.machines import PlainTally, Tally
 from tests.support.simulation import follower, simulated

@@ -27,7 +27,7 @@ from raftify.raft.transport.incoming.services import ServiceMethod, ServiceRoute
 from raftify.raft.transport.interface import RemoteNode, VerifiedCaller
 from raftify.raft.transport.outgoing.remote_node import RpcClient
 from raftify.raft.wire import raft_service_pb2 as pb
-from raftify.testing.simulation import virtual_time
+from raftify.testing.simulation.cluster import virtual_time
 from tests.raft.transport.fakes import PATIENCE, Machines, Running
 from tests.support.attacks.raw_http2 import DATA, END_STREAM, RawConnection, frame
 

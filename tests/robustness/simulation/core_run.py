@@ -41,7 +41,8 @@ from raftify.testing.fault_injection.context import (
     draw_run_config,
 )
 from raftify.testing.fault_injection.runner import RunReport
-from raftify.testing.invariants import ALL, AllInvariants, ReportedCommitIsDurable
+from raftify.testing.invariants import ALL, AllInvariants
+from raftify.testing.invariants.durability import ReportedCommitIsDurable
 from raftify.testing.simulation.trace import Trace
 from tests.robustness.simulation.core_log import DurableLog, StoredLog
 

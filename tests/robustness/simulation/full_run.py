@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from raftify.testing.fault_injection import ALL_FAULTS as DEFAULT_FAULTS
-from raftify.testing.fault_injection import KeyValueWorkload, RunReport, Workload
+from raftify.testing.fault_injection import RunReport, Workload
 from raftify.testing.fault_injection.actors import FinalChecks, Supervisor, workload_clients
 from raftify.testing.fault_injection.context import Actor, Fault, RunContext, draw_run_config
 from raftify.testing.fault_injection.faults import (
@@ -19,6 +19,7 @@ from raftify.testing.fault_injection.faults import (
     pause,
     starvation,
 )
+from raftify.testing.fault_injection.kv_store import KeyValueWorkload
 from raftify.testing.fault_injection.runner import run
 from raftify.testing.simulation.observer import Observer
 from raftify.testing.simulation.trace import Trace

@@ -5,8 +5,8 @@ from __future__ import annotations
 from random import Random
 from typing import Any
 
-from raftify.testing.fault_injection import KeyValueWorkload
 from raftify.testing.fault_injection.context import RunContext, draw_run_config
+from raftify.testing.fault_injection.kv_store import KeyValueWorkload
 from raftify.testing.history import Recorder
 from raftify.testing.invariants import AllInvariants
 from raftify.testing.simulation.cluster import SimulatedCluster

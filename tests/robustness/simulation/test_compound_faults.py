@@ -12,8 +12,8 @@ from raftify.core.types import Message, MessageType, Role
 from raftify.raft.config import Config
 from raftify.testing.fault_injection.context import NotPossible
 from raftify.testing.fault_injection.kv_store import Store
-from raftify.testing.invariants import AllInvariants, LogInvariant
-from raftify.testing.invariants.base import ObservedLogChange
+from raftify.testing.invariants import AllInvariants
+from raftify.testing.invariants.base import LogInvariant, ObservedLogChange
 from raftify.testing.simulation import SimulatedCluster, simulate
 from raftify.testing.simulation.observer import NodeView, Observer
 from tests.robustness.simulation.compound_faults import (

@@ -16,18 +16,17 @@ from raftify.errors import ConfigError
 from raftify.raft.state_machine import AbstractStateMachine
 from raftify.testing.fault_injection import (
     Actor,
-    KeyValueWorkload,
     RunContext,
     RunReport,
     SimulationFailed,
     actors,
     default_actors,
     run_seed,
-    summary,
 )
 from raftify.testing.fault_injection.context import draw_run_config, sleep_until_end
-from raftify.testing.fault_injection.kv_store import Store
+from raftify.testing.fault_injection.kv_store import KeyValueWorkload, Store
 from raftify.testing.fault_injection.program import main, run_many
+from raftify.testing.fault_injection.runner import summary
 from raftify.testing.history.history import History, Operation, Outcome
 from raftify.testing.history.linearizability import Inconclusive, NotLinearizable, Verdict, check
 from raftify.testing.history.models import KeyValue

@@ -13,8 +13,9 @@ from random import Random
 import pytest
 
 from raftify.errors import Rejected
-from raftify.testing.fault_injection import RunContext, RunReport, summary
+from raftify.testing.fault_injection import RunContext, RunReport
 from raftify.testing.fault_injection.context import NotPossible, draw_run_config
+from raftify.testing.fault_injection.runner import summary
 from raftify.testing.invariants import AllInvariants
 from raftify.testing.simulation import InvariantFailure
 from tests.robustness.simulation.__main__ import main

@@ -9,9 +9,8 @@ from typing import Any
 import pytest
 
 from raftify.raft.config import Config
-from raftify.testing.fault_injection import KeyValueWorkload
 from raftify.testing.fault_injection.context import RunConfig, draw_node_config, draw_run_config
-from raftify.testing.fault_injection.kv_store import Store
+from raftify.testing.fault_injection.kv_store import KeyValueWorkload, Store
 from raftify.testing.history.linearizability import NotLinearizable
 from raftify.testing.history.session_checks import CheckFailed
 from raftify.testing.simulation import SimulatedCluster, simulate

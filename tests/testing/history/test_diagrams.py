@@ -8,8 +8,8 @@ from random import Random
 
 import pytest
 
-from raftify.testing.history import FifoQueue, KeyValue, check, draw, save_html
-from raftify.testing.history.diagram import Layout, lay_out
+from raftify.testing.history import FifoQueue, KeyValue, check, save_html
+from raftify.testing.history.diagram import Layout, draw, lay_out
 from tests.testing.history.histories import (
     KV,
     NOT_LINEARIZABLE,

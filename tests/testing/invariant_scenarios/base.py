@@ -16,7 +16,7 @@ from raftify.core.types import (
     Message,
     MessageType,
 )
-from raftify.testing.invariants import Invariant
+from raftify.testing.invariants.base import Invariant
 from raftify.testing.simulation.observer import Observer
 from tests.support.core.views import FakeNode, at
 

@@ -7,12 +7,12 @@ from typing import Any
 
 from raftify.core.types import HardState, Message, MessageType
 from raftify.raft.peers import Membership
-from raftify.testing.invariants import (
+from raftify.testing.invariants.base import Invariant
+from raftify.testing.invariants.durability import (
     AckedEntriesAreKept,
     AckMatchesLeaderLog,
     CommittedEntriesAreDurable,
     DurableOnQuorum,
-    Invariant,
     MatchIndexWasAcked,
     NextIndexIsAfterMatchIndex,
     PersistedIsDurable,

@@ -5,9 +5,9 @@ from __future__ import annotations
 import re
 
 from raftify.core.types import ConfState, HardState, Message, MessageType, Role
-from raftify.testing.invariants import (
+from raftify.testing.invariants.base import Invariant
+from raftify.testing.invariants.elections import (
     ElectionSafety,
-    Invariant,
     LeaderHasQuorumOfVotes,
     LeaderIsVoter,
     MonotonicTerm,

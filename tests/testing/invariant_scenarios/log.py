@@ -5,11 +5,11 @@ from __future__ import annotations
 import re
 
 from raftify.core.types import HardState, Message, MessageType
-from raftify.testing.invariants import (
+from raftify.testing.invariants.base import Invariant
+from raftify.testing.invariants.log import (
     CommitsInOwnTerm,
     CommittedNeverChanges,
     IndexOrder,
-    Invariant,
     LeaderAppendOnly,
     LeaderCompleteness,
     LogMatching,

@@ -6,10 +6,10 @@ from dataclasses import replace
 
 from raftify.core.handlers.election import CAMPAIGN_TRANSFER
 from raftify.core.types import Message, MessageType
-from raftify.testing.invariants import (
+from raftify.testing.invariants.base import Invariant
+from raftify.testing.invariants.membership import (
     ConfChangeAfterCommitInTerm,
     ConfigurationFollowsLog,
-    Invariant,
     OneChangeAtATime,
     QuorumOverlap,
     VoteRejectedForCause,

@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-from raftify.testing.invariants import (
+from raftify.testing.invariants.base import Invariant
+from raftify.testing.invariants.state_machine import (
     DeterministicResults,
-    Invariant,
     MonotonicApplied,
     StateMachineSafety,
 )

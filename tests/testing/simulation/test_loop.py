@@ -10,7 +10,7 @@ from typing import Any
 
 import pytest
 
-from raftify.testing.simulation import Deadlock, SimulatedLoop
+from raftify.testing.simulation.loop import Deadlock, SimulatedLoop
 
 
 def run(make: Callable[[SimulatedLoop], Coroutine[Any, Any, None]]) -> SimulatedLoop:

@@ -67,8 +67,8 @@ class LogReader:
             StorageLocked: this process already has the log open. LMDB does not support to open it
                 twice.
             StorageError: a newer version of raftify wrote the log; or a node is running and this
-                process may not write LMDB's reader table, or
-                the log is in RocksDB and `raftify-py[rocksdb]` is not installed.
+                process may not write LMDB's reader table; or the log is in RocksDB and
+                `raftify-py[rocksdb]` is not installed.
         """
         if not isinstance(path, str | os.PathLike) or "\x00" in str(path):
             raise ConfigError(f"the path of a log directory is required, not {path!r:.60}")

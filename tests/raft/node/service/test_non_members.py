@@ -23,7 +23,7 @@ from raftify.raft.peers import MAX_RESERVED_IDS, Address, Membership, Peer
 from raftify.raft.storage.interface import StoreIdentity
 from raftify.raft.transport.connection.rpc_errors import final_status, typed_error_in
 from raftify.raft.transport.interface import PeerService, RemoteNode, Transport
-from raftify.testing.simulation import virtual_time
+from raftify.testing.simulation.cluster import virtual_time
 from tests.support.attacks.target import Target
 from tests.support.local_cluster import LocalCluster, LocalNode
 from tests.support.ports import free_address

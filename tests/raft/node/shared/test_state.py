@@ -11,7 +11,7 @@ from raftify.raft.node.shared.state import NodeState
 from raftify.raft.peers import Membership
 from raftify.raft.storage.interface import StoreIdentity
 from raftify.raft.wire.report import RunningState
-from raftify.testing.simulation import virtual_time
+from raftify.testing.simulation.cluster import virtual_time
 
 
 def make_state() -> NodeState:

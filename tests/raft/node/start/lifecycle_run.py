@@ -19,7 +19,8 @@ from raftify.errors import RaftifyError
 from raftify.raft.node.start.discovery import ClusterSettings
 from raftify.testing.fault_injection import main
 from raftify.testing.fault_injection.runner import RunReport
-from raftify.testing.invariants import AllInvariants, DurableOnQuorum
+from raftify.testing.invariants import AllInvariants
+from raftify.testing.invariants.durability import DurableOnQuorum
 from raftify.testing.simulation import LinkConditions, SimulatedCluster, Trace, simulate
 from raftify.testing.simulation.disk.disk import DiskContent, DiskImage
 from tests.support.lifecycle import Client, Journal, Machine, add_machines, ready

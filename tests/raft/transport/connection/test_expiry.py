@@ -9,7 +9,7 @@ import pytest
 
 from raftify.raft.config import Config, TlsConfig
 from raftify.raft.transport.connection.tls import CertificateExpiryMonitor, days_left
-from raftify.testing.simulation import virtual_time
+from raftify.testing.simulation.cluster import virtual_time
 from tests.raft.transport.fakes import LOGGER, Machines
 from tests.support.certificates import DAY, HOST, Authority
 

@@ -37,7 +37,6 @@ from raftify.testing import fault_injection
 from raftify.testing.fault_injection import (
     Actor,
     Fault,
-    KeyValueWorkload,
     RunContext,
     RunReport,
     SimulationFailed,
@@ -46,6 +45,7 @@ from raftify.testing.fault_injection import (
 from raftify.testing.fault_injection.actors import Supervisor
 from raftify.testing.fault_injection.context import draw_run_config, error_name
 from raftify.testing.fault_injection.faults import shutdown
+from raftify.testing.fault_injection.kv_store import KeyValueWorkload
 from raftify.testing.fault_injection.runner import run
 from raftify.testing.simulation import SimulatedNode
 from raftify.testing.simulation.observer import NodeView, Observer
