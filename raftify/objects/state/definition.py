@@ -130,7 +130,7 @@ def _check_not_a_dataclass(kind: Any) -> None:
 
 def _check_constant(owner: type, name: str, value: Any) -> None:
     """Raise ConfigError for a mutable attribute that is not a field."""
-    kind = type(value)
+    kind: Any = type(value)
     is_code = callable(value) or hasattr(kind, "__get__") or isinstance(value, Logger | None)
     # An object whose hash is its identity, such as a counter, can change.
     is_value = isinstance(value, Hashable) and kind.__hash__ is not object.__hash__
