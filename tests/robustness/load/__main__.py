@@ -1,15 +1,19 @@
-"""A long load test with three real nodes: `python -m tests.robustness.load.__main__ --minutes 60`.
+"""A long load test with real processes: `python -m tests.robustness.load --minutes 40`.
 
-Three processes use LMDB and gRPC. This process writes and reads a thousand keys at a fixed rate.
-The nodes create snapshots and compact their logs every few seconds. In the last sixth of the time,
-one node after the other is killed or stopped, and restarted. Every few seconds, the program records
-memory, disk usage, descriptors, threads and tasks of all four processes.
+Each layer has a cluster of three members and a client process, and all layers run at the same time.
+A client writes and reads at a fixed rate. The upper layers also have timers, watches and locks (see
+`tests/robustness/load/workloads.py`). The members create snapshots and compact their logs every few
+seconds. In the last sixth of the time, one member after the other is killed or stopped, and
+restarted. Every few seconds, the program records memory, disk usage, descriptors, threads and tasks
+of the client and of each member with its child processes.
 
-It writes load.csv, load.png and load.txt to bench-results. It exits with code 1 if
+It writes load-LAYER.csv, .png and .txt to bench-results. It exits with code 1 if
 
 - a resource leak was detected (see `tests/robustness/load/growth.py`),
 - a read returned a wrong value (see `tests/robustness/load/register_checker.py`),
 - an acknowledged write is missing at the end, or its key cannot be read,
+- a watch missed or repeated a change, or the timers did not run once each,
+- a member created too few snapshots,
 - the states of the nodes differ,
 - a node exited unexpectedly or with a wrong code, or
 - operations failed in the steady phase, or too many failed after it.
@@ -21,40 +25,45 @@ import argparse
 import asyncio
 import gc
 import itertools
+import json
 import os
 import random
 import signal
+import subprocess
 import sys
 import tempfile
-from contextlib import suppress
+from collections import defaultdict
+from contextlib import ExitStack, suppress
 from dataclasses import asdict, dataclass, field
 from pathlib import Path
 from typing import Any
 
 from examples.support.children import Child, Children, free_ports
 from raftify.concurrency.event_loop import new_event_loop
-from raftify.raft.client import create_client
 from tests.robustness import process_metrics
 from tests.robustness.load.growth import MIN_SAMPLES, Finding, judge, judge_restarts
 from tests.robustness.load.plot import draw
 from tests.robustness.load.samples import SampleFile
 from tests.robustness.load.traffic import Traffic
+from tests.robustness.load.workloads import WORKLOADS, Workload
 from tests.robustness.process_metrics import Sample
 from tests.support.arguments import count, positive
 
 _NODES = ("node-1", "node-2", "node-3")
-_SETTINGS = (
-    '{"snapshot_entries": 3000, "snapshot_keep_entries": 500, "entry_cache_bytes": 2097152,'
-    ' "lmdb_map_size": 268435456}'
-)
+#: The log and its cache reach their final size during the warm-up.
+SETTINGS: dict[str, float] = {
+    "snapshot_entries": 300,
+    "snapshot_keep_entries": 100,
+    "entry_cache_bytes": 256 << 10,
+    "lmdb_map_size": 256 << 20,
+}
+#: In the steady phase, each member creates at least one snapshot in this number of seconds.
+_SNAPSHOT_SECONDS = 60
 #: Time after the last restart in which the cluster must recover, in seconds.
 _RECOVERY_SECONDS = 40.0
-#: Not a multiple of the ten seconds between snapshots: all samples would have the same log size.
-_SAMPLE_INTERVAL = 7.0
+#: The intervals vary, because a multiple of the time between snapshots would hide the log's cycle.
+_SAMPLE_INTERVAL = 10.0
 _STEADY_FRACTION = 5 / 6
-#: Default duration. The steady phase then takes one hour.
-_MINUTES = 72.0
-_SUCCESS = "OK: no leaks, no lost writes, no wrong reads, equal states on all nodes"
 
 
 @dataclass
@@ -64,6 +73,8 @@ class LoadTest:
     directory: Path
     children: Children
     samples: SampleFile
+    workload: Workload
+    settings: dict[str, float]
     traffic: Traffic | None = None
     nodes: dict[str, Child] = field(default_factory=dict)
     addresses: dict[str, str] = field(default_factory=dict)
@@ -71,6 +82,8 @@ class LoadTest:
     #: Errors of the clients in the steady phase, with their number.
     steady_errors: dict[str, int] = field(default_factory=dict)
     differ: str = ""
+    #: The indexes of the snapshots that each node had in the steady phase.
+    snapshots: dict[str, set[int]] = field(default_factory=lambda: defaultdict(set))
     #: Messages about nodes that exited with an unexpected code.
     exits: list[str] = field(default_factory=list)
 
@@ -79,15 +92,16 @@ class LoadTest:
             self.addresses[name] = f"127.0.0.1:{port}"
         for name in _NODES:
             await self.start(name)
+        for node in self.nodes.values():
+            await node.call("get", "key", _RECOVERY_SECONDS)
 
     async def start(self, name: str) -> None:
-        """Start a node and wait until it is a member and responds."""
-        arguments = ["--raft-addr", self.addresses[name], "--settings", _SETTINGS]
+        """Start a node and wait until it responds."""
+        arguments = self.workload.member(self.addresses[name], list(self.addresses.values()))
+        arguments += ["--raft-addr", self.addresses[name], "--settings", json.dumps(self.settings)]
         arguments += ["--log-dir", str(self.directory / name)]
-        if name != _NODES[0]:
-            arguments += ["--peer-addr", self.addresses[_NODES[0]]]
         log = self.directory / f"{name}.txt"
-        node = await self.children.spawn("tests.robustness.chaos.node", *arguments, log=log)
+        node = await self.children.spawn(*arguments, log=log)
         await node.call("state")
         self.nodes[name] = node
 
@@ -95,37 +109,40 @@ class LoadTest:
         """Record the metrics of all running nodes."""
         for name, node in list(self.nodes.items()):
             metrics = await node.call("vitals")
+            pids = process_metrics.with_descendants(node.pid)
             self.samples.add(
-                self._measure(seconds, phase, name, node.pid, metrics, self.directory / name)
+                self._measure(seconds, phase, name, pids, metrics, self.directory / name)
             )
+            if phase == "steady":
+                self.snapshots[name].add((await node.call("state"))["snapshot"])
 
     async def sample(self, seconds: float, phase: str) -> None:
         """Record the metrics of all running processes, including this one."""
         assert self.traffic is not None
         p50, p99 = self.traffic.take_latencies()
         writes = self.traffic.done["write"]
-        await self.sample_nodes(seconds, phase)
-        # Without the tasks of the current operations, whose number varies.
-        tasks = len(asyncio.all_tasks()) - self.traffic.under_way()
-        metrics = {"tasks": tasks, "objects": len(gc.get_objects())}
-        client = self._measure(seconds, phase, "client", os.getpid(), metrics, None)
+        # The tasks and objects of current operations depend on the speed of the machine.
+        async with self.traffic.paused():
+            await self.sample_nodes(seconds, phase)
+            metrics = {"tasks": len(asyncio.all_tasks()), "objects": len(gc.get_objects())}
+        client = self._measure(seconds, phase, "client", [os.getpid()], metrics, None)
         self.samples.add(
             Sample(**{**asdict(client), "writes": writes, "p50_ms": p50, "p99_ms": p99})
         )
 
     def _measure(
-        self, seconds: float, phase: str, who: str, pid: int, metrics: dict[str, int],
+        self, seconds: float, phase: str, who: str, pids: list[int], metrics: dict[str, int],
         directory: Path | None,
     ) -> Sample:  # fmt: skip
-        memory, resident = process_metrics.memory_of(pid)
+        memory, resident = map(sum, zip(*map(process_metrics.memory_of, pids), strict=True))
         return Sample(
             seconds=round(seconds, 1),
             phase=phase,
             who=who,
             memory_kib=memory,
             resident_kib=resident,
-            descriptors=process_metrics.descriptors_of(pid),
-            threads=process_metrics.threads_of(pid),
+            descriptors=sum(map(process_metrics.descriptors_of, pids)),
+            threads=sum(map(process_metrics.threads_of, pids)),
             tasks=metrics["tasks"],
             objects=metrics["objects"],
             disk_kib=process_metrics.disk_kib(directory) if directory else 0,
@@ -168,13 +185,13 @@ async def run_phases(test: LoadTest, arguments: argparse.Namespace) -> str:
     loop = asyncio.get_running_loop()
     total = arguments.minutes * 60
     start = loop.time()
-    interval = min(_SAMPLE_INTERVAL, total * _STEADY_FRACTION / (6 * MIN_SAMPLES))
+    interval = min(_SAMPLE_INTERVAL, total * _STEADY_FRACTION / (4 * MIN_SAMPLES))
 
     async def sample_until(end: float, phase: str, every: float = interval) -> None:
         while loop.time() - start < end:
-            await asyncio.sleep(every)
+            await asyncio.sleep(every * random.uniform(0.5, 1.5))
             await test.sample(loop.time() - start, phase)
-            print_progress(test, loop.time() - start, phase)
+            print_progress(test, arguments.layer, loop.time() - start, phase)
 
     await sample_until(total * _STEADY_FRACTION, "steady")
     assert test.traffic is not None
@@ -188,16 +205,16 @@ async def run_phases(test: LoadTest, arguments: argparse.Namespace) -> str:
         await test.restart(name, kill=number % 2 == 0)
         await sample_until(loop.time() - start + pause, "restarts")
     await sample_until(loop.time() - start + _RECOVERY_SECONDS / 2, "restarts")
-    await sample_until(loop.time() - start + _RECOVERY_SECONDS / 2, "calm", every=1.0)
+    await sample_until(loop.time() - start + _RECOVERY_SECONDS / 2, "calm", every=2.0)
     return name
 
 
-def print_progress(test: LoadTest, seconds: float, phase: str) -> None:
+def print_progress(test: LoadTest, layer: str, seconds: float, phase: str) -> None:
     assert test.traffic is not None
     latest = {s.who: f"{s.memory_kib / 1024:.0f}" for s in test.samples.latest.values()}
     last = test.samples.latest["client"]
     print(  # noqa: T201 - it is a program
-        f"{seconds:6.0f} s {phase:8} writes {last.writes:,} p50 {last.p50_ms:.1f} ms "
+        f"{layer:12} {seconds:6.0f} s {phase:8} writes {last.writes:,} p50 {last.p50_ms:.1f} ms "
         f"p99 {last.p99_ms:.1f} ms MiB {latest} errors {dict(test.traffic.errors)}",
         flush=True,
     )
@@ -207,12 +224,14 @@ async def run(arguments: argparse.Namespace, work: Path) -> list[str]:
     """Run the test and return all errors."""
     arguments.results.mkdir(parents=True, exist_ok=True)
     async with Children() as children:
-        with SampleFile(arguments.results / "load.csv") as samples:
-            test = LoadTest(work, children, samples)
+        with SampleFile(arguments.results / f"load-{arguments.layer}.csv") as samples:
+            workload = WORKLOADS[arguments.layer]()
+            test = LoadTest(work, children, samples, workload, {**SETTINGS, "tick_interval": 0.1})
             await test.start_cluster()
-            async with create_client(list(test.addresses.values()), timeout=20) as client:
+            async with workload:
+                await workload.connect(list(test.addresses.values()))
                 test.traffic = Traffic(
-                    client,
+                    workload,
                     lambda: list(test.nodes.values()),
                     writes=arguments.writes,
                     reads=arguments.reads,
@@ -226,28 +245,29 @@ async def run(arguments: argparse.Namespace, work: Path) -> list[str]:
                     with suppress(asyncio.CancelledError):
                         await load
                 await test.traffic.read_all()
+                errors, features = await workload.finish()
                 test.differ = await test.difference()
-            return report(test, arguments, last)
+            return report(test, arguments, last, errors, features)
 
 
-def report(test: LoadTest, arguments: argparse.Namespace, last: str) -> list[str]:
+def report(
+    test: LoadTest, arguments: argparse.Namespace, last: str, errors: list[str], features: str
+) -> list[str]:
+    """Print and store the result. `errors` and `features` are from `Workload.finish`."""
     assert test.traffic is not None
     results: Path = arguments.results
     samples = test.samples.read()
     traffic = test.traffic
     title = (
-        f"{arguments.minutes:g} minutes, {arguments.writes} writes/s and {arguments.reads} reads/s:"
-        f" {traffic.done['write']:,} writes, {traffic.done['read']:,} reads, "
-        f"{test.restarts} restarts"
+        f"{arguments.layer}: {arguments.minutes:g} minutes, {traffic.done['write']:,} writes, "
+        f"{traffic.done['read']:,} reads, {features and features + ', '}{test.restarts} restarts"
     )
-    drawn = draw(samples, results / "load.png", title)
+    drawn = draw(samples, results / f"load-{arguments.layer}.png", title)
     steady, after = judge(samples), judge_restarts(samples, last)
-    errors = [str(f) for f in (*steady, *after) if f.grown]
-    errors += check_load(samples, test.traffic, arguments)
+    errors = [*errors, *(str(f) for f in (*steady, *after) if f.grown)]
+    errors += check_load(samples, test.traffic, test.snapshots)
     errors += [*client_errors(test.traffic, test.steady_errors, test.differ), *test.exits]
     lines = [
-        title,
-        "",
         "steady phase, second quarter -> last quarter (memory, disk: median; counts: minimum):",
     ]
     lines += [str(f) for f in existing_metrics(steady)]
@@ -255,9 +275,9 @@ def report(test: LoadTest, arguments: argparse.Namespace, last: str) -> list[str
     lines += [str(f) for f in after]
     lines += ["", f"failed operations: {dict(traffic.errors) or 'none'}"]
     lines += ["" if drawn else "no plot: matplotlib is not installed"]
-    lines += ["FAILED:", *errors] if errors else [_SUCCESS]
+    lines += [f"FAILED {title}", *errors] if errors else [f"OK {title}"]
     text = "\n".join(lines)
-    (results / "load.txt").write_text(text + "\n")
+    (results / f"load-{arguments.layer}.txt").write_text(text + "\n")
     print(text)  # noqa: T201 - it is a program
     return errors
 
@@ -267,16 +287,21 @@ def existing_metrics(findings: list[Finding]) -> list[Finding]:
     return [f for f in findings if f.before or f.after]
 
 
-def check_load(samples: list[Sample], traffic: Traffic, arguments: argparse.Namespace) -> list[str]:
-    """Return an error if the program generated less load than requested."""
+def check_load(
+    samples: list[Sample], traffic: Traffic, snapshots: dict[str, set[int]]
+) -> list[str]:
+    """Return an error if there was less load than requested, or if it caused few snapshots."""
     errors = []
-    for kind, rate in (("write", arguments.writes), ("read", arguments.reads)):
+    for kind, rate in traffic.rates.items():
         expected = rate * samples[-1].seconds
         if traffic.done[kind] < 0.95 * expected:
             errors.append(f"only {traffic.done[kind]:,} of {expected:,.0f} {kind}s succeeded")
     steady = [s for s in samples if s.phase == "steady" and s.who != "client"]
-    if not all(s.log_kib for s in steady):
-        errors.append("a node had no log")
+    if not all(s.disk_kib for s in steady):
+        errors.append("a node had no files")
+    for name, indexes in snapshots.items():
+        if (number := len(indexes - {0})) < steady[-1].seconds / _SNAPSHOT_SECONDS:
+            errors.append(f"{name} created only {number} snapshots")
     return errors
 
 
@@ -294,17 +319,28 @@ def client_errors(traffic: Traffic, steady_errors: dict[str, int], differ: str) 
     return [*errors, differ] if differ else errors
 
 
+def run_layers() -> int:
+    """Run each layer in a process, so that each client is measured separately."""
+    command = [sys.executable, "-m", __package__, *sys.argv[1:], "--layer"]
+    with ExitStack() as stack:
+        layers = [stack.enter_context(subprocess.Popen([*command, name])) for name in WORKLOADS]
+    return int(any(layer.returncode for layer in layers))
+
+
 def main() -> int:
     parser = argparse.ArgumentParser(
-        prog="python -m tests.robustness.load.__main__",
+        prog="python -m tests.robustness.load",
         description=__doc__,
         formatter_class=argparse.RawDescriptionHelpFormatter,
     )
-    parser.add_argument("--minutes", type=positive, default=_MINUTES)
-    parser.add_argument("--writes", type=count, default=300, help="per second")
-    parser.add_argument("--reads", type=count, default=100, help="per second")
+    parser.add_argument("--minutes", type=positive, default=40.0)
+    parser.add_argument("--layer", choices=WORKLOADS, help="by default, all layers")
+    parser.add_argument("--writes", type=count, default=40, help="per second")
+    parser.add_argument("--reads", type=count, default=8, help="per second")
     parser.add_argument("--results", type=Path, default=Path("bench-results"))
     arguments = parser.parse_args()
+    if arguments.layer is None:
+        return run_layers()
     arguments.results.mkdir(parents=True, exist_ok=True)
     # Not in the system's temporary directory, which may be an in-memory file system.
     with (

@@ -4,8 +4,8 @@ The samples of the steady phase are divided into quarters. The first quarter is 
 which caches fill and the log reaches its normal size. The check compares the last quarter with the
 second one: the medians of memory and disk usage, and the minimum of descriptors, threads and tasks,
 because current operations add to these temporarily. Each metric may increase by a tolerance for
-noise, which a leak exceeds within one hour. At 300 writes/s, about 450,000 writes lie between the
-two quarters, so a leak of six bytes for each write is detected.
+noise. In 40 minutes at 40 writes/s, 40,000 writes lie between the two quarters. So a leak of about
+60 bytes for each write is detected, or of one container object for 20 writes.
 
 A count must also have increased without its largest single step. When another node becomes leader,
 the number of tasks and connections changes once and then stays constant, but a leak continues.
@@ -38,8 +38,11 @@ TOLERANCE: dict[str, tuple[float, float]] = {
     "tasks": (3, 0.0),
 }
 #: Resources of one proposal stream. A client keeps a stream to each node that has been leader: to
-#: at least one node in the steady phase, and possibly to all nodes after the restarts.
+#: at least one node in the steady phase, and possibly to all nodes after the restarts. So does a
+#: member, for the requests that it forwards.
 _PER_STREAM = {"tasks": 3, "descriptors": 1}
+#: Pools start threads on demand and keep them. Catching up after a restart needs more of them.
+_POOL_THREADS = 2
 _COUNTS = ("descriptors", "threads", "tasks")
 #: Variation of the minimum between time windows in a process without a leak.
 _NOISE = {"tasks": 3}
@@ -138,8 +141,7 @@ def judge_restarts(samples: Sequence[Sample], restarted: str) -> list[Finding]:
     for who in sorted(names - {restarted}):
         compared = {who} if who == "client" else names - {"client"}
         for what in _COUNTS:
-            streams = len(names) - 2 if who == "client" else 0
-            extra = _PER_STREAM.get(what, 0) * streams
+            extra = _POOL_THREADS if what == "threads" else _PER_STREAM[what] * (len(names) - 2)
             last_quarters = [
                 _values(steady, name, what)[-len(steady) // len(names) // 4 :] for name in compared
             ]

@@ -1,15 +1,18 @@
-"""The final reads of the load test: they are retried, and unreadable keys are reported."""
+"""The checks of the load test find lost writes, unreadable keys and incomplete watches."""
 
 from __future__ import annotations
 
 import asyncio
 import random
+from collections.abc import AsyncIterator
 from typing import cast
 
+import pytest
+
 from examples.support.children import Child, ChildFailed
-from raftify.raft.client import RaftServiceClient
 from tests.robustness.load.__main__ import client_errors
 from tests.robustness.load.traffic import Traffic
+from tests.robustness.load.workloads import Machine, WatchChecker
 
 
 class FakeNode:
@@ -30,8 +33,7 @@ class FakeNode:
 def traffic_on(values: dict[str, str], failures: dict[str, int]) -> Traffic:
     """Return a load generator with acknowledged writes of "1" to the keys "a" and "b"."""
     node = cast("Child", FakeNode(values, failures))
-    client = cast("RaftServiceClient", None)
-    traffic = Traffic(client, lambda: [node], writes=1, reads=1, source=random.Random(1))
+    traffic = Traffic(Machine(), lambda: [node], writes=1, reads=1, source=random.Random(1))
     for key in ("a", "b"):
         traffic.expected.begin(key, "1")
         traffic.expected.acknowledge(key, "1", 0, 1)
@@ -64,3 +66,25 @@ async def test_unreadable_key_is_an_error() -> None:
     traffic = traffic_on({"a": "1", "b": "1"}, {"b": 1 << 30})
     await traffic.read_all(timeout=0.3)
     assert client_errors(traffic, {}, "") == ["1 keys could not be read at the end: ['b']"]
+
+
+@pytest.mark.parametrize(
+    ("delivered", "errors"),
+    [
+        ("ab", []),
+        ("a", ["the watch missed an acknowledged value (1 times)"]),
+        ("abb", ["the watch delivered a repeated or unknown value (1 times)"]),
+    ],
+)
+async def test_a_watch_must_deliver_each_value_once(delivered: str, errors: list[str]) -> None:
+    async def watch() -> AsyncIterator[str]:
+        for value in delivered:
+            yield value
+        raise asyncio.CancelledError
+
+    checker = WatchChecker()
+    for value in "ab":
+        await checker.write(value, asyncio.sleep(0))
+    with pytest.raises(asyncio.CancelledError):
+        await checker.follow(watch())
+    assert checker.errors() == errors

@@ -1,26 +1,29 @@
-"""Generates reads and writes at a fixed rate."""
+"""Generates the operations of a workload at a fixed rate."""
 
 from __future__ import annotations
 
 import asyncio
 import random
 from collections import Counter
-from collections.abc import Callable
-from contextlib import suppress
+from collections.abc import AsyncIterator, Callable
+from contextlib import asynccontextmanager, suppress
 from time import perf_counter
 
 from benchmarks.load import percentile
 from examples.support.children import Child, ChildFailed
 from raftify.errors import RaftifyError
-from raftify.raft.client import RaftServiceClient
 from tests.robustness.load.register_checker import RegisterChecker
-from tests.robustness.state_machine import Write
+from tests.robustness.load.workloads import Workload
 
-KEYS = 1000
+KEYS = 250
 VALUE_CHARACTERS = (50, 800)
 #: Maximum number of concurrent operations. Further ones are skipped and counted as errors.
 _MAX_CONCURRENT = 2000
 _READ_TIMEOUT = 10.0
+_PAUSE_TIMEOUT = 5.0
+_WRITES_PER_FEATURE_USE = 40
+#: Operations start in batches, because three clusters must fit on two slow cores.
+_BATCH_INTERVAL = 0.25
 #: Time limit for reading every key once at the end, including retries, in seconds.
 _FINAL_READ_TIMEOUT = 120.0
 _FINAL_READ_INTERVAL = 0.1
@@ -30,7 +33,7 @@ class Traffic:
     """An open-loop load generator: it starts operations at a fixed rate, however long each takes.
 
     Args:
-        client: executes the writes.
+        workload: executes all operations except the reads.
         nodes: returns the nodes that currently serve reads.
         writes: number of writes per second.
         reads: number of reads per second.
@@ -39,7 +42,7 @@ class Traffic:
 
     def __init__(
         self,
-        client: RaftServiceClient,
+        workload: Workload,
         nodes: Callable[[], list[Child]],
         *,
         writes: int,
@@ -52,39 +55,52 @@ class Traffic:
         self.expected = RegisterChecker()
         #: Keys that could not be read at the end, so that their writes may be lost.
         self.unread: list[str] = []
-        self._client = client
+        self._workload = workload
         self._nodes = nodes
-        self._rates = {"write": writes, "read": reads}
+        #: Operations per second of each kind.
+        self.rates: dict[str, float] = {"write": writes, "read": reads}
+        if workload.has_features:
+            self.rates["feature use"] = writes / _WRITES_PER_FEATURE_USE
         self._random = source
         self._running: set[asyncio.Task[None]] = set()
         self._started = 0
+        self._is_paused = False
 
     async def run(self) -> None:
         """Generate load until cancelled, then wait for the operations in progress."""
         loop = asyncio.get_running_loop()
         start = loop.time()
-        started = dict.fromkeys(self._rates, 0)
+        started = dict.fromkeys(self.rates, 0)
         try:
             while True:
                 elapsed = loop.time() - start
-                for kind, rate in self._rates.items():
-                    while started[kind] < rate * elapsed:
+                for kind, rate in self.rates.items():
+                    while started[kind] < rate * elapsed and not self._is_paused:
                         started[kind] += 1
-                        self._start_operation(kind)
-                await asyncio.sleep(0.01)
+                        self._start_operation(kind, started[kind])
+                await asyncio.sleep(_BATCH_INTERVAL)
         finally:
             await asyncio.gather(*self._running)
 
-    def under_way(self) -> int:
-        """Return the number of operations in progress. Each is one task."""
-        # A task that is done may not have been removed from the set yet.
-        return sum(not task.done() for task in self._running)
+    @asynccontextmanager
+    async def paused(self) -> AsyncIterator[None]:
+        """Run the block while no operation is in progress. The omitted ones start after it."""
+        self._is_paused = True
+        try:
+            if self._running:
+                await asyncio.wait(self._running, timeout=_PAUSE_TIMEOUT)
+            yield
+        finally:
+            self._is_paused = False
 
-    def _start_operation(self, kind: str) -> None:
+    def _start_operation(self, kind: str, number: int) -> None:
         if len(self._running) >= _MAX_CONCURRENT:
             self.errors["skipped: too many concurrent operations"] += 1
             return
-        task = asyncio.create_task(self._write() if kind == "write" else self._read())
+        if kind == "feature use":
+            task = asyncio.create_task(self._use_features(number))
+        else:
+            task = asyncio.create_task(self._write() if kind == "write" else self._read())
         self._running.add(task)
         task.add_done_callback(self._running.discard)
 
@@ -99,7 +115,7 @@ class Traffic:
         value = f"{self._started}-".ljust(length, "v")
         self.expected.begin(key, value)
         try:
-            await self._client.propose(Write.put(key, value))
+            await self._workload.write(key, value)
         except RaftifyError as error:
             self.errors[f"write: {type(error).__name__}"] += 1
         else:
@@ -107,6 +123,14 @@ class Traffic:
             self.expected.acknowledge(key, value, start, end)
             self.done["write"] += 1
             self.latencies.append(1000 * (end - start))
+
+    async def _use_features(self, number: int) -> None:
+        try:
+            await self._workload.use_features(number)
+        except RaftifyError as error:
+            self.errors[f"feature use: {type(error).__name__}"] += 1
+        else:
+            self.done["feature use"] += 1
 
     async def _read(self) -> None:
         if await self._read_key(self._key()):
