@@ -81,24 +81,12 @@ sim: $(RUN) ## randomized fault runs in virtual time; KIND=full, core, start, ob
 	@mkdir -p sim-results
 	@$(MODULE) $(SIM_$(call choose,KIND,full,full core start objects mutants)) $(ARGS)
 
-soak: $(DEV) $(if $(filter fuzz,$(KIND)),$(VENV)/.installed-fuzz,$(BENCH)) ## all long runs, four hours; KIND=chaos only injects faults into real processes, five minutes with ARGS="--cycles 10"; KIND=fuzz fuzzes the decoders
-ifneq ($(filter chaos fuzz,$(KIND)),)
-	@$(MODULE) tests.robustness.$(KIND) $(ARGS)
-else
-	@: $(call choose,KIND,all,all chaos fuzz)
-	@$(MODULE) tests.robustness.simulation --seeds 1000 --first 1000 --quiet
-	@$(MODULE) tests.raft.node.start.lifecycle_run --seeds 1000 --first 1000 --quiet
-	@$(MODULE) tests.robustness.simulation.core_run --seeds 10000 --first 1000 --quiet
-	@$(MODULE) tests.robustness.simulation.objects.cluster_run --seeds 500 --first 1000 --quiet
-	@$(MODULE) benchmarks.simulation
-	@$(MODULE) tests.raft.storage.soak 20
-	@$(MODULE) tests.testing.simulation.crash_sweep --seeds 30
-	@$(MODULE) tests.robustness.attacks.port --minutes 10
-	@ATTACK_ROUNDS=200 $(MODULE) pytest -q -rP --show-capture=stdout tests/robustness/attacks/test_authorization.py -k constant_memory
-	@$(MODULE) tests.robustness.load.absent_members
-	@$(MODULE) tests.robustness.chaos
-	@$(MODULE) tests.robustness.load $(ARGS)
-endif
+SOAK_all := scripts.soak
+SOAK_chaos := tests.robustness.chaos
+SOAK_fuzz := tests.robustness.fuzz
+
+soak: $(DEV) $(if $(filter fuzz,$(KIND)),$(VENV)/.installed-fuzz,$(BENCH)) ## all long checks in parts, for hours; it resumes, and ARGS=--list shows the state; KIND=chaos only injects faults into real processes, five minutes with ARGS="--cycles 10"; KIND=fuzz fuzzes the decoders
+	@exec $(MODULE) $(SOAK_$(call choose,KIND,all,all chaos fuzz)) $(ARGS)
 
 # PySyncObj has no wheel, so scripts/setup.sh cannot install it.
 bench: $(BENCH) ## measure speed; NAME=cluster, peers, scale, objects, records, jobs, coordination, snapshots, core, simulation or engine

@@ -34,11 +34,11 @@ def test_the_threat_model_names_existing_tests() -> None:
 
 def test_the_guarantees_name_existing_invariants_and_tests() -> None:
     page = (ROOT / "docs/testing/guarantees.md").read_text()
-    table = page.split("## What raftify guarantees")[1].split("## The evidence")[0]
-    evidence = CODE.findall(" ".join(re.findall(r"(?m)([^|]+)\|$", table)))
-    files = [term for term in evidence if term.endswith(".py")]
-    names = [term for term in evidence if term.isidentifier()]
-    assert files
-    assert names
-    assert not [file for file in files if not (ROOT / "tests" / file).exists()]
-    assert not [name for name in names if not hasattr(invariants, name)]
+    tables = re.findall(r"(?m)^\| Promise \|.*\n.*\n((?:\|.*\n)+)", page)
+    promises = [row.split(" | ") for table in tables for row in table.splitlines()]
+    assert len(promises) > 20
+    assert all(re.match(r"`[\w-]+`: ", result) for *_, result in promises)
+    terms = {term for _, _, tests, _ in promises for term in CODE.findall(tests)}
+    source = "\n".join(p.read_text() for p in (ROOT / "tests").rglob("test_*.py"))
+    defined = {*re.findall(r"def (test_\w+)\(", source), *invariants.__all__}
+    assert not [term for term in terms - defined if not (ROOT / term).exists()]
