@@ -59,7 +59,6 @@ _ATTACKS = (*_ROBUSTNESS, "tests/robustness/attacks")
 _REAL_NODES = (*_ROBUSTNESS, "tests/robustness/chaos")
 _LOAD = (*_REAL_NODES, "tests/robustness/load")
 _RUNS = (*_HELPERS, "tests/robustness/simulation")
-_STARTS = (*_HELPERS, "tests/raft/node")
 _EXTERNAL = (*_HELPERS, "tests/external")
 
 
@@ -78,7 +77,7 @@ PARTS = (
     Part("test", 15, "make test", _SUITES, _PYTEST),
     Part("test-long", 16, "scripts/other_python.sh && make test-long", _SUITES, _PYTEST),
     *_seeds("core", 1, 2, _RUNS),
-    *_seeds("start", 1, 10, _STARTS),
+    *_seeds("start", 1, 10, (*_HELPERS, "tests/raft/node")),
     *_seeds("objects", 4, 15, _RUNS),
     *_seeds("full", 5, 20, _RUNS),
     Part("chaos/3", 22, 'make soak KIND=chaos ARGS="--sizes 3 --cycles 400"', _REAL_NODES, _CHAOS),
@@ -107,6 +106,6 @@ PARTS = (
     *(Part(f"platforms/{cell}", 9, f"scripts/matrix.sh {cell}", _SUITES, _PYTEST)
       for cell in ("3.11-lowest", "3.12", "3.13", "3.14-newest")),
     Part("mutants", 21, 'make sim KIND=mutants ARGS="--minutes 20"',
-         (*_RUNS, *_STARTS, "scripts/mutation"), r"^\d+ faults: \d+ found, .* open",
+         (*_HELPERS, "tests", "scripts/mutation"), r"^\d+ faults: \d+ found, .* open",
          unfinished_code=3),
 )  # fmt: skip

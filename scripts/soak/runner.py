@@ -106,12 +106,23 @@ class Soak:
         return result
 
 
+def _environment() -> dict[str, str]:
+    """Return the variables of a part. A node would take each `RAFTIFY_*` for a setting."""
+    variables = {
+        name: value
+        for name, value in os.environ.items()
+        if name not in _NOT_INHERITED and not name.startswith("RAFTIFY_")
+    }
+    if folder := os.environ.get("RAFTIFY_CONFORMANCE"):
+        variables["CONFORMANCE_FILES"] = folder  # as in tests/conftest.py
+    return {**variables, "PYTHONUNBUFFERED": "1"}
+
+
 def _execute(part: Part, root: Path, log: Path) -> int | None:
     """Return the exit code, or None after the time limit. No process of the part's group stays."""
-    environment = {name: value for name, value in os.environ.items() if name not in _NOT_INHERITED}
     with log.open("wb") as output:
         process = subprocess.Popen(
-            part.command, shell=True, cwd=root, env={**environment, "PYTHONUNBUFFERED": "1"},
+            part.command, shell=True, cwd=root, env=_environment(),
             stdin=subprocess.DEVNULL, stdout=output, stderr=output, start_new_session=True,
         )  # fmt: skip
     try:

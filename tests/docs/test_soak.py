@@ -102,13 +102,17 @@ def test_a_failure_stops_no_other_part_and_stays_visible(checkout: Checkout) -> 
 
 
 @pytest.mark.real
-def test_the_arguments_of_make_do_not_reach_a_part(
+def test_the_arguments_of_make_and_settings_do_not_reach_a_part(
     checkout: Checkout, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("ARGS", "b")
+    monkeypatch.setenv("RAFTIFY_CONFORMANCE", "/files")
     monkeypatch.setenv("MAKEFLAGS", "ARGS=b")
-    checkout.soak("b", (FAKES[0], fake("b", "echo done$ARGS$MAKEFLAGS")))
-    assert results.load(checkout.root)["b"].summary == "done"
+    checkout.soak(
+        "b",
+        (FAKES[0], fake("b", "echo done$ARGS$MAKEFLAGS$RAFTIFY_CONFORMANCE $CONFORMANCE_FILES")),
+    )
+    assert results.load(checkout.root)["b"].summary == "done /files"
 
 
 @pytest.mark.real
