@@ -40,5 +40,5 @@ def test_the_guarantees_name_existing_invariants_and_tests() -> None:
     assert all(re.match(r"`[\w-]+`: ", result) for *_, result in promises)
     terms = {term for _, _, tests, _ in promises for term in CODE.findall(tests)}
     source = "\n".join(p.read_text() for p in (ROOT / "tests").rglob("test_*.py"))
-    defined = {*re.findall(r"def (test_\w+)\(", source), *invariants.__all__}
+    defined = {*re.findall(r"def (test_\w+)\(", source), *(i.__name__ for i in invariants.ALL)}
     assert not [term for term in terms - defined if not (ROOT / term).exists()]
