@@ -12,6 +12,7 @@ COMMON_PATHS = ("raftify", "protos", "pyproject.toml")
 EXPECTED_SKIPS = (
     "B has voted",
     "add --with-perf",
+    "needs lazy hints",
     "needs the `type` statement",
     "root can read everything",
     "root may read all",
