@@ -207,7 +207,9 @@ def _copy_log(node: NodeView, core: RaftCore, previous: LogCopy | None) -> LogCo
     log = core.raft_log
     first, last = log.first_index(), log.last_index()
     unstable, offset = log.unstable.entries, log.unstable.offset
-    known = LogCopy(node.start_count, first, before_term=node.disk.term(first - 1) or 0)
+    # The first snapshot of a new cluster may not be on the disk yet.
+    before_term = node.disk.term(first - 1) or _term(log, first - 1)
+    known = LogCopy(node.start_count, first, before_term=before_term)
     known.committed = first - 1
     for index in range(first, min(last + 1, offset)):
         term = node.disk.term(index) or 0
