@@ -69,9 +69,11 @@ class LifecycleRun:
             self._cluster.note("the settings contain all machines now")
         faults = [fault for fault in self._faults() if random.random() < 0.6]
         faults += [self._lose_all] if self._can_lose_all else []
+        if random.random() < 0.7:  # the other runs have faults during the first start
+            await self._repair()
         for _ in range(random.randint(5, 40)):
             await asyncio.sleep(random.choice((0.1, 1, 5, 20)) * random.random())
-            event = random.choice([self._start_some, self._start_some, *faults])
+            event = random.choice([self._start_some, self._start_some, self._repair, *faults])
             self.faults[event.__name__.strip("_")] += 1
             await event()
             if writer.done():
@@ -111,6 +113,13 @@ class LifecycleRun:
         for machine in self.machines:
             if not machine.running and self._random.random() < 0.7:
                 self._start(machine)
+
+    async def _repair(self) -> None:
+        """Give all machines time to become voters. Most faults of disks need such a cluster."""
+        await self._heal()
+        for machine in self.machines:
+            self._start(machine)
+        await asyncio.sleep(self._random.uniform(4, 8))
 
     async def _stop(self) -> None:
         machine = self._pick(running=True)
@@ -228,20 +237,31 @@ class LifecycleRun:
             machine.storage.restore(self._backups.pop(machine))
 
     async def _lose_majority(self) -> None:
-        """Start most machines with empty disks. Nothing is acknowledged until the disks return."""
+        """Start most machines with empty or copied disks, and some of the others.
+
+        Nothing is acknowledged until the disks return.
+        """
+        random, machines = self._random, self.machines
         if not await self._has_all_voters() or not self.client.acknowledged:
             return
-        for machine in self.machines:
+        for machine in machines:
             machine.crash()
-        lost = self._random.sample(self.machines, len(self.machines) // 2 + 1)
-        if len(lost) == len(self.machines):
-            return  # there is no machine that could know of the loss
+        count = random.choice([len(machines) // 2 + 1] * 2 + [len(machines)])
+        lost = random.sample(machines, count)
+        # If all disks are lost, only a copy shows that there was a cluster.
+        copied = lost[: random.choice([int(count == len(machines)), random.randint(1, count)])]
+        copies = {m: m.storage.backup() for m in copied if m.storage.durable.last_index}
+        if count == len(machines) and not copies:
+            return
         before = self.client.count()
         disks = {machine: machine.wipe() for machine in lost}
+        for machine, copy in copies.items():
+            machine.storage.restore(copy)
         self._cluster.note(f"lose the majority: {', '.join(machine.name for machine in lost)}")
-        for machine in self.machines:
-            self._start(machine)
-        await asyncio.sleep(self._random.uniform(5, 20))
+        for machine in machines:
+            if machine in lost or random.random() < 0.5:
+                self._start(machine)
+        await asyncio.sleep(random.uniform(5, 20))
         assert self.client.count() == before, "a second cluster"
         for machine in lost:
             machine.mount(disks[machine])
@@ -284,7 +304,7 @@ class LifecycleRun:
         await ready(*self.machines, timeout=120)
         await self._cluster.converge()
         await self.client.check(*self.machines)
-        assert await self._has_all_voters()
+        assert await self._has_all_voters(), "the voters are not the current disks"
 
 
 def run_seed(seed: int, *, trace: Trace | None = None) -> RunReport:
