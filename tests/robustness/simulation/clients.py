@@ -1,7 +1,12 @@
-"""Clients that send requests to new leaders and to leaders that were replaced."""
+"""Clients that use sessions, or send requests to new leaders and to leaders that were replaced."""
 
 from __future__ import annotations
 
+import asyncio
+from contextlib import suppress
+
+from raftify.errors import OutcomeUnknown, RaftifyError
+from raftify.raft.sessions import NO_RESULT
 from raftify.testing.fault_injection.actors import WorkloadClient
 from raftify.testing.fault_injection.context import RunContext, sleep_until_end
 from raftify.testing.simulation.node import SimulatedNode
@@ -12,6 +17,66 @@ _POLL_INTERVAL = 0.05
 _QUERIES = 3
 #: Number of reads at each leader while there are several.
 _READS = 3
+#: Number of concurrent calls of a session.
+_SESSION_CALLS = 3
+#: Seconds until an attempt arrives whose connection has broken.
+_ATTEMPT_DELAYS = (0, 0, 0, 0.01, 0.3, 3)
+
+
+class SessionClient(WorkloadClient):
+    """Makes overlapping writes in one session. Each must be applied once (thesis section 6.3).
+
+    It loses some connections. The attempt continues, and can arrive after its repetition.
+    """
+
+    async def run(self) -> None:
+        context = self.context
+        self._abandoned: list[asyncio.Task[None]] = []
+        addresses = [node.address for node in context.cluster.nodes.values()]
+        client = self._client = context.cluster.client(*addresses, name=self.name)
+        self._session = client.session()
+        self._session._propose = self._unreliable_propose
+        await asyncio.gather(*(self._write_until_end() for _ in range(_SESSION_CALLS)))
+        await asyncio.gather(*self._abandoned)
+        await self.close()
+
+    async def _write_until_end(self) -> None:
+        while not self.context.over:
+            await self._write()
+            await sleep_until_end(self.context, self.random.choice([0.01, 0.01, 0.3, 2]))
+
+    async def _write(self) -> None:
+        context, random = self.context, self.random
+        number = context.next_number()
+        operation = context.workload.draw_write(random, number)
+        # A recorded client has one operation at a time, so each write needs its own.
+        call = context.recorder.call(f"{self.name} {number}", operation)
+        context.writes.append((number, call))
+        data = context.workload.encode(operation, number)
+        try:
+            result = await self._session.propose(data, timeout=random.choice([0.3, 2.0, 5.0]))
+        except RaftifyError as error:
+            if str(error) == str(NO_RESULT.error()):
+                context.fail(f"the small result of {operation} was dropped while its call waited")
+            self._record_error(call, error)
+        else:
+            call.ok(context.workload.decode(operation, result))
+            context.record_success()
+
+    async def _unreliable_propose(self, data: bytes, *, timeout: float | None) -> bytes:
+        client = self._client
+        assert client is not None
+        if self.random.random() > 0.3:
+            return await client.propose(data, timeout=timeout)
+
+        async def send(delay: float) -> None:
+            await asyncio.sleep(delay)
+            with suppress(RaftifyError):
+                await client.propose(data, timeout=timeout)
+
+        self._abandoned.append(asyncio.create_task(send(self.random.choice(_ATTEMPT_DELAYS))))
+        await asyncio.sleep(self.random.choice([0, 0, 0.2]))
+        raise OutcomeUnknown("the connection broke")
 
 
 class NewLeaderClient(WorkloadClient):

@@ -67,6 +67,7 @@ class CoreNode:
         self.running = True
         self.start_count = 0
         self.applied = 0
+        self._transfer_ticks = 0
         self.disk = DurableLog(StoredLog())
         self.start()
 
@@ -115,11 +116,38 @@ class CoreNode:
 
     def call(self, method: Callable[[], object]) -> None:
         """Call a method of the core that may reject the request, and check the invariants."""
+        core, was_follower = self.raft, self.raft.role is Role.FOLLOWER
+        transferee, last_index, sent = core.lead_transferee, self.raw.last_index, len(core.msgs)
         try:
             method()
         except (Rejected, MalformedMessage) as error:
             self._run.rejected[type(error).__name__] += 1
         self._run.invariants.on_step(self)
+        if was_follower and core.role is not Role.FOLLOWER:
+            self._check_campaign()
+        if core.lead_transferee != transferee:
+            self._transfer_ticks = 0
+        if core.lead_transferee is not None:
+            self._transfer_ticks += method == self.raw.tick
+            self._check_transfer(self._run.nodes[core.lead_transferee], last_index, sent)
+
+    def _check_campaign(self) -> None:
+        """With an old membership, a candidate could win without a quorum of the current one."""
+        first_index = self.raft.raft_log.first_index()  # a snapshot replaces the earlier entries
+        for entry in self._to_apply:
+            if entry.entry_type is not EntryType.NORMAL and entry.index >= first_index:
+                raise SimulationFailed(f"{self.name} campaigns before it has applied {entry.index}")
+
+    def _check_transfer(self, target: CoreNode, last_index: int, sent: int) -> None:
+        """Check thesis section 3.10 after a call that began with this index and these messages."""
+        core = self.raft
+        if self.raw.last_index > last_index:
+            raise SimulationFailed(f"{self.name} has appended an entry during a leader transfer")
+        if self._transfer_ticks >= core.election_timeout:
+            raise SimulationFailed(f"{self.name} has not aborted a transfer after its timeout")
+        is_behind = target.raw.term <= core.term and target.raw.last_index < last_index
+        if is_behind and any(m.msg_type is MessageType.TIMEOUT_NOW for m in core.msgs[sent:]):
+            raise SimulationFailed(f"{self.name} lets {target.name} campaign without all entries")
 
     def step(self, message: Message) -> None:
         self._run.invariants.on_receive(self, message)
@@ -396,10 +424,13 @@ class CoreRun:
 
     def _lead(self, node: CoreNode) -> None:
         """Call one of the methods that change or confirm the leader."""
-        raw, target = node.raw, self.random.choice(list(self.nodes))
-        calls = (raw.campaign, raw.step_down, raw.ping, partial(raw.transfer_leader, target))
+        raw = node.raw
         if raw.why_cannot_campaign() is None or raw.raft.role is Role.LEADER:
-            node.call(self.random.choice(calls))
+            node.call(self.random.choice((raw.campaign, raw.step_down, raw.ping)))
+
+    def _transfer_leader(self, node: CoreNode) -> None:
+        voters = sorted(node.raft.tracker.conf.voters.ids())
+        node.call(partial(node.raw.transfer_leader, self.random.choice([*self.nodes, *voters * 3])))
 
     def _request_snapshot(self, node: CoreNode) -> None:
         node.call(node.raw.request_snapshot)
@@ -505,7 +536,7 @@ _EVENTS_OF_NODES: tuple[_Event, ...] = (
     CoreRun._fetch_entries, CoreRun._propose, *[CoreRun._propose_batch] * 6, CoreRun._read,
     CoreRun._change_membership, CoreRun._lead, *[CoreRun._request_snapshot] * 3,
     CoreRun._report_unreachable, CoreRun._change_settings, CoreRun._change_commit_groups,
-    CoreRun._inspect,
+    CoreRun._inspect, CoreRun._transfer_leader,
 )  # fmt: skip
 
 

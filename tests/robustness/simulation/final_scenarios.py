@@ -4,11 +4,12 @@ from __future__ import annotations
 
 import asyncio
 import tempfile
+from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
 from random import Random
 
-from raftify.errors import ConfigError, StorageError
+from raftify.errors import ConfigError, StorageError, TransferRejected
 from raftify.raft.node.start.open_store import prepare_store
 from raftify.raft.peers import Address
 from raftify.testing.fault_injection.context import Actor, RunContext, SimulationFailed
@@ -18,6 +19,8 @@ from raftify.testing.simulation.node import SimulatedNode
 
 #: Timeout of each request.
 _TIMEOUT = 10.0
+#: A transfer can take longer after a fault that has made the disks slow.
+_TRANSFER_TIMEOUT = 60.0
 #: Duration of the partition between the leader and one voter, in election timeouts.
 _PARTITION_TIMEOUTS = 10
 #: Seconds between two checks for a leader.
@@ -176,11 +179,11 @@ async def check_leader_stays(context: RunContext, random: Random) -> None:
     """Check that the leader keeps its leadership although it cannot reach one voter.
 
     The voter receives nothing from the leader, but can exchange messages with all other nodes. It
-    campaigns, and must not be elected. This check needs at least three voters, and `check_quorum`
-    on all nodes (thesis section 6.2). Otherwise it is counted as skipped.
+    campaigns, and must not be elected. A transfer to it must fail. This check needs at least three
+    voters, and `check_quorum` on all nodes (thesis section 6.2). Otherwise it counts as skipped.
 
     Raises:
-        SimulationFailed: the leader or the term changed.
+        SimulationFailed: the leader or the term changed, or the transfer succeeded.
     """
     # The losses of earlier faults count for ten probes, and can cause a transfer.
     await context.cluster.until(lambda: not any(map(_has_bad_link, context.running())))
@@ -201,6 +204,9 @@ async def check_leader_stays(context: RunContext, random: Random) -> None:
     context.count_fault(f"leader cannot reach a voter {kind} pre-vote")
     term = leader.runtime.state.term
     context.cluster.network.cut(leader.name, voter.name)
+    with suppress(TransferRejected):
+        await leader.raft.transfer_leader(voter.id, timeout=_TRANSFER_TIMEOUT)
+        raise SimulationFailed(f"{leader} cannot reach {voter}, but reports a transfer to it")
     await asyncio.sleep(_PARTITION_TIMEOUTS * context.election_timeout(leader))
     context.cluster.network.reconnect(leader.name, voter.name)
     if not leader.leads or leader.runtime.state.term != term:

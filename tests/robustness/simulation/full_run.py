@@ -1,12 +1,13 @@
 """The fault run of this project: the default run, and all checks of raftify's own API.
 
-It adds requests, membership changes, lost disks, compound faults, lease reads and all ways to
-bootstrap a cluster. `make sim` executes it.
+It adds requests, sessions, membership changes, lost disks, compound faults, lease reads and all
+ways to bootstrap a cluster. `make sim` executes it.
 """
 
 from __future__ import annotations
 
 from collections.abc import Sequence
+from random import Random
 
 from raftify.testing.fault_injection import ALL_FAULTS as DEFAULT_FAULTS
 from raftify.testing.fault_injection import RunReport, Workload
@@ -25,7 +26,7 @@ from raftify.testing.simulation.observer import Observer
 from raftify.testing.simulation.trace import Trace
 from tests.robustness.simulation.bootstrap import bootstrap_cluster
 from tests.robustness.simulation.checkers import ArchiveChecker, LeaderTaskChecker, RemovalChecker
-from tests.robustness.simulation.clients import NewLeaderClient, StaleLeaderClient
+from tests.robustness.simulation.clients import NewLeaderClient, SessionClient, StaleLeaderClient
 from tests.robustness.simulation.compound_faults import (
     COMPOUND_FAULTS,
     CompoundFaultNemesis,
@@ -89,6 +90,8 @@ def run_seed(
     def create_actors(context: RunContext) -> list[Actor]:
         context.cluster.observers += [MessageReplayer(), RemovalChecker(context.is_lost)]
         clients = workload_clients(context)
+        # A cluster without sessions has other snapshots, and no entries for its clock.
+        has_sessions = Random(f"{seed}/sessions").random() < 0.6
         # The names of clients determine their random numbers.
         return [
             LeaderTaskChecker(context),
@@ -97,6 +100,7 @@ def run_seed(
             StaleLeaderClient(context, "witness"),
             NewLeaderClient(context, "greeter"),
             WatchClient(context, "spectator"),
+            *([SessionClient(context, "repeater")] if has_sessions else []),
             CompoundFaultNemesis(context, compound_faults),
             *([MembershipNemesis(context)] if membership_changes else []),
             FinalChecks(context, clients[0]),

@@ -38,7 +38,6 @@ EXCEPTIONS = {
     (RaftServiceClient, "stream"): "the simulated watches in tests/objects call it",
     (Raft, "storage"): "the checks read the storage through the simulator",
     (Raft, "session"): "tests/raft/api/test_sessions.py calls it",
-    (RaftServiceClient, "session"): "tests/raft/api/test_sessions.py calls it",
     (RaftServiceClient, "get_peers"): "it returns the peers of `get_cluster_view`",
     (RaftServiceClient, "addresses"): "only the watches of `connect` use it, over gRPC",
     (RaftServiceClient, "request_id"): "SimulatedCluster.ticket calls it",
