@@ -75,11 +75,12 @@ SIM_core := tests.robustness.simulation.core_run --seeds $(SEEDS)
 SIM_start := tests.raft.node.start.lifecycle_run --seeds $(SEEDS)
 SIM_objects := tests.robustness.simulation.objects.cluster_run \
   $(if $(SEED),--seed $(SEED) --trace sim-results/objects-$(SEED).txt,--seeds $(SEEDS))
-SIM_mutants := scripts.mutation.run --markdown docs/internals/evidence/mutation-results.md
+SIM_coordination := tests.coordination.fault_run --seeds $(SEEDS)
+SIM_mutants := scripts.mutation.run
 
-sim: $(RUN) ## randomized fault runs in virtual time; KIND=full, core, start, objects or mutants; SEEDS=100 runs many, SEED=7 traces one
+sim: $(RUN) ## randomized fault runs in virtual time; KIND=full, core, start, objects, coordination or mutants; SEEDS=100 runs many, SEED=7 traces one
 	@mkdir -p sim-results
-	@$(MODULE) $(SIM_$(call choose,KIND,full,full core start objects mutants)) $(ARGS)
+	@$(MODULE) $(SIM_$(call choose,KIND,full,full core start objects coordination mutants)) $(ARGS)
 
 SOAK_all := scripts.soak
 SOAK_chaos := tests.robustness.chaos
