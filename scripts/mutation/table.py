@@ -1,8 +1,8 @@
 """Loads and applies the code faults for mutation tests.
 
-Each `*.toml` of a folder has a list `fault`. An item has a `name`, an `origin` (a section of
-the paper or thesis, or an issue of a system that had this bug), a `file`, and the texts `old` and
-`new`. An optional list `also` has more edits.
+Each `faults/*.toml` is a part, and has a list `fault`. An item has a `name`, an `origin` (a section
+of the paper or thesis, a rule of raftify, or an issue of a system that had this bug), the `run`
+that must find it, a `file`, and the texts `old` and `new`. An optional list `also` has more edits.
 """
 
 from __future__ import annotations
@@ -14,6 +14,15 @@ from dataclasses import dataclass
 from pathlib import Path
 
 ROOT = Path(__file__).resolve().parents[2]
+_FAULTS = ROOT / "scripts/mutation/faults"
+#: The kinds of fault runs, as in `make sim KIND=...`. Each module has a function `run_seed`.
+RUNS = {
+    "full": "tests.robustness.simulation.__main__",
+    "core": "tests.robustness.simulation.core_run",
+    "start": "tests.raft.node.start.lifecycle_run",
+    "objects": "tests.robustness.simulation.objects.cluster_run",
+    "coordination": "tests.coordination.fault_run",
+}
 
 
 class InvalidFault(Exception):
@@ -53,11 +62,15 @@ class Fault:
     """An error that can be added to the source code.
 
     Args:
+        part: the name of its table.
+        run: the key in `RUNS` of the runs that must find it.
         edits: applied together, in this order.
     """
 
     name: str
     origin: str
+    part: str
+    run: str
     edits: tuple[Edit, ...]
 
     @property
@@ -78,6 +91,14 @@ class Fault:
             raise InvalidFault(f"{self.name}: {error}") from error
         return texts
 
+    def new_lines(self, folder: Path) -> set[str]:
+        """Return the lines that this fault adds or changes, without their indentation."""
+        return {
+            line.strip()
+            for path, text in self.modified_sources(folder).items()
+            for line in {*text.splitlines()} - {*(folder / path).read_text().splitlines()}
+        }
+
     @contextmanager
     def applied_to(self, folder: Path) -> Iterator[None]:
         """Apply the fault to the copy of the repository in `folder` while the block runs.
@@ -95,17 +116,22 @@ class Fault:
                 _write(folder / path, text)
 
 
-def load(folder: Path) -> list[Fault]:
-    """Return the faults of all tables in `folder`, in the order of the files."""
+def parts() -> list[str]:
+    """Return the names of the tables."""
+    return sorted(path.stem for path in _FAULTS.glob("*.toml"))
+
+
+def load(names: Sequence[str] | None = None) -> list[Fault]:
+    """Return the faults of the parts with these `names`, or of all parts."""
     faults = []
-    for path in sorted(folder.glob("*.toml")):
-        table = tomllib.loads(path.read_text())
+    for part in names or parts():
+        table = tomllib.loads((_FAULTS / f"{part}.toml").read_text())
         for one in table["fault"]:
             edits = [
                 Edit(Path("raftify", each["file"]), each["old"], each["new"])
                 for each in (one, *one.get("also", ()))
             ]
-            faults.append(Fault(one["name"], one["origin"], tuple(edits)))
+            faults.append(Fault(one["name"], one["origin"], part, one["run"], tuple(edits)))
     return faults
 
 
