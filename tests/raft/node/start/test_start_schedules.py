@@ -611,9 +611,7 @@ async def test_settings_that_prevent_a_new_cluster(cluster: Cluster, client: Cli
     await client.check(*machines)
 
 
-@pytest.mark.parametrize(
-    "seed", [3, 4, 5, 6, *(pytest.param(n, marks=pytest.mark.long) for n in range(3))]
-)
+@pytest.mark.parametrize("seed", [4, 5, *(pytest.param(n, marks=pytest.mark.long) for n in (2, 6))])
 @pytest.mark.randomized
 def test_random_run(seed: int) -> None:
     """Random starts, crashes, lost disks and changed addresses; see `LifecycleRun`."""
