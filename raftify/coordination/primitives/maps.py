@@ -102,7 +102,8 @@ class JsonCodec(Generic[V]):
         to_plain = partial(msgspec.to_builtins, value, str_keys=True, enc_hook=_encode_date)
         try:
             data = msgspec.json.encode(value, enc_hook=_encode_date)
-            _check_unchanged(data, decoder.decode(data))
+            if (decoded := decoder.decode(data)) != value:
+                _check_unchanged(data, decoded)
             # In JSON, bytes would pass for a string, and infinity for None.
             plain = to_plain(builtin_types=(bytes, bytearray))
             msgspec.convert(plain, decoder.type, str_keys=True, dec_hook=decoder.dec_hook)

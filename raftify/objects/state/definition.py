@@ -5,7 +5,7 @@ from __future__ import annotations
 import inspect
 from collections.abc import Callable, Hashable
 from dataclasses import dataclass
-from datetime import timedelta
+from datetime import timedelta, tzinfo
 from logging import Logger
 from types import MappingProxyType
 from typing import Any, Final, Literal
@@ -131,7 +131,9 @@ def _check_not_a_dataclass(kind: Any) -> None:
 def _check_constant(owner: type, name: str, value: Any) -> None:
     """Raise ConfigError for a mutable attribute that is not a field."""
     kind: Any = type(value)
-    is_code = callable(value) or hasattr(kind, "__get__") or isinstance(value, Logger | None)
+    is_code = (
+        callable(value) or hasattr(kind, "__get__") or isinstance(value, Logger | tzinfo | None)
+    )
     # An object whose hash is its identity, such as a counter, can change.
     is_value = isinstance(value, Hashable) and kind.__hash__ is not object.__hash__
     is_constant = is_code or is_value or kind is MappingProxyType or name.isupper()

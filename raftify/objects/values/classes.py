@@ -20,6 +20,7 @@ from raftify.errors.arguments import signature_of
 from raftify.objects.values.aliases import class_name
 from raftify.objects.values.budget import BUDGET
 from raftify.objects.values.forms import (
+    IS_STORED,
     MAX_INT,
     MIN_INT,
     Form,
@@ -181,7 +182,7 @@ class FieldsForm(Form):
                 raise error.inside(f".{name}") from None
         if not is_complete or len(plain) != len(values):
             self._check_unknown(plain, is_complete=is_complete)
-        if self.validates:
+        if self.validates and not IS_STORED.get():
             try:
                 self.validate(values if self._has_immutable_fields else deepcopy(values), plain)
             except Exception as error:  # noqa: BLE001 - a validator can raise any

@@ -10,6 +10,7 @@ import operator
 import struct
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from contextvars import ContextVar
 from decimal import Decimal
 from enum import Enum, Flag
 from functools import reduce
@@ -42,6 +43,10 @@ _CHECKS: Final[dict[str, Callable[[Any, Any], bool]]] = {
     "min_length": lambda value, limit: len(value) >= limit,
     "max_length": lambda value, limit: len(value) <= limit,
 }
+
+#: Set while the arguments of a job are read. They were accepted when the job was stored, and a
+#: validator that depends on the time or on the release would keep the job from running.
+IS_STORED: Final = ContextVar("raftify.is_stored", default=False)
 
 pack: Final = msgpack.Encoder().encode
 
@@ -582,7 +587,8 @@ class LimitedForm(Form):
 
     def read(self, plain: Any, depth: int) -> Any:
         value = self._inner.read(plain, depth)
-        self._check(value)
+        if not IS_STORED.get():
+            self._check(value)
         return value
 
     def _check(self, value: object) -> None:

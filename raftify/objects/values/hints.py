@@ -52,7 +52,10 @@ _ABSTRACT: Final[dict[Any, tuple[Any, ...]]] = {
 _EMPTY: Final = (list, dict, set, frozenset, tuple, deque, OrderedDict, Counter, Decimal)
 _QUALIFIERS: Final = ("Required", "NotRequired", "ReadOnly", "Final")
 #: Attributes of metadata whose checks only pydantic runs. `func` is that of a validator.
-_PYDANTIC_CHECKS: Final = ("pattern", "multiple_of", "max_digits", "decimal_places", "func")
+_PYDANTIC_CHECKS: Final = (
+    *("pattern", "multiple_of", "max_digits", "decimal_places", "func"),
+    *("strip_whitespace", "to_lower", "to_upper"),
+)
 
 
 class _Option(NamedTuple):
@@ -133,15 +136,10 @@ class FormBuilder:
         return forms.UnionForm(tagged, guesses=self.purpose is not Purpose.RECORD)
 
     def _check_constraints(self, notes: tuple[Any, ...], place: str) -> None:
-        """Refuse metadata of an argument that would run foreign code, or would have no effect."""
+        """Refuse metadata of an argument that would have no effect."""
         for note in constraints_in(notes):
             kind = type(note).__name__
-            if kind == "ImportString":
-                raise ConfigError(
-                    f"{place} is an ImportString, so a caller could import any module on a "
-                    "member: use an Enum or a Literal"
-                )
-            checks = [name for name in _PYDANTIC_CHECKS if getattr(note, name, None) is not None]
+            checks = [name for name in _PYDANTIC_CHECKS if getattr(note, name, None)]
             is_run = hasattr(self._owner, "__pydantic_validator__") or kind.endswith("Serializer")
             if checks and not is_run:
                 raise ConfigError(
@@ -195,9 +193,18 @@ class FormBuilder:
         else:
             raise _unsupported(kind, place)
         self._known.append(((kind, arguments), form))
-        outer, self._owner, self._open = (self._owner, self._open), kind, []
+        outer, self._open = (self._owner, self._open), []
+        # pydantic validates a typed dict as a part of the model that contains it.
+        self._owner = self._owner if type(form) is FieldsForm else kind
         self.define(form, _declarations(kind, _type_arguments(kind, arguments), place), place)
         self._owner, self._open = outer
+        # The schema also has the hint of extra values.
+        schema = getattr(kind, "__pydantic_core_schema__", None)
+        if self.purpose is Purpose.ARGUMENT and "<function import_string " in repr(schema):
+            raise ConfigError(
+                f"{place} has an ImportString, so a caller could import any module on a member: "
+                "use an Enum or a Literal"
+            )
         return form
 
     def define(self, form: FieldsForm, fields: abc.Iterable[Declaration], place: str) -> None:
@@ -205,6 +212,11 @@ class FormBuilder:
         self.classes.append(form)
         attributes = []
         for name, declared, default, factory, is_optional in fields:
+            if type(default).__name__ == "FieldInfo":
+                raise ConfigError(
+                    f"{place}.{name} has Field(...) as its default, which works only in a pydantic "
+                    "model: write `Annotated[int, Field(gt=0)] = 1`"
+                )
             hint, stored_name = split_alias(declared, name, f"{place}.{name}")
             attribute = Attribute(name, stored_name, self.form(hint, f"{place}.{name}"))
             attribute.factory = factory if default is MISSING else partial(_same, default)

@@ -22,7 +22,7 @@ from raftify.errors.text import short_line
 from raftify.objects.values.budget import BUDGET, FREE_BYTES, ArgumentBudget, OverBudget
 from raftify.objects.values.classes import MISSING, Attribute, FieldsForm, Purpose, without_defaults
 from raftify.objects.values.codec import Codec, unpack, write_bytes
-from raftify.objects.values.forms import ANY, Form, Mismatch, Violation, layouts_of, pack
+from raftify.objects.values.forms import ANY, IS_STORED, Form, Mismatch, Violation, layouts_of, pack
 from raftify.objects.values.hints import Declaration, FormBuilder, hints_of
 
 #: No MessagePack value begins with this byte.
@@ -226,7 +226,9 @@ class Method:
         if not self.parameters and bytes(raw) == _NO_ARGUMENTS:
             return (), {}
         try:
-            if len(raw) <= self._free_bytes or is_job:
+            if is_job:
+                values = self._read_stored(raw)
+            elif len(raw) <= self._free_bytes:
                 values = self._arguments.read(unpack(raw), 0)
             else:
                 values = self._read_within_budget(raw)
@@ -253,6 +255,13 @@ class Method:
         if self._count >= 0:
             return tuple(values.values()), {}
         return tuple(values.pop(name) for name in self._positional), values
+
+    def _read_stored(self, raw: bytes | Raw) -> Any:
+        token = IS_STORED.set(True)
+        try:
+            return self._arguments.read(unpack(raw), 0)
+        finally:
+            IS_STORED.reset(token)
 
     def _read_within_budget(self, raw: bytes | Raw) -> Any:
         token = BUDGET.set(budget := ArgumentBudget())

@@ -1,4 +1,4 @@
-"""A map or a queue returns a value as it was written, or refuses it."""
+"""A map or a queue refuses a value whose fields its declared type would drop or change."""
 
 from __future__ import annotations
 
@@ -55,6 +55,7 @@ def test_a_value_that_would_change_is_refused(kind: Any, value: object) -> None:
     ("kind", "value"),
     [
         (float, 1),
+        (Decimal, 0),
         (dict[int, str], {10: "a", 2: "b"}),
         (dict[UUID, date], {UUID(int=1): date(2030, 1, 1)}),
         (set[int], {8, 0, 16}),

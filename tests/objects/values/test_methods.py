@@ -103,9 +103,29 @@ class Plugin(pydantic.BaseModel):
     module: pydantic.ImportString[Any]
 
 
+class Plugins(pydantic.BaseModel, extra="allow"):
+    __pydantic_extra__: dict[str, pydantic.ImportString[Any]]
+
+
+@dataclass
+class Count:
+    value: int = pydantic.Field(default=1, gt=0)
+
+
+def test_the_arguments_of_a_stored_job_are_not_validated_again() -> None:
+    for hint, plain in ((Price, {"cents": 13}), (pydantic.PositiveInt, 0)):
+        data = msgpack.encode({"value": plain})
+        assert len(taking(hint).decode_arguments(data, is_job=True)[0]) == 1
+        with pytest.raises(UnsupportedCommand):
+            taking(hint).decode_arguments(data)
+
+
 @pytest.mark.parametrize(
     ("hint", "message"),
     [
+        (Plugins, "could import any module"),
+        (Count, "works only in a pydantic model"),
+        (Annotated[str, pydantic.StringConstraints(to_lower=True)], "the check `to_lower`"),
         (Plugin, "could import any module"),
         (Annotated[str, pydantic.Field(pattern="^a$")], "the check `pattern`"),
         (list[Annotated[int, Meta(multiple_of=2)]], "the check `multiple_of`"),

@@ -324,9 +324,9 @@ def taking(hint: Any) -> type[State]:
         pydantic.PastDate,
         pydantic.FutureDate,
         pydantic.NegativeFloat,
-        pydantic.conint(gt=1000, multiple_of=7),
+        pydantic.conint(gt=1000),
         pydantic.confloat(gt=0.6, lt=0.7),
-        pydantic.condecimal(gt=0, max_digits=4, decimal_places=2),
+        pydantic.condecimal(gt=0),
         pydantic.condate(gt=date(2040, 1, 1)),
         pydantic.constr(min_length=5, max_length=6),
         Annotated[SecretStr, Field(min_length=12)],
@@ -340,6 +340,17 @@ def taking(hint: Any) -> type[State]:
 )
 def test_common_types_of_pydantic_are_generated(hint: Any) -> None:
     check(taking(hint), seeds=1)
+    check(taking(pydantic.create_model("Model", value=(hint, ...))), seeds=1)
+
+
+@pytest.mark.parametrize(
+    "hint",
+    [
+        pydantic.conint(gt=1000, multiple_of=7),
+        pydantic.condecimal(gt=0, max_digits=4, decimal_places=2),
+    ],
+)
+def test_types_whose_checks_need_a_model_are_generated(hint: Any) -> None:
     check(taking(pydantic.create_model("Model", value=(hint, ...))), seeds=1)
 
 

@@ -229,10 +229,12 @@ def _check_has_no_data(path: Path) -> None:
 
 
 def _check_not_restoring(path: Path) -> None:
-    if (path / _RESTORE_DIRECTORY).exists() or (path / _MOVING_DIRECTORY).exists():
+    if found := [
+        name for name in (_RESTORE_DIRECTORY, _MOVING_DIRECTORY) if (path / name).exists()
+    ]:
         raise NotALogDirectory(
             f"`raftify-cli restore` did not finish in {path}: repeat it. If you have moved the "
-            f"earlier data back, delete {_RESTORE_DIRECTORY} instead"
+            f"earlier data back, delete {' and '.join(found)} instead"
         )
 
 
