@@ -49,7 +49,12 @@ _PYTEST = r"\d+ (?:passed|failed|errors?)\b[\w ,]*(?= in [\d.]+s)"
 _SIMULATION = r"^\d+ seeds|^faults: \d+|^failed seeds: .*"
 _CHAOS = r"^\d nodes; .* minutes$|^faults: [\d,]*\d|[\d,]+ writes acknowledged|^lost writes: \d+|^linearizable: \w+"  # noqa: E501 - one pattern
 
-_SUITES = ("Makefile", "tests", "examples", "benchmarks", "scripts", "deploy")
+#: The tests run the snippets of these pages. The other folders of `docs` have the results.
+_PAGES = ("coordination", "extending", "objects", "operations", "reference", "state-machines")
+_SUITES = (
+    *("Makefile", "tests", "examples", "benchmarks", "scripts", "deploy", "README.md"),
+    *(f"docs/{folder}" for folder in _PAGES),
+)
 _HELPERS = ("tests/conftest.py", "tests/support", "examples", "benchmarks")
 _ROBUSTNESS = (
     *_HELPERS,
@@ -80,6 +85,7 @@ PARTS = (
     *_seeds("core", 1, 2, _RUNS),
     *_seeds("start", 1, 10, (*_HELPERS, "tests/raft/node")),
     *_seeds("objects", 4, 15, _RUNS),
+    *_seeds("coordination", 4, 22, (*_HELPERS, "tests/coordination")),
     *_seeds("full", 5, 20, _RUNS),
     Part("chaos/3", 22, 'make soak KIND=chaos ARGS="--sizes 3 --cycles 400"', _REAL_NODES, _CHAOS),
     Part("chaos/5", 24, 'make soak KIND=chaos ARGS="--sizes 5 --cycles 300"', _REAL_NODES, _CHAOS),
@@ -103,10 +109,11 @@ PARTS = (
          'make test-external WHAT=etcd_clients ARGS="--with-kubernetes -k kubernetes"',
          _EXTERNAL, _PYTEST),
     Part("operations", 13, "make test-external WHAT=operations",
-         (*_EXTERNAL, "deploy", "docs/operations/runbooks.md"), _PYTEST),
+         (*_EXTERNAL, "deploy", "scripts/generate", "docs/operations/runbooks.md"), _PYTEST),
     *(Part(f"platforms/{cell}", 9, f"scripts/matrix.sh {cell}", _SUITES, _PYTEST)
       for cell in ("3.11-lowest", "3.12", "3.13", "3.14-newest")),
-    Part("mutants", 21, 'make sim KIND=mutants ARGS="--minutes 20"',
+    # Not through make, which replaces each exit code by 2.
+    Part("mutants", 21, f"{_MODULE} scripts.mutation.run --minutes 20",
          (*_HELPERS, "tests", "scripts/mutation"), r"^\d+ faults: \d+ found, .* open",
          unfinished_code=3),
 )  # fmt: skip
