@@ -9,8 +9,8 @@ import re
 import signal
 import subprocess
 import time
-from collections.abc import Sequence
-from contextlib import suppress
+from collections.abc import Iterator, Sequence
+from contextlib import ExitStack, contextmanager, suppress
 from datetime import UTC, datetime
 from pathlib import Path
 
@@ -120,17 +120,34 @@ def _environment() -> dict[str, str]:
 
 def _execute(part: Part, root: Path, log: Path) -> int | None:
     """Return the exit code, or None after the time limit. No process of the part's group stays."""
-    with log.open("wb") as output:
-        process = subprocess.Popen(
-            part.command, shell=True, cwd=root, env=_environment(),
-            stdin=subprocess.DEVNULL, stdout=output, stderr=output, start_new_session=True,
-        )  # fmt: skip
+    with ExitStack() as cleanup:
+        # An interrupt inside of `Popen` would lose the id of a process that already runs.
+        with _deferred_interrupts(), log.open("wb") as output:
+            process = subprocess.Popen(
+                part.command, shell=True, cwd=root, env=_environment(),
+                stdin=subprocess.DEVNULL, stdout=output, stderr=output, start_new_session=True,
+            )  # fmt: skip
+            cleanup.callback(_end_group, process)
+        try:
+            return process.wait(60 * _TIME_LIMIT_FACTOR * part.minutes)
+        except subprocess.TimeoutExpired:
+            return None
+
+
+@contextmanager
+def _deferred_interrupts() -> Iterator[None]:
+    """Raise KeyboardInterrupt only after the block. A child would inherit a signal mask."""
+    interrupt, received = signal.default_int_handler, []
+    stops = [number for number in signal.valid_signals() if signal.getsignal(number) is interrupt]
+    for number in stops:
+        signal.signal(number, lambda found, _: received.append(found))
     try:
-        return process.wait(60 * _TIME_LIMIT_FACTOR * part.minutes)
-    except subprocess.TimeoutExpired:
-        return None
+        yield
     finally:
-        _end_group(process)
+        for number in stops:
+            signal.signal(number, interrupt)
+    if received:
+        raise KeyboardInterrupt
 
 
 def _end_group(process: subprocess.Popen[bytes]) -> None:
