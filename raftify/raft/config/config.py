@@ -275,7 +275,7 @@ class Config:
             address = "10.0.0.1:7171"
             role = "voter"                  # optional: voter, learner or leader
 
-        The name of an environment variable is RAFTIFY_ and the setting in upper case. Two
+        The name of an environment variable is `RAFTIFY_` and the setting in upper case. Two
         underscores separate a table from its setting:
 
             RAFTIFY_TICK_INTERVAL=0.2
