@@ -118,7 +118,6 @@ class RaftCore:
 
     def _set_config(self, config: RaftConfig) -> None:
         self.max_msg_size = config.max_size_per_msg
-        self.max_inflight = config.max_inflight_msgs
         self.check_quorum = config.check_quorum
         self.pre_vote = config.pre_vote
         self.heartbeat_timeout = config.heartbeat_tick
@@ -130,7 +129,6 @@ class RaftCore:
         self.max_committed_size_per_ready = config.max_committed_size_per_ready
         self.max_apply_unpersisted_log_limit = config.max_apply_unpersisted_log_limit
         self.disable_proposal_forwarding = config.disable_proposal_forwarding
-        self.max_waiting_reads = config.max_inflight_msgs
 
     # -- restored state ---------------------------------------------------------------------
 

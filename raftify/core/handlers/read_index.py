@@ -59,7 +59,7 @@ def handle_read_index_as_leader(core: RaftCore, message: Message) -> None:
     """
     if core.commit_to_current_term():
         _answer_or_confirm(core, [message])
-    elif len(core.read_only.waiting) < core.max_waiting_reads:
+    elif len(core.read_only.waiting) < core.tracker.max_inflight:
         core.read_only.waiting.append(message)
     else:
         core.drop_read(message)
