@@ -16,12 +16,13 @@ from raftify.coordination.primitives.connection import (
     WaitLimit,
     call,
     check_seconds,
+    is_temporary,
 )
 from raftify.coordination.primitives.leases import Lease, LeaseValidity
 from raftify.coordination.primitives.maps import JsonCodec, Map, V
 from raftify.coordination.store.operations import Range, prefix_end
 from raftify.coordination.store.state import Coordination, prefix_of
-from raftify.errors import ConfigError, LeaseLost
+from raftify.errors import ConfigError, LeaseLost, OutcomeUnknown, Rejected
 from raftify.errors.arguments import check_int, text
 
 #: Seconds between the reads of a waiting worker. Unlike its watch, they fail without a cluster.
@@ -61,11 +62,20 @@ class _Taking(LeaseManager[Job[V]]):
 
     async def _check_release(self, lease: Job[V], *, has_failed: bool) -> None:
         attempt = await lease._released()
-        if not has_failed and not attempt.result():
-            raise LeaseLost(
-                f"the lease of {lease._what} ended before the acknowledgement, so this attempt "
-                "counts as failed: check `time_limit`, or use a larger `ttl`"
-            )
+        try:
+            if has_failed or attempt.result():
+                return
+        except Rejected as error:
+            if not is_temporary(error):
+                raise
+            raise OutcomeUnknown(
+                f"the acknowledgement of {lease._what} has failed, and is repeated while the "
+                f"connection is open. The item returns if its lease ends first: {error}"
+            ) from error
+        raise LeaseLost(
+            f"the lease of {lease._what} ended before the acknowledgement, so this attempt "
+            "counts as failed: check `time_limit`, or use a larger `ttl`"
+        )
 
 
 class Queue(Generic[V]):
@@ -139,8 +149,9 @@ class Queue(Generic[V]):
         Raises:
             WaitTimeout: there was no item within `wait`.
             LeaseLost: the acknowledgement was refused, because the lease had ended.
-            RaftifyError: see `Cluster`. Also at the end of the block; the acknowledgement is then
-                repeated in the background, and the item may return.
+            OutcomeUnknown: also at the end of the block, if the cluster is unavailable. The
+                acknowledgement is then repeated in the background, and the item may return.
+            RaftifyError: see `Cluster`.
         """
         ttl = check_seconds("ttl", ttl, MIN_TTL)
         wait = None if wait is None else check_seconds("wait", wait)

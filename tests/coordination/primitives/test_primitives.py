@@ -35,7 +35,7 @@ from raftify.coordination.store.callers import StoreCaller
 from raftify.coordination.store.operations import ALL, DeleteRange, Put, Txn, TxnOp
 from raftify.coordination.store.state import Coordination
 from raftify.coordination.store.watches import LocalWatch
-from raftify.errors import ConfigError, NodeStopped, NoLeader, OutcomeUnknown, Overloaded
+from raftify.errors import ConfigError, NodeStopped, OutcomeUnknown, Overloaded
 from tests.support.coordination import ServiceMembers, simulated_service
 from tests.support.pages import DOCS, snippets
 
@@ -320,7 +320,7 @@ async def test_a_lease_does_not_outlast_an_outage(
 
     with patch.object(Coordination, "_grant_own", grant_and_fail):
         results = await asyncio.gather(use(block, 1), return_exceptions=True)
-    expected = OutcomeUnknown if lost == "response" else {"lock": Lease, "job": NoLeader}[kind]
+    expected = Lease if (kind, lost) == ("lock", "release") else OutcomeUnknown
     assert isinstance(results[0], expected)
     await asyncio.sleep(60)
     assert probe.state.leases
