@@ -229,7 +229,8 @@ class CommandFailed(RaftifyError):
     """A command had no effect, and the cluster continues.
 
     It raised an exception that is not in its `raises`, stored or returned an invalid value, or
-    exceeded a limit of size or time.
+    exceeded a limit of size or time. From the coordination service, it reports a bug of raftify.
+    That service has no rollback, so the call may have had a partial effect.
     """
 
 

@@ -112,7 +112,8 @@ class CoordinationMachine(StreamingStateMachine):
             if name not in self._failed_commands:
                 self._failed_commands.add(name)
                 logging.getLogger("raftify").exception("%s failed at %d", name, self.entry_index)
-            result = protocol.encode_error(CommandFailed(f"{name} raised {type(error).__name__}"))
+            problem = f"{name} raised {type(error).__name__}, and may have had a partial effect"
+            result = protocol.encode_error(CommandFailed(f"{problem}: report this bug of raftify"))
         self._changed()
         return result
 

@@ -415,6 +415,16 @@ def test_a_defect_fails_only_its_command(monkeypatch: pytest.MonkeyPatch) -> Non
 
 
 @simulated_service(1)
+async def test_a_write_with_an_invalid_response_has_an_unknown_outcome(
+    members: ServiceMembers, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    (node,) = await members.roles()
+    monkeypatch.setattr(CoordinationMachine, "apply", lambda _self, _data: b"another service")
+    with pytest.raises(errors.OutcomeUnknown, match="the response to expire is invalid"):
+        await members.call(node, Coordination.expire)
+
+
+@simulated_service(1)
 async def test_a_member_without_data_answers_no_stale_read(members: ServiceMembers) -> None:
     (node,) = await members.roles()
     local = members.callers[node].stale()

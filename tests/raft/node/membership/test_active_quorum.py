@@ -16,7 +16,7 @@ from raftify.core.types import (
     ConfChangeV2,
     ConfState,
 )
-from raftify.errors import ConfChangeRejected, NodeRemoved, RaftifyError
+from raftify.errors import ConfChangeRejected, NodeRemoved, OutcomeUnknown, RaftifyError
 from raftify.raft.node.membership.checks import check_active_quorum
 from raftify.raft.peers import Membership, Peer
 from raftify.testing.simulation import SimulatedCluster, SimulatedNode
@@ -271,3 +271,23 @@ async def test_a_change_with_a_new_voter_is_rejected_before_its_first_step(
     with pytest.raises(ConfChangeRejected, match="1 of 2 voters cannot commit"):
         await leader.raft.change_config(add={9: "new:1"}, remove=[leader.id, second.id])
     assert membership(leader) == before
+
+
+@simulated()
+async def test_a_rejection_after_the_first_step_is_an_unknown_outcome(
+    cluster: SimulatedCluster,
+) -> None:
+    """`Rejected` promises that a call had no effect, but this call has added a voter."""
+    leader, (removed, inactive) = await others(cluster)
+    new = cluster.new_machine()
+    ticket = await cluster.ticket(new, leader)
+    add, remove = {ticket.reserved_id: new.address}, [leader.id, removed.id]
+    changing = asyncio.ensure_future(leader.raft.change_config(add=add, remove=remove, timeout=30))
+    await cluster.until(lambda: bool(membership(leader).conf_state.learners))
+    inactive.crash()
+    await asyncio.sleep(INACTIVE_AFTER)
+    new.start(ticket.reserved_id)
+    cluster.nodes[new.id] = new
+    with pytest.raises(OutcomeUnknown, match=r"new members were added, but .* was inactive"):
+        await changing
+    assert membership(leader).conf_state.voters == (1, 2, 3, new.id)
