@@ -3,16 +3,15 @@
 from __future__ import annotations
 
 import inspect
-from collections.abc import Callable, Hashable
+from collections.abc import Callable
 from dataclasses import dataclass
-from datetime import timedelta, tzinfo
-from logging import Logger
-from types import MappingProxyType
+from datetime import timedelta
 from typing import Any, Final, Literal
 
 from raftify.errors import ConfigError
 from raftify.objects.state.periods import Cron
 from raftify.objects.state.table import Table
+from raftify.objects.values.classes import check_constant
 from raftify.objects.values.methods import Method
 from raftify.objects.values.shape import Shape, fields_of
 
@@ -72,7 +71,7 @@ class Definition:
                 raise ConfigError(
                     f"{label} overrides a {inherited.kind}: add @{inherited.kind} to it, too"
                 )
-            _check_constant(owners[0], name, value)
+            check_constant(owners[0], name, value)
             return
         if marker.wrapper is not value:
             raise ConfigError(f"@{marker.kind} must be the first decorator of {label}")
@@ -125,20 +124,4 @@ def _check_not_a_dataclass(kind: Any) -> None:
         raise ConfigError(
             f"{kind.__name__} cannot have @dataclass, `__init__` or `__post_init__`, because its "
             "fields are in the store: give them defaults, and add other data with a command"
-        )
-
-
-def _check_constant(owner: type, name: str, value: Any) -> None:
-    """Raise ConfigError for a mutable attribute that is not a field."""
-    kind: Any = type(value)
-    is_code = (
-        callable(value) or hasattr(kind, "__get__") or isinstance(value, Logger | tzinfo | None)
-    )
-    # An object whose hash is its identity, such as a counter, can change.
-    is_value = isinstance(value, Hashable) and kind.__hash__ is not object.__hash__
-    is_constant = is_code or is_value or kind is MappingProxyType or name.isupper()
-    if not is_constant and "ClassVar" not in str(inspect.get_annotations(owner).get(name)):
-        raise ConfigError(
-            f"{owner.__name__}.{name} is not replicated, because it has no type hint: add one. "
-            "For a constant, use ClassVar or a name in upper case"
         )

@@ -6,16 +6,21 @@ because `__post_init__` and validators have run when it was created, and can cha
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Hashable, Iterable
 from contextlib import suppress
 from copy import deepcopy
 from dataclasses import dataclass, fields
+from datetime import tzinfo
 from enum import Enum
 from functools import cached_property
+from inspect import get_annotations
+from logging import Logger
+from types import MappingProxyType
 from typing import Any, Final
 
 from msgspec.msgpack import Ext
 
+from raftify.errors import ConfigError
 from raftify.errors.arguments import signature_of
 from raftify.objects.values.aliases import class_name
 from raftify.objects.values.budget import BUDGET
@@ -257,6 +262,11 @@ class DataclassForm(FieldsForm):
         # Optimized: `setattr` is faster, but would run a `__setattr__` of the class.
         self._set: Callable[..., None] = setattr if owner.__setattr__ is _set else _set
         self._is_pydantic = hasattr(owner, "__pydantic_validator__")
+        if purpose is Purpose.RECORD:
+            for base in owner.__mro__:
+                for name in vars(base).keys() - owner.__dataclass_fields__.keys():
+                    if not name.startswith(("__", "_abc_")):
+                        check_constant(base, name, vars(base)[name])
 
     def define(self, attributes: list[Attribute]) -> None:
         super().define(attributes)
@@ -428,3 +438,19 @@ def _is_volatile(plain: Any) -> bool:
     if type(plain) is dict:
         plain = [*plain.values()]
     return type(plain) is list and any(map(_is_volatile, plain))
+
+
+def check_constant(owner: type, name: str, value: Any) -> None:
+    """Raise ConfigError for a mutable attribute that is not a field."""
+    kind: Any = type(value)
+    is_code = (
+        callable(value) or hasattr(kind, "__get__") or isinstance(value, Logger | tzinfo | None)
+    )
+    # An object whose hash is its identity, such as a counter, can change.
+    is_value = isinstance(value, Hashable) and kind.__hash__ is not object.__hash__
+    is_constant = is_code or is_value or kind is MappingProxyType or name.isupper()
+    if not is_constant and "ClassVar" not in str(get_annotations(owner).get(name)):
+        raise ConfigError(
+            f"{owner.__name__}.{name} is not replicated, because it has no type hint: add one. "
+            "For a constant, use ClassVar or a name in upper case"
+        )

@@ -89,6 +89,7 @@ class Account:
         ("x = {}", "A.x is not replicated, because it has no type hint"),
         ("ids = iter(range(9))", "A.ids is not replicated"),
         ("pass\nclass B:\n x = []\nclass C(B, A): ...", "B.x is not replicated"),
+        ("@dataclasses.dataclass\n class R:\n  y = []\n x: Table[str, R]", "R.y is not replicated"),
         ("x: 'Missing' = None\nA()", "Missing"),
         ("def __init__(self): ...", "`__init__`"),
         ("x: int = 0\ndataclasses.dataclass(A)()", "cannot have @dataclass"),
@@ -114,7 +115,7 @@ def test_mistakes_in_a_class(body: str, message: str) -> None:
     code = f"import copy, csv, dataclasses, functools\nclass A(State):\n {body}"
     names = {"State": State, "Table": Table, "command": command, "query": query}
     with pytest.raises(ConfigError, match=message):
-        exec(compile(code, "test", "exec", dont_inherit=True), names)
+        exec(compile(code, "test", "exec", dont_inherit=True), {**names, "__name__": __name__})
 
 
 def test_inheritance() -> None:
