@@ -5,8 +5,9 @@ from __future__ import annotations
 from collections.abc import Iterator
 from dataclasses import dataclass
 
-#: Each part depends on these paths.
-COMMON_PATHS = ("raftify", "protos", "pyproject.toml")
+_LAYER_1 = ("__init__.py", "version.py", "errors", "concurrency", "core", "raft", "testing")
+#: Each part depends on these paths. They import no upper layer, so a fix there repeats few parts.
+COMMON_PATHS = (*(f"raftify/{name}" for name in _LAYER_1), "protos", "pyproject.toml")
 
 #: Reasons of skipped tests that no installation removes. Any other skipped test fails its part.
 EXPECTED_SKIPS = (
@@ -52,12 +53,13 @@ _CHAOS = r"^\d nodes; .* minutes$|^faults: [\d,]*\d|[\d,]+ writes acknowledged|^
 #: The tests run the snippets of these pages. The other folders of `docs` have the results.
 _PAGES = ("coordination", "extending", "objects", "operations", "reference", "state-machines")
 _SUITES = (
-    *("Makefile", "tests", "examples", "benchmarks", "scripts", "deploy", "README.md"),
+    *("raftify", "Makefile", "tests", "examples", "benchmarks", "scripts", "deploy", "README.md"),
     *(f"docs/{folder}" for folder in _PAGES),
 )
 _HELPERS = ("tests/conftest.py", "tests/support", "examples", "benchmarks")
 _ROBUSTNESS = (
     *_HELPERS,
+    "raftify",
     "tests/robustness/process_metrics.py",
     "tests/robustness/state_machine.py",
 )
@@ -65,7 +67,7 @@ _ATTACKS = (*_ROBUSTNESS, "tests/robustness/attacks")
 _REAL_NODES = (*_ROBUSTNESS, "tests/robustness/chaos")
 _LOAD = (*_REAL_NODES, "tests/robustness/load")
 _RUNS = (*_HELPERS, "tests/robustness/simulation")
-_EXTERNAL = (*_HELPERS, "tests/external")
+_EXTERNAL = (*_HELPERS, "raftify", "tests/external")
 
 
 def _seeds(kind: str, count: int, minutes: float, paths: tuple[str, ...]) -> Iterator[Part]:
@@ -78,14 +80,14 @@ def _seeds(kind: str, count: int, minutes: float, paths: tuple[str, ...]) -> Ite
 
 # The order is that of the runs: first the parts that find mistakes soonest.
 PARTS = (
-    Part("release-check", 4, "make release-check", ("README.md", "scripts/release_check.sh"),
-         "^release check passed"),
+    Part("release-check", 4, "make release-check",
+         ("raftify", "README.md", "scripts/release_check.sh"), "^release check passed"),
     Part("test", 15, "make test", _SUITES, _PYTEST),
     Part("test-long", 16, "scripts/other_python.sh && make test-long", _SUITES, _PYTEST),
     *_seeds("core", 1, 2, _RUNS),
     *_seeds("start", 2, 18, (*_HELPERS, "tests/raft/node")),
-    *_seeds("objects", 4, 15, _RUNS),
-    *_seeds("coordination", 8, 22, (*_HELPERS, "tests/coordination")),
+    *_seeds("objects", 4, 15, (*_RUNS, "raftify/objects")),
+    *_seeds("coordination", 8, 22, (*_HELPERS, "raftify/coordination", "tests/coordination")),
     *_seeds("full", 5, 20, _RUNS),
     Part("chaos/3", 22, 'make soak KIND=chaos ARGS="--sizes 3 --cycles 400"', _REAL_NODES, _CHAOS),
     Part("chaos/5", 24, 'make soak KIND=chaos ARGS="--sizes 5 --cycles 300"', _REAL_NODES, _CHAOS),
@@ -114,6 +116,6 @@ PARTS = (
       for cell in ("3.11-lowest", "3.12", "3.13", "3.14-newest")),
     # Not through make, which replaces each exit code by 2.
     Part("mutants", 21, f"{_MODULE} scripts.mutation.run --minutes 20",
-         (*_HELPERS, "tests", "scripts/mutation"), r"^\d+ faults: \d+ found, .* open",
+         (*_HELPERS, "raftify", "tests", "scripts/mutation"), r"^\d+ faults: \d+ found, .* open",
          unfinished_code=3),
 )  # fmt: skip

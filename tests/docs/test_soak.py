@@ -36,7 +36,7 @@ class Checkout:
     def __init__(self, root: Path) -> None:
         self.root = root
         self.git("init")
-        self.commit({results.RESULTS: "{}", results.PAGE: PAGE, "a/x": "", "raftify/x": ""})
+        self.commit({results.RESULTS: "{}", results.PAGE: PAGE, "a/x": "", "raftify/raft/x": ""})
 
     def git(self, *arguments: str) -> str:
         options = "-c", "user.name=a", "-c", "user.email=a@b", "-c", "commit.gpgsign=false"
@@ -73,12 +73,12 @@ def test_only_parts_with_changed_code_run_again(checkout: Checkout) -> None:
     assert checkout.soak() == (0, "a/2 b")
     assert checkout.promise() == "| A promise | `a`: passed; `b`: passed |"
     assert checkout.git("rev-parse", "HEAD").startswith(results.load(checkout.root)["b"].commit)
-    checkout.commit({"docs/page.md": "new"})
+    checkout.commit({"docs/page.md": "new", "raftify/cli/x": "new"})
     assert checkout.soak() == (0, "")
     assert checkout.soak("--again a/2") == (0, "a/2")
     checkout.commit({"a/x": "new"})
     assert checkout.soak() == (0, "a/1 a/2")
-    checkout.commit({"raftify/x": "new"})
+    checkout.commit({"raftify/raft/x": "new"})
     assert checkout.soak() == (0, "a/1 a/2 b")
     assert checkout.soak(parts=(*FAKES[:2], fake("b", "echo done again"))) == (0, "b")
 
