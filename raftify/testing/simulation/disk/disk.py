@@ -14,6 +14,7 @@ from bisect import bisect_right
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
+from itertools import chain
 from pathlib import Path
 from random import Random
 from typing import cast
@@ -410,8 +411,9 @@ class DurableLog:
         self._tables = tables
         self._version: tuple[object, ...] = ()
         self._state = self._stored_state = LogState()
-        #: The terms of the entries in the tail file.
+        #: The terms of the entries in the tail file, and those of each of its blocks.
         self._tail_terms: list[int] = []
+        self._tail_blocks: dict[tuple[int, int], list[int]] = {}
         self._snapshot_record: bytes | None = None
         self._snapshot_index = 0
         self._membership_record: bytes | None = None
@@ -502,7 +504,14 @@ class DurableLog:
         file = SimulatedTailFile(Path(TAIL_FILE), self._tables)
         tail = read_tail(file, store_id, schema.decode_tail_mark(mark), record.state, record.txn_id)
         self._stored_state, self._state = record.state, tail.state
-        self._tail_terms = [e.term for b in tail.blocks for e in b.entries(0, b.end, TAIL_FILE)]
+        # Most writes add one block, so the others are not decoded again.
+        known = self._tail_blocks
+        self._tail_blocks = {
+            (key := (b.first_index, b.crc32)): known.get(key)
+            or [entry.term for entry in b.entries(0, b.end, TAIL_FILE)]
+            for b in tail.blocks
+        }
+        self._tail_terms = [*chain.from_iterable(self._tail_blocks.values())]
 
     def _terms_of(self, key: bytes) -> list[int]:
         value = self._tables.log.values[key]

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 from collections.abc import Callable, Mapping
+from functools import cache
 from pathlib import Path
 from random import Random
 from typing import Final
@@ -40,8 +41,8 @@ class SimulatedTailFile:
         if self._handle is not None and (number := self._handle.read_error()):
             raise OSError(number, os.strerror(number))
         pages = self._tables.tail
-        starts = range(0, self.size_bytes if pages.keys else 0, PAGE_BYTES)
-        return b"".join([pages.values.get(pack_key(at), _ZEROS) for at in starts])
+        keys = _page_keys(self.size_bytes if pages.keys else 0)
+        return b"".join([pages.values.get(key, _ZEROS) for key in keys])
 
     def create(self, data: bytes) -> None:
         self.remove()
@@ -95,3 +96,8 @@ class SimulatedTailFile:
 
     def close(self) -> None:
         """Do nothing: closing a file does not change it."""
+
+
+@cache
+def _page_keys(size_bytes: int) -> list[bytes]:
+    return [pack_key(at) for at in range(0, size_bytes, PAGE_BYTES)]
