@@ -21,6 +21,7 @@ from raftify.testing.invariants.durability import (
     NextIndexIsAfterMatchIndex,
     PersistedIsDurable,
     ReportedCommitIsDurable,
+    SnapshotHasDurableMembership,
     SyncBeforeApply,
     SyncBeforeSend,
 )
@@ -29,6 +30,7 @@ from raftify.testing.invariants.elections import (
     LeaderHasQuorumOfVotes,
     LeaderIsVoter,
     MonotonicTerm,
+    NoVoteDuringLease,
     SingleVotePerTerm,
     VoteRequiresUpToDateLog,
 )
@@ -79,6 +81,7 @@ ALL: Final[tuple[type[Invariant], ...]] = (
     SingleVotePerTerm,
     VoteRequiresUpToDateLog,
     VoteRejectedForCause,
+    NoVoteDuringLease,
     MonotonicCommit,
     MonotonicApplied,
     SyncBeforeSend,
@@ -86,6 +89,7 @@ ALL: Final[tuple[type[Invariant], ...]] = (
     PersistedIsDurable,
     CommittedEntriesAreDurable,
     ReportedCommitIsDurable,
+    SnapshotHasDurableMembership,
     IndexOrder,
     QuorumOverlap,
     OneChangeAtATime,
@@ -128,7 +132,7 @@ class AllInvariants(Observer):
         self._on_change += [
             invariant.on_configuration
             for invariant in self.invariants
-            if isinstance(invariant, ConfigurationFollowsLog)
+            if isinstance(invariant, ConfigurationFollowsLog | SnapshotHasDurableMembership)
         ]
         self._receives = _hooks(self.invariants, "on_receive")
         self._sends = _hooks(self.invariants, "on_send")

@@ -236,6 +236,35 @@ class ReportedCommitIsDurable(LogInvariant):
             )
 
 
+class SnapshotHasDurableMembership(LogInvariant):
+    """The membership on a disk contains all changes up to the index of the snapshot on it.
+
+    Raft thesis 5.1: a node that starts reads no entry up to its snapshot. After a crash, it would
+    keep the old voters, which could form a second quorum.
+    """
+
+    cites = "Raft thesis 5.1"
+
+    def on_step(self, node: NodeView) -> None:
+        """Check log and disk. `AllInvariants` calls `on_configuration` itself."""
+        super().on_step(node)
+        self.on_configuration(node)
+
+    def on_configuration(self, node: NodeView) -> None:
+        """Compare the stored membership with the last change that the stored snapshot covers."""
+        configurations, disk = self.tracker.committed.configurations, node.disk
+        if not configurations.last_index:
+            return
+        covered = disk.snapshot_index
+        index = configurations.index(configurations.position(covered))
+        if disk.membership.index < index <= covered:
+            self.fail(
+                f"node {node.id} has stored a snapshot at index {covered}, but not the membership "
+                f"change at index {index}: its disk has the membership of index "
+                f"{disk.membership.index}"
+            )
+
+
 class DurableOnQuorum(LogInvariant):
     """A committed entry is durable on a majority (Raft paper, section 5.3 and Figure 2).
 

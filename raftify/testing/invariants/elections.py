@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from raftify.core.handlers.election import CAMPAIGN_TRANSFER
 from raftify.core.status import describe_configuration
 from raftify.core.types import INVALID_ID, Message, MessageType, Role
 from raftify.testing.invariants.base import Invariant, is_quorum
@@ -19,6 +20,7 @@ _BINDING_MESSAGES = frozenset(
         MessageType.HEARTBEAT,
     }
 )
+_VOTE_REQUESTS = frozenset({MessageType.REQUEST_VOTE, MessageType.REQUEST_PRE_VOTE})
 
 
 class ElectionSafety(Invariant):
@@ -185,6 +187,52 @@ class VoteRequiresUpToDateLog(Invariant):
                 f"node {node.id} voted for node {request.from_} in term {core.term}, whose log is "
                 f"less up-to-date: it ends at index {request.index} (term {request.log_term}), the "
                 f"log of node {node.id} ends at index {own[1]} (term {own[0]})"
+            )
+
+
+class NoVoteDuringLease(Invariant):
+    """With `check_quorum`, a node ignores candidates for an election timeout after a heartbeat.
+
+    Raft thesis 4.2.3 and 6.4.1: otherwise a removed node could disrupt the cluster, and a second
+    leader could commit writes while the first one answers reads by its lease. The node must neither
+    adopt the term of the request nor grant a pre-vote. The target of a leader transfer is exempt.
+    """
+
+    cites = "Raft thesis 4.2.3, 6.4.1"
+
+    def __init__(self) -> None:
+        #: For each node the request that it must ignore, its leader, and its number of messages.
+        self._requests: dict[int, tuple[Message, int, int]] = {}
+
+    def on_start(self, node: NodeView) -> None:
+        self._requests.pop(node.id, None)
+
+    def on_receive(self, node: NodeView, message: Message) -> None:
+        core = node.raft
+        self._requests.pop(node.id, None)
+        if (
+            message.msg_type in _VOTE_REQUESTS
+            and message.context != CAMPAIGN_TRANSFER
+            and core is not None
+            and message.term > core.term
+            and core.check_quorum
+            and core.leader_id
+            and core.election_elapsed < core.election_timeout
+        ):
+            self._requests[node.id] = (message, core.leader_id, len(core.msgs))
+
+    def on_step(self, node: NodeView) -> None:
+        if node.id not in self._requests or (core := node.raft) is None:
+            return
+        request, leader_id, sent = self._requests.pop(node.id)
+        has_granted = any(
+            m.msg_type is MessageType.REQUEST_PRE_VOTE_RESPONSE and not m.reject
+            for m in core.msgs[sent:]
+        )
+        if has_granted or (core.term == request.term and core.role is Role.FOLLOWER):
+            self.fail(
+                f"node {node.id} did not ignore candidate {request.from_} of term {request.term} "
+                f"during the lease of its leader {leader_id}"
             )
 
 

@@ -4,17 +4,21 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable, Sequence
+from contextlib import suppress
 from random import Random
 
 from raftify.core.membership.progress import ProgressState
+from raftify.core.types import Message
 from raftify.testing.fault_injection.context import (
     Actor,
     NotPossible,
     RunContext,
     sleep_until_end,
 )
+from raftify.testing.invariants.base import is_conf_change
 from raftify.testing.simulation.network.network import LinkConditions
 from raftify.testing.simulation.node import SimulatedNode
+from raftify.testing.simulation.observer import NodeView, Observer
 from tests.robustness.simulation.requests import propose_many
 
 CompoundFault = Callable[[RunContext, Random], Awaitable[None]]
@@ -56,6 +60,52 @@ class CompoundFaultNemesis(Actor):
         await self.context.run_and_count(
             name, self.context.faults, fault(self.context, self.random)
         )
+
+
+class SnapshotNemesis(Actor, Observer):
+    """Starts `snapshot_during_change` for half of the membership changes that a leader sends."""
+
+    def __init__(self, context: RunContext) -> None:
+        super().__init__(context)
+        self._change_sent = asyncio.Event()
+        context.cluster.observers.append(self)
+
+    def on_send(self, node: NodeView, message: Message) -> None:
+        if any(entry.index > message.commit and is_conf_change(entry) for entry in message.entries):
+            self._change_sent.set()
+
+    async def run(self) -> None:
+        context, random = self.context, Random(f"{self.context.config.seed}/snapshots")
+        while not context.over:
+            self._change_sent.clear()
+            with suppress(TimeoutError):
+                await asyncio.wait_for(self._change_sent.wait(), 0.5)
+            if self._change_sent.is_set() and not context.over and random.random() < 0.5:
+                fault = snapshot_during_change(context, random)
+                await context.run_and_count(
+                    "compound: snapshot during change", context.faults, fault
+                )
+
+
+async def snapshot_during_change(context: RunContext, random: Random) -> None:
+    """Slow down the disk of a node until it has applied a membership change, then take a snapshot.
+
+    The snapshot is written quickly, while a slow write of the log can still be in progress.
+    """
+    leader, node = context.require_leader(), context.pick_node(random)
+    state = node.runtime.state
+    before = state.membership.index
+
+    def has_applied(_metrics: object) -> bool:
+        return before < state.membership.index <= state.applied
+
+    node.disk_latency = random.choice([0.05, 0.3])
+    try:
+        await propose_many(context, random, leader, 0.01)
+        await node.call(lambda raft: raft.wait(1).until(has_applied))
+    finally:
+        node.disk_latency = 0.001
+    await node.raft.make_snapshot(timeout=_TIMEOUT)
 
 
 async def isolated_leader_with_stalled_disk(context: RunContext, random: Random) -> None:
@@ -279,4 +329,6 @@ COMPOUND_FAULTS: tuple[CompoundFault, ...] = (
     leader_in_minority,
     pause_across_elections,
     duplicate_snapshot,
+    # Twice, because few other faults store a new term and replace entries in one write.
+    isolated_leader_with_stalled_disk,
 )

@@ -42,7 +42,11 @@ from raftify.testing.fault_injection.context import (
 )
 from raftify.testing.fault_injection.runner import RunReport
 from raftify.testing.invariants import ALL, AllInvariants
-from raftify.testing.invariants.durability import ReportedCommitIsDurable
+from raftify.testing.invariants.base import is_conf_change
+from raftify.testing.invariants.durability import (
+    ReportedCommitIsDurable,
+    SnapshotHasDurableMembership,
+)
 from raftify.testing.simulation.trace import Trace
 from tests.robustness.simulation.core_log import DurableLog, StoredLog
 
@@ -50,6 +54,8 @@ from tests.robustness.simulation.core_log import DurableLog, StoredLog
 _EVENTS, _MAX_ROUNDS = 4000, 3000
 #: The oldest messages are lost if there are more.
 _MAX_MESSAGES = 100
+#: They check the stored membership, which only the runtime has (decision 7).
+_RUNTIME_INVARIANTS = (ReportedCommitIsDurable, SnapshotHasDurableMembership)
 
 
 class CoreNode:
@@ -67,6 +73,8 @@ class CoreNode:
         self.running = True
         self.start_count = 0
         self.applied = 0
+        #: True while the state machine applies no entries.
+        self.is_stalled = False
         self._transfer_ticks = 0
         self.disk = DurableLog(StoredLog())
         self.start()
@@ -117,6 +125,7 @@ class CoreNode:
     def call(self, method: Callable[[], object]) -> None:
         """Call a method of the core that may reject the request, and check the invariants."""
         core, was_follower = self.raft, self.raft.role is Role.FOLLOWER
+        committed = core.raft_log.committed
         transferee, last_index, sent = core.lead_transferee, self.raw.last_index, len(core.msgs)
         try:
             method()
@@ -124,19 +133,20 @@ class CoreNode:
             self._run.rejected[type(error).__name__] += 1
         self._run.invariants.on_step(self)
         if was_follower and core.role is not Role.FOLLOWER:
-            self._check_campaign()
+            self._check_campaign(committed)
         if core.lead_transferee != transferee:
             self._transfer_ticks = 0
         if core.lead_transferee is not None:
             self._transfer_ticks += method == self.raw.tick
             self._check_transfer(self._run.nodes[core.lead_transferee], last_index, sent)
 
-    def _check_campaign(self) -> None:
+    def _check_campaign(self, committed: int) -> None:
         """With an old membership, a candidate could win without a quorum of the current one."""
         first_index = self.raft.raft_log.first_index()  # a snapshot replaces the earlier entries
-        for entry in self._to_apply:
-            if entry.entry_type is not EntryType.NORMAL and entry.index >= first_index:
-                raise SimulationFailed(f"{self.name} campaigns before it has applied {entry.index}")
+        entries = self._run.invariants.tracker.committed.by_index
+        for index in range(max(self.applied + 1, first_index), committed + 1):
+            if is_conf_change(entries[index].entry):
+                raise SimulationFailed(f"{self.name} campaigns before it has applied {index}")
 
     def _check_transfer(self, target: CoreNode, last_index: int, sent: int) -> None:
         """Check thesis section 3.10 after a call that began with this index and these messages."""
@@ -179,7 +189,7 @@ class CoreNode:
             self._run.invariants.on_step(self)
             return
         persisted = self._write_to_disk(len(self._in_flight))
-        if self._random.random() < 0.5 and ready.snapshot.is_empty():
+        if self._random.random() < 0.5 and ready.snapshot.is_empty() and not self.is_stalled:
             self._apply_entries(len(self._to_apply))
             light = self.raw.advance(ready)
         else:
@@ -213,7 +223,7 @@ class CoreNode:
 
     def apply(self, count: int) -> None:
         """Apply the next `count` committed entries, and report it to the core."""
-        if self._to_apply:
+        if self._can_apply():
             if any(entry.entry_type is not EntryType.NORMAL for entry in self._to_apply):
                 self.persist(len(self._in_flight))
             self._apply_entries(min(count, len(self._to_apply)))
@@ -222,6 +232,9 @@ class CoreNode:
             else:
                 self.raw.advance_apply()
             self._run.invariants.on_step(self)
+
+    def _can_apply(self) -> bool:
+        return bool(self._to_apply) and not self.is_stalled
 
     def _apply_entries(self, count: int) -> None:
         for _ in range(count):
@@ -259,7 +272,7 @@ class CoreNode:
 
     def catch_up(self) -> None:
         """Complete all pending work of the driver."""
-        while self.raw.has_ready() or self._in_flight or self._to_apply:
+        while self.raw.has_ready() or self._in_flight or self._can_apply():
             self.process_ready()
             self.persist(len(self._in_flight))
             self.apply(len(self._to_apply))
@@ -277,8 +290,7 @@ class CoreRun:
     def __init__(self, seed: int) -> None:
         self.random = Random(f"core/{seed}")
         self.config = draw_run_config(f"core/{seed}", lease_reads=True)
-        kinds = [kind for kind in ALL if kind is not ReportedCommitIsDurable]  # see decision 7
-        self.invariants = AllInvariants(kinds)
+        self.invariants = AllInvariants(kind for kind in ALL if kind not in _RUNTIME_INVARIANTS)
         self.messages: deque[Message] = deque()
         self.rejected: Counter[str] = Counter()
         self.events: Counter[str] = Counter()
@@ -381,6 +393,12 @@ class CoreRun:
             (i, j) for i in self.nodes for j in self.nodes if self.random.random() < rate
         }
 
+    def _stall_state_machines(self, _node: CoreNode) -> None:
+        """Stall the state machines of some followers, or of none."""
+        rate = self.random.choice((0.0, 0.5, 1.0))
+        for node in self.nodes.values():
+            node.is_stalled = self.random.random() < rate and node.raft.role is not Role.LEADER
+
     def _take_snapshot(self, node: CoreNode) -> None:
         node.take_snapshot()
 
@@ -479,7 +497,7 @@ class CoreRun:
         """
         self._blocked.clear()
         for node in self.nodes.values():
-            node.stored.is_loading = False
+            node.stored.is_loading = node.is_stalled = False
             node.call(node.raw.on_entries_fetched)
             node.call(partial(node.raw.enable_group_commit, enable=False))
             for other in self.nodes:
@@ -536,7 +554,7 @@ _EVENTS_OF_NODES: tuple[_Event, ...] = (
     CoreRun._fetch_entries, CoreRun._propose, *[CoreRun._propose_batch] * 6, CoreRun._read,
     CoreRun._change_membership, CoreRun._lead, *[CoreRun._request_snapshot] * 3,
     CoreRun._report_unreachable, CoreRun._change_settings, CoreRun._change_commit_groups,
-    CoreRun._inspect, CoreRun._transfer_leader,
+    CoreRun._inspect, CoreRun._transfer_leader, CoreRun._stall_state_machines,
 )  # fmt: skip
 
 

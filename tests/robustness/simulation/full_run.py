@@ -30,6 +30,7 @@ from tests.robustness.simulation.clients import NewLeaderClient, SessionClient, 
 from tests.robustness.simulation.compound_faults import (
     COMPOUND_FAULTS,
     CompoundFaultNemesis,
+    SnapshotNemesis,
     restart_with_slow_disk,
 )
 from tests.robustness.simulation.final_scenarios import FinalScenario
@@ -51,7 +52,7 @@ ALL_FAULTS: tuple[tuple[Fault, ...], ...] = (*DEFAULT_FAULTS, REQUESTS)
 _LEASE_SAFE_FAULTS = frozenset([*PROCESS_FAULTS, *DISK_FAULTS, *REQUESTS]) - {
     clock_skew, pause, starvation, campaign, disable_timers, replayed_message,
 }  # fmt: skip
-#: All other compound faults include a partition.
+#: All others of `COMPOUND_FAULTS` include a partition.
 _LEASE_SAFE_COMPOUND_FAULTS = (restart_with_slow_disk,)
 
 
@@ -102,6 +103,7 @@ def run_seed(
             WatchClient(context, "spectator"),
             *([SessionClient(context, "repeater")] if has_sessions else []),
             CompoundFaultNemesis(context, compound_faults),
+            *([SnapshotNemesis(context)] if any(faults) else []),
             *([MembershipNemesis(context)] if membership_changes else []),
             FinalChecks(context, clients[0]),
             *([ArchiveChecker(context)] if config.archive_logs else []),

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections import Counter
 from contextlib import suppress
 from random import Random
@@ -10,7 +11,7 @@ import pytest
 
 from raftify.core.types import Message, MessageType, Role
 from raftify.raft.config import Config
-from raftify.testing.fault_injection.context import NotPossible
+from raftify.testing.fault_injection.context import NotPossible, RunContext
 from raftify.testing.fault_injection.kv_store import Store
 from raftify.testing.invariants import AllInvariants
 from raftify.testing.invariants.base import LogInvariant, ObservedLogChange
@@ -24,6 +25,7 @@ from tests.robustness.simulation.compound_faults import (
     leader_in_minority,
     pause_across_elections,
     restart_with_slow_disk,
+    snapshot_during_change,
 )
 from tests.robustness.simulation.helpers import context_of
 
@@ -184,3 +186,23 @@ def test_snapshot_arrives_again_after_node_continued() -> None:
     for seed in range(12):
         assert run_fault(duplicate_snapshot, seed, counter) == []
     assert counter.old_snapshots >= 4
+
+
+def test_snapshot_is_requested_before_the_change_is_durable() -> None:
+    lags = []
+
+    async def fault(context: RunContext, random: Random) -> None:
+        leader = context.require_leader()
+        change = asyncio.create_task(leader.raft.add_learner(9, "absent:1", blocking=False))
+        disturbance = asyncio.create_task(snapshot_during_change(context, random))
+        await context.cluster.until(lambda: any(n.disk_latency > 0.001 for n in context.running()))
+        slow = max(context.running(), key=lambda node: node.disk_latency)
+        await context.cluster.until(lambda: slow.disk_latency == 0.001)
+        lags.append(slow.runtime.state.membership.index - slow.view.disk.membership.index)
+        await disturbance
+        assert slow.view.disk.snapshot_index >= (await change).index
+        await leader.raft.change_config(remove=[9])
+
+    for seed in range(4):
+        assert run_fault(fault, seed) == []
+    assert any(lags)

@@ -17,6 +17,7 @@ from raftify.testing.invariants.durability import (
     NextIndexIsAfterMatchIndex,
     PersistedIsDurable,
     ReportedCommitIsDurable,
+    SnapshotHasDurableMembership,
     SyncBeforeApply,
     SyncBeforeSend,
 )
@@ -357,6 +358,22 @@ def change_is_reported_by_heartbeat_before_the_sync(invariant: Invariant) -> Non
     invariant.on_send(
         start_node_with_a_change(invariant, 4), response(4, MessageType.HEARTBEAT_RESPONSE)
     )
+
+
+@valid(SnapshotHasDurableMembership)
+def snapshot_is_stored_after_its_membership(invariant: Invariant) -> None:
+    node = start_node_with_a_change(invariant, 4)
+    node.disk.snapshot_index = 2
+    invariant.on_step(node)
+    node.disk.snapshot_index, node.disk.membership = 4, Membership(index=3)
+    invariant.on_step(node)
+
+
+@violates(SnapshotHasDurableMembership, "snapshot at index 3, .* change at index 3: .* of index 1")
+def snapshot_is_stored_before_its_membership(invariant: Invariant) -> None:
+    node = start_node_with_a_change(invariant, 4)
+    node.disk.snapshot_index = 3
+    invariant.on_step(node)
 
 
 def receive_append_response(

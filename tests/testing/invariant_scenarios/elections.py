@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import re
 
+from raftify.core.handlers.election import CAMPAIGN_TRANSFER
 from raftify.core.types import ConfState, HardState, Message, MessageType, Role
 from raftify.testing.invariants.base import Invariant
 from raftify.testing.invariants.elections import (
@@ -11,6 +12,7 @@ from raftify.testing.invariants.elections import (
     LeaderHasQuorumOfVotes,
     LeaderIsVoter,
     MonotonicTerm,
+    NoVoteDuringLease,
     SingleVotePerTerm,
     VoteRequiresUpToDateLog,
 )
@@ -254,3 +256,36 @@ def vote_for_a_longer_log_of_an_earlier_term(invariant: Invariant) -> None:
 @violates(VoteRequiresUpToDateLog, r"less up-to-date: it ends at index 1 \(term 2\)")
 def vote_for_a_shorter_log(invariant: Invariant) -> None:
     grant_vote(invariant, 1, 2)
+
+
+def receive_candidate(
+    invariant: Invariant, context: bytes = b"", *, check_quorum: bool = True, elapsed: int = 0
+) -> FakeNode:
+    """Return a follower of node 2 in term 2 that is about to process a request of node 3."""
+    node = FakeNode(1, check_quorum=check_quorum).follow(2)
+    node.raft.leader_id, node.raft.election_elapsed = 2, elapsed
+    request = Message(MessageType.REQUEST_VOTE, to=1, from_=3, term=3, context=context)
+    invariant.on_receive(node, request)
+    return node
+
+
+@valid(NoVoteDuringLease)
+def candidate_is_ignored_only_during_the_lease(invariant: Invariant) -> None:
+    node = receive_candidate(invariant)
+    invariant.on_step(node)
+    invariant.on_step(node.follow(3))
+    invariant.on_step(receive_candidate(invariant, CAMPAIGN_TRANSFER).follow(3))
+    invariant.on_step(receive_candidate(invariant, check_quorum=False).follow(3))
+    invariant.on_step(receive_candidate(invariant, elapsed=node.raft.election_timeout).follow(3))
+
+
+@violates(NoVoteDuringLease, "did not ignore candidate 3 of term 3 .* its leader 2")
+def term_of_a_candidate_is_adopted_during_the_lease(invariant: Invariant) -> None:
+    invariant.on_step(receive_candidate(invariant).follow(3))
+
+
+@violates(NoVoteDuringLease, "did not ignore candidate 3")
+def pre_vote_is_granted_during_the_lease(invariant: Invariant) -> None:
+    node = receive_candidate(invariant)
+    node.raft.send(Message(MessageType.REQUEST_PRE_VOTE_RESPONSE, to=3, term=3))
+    invariant.on_step(node)

@@ -80,6 +80,21 @@ class LifecycleRun:
                 await writer  # raises its error
         writer.cancel()
         await self._check_end()
+        if self._max_lost and random.random() < 0.4:
+            await self._exchange_disks()
+
+    async def _exchange_disks(self) -> None:
+        """Replace a disk, then let the previous one return. The cluster must recover each time.
+
+        Among other faults, the next loss of a disk often hides that a machine has not joined.
+        """
+        machine = self._random.choice(self.machines)
+        self._wipe(machine)
+        await self._check_end()
+        for _ in range(self._random.randint(1, 2)):
+            self.faults["return_replaced_disk"] += 1
+            self._mount(machine)
+            await self._check_end()
 
     def _faults(self) -> list[Callable[[], Awaitable[None]]]:
         return [
