@@ -1,13 +1,14 @@
-"""Nodes of `Raft.open` that stay learners (`Config.learner`), in virtual time."""
+"""Nodes of `Raft.open` that stay learners, in virtual time."""
 
 from __future__ import annotations
 
 import asyncio
 from dataclasses import replace
+from unittest.mock import Mock
 
 import pytest
 
-from raftify.errors import DeadlineExceeded
+from raftify.errors import DeadlineExceeded, StateMachineError
 from raftify.testing.simulation import SimulatedCluster
 from tests.support.lifecycle import (
     Journal,
@@ -80,3 +81,24 @@ async def test_a_voter_that_lost_its_disk_can_return_as_a_learner(
     await start(machine)
     assert voters(machine) == {other.name for other in others}
     assert membership(machine).conf_state.learners == (machine.id,)
+
+
+@with_machines()
+async def test_a_node_that_cannot_restore_the_state_does_not_become_a_voter(
+    cluster: SimulatedCluster[Journal],
+) -> None:
+    """As a voter, it would leave the cluster without a majority."""
+    wrong, right, first = add_machines(cluster, "ABC", known="C")
+    await start(first)
+    assert await can_write(first)
+    wrong.start()
+    wrong.machine.restore = Mock(side_effect=ValueError("another program"))  # type: ignore[method-assign]
+    wrong.stall(disk=False)
+    await first.raft.wait().until(lambda metrics: bool(metrics.membership.conf_state.learners))
+    await start(right)
+    wrong.unstall()
+    with pytest.raises(StateMachineError, match="another program"):
+        await wrong.outcome()
+    assert voters(first) == {first.name, right.name}
+    await start(wrong)
+    assert voters(first) == {first.name, right.name, wrong.name}
