@@ -87,21 +87,31 @@ def _newest(logs: Logs) -> str:
 def _ask(arguments: argparse.Namespace, others: Iterable[str] = ()) -> list[NodeReport]:
     """Return the reports of all nodes with data that answer, also those of several clusters.
 
-    A working cluster has no leader during an election, so this waits `--timeout` for one.
+    A working cluster has no leader during an election, so this waits `--timeout` for one. A leader
+    steps down only some time after it has lost its majority, so this also waits for that.
     """
 
     async def ask() -> list[NodeReport]:
         addresses, now = [*arguments.addresses, *others], asyncio.get_running_loop().time
         async with open_poller(arguments, [*dict.fromkeys(addresses)], arguments.timeout) as poller:
             await poller.status()
-            deadline = now() + arguments.timeout
-            while True:
-                reports = [r for r in poller.observations.all_reports() if r.last_index]
-                if not reports or any(r.leader_id for r in reports) or now() >= deadline:
-                    return reports
+            start = last_leader = now()
+            while reports := [r for r in poller.observations.all_reports() if r.last_index]:
+                has_leader = any(report.leader_id for report in reports)
+                last_leader = now() if has_leader else last_leader
+                deadline = (start if has_leader else last_leader) + arguments.timeout
+                if now() >= deadline or _majority_has_leader(reports):
+                    break
                 await asyncio.sleep(0.1)
+            return reports
 
     return asyncio.run(ask())
+
+
+def _majority_has_leader(reports: Sequence[NodeReport]) -> bool:
+    following = {report.node_id for report in reports if report.leader_id}
+    sets = (report.membership.conf_state.voters for report in reports if report.leader_id)
+    return any(2 * len(following.intersection(voters)) > len(voters) for voters in sets)
 
 
 def _is_named(voter: LoggedMember, names: Iterable[str]) -> bool:

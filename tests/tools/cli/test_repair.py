@@ -258,14 +258,24 @@ def test_a_restore_needs_force_unless_there_is_certainly_no_leader(
     assert (code, output[:10], message in output) == (0, "0\nwarning:", True)
 
 
-def test_an_election_is_not_a_cluster_without_a_leader(run: Run) -> None:
-    class Electing(dict[str, NodeReport]):
+@pytest.mark.parametrize(
+    ("has_leader", "is_refused"),
+    [
+        pytest.param(lambda now: now > 3, True, id="an election"),
+        pytest.param(lambda now: now < 2, False, id="a leader that has lost its majority"),
+        pytest.param(lambda now: not 4 < now < 8, True, id="an election at the timeout"),
+    ],
+)
+def test_the_leader_must_be_absent_for_the_whole_timeout(
+    run: Run, has_leader: Callable[[float], bool], is_refused: bool
+) -> None:
+    class Changing(dict[str, NodeReport]):
         def __getitem__(self, address: str) -> NodeReport:
-            leader_id = 3 if asyncio.get_running_loop().time() > 3 else 0
+            leader_id = 3 if has_leader(asyncio.get_running_loop().time()) else 0
             return replace(super().__getitem__(address), leader_id=leader_id)
 
-    code, output = run("survivor b:1 LOGS --lost a c", Electing(node(2)), b=log(2))
-    assert (code, "has a leader" in output) == (1, True)
+    code, output = run("survivor b:1 LOGS --lost a c", Changing(node(2)), b=log(2))
+    assert (code, "has a leader" in output) == (is_refused, is_refused)
 
 
 def test_a_restore_exceeds_all_known_terms(run: Run) -> None:
