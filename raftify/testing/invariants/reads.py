@@ -42,8 +42,8 @@ class ReadIndexHasQuorum(Invariant):
     Raft thesis 6.4: otherwise a leader that was replaced without knowing it could return old data.
     The check counts the nodes that responded to a heartbeat which was sent after the read request.
     It finds a violation immediately, even if no other leader committed a write in the meantime.
-    With lease-based reads no confirmation is needed. The read index must not be lower than the
-    commit index at the time of the request.
+    With lease-based reads no confirmation is needed. The read index must not be lower than an
+    index that any node had committed in this term or an earlier one at the time of the request.
     """
 
     cites = "Raft thesis 6.4"
@@ -51,6 +51,8 @@ class ReadIndexHasQuorum(Invariant):
     def __init__(self) -> None:
         self._leader_terms: dict[int, _LeaderTerm] = {}
         self._event_number = 0
+        #: The highest commit index that a node had in each term.
+        self._committed: dict[int, int] = {}
 
     def on_receive(self, node: NodeView, message: Message) -> None:
         core, kind = node.raft, message.msg_type
@@ -67,7 +69,8 @@ class ReadIndexHasQuorum(Invariant):
                 )
         elif kind is MessageType.READ_INDEX and message.from_ == INVALID_ID:
             self._event_number += 1
-            request = (self._event_number, core.raft_log.committed)
+            earlier = [index for term, index in self._committed.items() if term <= core.term]
+            request = (self._event_number, max([core.raft_log.committed, *earlier]))
             leader_term.pending_reads[message.entries[0].data] = request
 
     def on_send(self, node: NodeView, message: Message) -> None:
@@ -82,7 +85,11 @@ class ReadIndexHasQuorum(Invariant):
 
     def on_step(self, node: NodeView) -> None:
         core = node.raft
-        if core is None or not core.read_states:
+        if core is None:
+            return
+        if core.raft_log.committed > self._committed.get(core.term, 0):
+            self._committed[core.term] = core.raft_log.committed
+        if not core.read_states:
             return
         leader_term = self._leader_term(node, core)
         for state in core.read_states:
@@ -103,7 +110,7 @@ class ReadIndexHasQuorum(Invariant):
         if state.index < committed:
             self.fail(
                 f"node {node.id} answered a read with index {state.index} in term {core.term}, but "
-                f"its commit index was already {committed} when the read was requested"
+                f"the commit index was already {committed} when the read was requested"
             )
         if leader_term.has_lease:
             return

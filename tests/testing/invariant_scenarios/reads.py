@@ -159,10 +159,20 @@ def read_confirmed_by_responses_of_an_earlier_term(invariant: Invariant) -> None
     reader.answer()
 
 
-@violates(ReadIndexHasQuorum, "with index 3 in term 3, but its commit index was already 4")
+@violates(ReadIndexHasQuorum, "with index 3 in term 3, but the commit index was already 4")
 def read_index_below_the_commit_index(invariant: Invariant) -> None:
     reader = ReadScenario(invariant)
     reader.ask()
     reader.send_heartbeats(b"one")
     reader.respond(b"one", 2, 3)
     reader.answer(3)
+
+
+@violates(ReadIndexHasQuorum, "with index 4 in term 3, but the commit index was already 5")
+def read_index_below_the_commit_index_of_the_previous_leader(invariant: Invariant) -> None:
+    invariant.on_step(FakeNode(2, voters=(1, 2, 3, 4, 5)).lead(2).commit(5))
+    reader = ReadScenario(invariant)
+    reader.ask()
+    reader.send_heartbeats(b"one")
+    reader.respond(b"one", 2, 3)
+    reader.answer()
