@@ -38,6 +38,7 @@ from raftify.errors import (
     ConfigError,
     DeadlineExceeded,
     PeerRejected,
+    StateMachineError,
     StorageError,
 )
 from raftify.errors.logs import configure_logs, logs_json
@@ -155,6 +156,10 @@ def _serve(arguments: argparse.Namespace, _decoders: Decoders) -> None:
         except PeerRejected as error:
             # Exit code 2: restarted members of a recovered cluster could elect their own leader.
             raise StorageError(str(error)) from error
+        except StateMachineError as error:
+            if isinstance(error.__cause__, ConfigError):  # a restart cannot help
+                raise ConfigError(str(error)) from error
+            raise
 
 
 async def _run_node(state: Any, config: Config, arguments: argparse.Namespace) -> None:

@@ -120,7 +120,9 @@ def read_snapshot(file: BinaryIO) -> Coordination:
     file.seek(0)
     if _read(file, len(_MAGIC)) != _MAGIC:
         raise ConfigError(
-            "the snapshot is not that of the coordination service: check the data directory"
+            "the cluster's data is not that of the coordination service: start this node with the "
+            "class that the other members run (`serve MODULE:CLASS`), or check the data directory "
+            "and the cluster's addresses"
         )
     if (version := file.readline(20)) != b"%d\n" % VERSION:
         raise StorageError(

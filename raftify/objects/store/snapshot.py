@@ -65,7 +65,10 @@ def read_records(file: BinaryIO) -> Iterator[list[tuple[bytes, bytes]]]:
                 "the snapshot of the records has the format of a newer release of raftify: install "
                 "the release that wrote it"
             )
-        raise ConfigError("the snapshot is not that of a State class: check the data directory")
+        raise ConfigError(
+            "the cluster's data is not that of a State class: start this node with the program "
+            "that the other members run, or check the data directory and the cluster's addresses"
+        )
     last = b""
     while size := int.from_bytes(_read(file, 4)):
         try:

@@ -46,6 +46,8 @@ async def test_a_start_a_stop_and_the_exit_codes(tmp_path: Path, cli: CliProcess
     address, data, config = free_address(), tmp_path / "data", tmp_path / "raftify.toml"
     config.write_text('cluster_id = "bank"\ntick_interval = -1')
     serve = ("serve", f"--address={address}", f"--cluster={address}", f"--data-dir={data}")
+    (joining := tmp_path / "joining.toml").write_text('cluster_id = "bank"')
+    without_class = [f"--address={free_address()}", f"--data-dir={data}2", f"--config={joining}"]
     async with program(
         "-m", "raftify.cli.main", *serve, BANK, f"--config={config}", "--name=alpha",
         RAFTIFY_TICK_INTERVAL="0.01",
@@ -62,6 +64,7 @@ async def test_a_start_a_stop_and_the_exit_codes(tmp_path: Path, cli: CliProcess
             ([BANK, f"--config={config}"], 2, "tick_interval must be above 0"),
             ([BANK], 2, str(data)),
             ([BANK, f"--data-dir={tmp_path / 'other'}"], 1, address),
+            (without_class, 2, "`serve MODULE:CLASS`"),
         ]:
             code, _, error = await cli.run(*serve, *arguments)
             assert (code, message in error) == (expected, True), error
