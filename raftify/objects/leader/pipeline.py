@@ -136,7 +136,6 @@ class Pipeline:
 
     def close(self) -> None:
         """End the timers, also the time limit of a running job. The node has stopped."""
-        self.shapes.close()
         for handle in (self._job, *self._warning_ends.values()):
             if handle is not None:
                 handle.cancel()

@@ -42,8 +42,8 @@ from raftify.raft.service import Caller
 ACCEPT_PREFIX: Final = b"accept-shape "
 #: Seconds between two checks of the members' shapes by a leader that cannot execute.
 _CHECK_INTERVAL: Final = 0.02
-#: Seconds between two checks whether this member's class conflicts with the stored shape.
-_WARNING_INTERVAL: Final = 1.0
+#: Seconds between two checks whether the stored shape has dicts that become tables.
+_SHAPE_INTERVAL: Final = 1.0
 #: Seconds between two checks of the dicts that become tables. Each decodes them completely.
 _DICT_INTERVAL: Final = 30.0
 #: Seconds between two handovers to a member that may be unable to execute, too.
@@ -208,7 +208,7 @@ class ShapeSwitch:
         #: The state on which the transaction of the switch has failed, and the reason.
         self._failure: tuple[EntryId, str] | None = None
         self._next_trial, self._trials = 0.0, 0
-        self._timer = asyncio.get_running_loop().call_later(_WARNING_INTERVAL, self._warn)
+        self._replica.shape_problem = self._problem
 
     def _stored(self) -> _Stored | None:
         data = self._replica.shape
@@ -223,11 +223,10 @@ class ShapeSwitch:
         """Record that the switch is impossible with the current records."""
         self._failure = self._replica.head.id, problem
 
-    def _warn(self) -> None:
+    def _problem(self) -> str:
         """Report a conflict early, while members of the old release still lead."""
-        self._timer = asyncio.get_running_loop().call_later(_WARNING_INTERVAL, self._warn)
-        conflict = self._conflict(stored.obstacles) if (stored := self._stored()) else ""
-        self._replica.warn("shape", self._refusal or conflict)
+        stored = self._stored()
+        return self._refusal or (self._conflict(stored.obstacles) if stored else "")
 
     async def check_dicts(self, read: Callable[[Callable[[Reader], str]], Awaitable[str]]) -> None:
         """Report a key that its future table refuses, while the old release can still delete it.
@@ -242,10 +241,7 @@ class ShapeSwitch:
                 with suppress(RaftifyError):  # the next check tries again
                     problem = await read(partial(_refused_key, dicts))
             self._replica.warn("shape of a dict", problem)
-            await asyncio.sleep(_DICT_INTERVAL if dicts else _WARNING_INTERVAL)
-
-    def close(self) -> None:
-        self._timer.cancel()
+            await asyncio.sleep(_DICT_INTERVAL if dicts else _SHAPE_INTERVAL)
 
     async def wait_until_allowed(
         self, leadership: Leadership, refuse: Callable[[RaftifyError], None]
@@ -273,7 +269,6 @@ class ShapeSwitch:
                         return
                     if await self._try_another_member(leadership, stored.shape, groups, versions):
                         continue
-                    self._replica.warn("shape", self._refusal)
                     refuse(error := UnsupportedCommand(self._refusal))
                     self._end_approvals(error)
                 await asyncio.sleep(_CHECK_INTERVAL)

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Mapping
 from contextlib import closing
 from hashlib import sha256
 from pathlib import Path
@@ -39,6 +39,8 @@ class Replica(PersistentStateMachine):
             subdirectory `records`. None keeps them in memory.
     """
 
+    name_in_errors = "the State class"
+
     def __init__(self, directory: Path | None) -> None:
         #: The argument for `open_readers`.
         self.path = None if directory is None else directory.absolute() / "records"
@@ -52,7 +54,16 @@ class Replica(PersistentStateMachine):
         #: Is called on the state machine's thread with the previous head, after each accepted
         #: entry. The entry is None if the records were replaced.
         self.on_applied: Callable[[Head, ChangeEntry | None], None] = lambda _head, _entry: None
-        self._problems_lock = Lock()
+        #: Returns why the member's class cannot use the stored shape, or "". The node calls it on
+        #: its event loop.
+        self.shape_problem: Callable[[], str] = lambda: ""
+        self._warnings: dict[str, str] = {}
+        self._warnings_lock = Lock()
+
+    @property
+    def problems(self) -> Mapping[str, str]:  # type: ignore[override]
+        problem = self.shape_problem()
+        return {"shape": problem, **self._warnings} if problem else self._warnings
 
     # -- for the member ---------------------------------------------------------------------
 
@@ -70,8 +81,8 @@ class Replica(PersistentStateMachine):
 
     def warn(self, key: str, text: str) -> None:
         """Show a problem in the status and in the log, or end it with "", on any thread."""
-        with self._problems_lock:
-            self.problems = {k: v for k, v in {**self.problems, key: text}.items() if v}
+        with self._warnings_lock:
+            self._warnings = {k: v for k, v in {**self._warnings, key: text}.items() if v}
 
     def clear_dead_readers(self) -> None:
         """Release the old pages that the readers of a killed child process keep."""

@@ -310,6 +310,7 @@ class RaftNode(Generic[Machine_co]):
 
     def report(self) -> NodeReport:
         """Return the report without log entries. The storage must be open."""
+        self._health.add_problems_of_state()
         metrics = self.metrics.read()
         return node_report(
             self.context,

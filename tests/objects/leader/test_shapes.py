@@ -258,6 +258,9 @@ async def test_a_new_argument_waits_for_the_switch_and_old_members_refuse_reads(
     await members.cluster.leader()
     assert await members.call(b, V2.deposit, "ann", frozen=True) == 1
     await install(members, V1, a)
+    # A rollout would stop the next machine if the first report after the start had no problem.
+    await a.raft.read_index()
+    assert [problem.kind for problem in a.raft.inspect().problems] == ["shape"]
     with pytest.raises(QueryFailed, match="`limits` is stored as a Table"):
         await members.read(a, V1.show, "ann")
     assert await deposit(members, a) == 2

@@ -107,6 +107,12 @@ class HealthMonitor:
             self._log({kind: text for kind, (text, _) in state.problems.items()}, now)
             self._log_stuck_call(now)
 
+    def add_problems_of_state(self) -> None:
+        """Add new problems of the state machine now. A rollout must not pass before the check."""
+        now = self._state.loop.time() if self._state.loop else 0.0
+        for kind, text in self._problems_of_state().items():
+            self._state.problems.setdefault(kind, (text, now))
+
     def _log_stuck_call(self, now: float) -> None:
         """Log the stack of a call once. Clients can read `problems`, so it is not part of them."""
         state, call = self._state, self._runner.running
