@@ -111,13 +111,15 @@ def add_member(commands: Commands) -> None:
         _leave_joint,
     )
     _add_if_index(leave)
-    _add_change(
+    level = add_command(
         members,
         "raise-feature-level",
         "use the features of a new release of raftify, after all members were upgraded",
         _raise_feature_level,
         details="After this command, no member can return to the previous release.",
+        changes=True,
     )
+    add_address(level, timeout=_CHANGE_TIMEOUT)
 
 
 def _add_removal_commands(members: Commands) -> None:
@@ -390,10 +392,10 @@ async def _leave_joint(client: RaftServiceClient, arguments: argparse.Namespace)
     return await client.change_config(ConfChangeV2(), if_index=arguments.if_index)
 
 
-async def _raise_feature_level(
-    client: RaftServiceClient, _arguments: argparse.Namespace
-) -> Membership:
-    return await client.raise_feature_level()
+def _raise_feature_level(arguments: argparse.Namespace, _decoders: Decoders) -> None:
+    membership = _call(arguments, RaftServiceClient.raise_feature_level)
+    text = f"the cluster uses feature level {membership.feature_level}, the highest of its leader"
+    print_result(describe_membership(membership), text, raw=arguments.raw)
 
 
 # -- init, transfer, snapshot ------------------------------------------------------------------
