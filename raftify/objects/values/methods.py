@@ -324,7 +324,8 @@ class Method:
                     return _rebuild(found[0], failure)
         advice = (
             ". The member declares this exception, but this program cannot create it: check that "
-            "both have the same class in `raises`"
+            "both have the same class in `raises`. For a class of an extension module, such as "
+            "pydantic's ValidationError, declare its base, such as ValueError"
         )
         message = failure.message + (advice if failure.classes else "")
         return _ERRORS.get(failure.error, RaftifyError)(message)
