@@ -111,7 +111,7 @@ PARTS = (
          'make test-external WHAT=etcd_clients ARGS="--with-kubernetes -k kubernetes"',
          _EXTERNAL, _PYTEST),
     Part("operations", 13, "make test-external WHAT=operations",
-         (*_EXTERNAL, "deploy", "scripts/generate", "docs/operations/runbooks.md"), _PYTEST),
+         (*_EXTERNAL, "deploy", "scripts/generate", "docs/operations"), _PYTEST),
     *(Part(f"platforms/{cell}", 9, f"scripts/matrix.sh {cell}", _SUITES, _PYTEST)
       for cell in ("3.11-lowest", "3.12", "3.13", "3.14-newest")),
     # Not through make, which replaces each exit code by 2.

@@ -33,6 +33,7 @@ exec env -i PATH="$PATH" MACHINE="$PWD" PIP_NO_INDEX=1 PIP_COMPILE=0 \\
 """
 _RUNUSER = '[ "$1 $2 $3" = "-u raftify --" ] && shift 3 && exec "$@"'
 _NEW_DISK = "mount -t tmpfs -o size=200m disk /var/lib/raftify"
+_APP = '[project]\nname = "bank"\nversion = "1"\nrequires-python = ">=3.11"'
 _STATE = "ls -i /var/lib/raftify; cat /etc/raftify/*.env; ls -L /proc/$(cat /etc/*.pid)/exe"
 
 
@@ -42,6 +43,7 @@ def sections(page: str) -> dict[str, str]:
 
 
 SECTIONS = sections("runbooks.md") | sections("deployment.md")
+(_AFTER_RESTORE,) = re.findall(r"Then run `(.*?)`", SECTIONS["Restore a backup"])
 
 
 def script(title: str, block: int = 0, **variables: str) -> str:
@@ -119,9 +121,24 @@ class Cluster:
         for name in ("pyproject.toml", "README.md", "raftify/version.py"):
             text = (ROOT / name).read_text()
             (source / name).write_text(text.replace(f'"{raftify.__version__}"', f'"{version}"'))
+        self._build(source)
+        return str(version)
+
+    def build_app(self) -> str:
+        """Build a wheel with the empty module `bank`. Returns its name."""
+        (source := self.site.root / "app").mkdir(exist_ok=True)
+        (source / "bank.py").touch()
+        (source / "pyproject.toml").write_text(_APP)
+        self._build(source)
+        return "bank-1-py3-none-any.whl"
+
+    def _build(self, source: Path) -> None:
         build = [sys.executable, "-m", "hatchling", "build", "-t", "wheel", "-d", str(self.home)]
         subprocess.run(build, cwd=source, check=True)
-        return str(version)
+
+    def check_installation(self, node: str) -> None:
+        """Check that a machine has the module `bank`, and the settings of the operator."""
+        self.shell(f"ssh {node} /opt/raftify/bin/python -m bank && exec 3< /dev/tcp/{node}/7181")
 
 
 @pytest.fixture(scope="module")
@@ -130,9 +147,11 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
         cluster = Cluster(site)
         cluster.build_wheel("Install the machines")
         shutil.copy(DEPLOY / "systemd/raftify.service", cluster.home)
-        cluster.shell(re.findall(r"raftify-cli secret.*", SECTIONS["systemd"])[0])
+        cluster.shell(
+            "\n".join(re.findall(r"(?:raftify-cli secret|touch) .*", SECTIONS["systemd"]))
+        )
         cluster.shell(script("Expired certificate"))
-        cluster.shell(script("Install the machines"))
+        cluster.shell(script("Install the machines", APP=""))
         cluster.shell(script("Create the cluster"))
         yield cluster
 
@@ -159,11 +178,13 @@ def test_connect_a_program(cluster: Cluster) -> None:
     cluster.site.operator.run(f"{variable} python << 'END'\n{program}END")
 
 
-def test_change_settings(cluster: Cluster) -> None:
-    cluster.shell("echo HTTP=0.0.0.0:7181 | ssh node1 'cat > /etc/raftify/settings.env'")
+def test_change_the_settings_or_the_class(cluster: Cluster) -> None:
+    title, app = "Change the settings or the class", cluster.build_app()
+    cluster.refuses(title, "is invalid", "touch a-1-py3-none-any.whl", APP="a-1-py3-none-any.whl")
+    cluster.shell("echo HTTP=0.0.0.0:7181 > settings.env")
     with cluster.writing():
-        cluster.shell(script("Change settings"))
-    cluster.shell("exec 3< /dev/tcp/node1/7181")
+        cluster.runs(script(title, APP=app))
+    cluster.check_installation("node5")
 
 
 def test_dead_disk(cluster: Cluster) -> None:
@@ -197,13 +218,17 @@ def test_full_disk(cluster: Cluster) -> None:
 
 
 def test_change_the_secret(cluster: Cluster) -> None:
-    cluster.shell("cp secret secret.old")
-    steps = re.findall(r"^\d\. .*`(.*)`", SECTIONS["Change the secret"], re.MULTILINE)
+    begin, *steps, end = re.findall(
+        r"`([^`\n]*secret\.next[^`\n]*)`", SECTIONS["Change the secret"]
+    )
+    # With this file, a client shows the old secret, and accepts nodes with the new one.
+    cluster.shell(f"{begin} && cat secret.previous secret.next > thief")
     for step in steps:
+        cluster.shell("raftify-cli status --timeout 10 --secret-file thief")
         with cluster.writing():
-            cluster.shell(f"{step}\n{script('Change the secret')}")
+            cluster.runs(f"{begin}\n{step}\n{step}\n{script('Change the secret')}")
         cluster.shell(script("Expired certificate"))
-    cluster.shell("raftify-cli status --secret-file secret.old", code=3)
+    cluster.shell(f"{end} && raftify-cli status --secret-file thief", code=3)
     assert cluster.shell("ssh node1 stat -c %a /etc/raftify/secret") == "600\n"
 
 
@@ -245,7 +270,7 @@ def test_upgrade(cluster: Cluster) -> None:
     with cluster.writing():
         old = raftify.__version__
         same = f"raftify_py-{old}-py3-none-any.whl"
-        cluster.refuses("Upgrade", f"test {old} '!=' {old}", WHEEL=same)
+        cluster.refuses("Upgrade", f"all machines have {old} already", WHEEL=same)
         cluster.refuses("Upgrade", "sort -cV", WHEEL="raftify_py-0.0-py3-none-any.whl")
         broken = "raftify_py-9.0-py3-none-any.whl"
         cluster.refuses("Upgrade", "is invalid", f"touch {broken}", WHEEL=broken)
@@ -271,6 +296,7 @@ def test_restore_a_backup(cluster: Cluster) -> None:
     cluster.refuses("Restore a backup", "No space left")
     cluster.lose_disks("node1")
     cluster.runs(script("Restore a backup"))
+    cluster.shell(_AFTER_RESTORE)
     with cluster.writing():
         assert sorted(cluster.voters()) == cluster.nodes
 
@@ -281,12 +307,14 @@ def test_a_second_restore_repeats_no_term(cluster: Cluster) -> None:
     for count in (1, 2):
         cluster.shell(": > restores.txt")  # only the machines have the term
         cluster.runs(script("Restore a backup").replace("--history", "--force --history"))
+        cluster.shell(_AFTER_RESTORE)
         assert cluster.recoveries() == before + count
 
 
 def test_move_to_new_machines(cluster: Cluster) -> None:
     new = [f"node{i}" for i in range(6, 11)]
-    cluster.shell(script("Install the machines", NEW=" ".join(new)))
+    cluster.shell("echo HTTP=0.0.0.0:7181 > settings.env")
+    cluster.shell(script("Install the machines", NEW=" ".join(new), APP=cluster.build_app()))
     with cluster.writing(*new):
         move = "Move to new machines"
         cluster.shell("ssh node2 systemctl kill -s KILL raftify")
@@ -296,6 +324,7 @@ def test_move_to_new_machines(cluster: Cluster) -> None:
         for node in cluster.nodes:
             cluster.site.machines[node].run("systemctl is-active raftify", code=3)
         cluster.nodes = new
+        cluster.check_installation("node10")
         cluster.lose_disks("node6")  # it needs the new addresses to join again
         cluster.shell(script("Dead disk", NODE="node6"))
         assert set(cluster.voters()) == set(new)
