@@ -212,10 +212,11 @@ class Message:
     `reject_hint` is the index at which the leader should continue to look for a matching entry.
     `request_snapshot` is the minimum index of a requested snapshot.
 
-    raft-rs does not have the last three fields. The driver sets them in responses (decision 25).
+    raft-rs lacks the last four fields. The driver sets them in responses (decisions 20 and 25).
     `available_bytes` is the sender's space for entries, or None if it has no limit.
     `reserve_bytes` is its further space for entries that may use the reserve.
     `pause_appends` asks the leader to send no append in reply to a heartbeat response.
+    `lacks_state` says that the sender's state machine has not restored its first snapshot yet.
     """
 
     msg_type: MessageType = MessageType.HUP
@@ -236,3 +237,4 @@ class Message:
     available_bytes: int | None = None
     pause_appends: bool = False
     reserve_bytes: int = 0
+    lacks_state: bool = False

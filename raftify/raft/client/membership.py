@@ -378,7 +378,8 @@ class MembershipChanges(ABC):
     async def wait_for_member(self, node_id: int, *, timeout: float | None = None) -> int:
         """Wait until member `node_id` has all entries that are committed now; return their index.
 
-        Like the membership changes, it needs the role of an administrator.
+        A new member must also have restored its first snapshot. Like the membership changes, this
+        call needs the role of an administrator.
 
         Raises:
             ConfChangeRejected: the node is not a member.

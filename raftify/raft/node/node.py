@@ -225,7 +225,7 @@ class RaftNode(Generic[Machine_co]):
         )
         self._removal = VoterRemoval(context, transfer, leader)
         self._membership = MembershipService(context, self._conf_changes, self.quota, self._removal)
-        self._joining = JoiningMembers(context, self._membership, leader)
+        self._joining = JoiningMembers(context, self._membership)
         self._monitor = MembershipMonitor(context, leader)
         self._discovery = Discovery(context, cluster, self.random)
         rivals = Rivals(context, cluster, self._discovery, self._raft_loop, self._on_rejected)

@@ -229,8 +229,7 @@ class NodeApi(Protocol):
     async def state_digest(self, index: int, *, timeout: float) -> bytes:
         """Return the digest of this node's state after the `CompareStates` entry at `index`.
 
-        Returns b"" if the node has applied a later entry and did not compute it, for example
-        because it received a snapshot. So the index 0 waits until the node has any state.
+        Returns b"" if the node did not compute it, for example because it received a snapshot.
         """
         ...
 

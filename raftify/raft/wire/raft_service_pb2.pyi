@@ -11,7 +11,7 @@ class Empty(_message.Message):
     def __init__(self) -> None: ...
 
 class RawMessage(_message.Message):
-    __slots__ = ("msg_type", "to", "term", "log_term", "index", "entries", "commit", "snapshot", "reject", "reject_hint", "context", "request_snapshot", "commit_term", "priority", "available_bytes", "pause_appends", "reserve_bytes")
+    __slots__ = ("msg_type", "to", "term", "log_term", "index", "entries", "commit", "snapshot", "reject", "reject_hint", "context", "request_snapshot", "commit_term", "priority", "available_bytes", "pause_appends", "reserve_bytes", "lacks_state")
     MSG_TYPE_FIELD_NUMBER: _ClassVar[int]
     TO_FIELD_NUMBER: _ClassVar[int]
     FROM_FIELD_NUMBER: _ClassVar[int]
@@ -30,6 +30,7 @@ class RawMessage(_message.Message):
     AVAILABLE_BYTES_FIELD_NUMBER: _ClassVar[int]
     PAUSE_APPENDS_FIELD_NUMBER: _ClassVar[int]
     RESERVE_BYTES_FIELD_NUMBER: _ClassVar[int]
+    LACKS_STATE_FIELD_NUMBER: _ClassVar[int]
     msg_type: _eraftpb_pb2.MessageType
     to: int
     term: int
@@ -47,7 +48,8 @@ class RawMessage(_message.Message):
     available_bytes: int
     pause_appends: bool
     reserve_bytes: int
-    def __init__(self, msg_type: _Optional[_Union[_eraftpb_pb2.MessageType, str]] = ..., to: _Optional[int] = ..., term: _Optional[int] = ..., log_term: _Optional[int] = ..., index: _Optional[int] = ..., entries: _Optional[_Iterable[bytes]] = ..., commit: _Optional[int] = ..., snapshot: _Optional[_Union[_eraftpb_pb2.Snapshot, _Mapping]] = ..., reject: bool = ..., reject_hint: _Optional[int] = ..., context: _Optional[bytes] = ..., request_snapshot: _Optional[int] = ..., commit_term: _Optional[int] = ..., priority: _Optional[int] = ..., available_bytes: _Optional[int] = ..., pause_appends: bool = ..., reserve_bytes: _Optional[int] = ..., **kwargs) -> None: ...
+    lacks_state: bool
+    def __init__(self, msg_type: _Optional[_Union[_eraftpb_pb2.MessageType, str]] = ..., to: _Optional[int] = ..., term: _Optional[int] = ..., log_term: _Optional[int] = ..., index: _Optional[int] = ..., entries: _Optional[_Iterable[bytes]] = ..., commit: _Optional[int] = ..., snapshot: _Optional[_Union[_eraftpb_pb2.Snapshot, _Mapping]] = ..., reject: bool = ..., reject_hint: _Optional[int] = ..., context: _Optional[bytes] = ..., request_snapshot: _Optional[int] = ..., commit_term: _Optional[int] = ..., priority: _Optional[int] = ..., available_bytes: _Optional[int] = ..., pause_appends: bool = ..., reserve_bytes: _Optional[int] = ..., lacks_state: bool = ..., **kwargs) -> None: ...
 
 class MessageBatch(_message.Message):
     __slots__ = ("messages", "crc32", "piece", "is_last_piece")

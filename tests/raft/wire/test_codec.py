@@ -74,6 +74,7 @@ messages = st.builds(
     available_bytes=st.none() | u64,
     reserve_bytes=u64,
     pause_appends=st.booleans(),
+    lacks_state=st.booleans(),
 )
 
 

@@ -117,12 +117,13 @@ def test_field_numbers_are_those_of_raft_rs() -> None:
     assert numbers["ConfChange"] == {"id": 1, "change_type": 2, "node_id": 3, "context": 4}
 
 
-def test_raw_message_differs_from_message_only_in_its_entries_and_the_quota() -> None:
+def test_raw_message_differs_from_message_only_in_its_entries_and_the_fields_of_the_driver() -> (
+    None
+):
     raw = raft_service_pb2.DESCRIPTOR.message_types_by_name["RawMessage"]
     typed = eraftpb_pb2.DESCRIPTOR.message_types_by_name["Message"]
-    shared = [
-        f for f in raw.fields if f.name not in ("available_bytes", "pause_appends", "reserve_bytes")
-    ]
+    own = ("available_bytes", "pause_appends", "reserve_bytes", "lacks_state")
+    shared = [f for f in raw.fields if f.name not in own]
     assert {f.name: f.number for f in shared} == {
         f.name: f.number for f in typed.fields if f.name != "deprecated_priority"
     }

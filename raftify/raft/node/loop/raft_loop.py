@@ -151,6 +151,8 @@ class RaftLoop:
                     message = self._quota.limit_append(message)
                 elif message.msg_type in REPORTS:
                     self._quota.on_report(message)
+                    if message.term == self._raw.term:  # the announcement of an address is older
+                        self._activity.record_state(message.from_, is_lacking=message.lacks_state)
                 self._raw.step(message)
                 if message.msg_type is MessageType.SNAPSHOT and not self._state.cluster_uid:
                     self._bind_to_cluster()
@@ -286,6 +288,8 @@ class RaftLoop:
         self._in_flight.append(
             _InFlightReady(ready.number, ready.persisted_messages, snapshot, membership)
         )
+        for message in () if self._state.applied else ready.persisted_messages:
+            message.lacks_state = message.msg_type in REPORTS
         self._quota.on_ready(ready.number, ready.persisted_messages)
         self._slow_disks.on_ready(ready)
         self._log.add_in_flight(ready.number, snapshot, ready.entries)

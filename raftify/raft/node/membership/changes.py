@@ -26,7 +26,7 @@ from raftify.raft.node.membership.checks import (
     learners_first,
     next_feature_level,
     normalize_conf_change,
-    silent_learners,
+    unready_learners,
 )
 from raftify.raft.node.membership.removal import VoterRemoval
 from raftify.raft.node.shared.context import NodeContext
@@ -134,10 +134,10 @@ class MembershipService:
             late = [i for i in ids if i not in state.membership.conf_state.voters]
             names = ", ".join(label_of(state.membership, i, with_address=True) for i in late)
             raise timed_out(
-                "the new learners did not receive the log",
+                "the new learners did not receive the log and restore the state",
                 timeout,
-                f": {names}. They become voters when they have caught up. Check that they are "
-                "running and that their addresses are correct, or remove them",
+                f": {names}. They become voters when they have caught up. Check their logs and "
+                "their addresses, or remove them",
             ) from None
 
     async def execute_change(
@@ -169,13 +169,12 @@ class MembershipService:
         return after
 
     async def _wait_for_learners(self, change: ConfChangeV2, timeout: float) -> None:
-        """Wait until the learners in `change` respond to this leader; see `_wait_briefly`."""
+        """Wait until the learners in `change` respond and have a state; see `_wait_briefly`."""
 
-        def all_respond() -> bool:
-            membership = self._state.membership
-            return not silent_learners(change, membership, self._raw, self._is_inactive)
+        def are_ready() -> bool:
+            return not unready_learners(change, self._state.membership, self._raw, self._activity)
 
-        await self._wait_briefly(all_respond, timeout, "a response of the learners")
+        await self._wait_briefly(are_ready, timeout, "a response of the learners")
 
     async def _wait_briefly(
         self,
@@ -212,7 +211,7 @@ class MembershipService:
             change,
             membership,
             self._raw,
-            self._is_inactive,
+            self._activity,
             max_lag=self._config.learner_max_lag,
         )
         check_active_quorum(change, membership, self._is_inactive)
@@ -286,7 +285,7 @@ class MembershipService:
         return await self._executor.submit(propose, timeout)
 
     async def wait_for_member(self, node_id: int, *, timeout: float) -> int:
-        """Wait until member `node_id` has all entries that were committed before the call.
+        """Wait until member `node_id` has a state, and all entries that were committed before.
 
         Returns the index of the last one.
 
@@ -300,6 +299,9 @@ class MembershipService:
             progress = raw.progress(node_id)
             return None if progress is None else max(target - progress.matched, 0)
 
+        def lacks_state() -> bool:
+            return node_id in self._activity.without_state and state.membership.is_member(node_id)
+
         def get_committed(future: asyncio.Future[int], _deadline: float) -> None:
             future.set_result(raw.committed)
 
@@ -310,6 +312,11 @@ class MembershipService:
             lambda: not (state.is_leader and missing_entries()),
             timeout=deadline.remaining(),
             what=f"replicating {missing_entries()} missing entries to {member}",
+        )
+        await state.wait_until(
+            lambda: not (state.is_leader and lacks_state()),
+            timeout=deadline.remaining(),
+            what=f"the restore of the first snapshot on {member}",
         )
         if not state.is_leader:
             raise self._executor.not_leader()

@@ -240,15 +240,15 @@ def check_learner_caught_up(
     change: ConfChangeV2,
     membership: Membership,
     raw: RawNode,
-    is_inactive: Callable[[int], bool],
+    activity: PeerActivity,
     *,
     max_lag: int,
 ) -> None:
     """Reject the promotion of a learner that lags behind: commits could have to wait for it.
 
     Raises:
-        ConfChangeRejected: a learner does not respond to this leader, or lacks more than `max_lag`
-            committed entries.
+        ConfChangeRejected: a learner does not respond to this leader, has not restored its first
+            snapshot, or lacks more than `max_lag` committed entries.
     """
     learners = membership.conf_state.learners
     for single in change.changes:
@@ -263,21 +263,29 @@ def check_learner_caught_up(
                 f"than Config.learner_max_lag ({max_lag}): wait until it has caught up "
                 "(add_learner does), or use force=True"
             )
-    for node_id in silent_learners(change, membership, raw, is_inactive):
+    for node_id in unready_learners(change, membership, raw, activity):
+        problem, advice = "does not respond", "that the address is correct"
+        if node_id in activity.without_state:
+            problem, advice = "has not restored the state", "that its log shows no error"
         raise ConfChangeRejected(
-            f"the learner {label_of(membership, node_id, with_address=True)} does not respond, so "
-            "it cannot become a voter: check that it is running and that the address is correct, "
-            "or use force=True"
+            f"the learner {label_of(membership, node_id, with_address=True)} {problem}, so it "
+            f"cannot become a voter: check that it is running and {advice}, or use force=True"
         )
 
 
-def silent_learners(
-    change: ConfChangeV2, membership: Membership, raw: RawNode, is_inactive: Callable[[int], bool]
+def unready_learners(
+    change: ConfChangeV2, membership: Membership, raw: RawNode, activity: PeerActivity
 ) -> list[int]:
-    """Return the learners that `change` promotes and that have not responded to this leader."""
+    """Return the learners that `change` promotes, and that do not respond or have no state."""
     promoted = [s.node_id for s in change.changes if s.change_type is ConfChangeType.ADD_NODE]
     learners = [(i, raw.progress(i)) for i in promoted if i in membership.conf_state.learners]
-    return [i for i, progress in learners if not (progress and progress.matched) or is_inactive(i)]
+    return [
+        i
+        for i, progress in learners
+        if not (progress and progress.matched)
+        or activity.is_inactive(i)
+        or i in activity.without_state
+    ]
 
 
 def check_active_quorum(

@@ -7,9 +7,8 @@ from collections.abc import Sequence
 from dataclasses import replace
 from typing import Final
 
-from raftify.core.types import INVALID_INDEX, ConfChangeSingle, ConfChangeType, ConfChangeV2
+from raftify.core.types import ConfChangeSingle, ConfChangeType, ConfChangeV2
 from raftify.errors import RaftifyError
-from raftify.raft.node.leader.leader_client import LeaderClient
 from raftify.raft.node.membership.changes import MembershipService
 from raftify.raft.node.shared.context import NodeContext
 from raftify.raft.peers import InitialRole, Peer, label_of, node_label
@@ -28,9 +27,7 @@ class JoiningMembers:
     `Config.learner` replaces its old id, too, but is not promoted.
     """
 
-    def __init__(
-        self, context: NodeContext, membership: MembershipService, members: LeaderClient
-    ) -> None:
+    def __init__(self, context: NodeContext, membership: MembershipService) -> None:
         self._state = context.state
         self._raw = context.raw
         self._activity = context.activity
@@ -39,11 +36,7 @@ class JoiningMembers:
         self._logger = context.logger
         self._max_lag = context.config.learner_max_lag
         self._timeout = context.config.conf_change_request_timeout
-        self._answer_timeout = context.config.election_timeout
         self._membership = membership
-        self._members = members
-        #: The running or unread calls of `_ask_for_restore`, by learner.
-        self._questions: dict[int, asyncio.Task[bool]] = {}
         self._task: asyncio.Task[None] | None = None
         self._retry_at = 0.0
 
@@ -56,8 +49,6 @@ class JoiningMembers:
         membership = state.membership
         if membership.conf_state.voters_outgoing:
             return
-        for node_id in self._questions.keys() - membership.conf_state.learners:
-            del self._questions[node_id]
         for node_id in membership.conf_state.learners:
             peer = membership.peers.get(node_id)
             if peer is None or not peer.is_joining:
@@ -70,11 +61,7 @@ class JoiningMembers:
             active = next(filter(self._has_contact, earlier), None)
             if active is not None:
                 work = self._remove(peer, active)
-            elif (
-                self._has_caught_up(node_id)
-                and all(map(self._is_inactive, earlier))
-                and self._has_restored(node_id)
-            ):
+            elif self._has_caught_up(node_id) and all(map(self._is_inactive, earlier)):
                 if peer.initial_role is InitialRole.LEARNER:
                     work = self._keep_learner(peer, earlier)
                 else:
@@ -103,25 +90,8 @@ class JoiningMembers:
             and progress.matched > 0
             and progress.matched + self._max_lag >= self._raw.committed
             and not self._is_inactive(node_id)
+            and node_id not in self._activity.without_state
         )
-
-    def _has_restored(self, node_id: int) -> bool:
-        """Return True if the learner has just said so. Otherwise ask it for a later tick."""
-        question = self._questions.get(node_id)
-        if question is None:
-            self._questions[node_id] = asyncio.create_task(self._ask_for_restore(node_id))
-            self._background.add(self._questions[node_id], f"ask node {node_id} for its state")
-        return question is not None and question.done() and self._questions.pop(node_id).result()
-
-    async def _ask_for_restore(self, node_id: int) -> bool:
-        """Return True if the state machine of the learner has accepted its first snapshot."""
-        try:
-            async with self._members.connect(node_id) as member:
-                await member.state_digest(INVALID_INDEX, timeout=self._answer_timeout)
-        except RaftifyError as error:
-            self._logger.debug("node %d has not confirmed its state: %s", node_id, error)
-            return False
-        return True
 
     async def _promote(self, node_id: int, earlier: Sequence[int]) -> None:
         """Make the learner a voter, and remove the earlier ids of its machine."""

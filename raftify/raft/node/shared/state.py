@@ -335,6 +335,8 @@ class PeerActivity:
         #: When the last probe of each member arrived, and since when this node sends its own.
         self.last_probes: dict[int, float] = {}
         self.probing_since: float | None = None
+        #: The members whose last response had `Message.lacks_state`.
+        self.without_state: set[int] = set()
         self._is_connected: dict[int, bool] = {}
 
     def record_disconnect(self, node_id: int) -> None:
@@ -361,6 +363,13 @@ class PeerActivity:
     def record_contact(self, node_id: int, now: float) -> None:
         """Record that a message from `node_id` arrived."""
         self._last_contact[node_id] = now
+
+    def record_state(self, node_id: int, *, is_lacking: bool) -> None:
+        """Record `Message.lacks_state` of a response."""
+        if is_lacking and self._state.membership.is_member(node_id):
+            self.without_state.add(node_id)
+        else:
+            self.without_state.discard(node_id)
 
     def on_become_leader(self, now: float) -> None:
         """Record that this node became leader. Earlier messages do not support its leadership."""

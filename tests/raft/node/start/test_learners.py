@@ -8,7 +8,7 @@ from unittest.mock import Mock
 
 import pytest
 
-from raftify.errors import DeadlineExceeded, StateMachineError
+from raftify.errors import ConfChangeRejected, DeadlineExceeded, StateMachineError
 from raftify.testing.simulation import SimulatedCluster
 from tests.support.lifecycle import (
     Journal,
@@ -19,7 +19,7 @@ from tests.support.lifecycle import (
     voters,
     with_machines,
 )
-from tests.support.simulation import membership
+from tests.support.simulation import membership, simulated
 
 
 async def check_learner(learner: Machine, leader: Machine) -> None:
@@ -102,3 +102,20 @@ async def test_a_node_that_cannot_restore_the_state_does_not_become_a_voter(
     assert voters(first) == {first.name, right.name}
     await start(wrong)
     assert voters(first) == {first.name, right.name, wrong.name}
+
+
+@simulated(1, machine=Journal)
+async def test_a_learner_without_a_state_is_not_promoted_on_request(
+    cluster: SimulatedCluster[Journal],
+) -> None:
+    leader, new = await cluster.leader(), cluster.new_machine()
+    await leader.raft.propose(b"x")
+    new.start((await cluster.ticket(new, leader)).reserved_id)
+    cluster.nodes[new.id] = new
+    new.stall(disk=False)
+    with pytest.raises(DeadlineExceeded, match="the restore of the first snapshot"):
+        await leader.raft.add_learner(new.id, new.address)
+    with pytest.raises(ConfChangeRejected, match="has not restored the state"):
+        await leader.raft.change_config(add=[new.id])
+    new.unstall()
+    assert new.id in (await leader.raft.change_config(add=[new.id])).conf_state.voters
