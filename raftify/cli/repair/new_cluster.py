@@ -85,7 +85,7 @@ def _newest(logs: Logs) -> str:
 
 
 def _ask(arguments: argparse.Namespace, others: Iterable[str] = ()) -> list[NodeReport]:
-    """Return the reports of all nodes with data that answer, also those of several clusters.
+    """Return the last report of each node with data that answers, also of several clusters.
 
     A working cluster has no leader during an election, so this waits `--timeout` for one. A leader
     steps down only some time after it has lost its majority, so this also waits for that.
@@ -96,14 +96,17 @@ def _ask(arguments: argparse.Namespace, others: Iterable[str] = ()) -> list[Node
         async with open_poller(arguments, [*dict.fromkeys(addresses)], arguments.timeout) as poller:
             await poller.status()
             start = last_leader = now()
-            while reports := [r for r in poller.observations.all_reports() if r.last_index]:
+            latest: dict[tuple[str, int], NodeReport] = {}
+            while True:
+                for report in poller.observations.all_reports():
+                    latest[report.cluster_fingerprint, report.node_id] = report
+                reports = [report for report in latest.values() if report.last_index]
                 has_leader = any(report.leader_id for report in reports)
                 last_leader = now() if has_leader else last_leader
                 deadline = (start if has_leader else last_leader) + arguments.timeout
-                if now() >= deadline or _majority_has_leader(reports):
-                    break
+                if not reports or now() >= deadline or _majority_has_leader(reports):
+                    return reports
                 await asyncio.sleep(0.1)
-            return reports
 
     return asyncio.run(ask())
 
