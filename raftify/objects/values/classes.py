@@ -263,10 +263,10 @@ class DataclassForm(FieldsForm):
         self._set: Callable[..., None] = setattr if owner.__setattr__ is _set else _set
         self._is_pydantic = hasattr(owner, "__pydantic_validator__")
         if purpose is Purpose.RECORD:
-            for base in owner.__mro__:
-                for name in vars(base).keys() - owner.__dataclass_fields__.keys():
-                    if not name.startswith(("__", "_abc_")):
-                        check_constant(base, name, vars(base)[name])
+            bases = {name: base for base in reversed(owner.__mro__) for name in vars(base)}
+            for name, base in bases.items():
+                if not (name.startswith(("__", "_abc_")) or name in owner.__dataclass_fields__):
+                    check_constant(base, name, vars(base)[name])
 
     def define(self, attributes: list[Attribute]) -> None:
         super().define(attributes)
@@ -449,8 +449,12 @@ def check_constant(owner: type, name: str, value: Any) -> None:
     # An object whose hash is its identity, such as a counter, can change.
     is_value = isinstance(value, Hashable) and kind.__hash__ is not object.__hash__
     is_constant = is_code or is_value or kind is MappingProxyType or name.isupper()
-    if not is_constant and "ClassVar" not in str(get_annotations(owner).get(name)):
+    hint = get_annotations(owner).get(name)
+    if not is_constant and "ClassVar" not in str(hint):
+        reason = (
+            "its class is no dataclass: make it one" if hint else "it has no type hint: add one"
+        )
         raise ConfigError(
-            f"{owner.__name__}.{name} is not replicated, because it has no type hint: add one. "
+            f"{owner.__name__}.{name} is not replicated, because {reason}. "
             "For a constant, use ClassVar or a name in upper case"
         )

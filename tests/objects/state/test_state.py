@@ -90,6 +90,10 @@ class Account:
         ("ids = iter(range(9))", "A.ids is not replicated"),
         ("pass\nclass B:\n x = []\nclass C(B, A): ...", "B.x is not replicated"),
         ("@dataclasses.dataclass\n class R:\n  y = []\n x: Table[str, R]", "R.y is not replicated"),
+        (
+            "class M:\n  y: list = []\n @dataclasses.dataclass\n class R(M): ...\n x: R = R()",
+            "M.y is not replicated, because its class is no dataclass",
+        ),
         ("x: 'Missing' = None\nA()", "Missing"),
         ("def __init__(self): ...", "`__init__`"),
         ("x: int = 0\ndataclasses.dataclass(A)()", "cannot have @dataclass"),
