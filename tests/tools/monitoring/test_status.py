@@ -300,3 +300,10 @@ def test_an_old_vote_is_not_shown_as_the_last_contact(contact: int, shown: int |
 @pytest.mark.parametrize(("days", "text"), [(3, "3.0 days"), (0.5, "12.0 hours"), (0.01, "14 min")])
 def test_the_lifetime_of_a_certificate_has_a_suitable_unit(days: float, text: str) -> None:
     assert f"expires in {text}" in texts(observe(report(2, certificate_days_left=days)))[0]
+
+
+def test_a_joining_node_that_has_stopped_can_be_removed() -> None:
+    observed = observe(report(1, membership=JOINING | {"index": 2}))
+    assert [problem.text[-4:] for problem in observed.status(0).problems] == ["wait"]
+    observed.record("n:3", REFUSED, 0)
+    assert "member remove ADDR 3" in observed.status(0).problems[-1].text
