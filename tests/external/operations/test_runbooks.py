@@ -229,6 +229,7 @@ def test_change_the_secret(cluster: Cluster) -> None:
             cluster.runs(f"{begin}\n{step}\n{step}\n{script('Change the secret')}")
         cluster.shell(script("Expired certificate"))
     cluster.shell(f"{end} && raftify-cli status --secret-file thief", code=3)
+    cluster.shell("\n".join([*steps, "raftify-cli status --timeout 10"]))
     assert cluster.shell("ssh node1 stat -c %a /etc/raftify/secret") == "600\n"
 
 
