@@ -71,6 +71,7 @@ fix: $(DEV) ## format the code, and fix linter errors where possible
 
 SIM_full := tests.robustness.simulation \
   $(if $(SEED),--seed $(SEED) --trace sim-results/$(SEED).txt --drawing sim-results/$(SEED).html,--seeds $(SEEDS))
+SIM_focused := tests.robustness.simulation.focused.run --seeds $(SEEDS)
 SIM_core := tests.robustness.simulation.core_run --seeds $(SEEDS)
 SIM_start := tests.raft.node.start.lifecycle_run --seeds $(SEEDS)
 SIM_objects := tests.robustness.simulation.objects.cluster_run \
@@ -78,9 +79,9 @@ SIM_objects := tests.robustness.simulation.objects.cluster_run \
 SIM_coordination := tests.coordination.fault_run --seeds $(SEEDS)
 SIM_mutants := scripts.mutation.run
 
-sim: $(RUN) ## randomized fault runs in virtual time; KIND=full, core, start, objects, coordination or mutants; SEEDS=100 runs many, SEED=7 traces one
+sim: $(RUN) ## randomized fault runs in virtual time; KIND=full, focused, core, start, objects, coordination or mutants; SEEDS=100 runs many, SEED=7 traces one
 	@mkdir -p sim-results
-	@$(MODULE) $(SIM_$(call choose,KIND,full,full core start objects coordination mutants)) $(ARGS)
+	@$(MODULE) $(SIM_$(call choose,KIND,full,full focused core start objects coordination mutants)) $(ARGS)
 
 SOAK_all := scripts.soak
 SOAK_chaos := tests.robustness.chaos

@@ -18,6 +18,7 @@ _FAULTS = ROOT / "scripts/mutation/faults"
 #: The kinds of fault runs, as in `make sim KIND=...`. Each module has a function `run_seed`.
 RUNS = {
     "full": "tests.robustness.simulation.__main__",
+    "focused": "tests.robustness.simulation.focused.run",
     "core": "tests.robustness.simulation.core_run",
     "start": "tests.raft.node.start.lifecycle_run",
     "objects": "tests.robustness.simulation.objects.cluster_run",

@@ -6,7 +6,7 @@ from collections.abc import Iterator
 from dataclasses import dataclass
 
 _LAYER_1 = ("__init__.py", "version.py", "errors", "concurrency", "core", "raft", "testing")
-#: Each part depends on these paths. They import no upper layer, so a fix there repeats few parts.
+#: Each part depends on these paths. A fix in an upper layer repeats only the parts that name it.
 COMMON_PATHS = (*(f"raftify/{name}" for name in _LAYER_1), "protos", "pyproject.toml")
 
 #: Reasons of skipped tests that no installation removes. Any other skipped test fails its part.
@@ -85,6 +85,7 @@ PARTS = (
     Part("test", 15, "make test", _SUITES, _PYTEST),
     Part("test-long", 16, "scripts/other_python.sh && make test-long", _SUITES, _PYTEST),
     *_seeds("core", 1, 2, _RUNS),
+    *_seeds("focused", 1, 20, _RUNS),
     *_seeds("start", 2, 18, (*_HELPERS, "tests/raft/node")),
     *_seeds("objects", 4, 15, (*_RUNS, "raftify/objects")),
     *_seeds("coordination", 8, 22, (*_HELPERS, "raftify/coordination", "tests/coordination")),

@@ -118,7 +118,7 @@ async def isolated_leader_with_stalled_disk(context: RunContext, random: Random)
     start_count = leader.start_count
     leader.stall()
     proposals = asyncio.create_task(_propose_some(context, random, leader), name="proposals")
-    await _block(context, [(leader.name, other) for other in others], random.uniform(0.5, 5))
+    await block(context, [(leader.name, other) for other in others], random.uniform(0.5, 5))
     await asyncio.sleep(random.uniform(0, 1))
     if leader.start_count == start_count:
         leader.unstall()
@@ -141,16 +141,16 @@ async def interrupted_snapshot(context: RunContext, random: Random) -> None:
     Either the disk of the follower is stalled, so that a part of its log is not written yet, or the
     connection fails again during the transfer.
     """
-    leader, node = _pick_follower(context, random)
+    leader, node = pick_follower(context, random)
     start_count = node.start_count
     links = [(leader.name, node.name), (node.name, leader.name)]
     stall_disk = random.random() < 0.5
     if stall_disk:
         node.stall()
         await propose_many(context, random, leader, 0.05)
-    partition = asyncio.create_task(_block(context, links, random.uniform(0.5, 3)))
+    partition = asyncio.create_task(block(context, links, random.uniform(0.5, 3)))
     try:
-        await _compact_log(context, random, leader)
+        await compact_log(context, random, leader)
     finally:
         await partition
         if stall_disk:
@@ -177,14 +177,14 @@ async def leader_in_minority(context: RunContext, random: Random) -> None:
     minority.update(i for i in conf_state.learners if random.random() < 0.5)
     names = {node.name: node.id in minority for node in context.cluster.nodes.values()}
     links = [(one, two) for one in names for two in names if names[one] != names[two]]
-    blocked = _block(context, links, random.uniform(1.5, 5) * context.election_timeout(leader))
+    blocked = block(context, links, random.uniform(1.5, 5) * context.election_timeout(leader))
     if random.random() < 0.5:
         await blocked
         return
     partition = asyncio.create_task(blocked, name="partition")
     try:
         await _propose_some(context, random, leader)
-        await _compact_log(context, random, await _wait_for_successor(context, leader, partition))
+        await compact_log(context, random, await _wait_for_successor(context, leader, partition))
     finally:
         await partition
 
@@ -212,7 +212,7 @@ async def pause_across_elections(context: RunContext, random: Random) -> None:
             node.pause()
         await propose_many(context, random, leader, 0.01)
         seconds = random.uniform(2, 6) * context.election_timeout(leader)
-        partition = asyncio.create_task(_block(context, links, seconds), name="partition")
+        partition = asyncio.create_task(block(context, links, seconds), name="partition")
         await asyncio.sleep(0)
         await _propose_some(context, random, leader)
         if node.start_count == start_count and not node.paused:
@@ -234,12 +234,12 @@ async def pause_across_elections(context: RunContext, random: Random) -> None:
 
 async def duplicate_snapshot(context: RunContext, random: Random) -> None:
     """Deliver a snapshot to a follower again after it has continued from it."""
-    leader, node = _pick_follower(context, random)
+    leader, node = pick_follower(context, random)
     network = context.cluster.network
     links = [(leader.name, node.name), (node.name, leader.name)]
-    partition = asyncio.create_task(_block(context, links, random.uniform(0.3, 1)))
+    partition = asyncio.create_task(block(context, links, random.uniform(0.3, 1)))
     try:
-        await _compact_log(context, random, leader)
+        await compact_log(context, random, leader)
     finally:
         await partition
     network.set_link(leader.name, node.name, LinkConditions(duplicate=1.0))
@@ -254,7 +254,7 @@ async def duplicate_snapshot(context: RunContext, random: Random) -> None:
         network.set_link(leader.name, node.name, LinkConditions())
 
 
-def _pick_follower(context: RunContext, random: Random) -> tuple[SimulatedNode, SimulatedNode]:
+def pick_follower(context: RunContext, random: Random) -> tuple[SimulatedNode, SimulatedNode]:
     """Return the leader and another running node.
 
     Raises:
@@ -279,7 +279,7 @@ async def _wait_for_successor(
     raise NotPossible("no leader was elected during the partition")
 
 
-async def _compact_log(context: RunContext, random: Random, leader: SimulatedNode) -> None:
+async def compact_log(context: RunContext, random: Random, leader: SimulatedNode) -> None:
     """Propose entries at `leader`, then create a snapshot and compact its log."""
     await propose_many(context, random, leader, _TIMEOUT)
     index = await leader.raft.make_snapshot(timeout=_TIMEOUT)
@@ -301,11 +301,11 @@ async def _interrupt_transfer(
         await asyncio.sleep(0.05)
     await asyncio.sleep(random.uniform(0, 2 * delay))
     links = [(leader.name, node.name), (node.name, leader.name)]
-    await _block(context, links, random.uniform(0.3, 2.5))
+    await block(context, links, random.uniform(0.3, 2.5))
     network.set_link(leader.name, node.name, LinkConditions())
 
 
-async def _block(context: RunContext, links: list[tuple[str, str]], seconds: float) -> None:
+async def block(context: RunContext, links: list[tuple[str, str]], seconds: float) -> None:
     """Lose all packets on `links` for `seconds`, also after the end of the fault phase."""
     network = context.cluster.network
     for source, target in links:

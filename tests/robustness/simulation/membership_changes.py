@@ -516,7 +516,7 @@ async def remove_without_quorum_ack(context: RunContext, random: Random, *, leav
     stalled = [(node, node.start_count) for node in slow]
     for node in slow:
         node.stall()
-    request = leave(context, removed) if leaves else _remove_by(context, leader, removed.id)
+    request = leave(context, removed) if leaves else remove_by(context, leader, removed.id)
     removal = asyncio.create_task(request, name="removal")
     timeout = context.election_timeout(leader)
     await asyncio.wait([removal], timeout=_COMMIT_SECONDS + random.uniform(0, 3) * timeout)
@@ -550,7 +550,7 @@ async def change_address_while_down(context: RunContext, random: Random) -> None
         new_leader = await context.cluster.join(leader)
         await new_leader.raft.transfer_leader(new_leader.id, timeout=_TIMEOUT)
         removed = min({leader.id, *(other.id for other in others)} - {node.id})
-        await _remove_by(context, new_leader, removed)
+        await remove_by(context, new_leader, removed)
         destroy_machine(context, removed)
     finally:
         machine.reserved = False
@@ -559,7 +559,7 @@ async def change_address_while_down(context: RunContext, random: Random) -> None
             context.count_milestone("node restarted at another address")
 
 
-async def _remove_by(context: RunContext, leader: SimulatedNode, node_id: int) -> bool:
+async def remove_by(context: RunContext, leader: SimulatedNode, node_id: int) -> bool:
     mark_expected_removal(context, {node_id})
     membership = await leader.raft.change_config(remove=[node_id], timeout=_TIMEOUT)
     context.observer(RemovalChecker).check_persisted(membership)

@@ -178,6 +178,6 @@ def draw_call(random: Random) -> tuple[Any, ...]:
     calls = [
         (Depot.deposit, name, 3), (Depot.transfer, name, other, 4), (Depot.push, group, name),
         (Depot.pop,), (Depot.drop, group), (Depot.sweep, name, other), (Depot.work,),
-        (Depot.plan, kind, delay, random.choice(["", name])), (Depot.cancel, name or "a"),
+        (Depot.plan, kind, delay, random.choice(["", name, kind])), (Depot.cancel, name or "a"),
     ]  # fmt: skip
     return random.choices(calls, [10, 12, 12, 5, 4, 4, 1, 16, 3])[0]
