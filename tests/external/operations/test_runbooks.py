@@ -192,8 +192,8 @@ def test_dead_disk(cluster: Cluster) -> None:
     with cluster.writing():
         cluster.lose_disks("node1")
         cluster.shell("ssh node3 systemctl kill -s KILL raftify; ssh node3 shred $DATA/log.mdb")
-        cluster.refuses("Dead disk", "node2 '! systemctl is-active", NODE="node1 node2")
-        cluster.refuses("Dead disk", "offline '! systemctl is-active", NODE="node1 offline")
+        cluster.refuses("Dead disk", "node2 runs, or ssh has failed", NODE="node1 node2")
+        cluster.refuses("Dead disk", "offline runs, or ssh has failed", NODE="node1 offline")
         cluster.refuses("Dead disk", "can have the only", "ssh node3 touch $DATA/CONFLICT")
         cluster.shell("ssh node3 rm $DATA/CONFLICT")
         cluster.refuses("Lost majority", "+ ssh node3")  # its log is corrupted
