@@ -7,7 +7,7 @@ from collections.abc import Iterator, Sequence
 from contextlib import contextmanager, suppress
 from random import Random
 
-from raftify.errors import RaftifyError
+from raftify.errors import DeadlineExceeded, RaftifyError
 from raftify.testing.fault_injection.actors import WorkloadClient
 from raftify.testing.fault_injection.context import RunContext
 from raftify.testing.simulation.node import SimulatedNode
@@ -162,7 +162,8 @@ async def removal_before_disks_stall(context: RunContext, random: Random) -> Non
         stall.cancel()
         node.disk_latency = 0.001
         node.unstall()
-    await removal
+    with suppress(DeadlineExceeded):  # the correct answer if the stall was longer than the timeout
+        await removal
 
 
 async def removal_before_an_election(context: RunContext, random: Random) -> None:
