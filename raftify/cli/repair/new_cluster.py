@@ -85,10 +85,13 @@ def _newest(logs: Logs) -> str:
 
 
 def _ask(arguments: argparse.Namespace, others: Iterable[str] = ()) -> list[NodeReport]:
-    """Return the last report of each node with data that answers, also of several clusters.
+    """Return the report of each node with data that answers, also of several clusters.
 
     A working cluster has no leader during an election, so this waits `--timeout` for one. A leader
     steps down only some time after it has lost its majority, so this also waits for that.
+
+    If a node stops to answer, its last report counts only if it names a leader: the node can
+    still have that leader, or it can have found one since.
     """
 
     async def ask() -> list[NodeReport]:
@@ -98,6 +101,7 @@ def _ask(arguments: argparse.Namespace, others: Iterable[str] = ()) -> list[Node
             start = last_leader = now()
             latest: dict[tuple[str, int], NodeReport] = {}
             while True:
+                latest = {node: report for node, report in latest.items() if report.leader_id}
                 for report in poller.observations.all_reports():
                     latest[report.cluster_fingerprint, report.node_id] = report
                 reports = [report for report in latest.values() if report.last_index]

@@ -278,13 +278,19 @@ def test_the_leader_must_be_absent_for_the_whole_timeout(
     assert (code, "has a leader" in output) == (is_refused, is_refused)
 
 
-def test_a_node_that_stops_to_answer_can_still_have_its_leader(run: Run) -> None:
+@pytest.mark.parametrize(
+    ("leader_id", "error"), [(3, "the cluster has a leader, "), (0, "does not answer")]
+)
+def test_a_node_that_stops_to_answer_can_have_a_leader(
+    run: Run, leader_id: int, error: str
+) -> None:
     class Vanishing(dict[str, NodeReport]):
         def __contains__(self, address: object) -> bool:
             return super().__contains__(address) and asyncio.get_running_loop().time() < 2
 
-    code, output = run("survivor b:1 LOGS --lost a c", Vanishing(node(2, leader_id=3)), b=log(2))
-    assert (code, "has a leader" in output) == (1, True)
+    nodes = Vanishing(node(2, leader_id=leader_id))
+    code, output = run("survivor b:1 LOGS --lost a c", nodes, b=log(2, is_running=True))
+    assert (code, error in output) == (1, True)
 
 
 def test_a_restore_exceeds_all_known_terms(run: Run) -> None:
