@@ -181,6 +181,19 @@ async def removal_before_an_election(context: RunContext, random: Random) -> Non
     await removal
 
 
+async def restart_after_a_join_and_a_removal(context: RunContext, random: Random) -> None:
+    """Let a node join, remove it, and require that it stops. Restart a node with these entries."""
+    leader = context.require_leader()
+    guest = await context.cluster.join(leader)
+    await remove_by(context, leader, guest.id)
+    until = context.now + 20 * context.election_timeout(leader)
+    while guest.running:
+        if context.now > until:
+            context.fail(f"{guest} was removed, but does not stop")
+        await asyncio.sleep(0.1)
+    context.pick_node(random).crash()
+
+
 async def _three_voters(context: RunContext) -> tuple[SimulatedNode, list[SimulatedNode]]:
     """Return the leader and all voters. Let a node join if there are fewer than three."""
     leader = context.require_leader()

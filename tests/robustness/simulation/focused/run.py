@@ -54,6 +54,7 @@ FOCUSES = (
     Focus(faults.removal_before_disks_stall),
     Focus(compound.interrupted_snapshot),
     Focus(faults.removal_before_an_election),
+    Focus(faults.restart_after_a_join_and_a_removal),
 )
 
 
