@@ -29,6 +29,8 @@ _LOOP_THREAD: Final = "raftify-event-loop"
 _POLL_INTERVAL: Final = 0.1
 #: Seconds between the warnings about a cancelled callback that continues.
 _WARNING_INTERVAL: Final = 10.0
+#: Seconds that the exit waits for the event loop. A function of the user can block the loop.
+_SUSPEND_TIMEOUT: Final = 1.0
 
 
 class _Process:
@@ -41,6 +43,7 @@ class _Process:
         # Reentrant, because a signal handler can make a call.
         self._lock = threading.RLock()
         self._loop: asyncio.AbstractEventLoop | None = None
+        self._exiting_thread: int | None = None
         self.blocks: list[OpenBlock] = []
 
     def loop(self) -> asyncio.AbstractEventLoop:
@@ -51,7 +54,7 @@ class _Process:
                 "a command, a read, a state machine or a function on raftify's event loop made a "
                 "blocking call, which would wait for itself: make the call outside of it"
             )
-        if sys.is_finalizing():
+        if sys.is_finalizing() or self._exiting_thread == threading.get_ident():
             raise NodeStopped("the interpreter is exiting: make the call earlier")
         if self._loop is not None:
             return self._loop
@@ -67,6 +70,32 @@ class _Process:
                 block.exit(SystemExit, SystemExit(), None)
         if self._loop is not None:
             run(finish_releases)  # of connections without a block
+
+    def suspend_loop(self) -> None:
+        """Block the thread of the event loop forever.
+
+        Otherwise a timer or socket of uvloop crashes the process after the end of the interpreter.
+        """
+        if self._loop is None or isinstance(self._loop, RealTimeLoop):
+            return
+        self._exiting_thread, is_suspended = threading.get_ident(), threading.Event()
+
+        def suspend() -> None:
+            is_suspended.set()
+            threading.Event().wait()
+
+        self._loop.call_soon_threadsafe(suspend)
+        is_suspended.wait(_SUSPEND_TIMEOUT)
+
+
+class _ExitHandler:
+    """Ends the open blocks. Later handlers can make calls, so the event loop runs after that."""
+
+    def __call__(self) -> None:
+        _PROCESS.end_blocks()
+
+    def __del__(self) -> None:
+        _PROCESS.suspend_loop()  # `atexit` frees its handlers after it has called the last one
 
 
 def _start() -> asyncio.AbstractEventLoop:
@@ -119,7 +148,7 @@ class _Callback(threading.local):
 
 _PROCESS: Final = _Process()
 _CALLBACK: Final = _Callback()
-atexit.register(_PROCESS.end_blocks)
+atexit.register(_ExitHandler())
 if hasattr(os, "register_at_fork"):
     os.register_at_fork(after_in_child=_PROCESS.reset)
 

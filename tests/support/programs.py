@@ -77,7 +77,7 @@ def output_of(directory: Path, *parts: str) -> list[str]:
         [sys.executable, "-u", "-Wignore:This process", "-c", source], cwd=directory, timeout=50,
         env=subprocess_environment(), capture_output=True, text=True, check=False,
     )  # fmt: skip
-    assert (done.returncode, done.stderr) == (0, ""), done.stderr
+    assert (done.returncode, done.stderr) == (0, ""), f"exit {done.returncode}: {done.stderr}"
     return done.stdout.splitlines()
 
 

@@ -55,6 +55,23 @@ def test_the_exit_of_the_interpreter_stops_an_open_node(tmp_path: Path) -> None:
     assert output_of(tmp_path, PRELUDE, program) == ["1", "2", "stop", "STOPPED"]
 
 
+@pytest.mark.skipif(sys.platform != "linux", reason="needs `__cxa_atexit` of the C library")
+def test_an_event_after_the_end_of_the_interpreter_does_not_crash(tmp_path: Path) -> None:
+    program = """
+        import asyncio, ctypes
+        from raftify.blocking.loop_thread import run
+        reader, writer = os.pipe()
+        async def listen():
+            asyncio.get_running_loop().add_reader(reader, print, "event")
+        run(listen)
+        last.callback(lambda: print(run(listen)))
+        libc = ctypes.CDLL(None)  # at its exit, it closes the pipe, and then waits for 0.2 s
+        libc.__cxa_atexit(libc.usleep, ctypes.c_void_p(200_000), None)
+        libc.__cxa_atexit(libc.close, ctypes.c_void_p(writer), None)
+    """
+    assert output_of(tmp_path, PRELUDE, program) == ["None"]
+
+
 @pytest.mark.long
 def test_an_unused_client_works_after_a_fork(tmp_path: Path) -> None:
     program = """
