@@ -41,13 +41,14 @@ async def leader_with_a_stalled_disk(context: RunContext, random: Random) -> Non
     """Stall the disk of the leader until another node leads."""
     leader = context.require_leader()
     config = context.cluster.config_of(leader)
-    until = context.now + config.disk_stall_timeout + 10 * config.election_timeout
+    limit = config.disk_stall_timeout + 10 * config.election_timeout
     with _stalled([leader]):
-        await propose_many(context, random, leader, 0.01)
         while context.find_leader() in (leader, None):
-            if context.now > until:
+            if leader.write_stalled_seconds() > limit:
                 context.fail(f"{leader} keeps its leadership although its disk is stalled")
-            leader.stall()  # the end of the fault phase ends all stalls
+            leader.stall()  # the end of the fault phase ends all stalls, and so the stalled write
+            if not leader.write_stalled_seconds():
+                await propose_many(context, random, leader, 0.01)
             await asyncio.sleep(0.1)
 
 
