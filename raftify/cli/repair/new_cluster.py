@@ -90,8 +90,8 @@ def _ask(arguments: argparse.Namespace, others: Iterable[str] = ()) -> list[Node
     A working cluster has no leader during an election, so this waits `--timeout` for one. A leader
     steps down only some time after it has lost its majority, so this also waits for that.
 
-    If a node stops to answer, its last report counts only if it names a leader: the node can
-    still have that leader, or it can have found one since.
+    If a node no longer answers, its last report counts only if it names a leader. A report without
+    a leader proves nothing, because the node can have found one since.
     """
 
     async def ask() -> list[NodeReport]:
