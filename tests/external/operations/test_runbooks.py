@@ -225,6 +225,7 @@ def test_change_the_secret(cluster: Cluster) -> None:
     cluster.shell(f"{begin} && cat secret.previous secret.next > thief")
     for step in steps:
         cluster.shell("raftify-cli status --timeout 10 --secret-file thief")
+        cluster.shell(f"{step} && ! ({end}) && ls secret.previous")  # the block has not run yet
         with cluster.writing():
             cluster.runs(f"{begin}\n{step}\n{step}\n{script('Change the secret')}")
         cluster.shell(script("Expired certificate"))
