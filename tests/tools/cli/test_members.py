@@ -3,15 +3,17 @@
 from __future__ import annotations
 
 from pathlib import Path
+from typing import Any
 
 import pytest
 
-from raftify import Peer, Peers
+from raftify import Peer, Peers, Raft
 from raftify.cli.main import EXIT_FAILED, EXIT_OK, EXIT_USAGE, main
 from raftify.errors import ConfChangeRejected
 from tests.support.cli_process import CliProcess
 from tests.support.local_cluster import LocalCluster
 from tests.support.ports import free_address
+from tests.support.simulation import until
 
 pytestmark = pytest.mark.real
 
@@ -20,6 +22,12 @@ pytestmark = pytest.mark.real
 def ignore_pauses(monkeypatch: pytest.MonkeyPatch) -> None:
     """The nodes run in the test process, and would report its pauses on a busy machine."""
     monkeypatch.setattr("raftify.raft.node.status.problems._KEEP_SECONDS", 0)
+
+
+def _has_recorded_itself(raft: Raft[Any]) -> bool:
+    node = raft._node
+    own = node.state.membership.peers.get(node.state.node_id)
+    return bool(own and own.store_id) and not node._monitor._is_busy()
 
 
 async def test_create_and_change_a_cluster(tmp_path: Path, cli: CliProcess) -> None:
@@ -41,6 +49,8 @@ async def test_create_and_change_a_cluster(tmp_path: Path, cli: CliProcess) -> N
 
         learner = await cli.run_json("member", "add-learner", two, f"4={four}")
         assert learner["learners"] == [3, 4]
+        # A new member records its store id, which changes the index that --if-index compares.
+        await until(lambda: all(_has_recorded_itself(node.raft) for node in nodes), 20)
         promoted = await cli.run_json("member", "promote", one, 3, 4)
         assert promoted["voters"] == [1, 2, 3, 4]
         demoted = await cli.run_json("member", "demote", one, 2, "--if-index", promoted["index"])
