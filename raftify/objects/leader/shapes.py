@@ -14,6 +14,7 @@ from typing import Final, NamedTuple
 from raftify.errors import (
     MalformedMessage,
     NotLeader,
+    OutcomeUnknown,
     PermissionDenied,
     RaftifyError,
     ShapeMismatch,
@@ -203,6 +204,8 @@ class ShapeSwitch:
         self._replica = raft.state_machine()
         self._name, self._shape = definition.name, definition.shape
         self._approvals: list[asyncio.Future[bytes]] = []
+        #: The entry that these have allowed can be committed by a later leader.
+        self._used_approvals: list[asyncio.Future[bytes]] = []
         #: Why this leader neither executes nor switches. It is empty on other members.
         self._refusal = ""
         #: The state on which the transaction of the switch has failed, and the reason.
@@ -266,6 +269,7 @@ class ShapeSwitch:
                     same = [i for i, v in versions.items() if name_of(v) == self._shape.name]
                     self._refusal = self._reason(stored.obstacles, groups, same)
                     if not self._refusal:
+                        self._used_approvals = [*self._approvals]
                         return
                     if await self._try_another_member(leadership, stored.shape, groups, versions):
                         continue
@@ -372,7 +376,11 @@ class ShapeSwitch:
             if self.is_done():
                 future.set_result(losses)
             elif not self._raft.is_leader():
-                future.set_exception(NotLeader())
+                unknown = OutcomeUnknown(
+                    "the leader has lost its role, and the cluster may still switch to this shape: "
+                    "repeat the command"
+                )
+                future.set_exception(unknown if future in self._used_approvals else NotLeader())
             else:
                 future.get_loop().call_later(
                     _CHECK_INTERVAL, self._answer_when_done, future, losses

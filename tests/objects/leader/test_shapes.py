@@ -10,7 +10,7 @@ from typing import Annotated, Any
 import pytest
 
 from raftify import Leadership, State, StoredAs, Table, command, query
-from raftify.errors import PermissionDenied, QueryFailed, UnsupportedCommand
+from raftify.errors import OutcomeUnknown, PermissionDenied, QueryFailed, UnsupportedCommand
 from raftify.objects.leader.shapes import ShapeView, accept_request, shape_changes
 from raftify.objects.state.context import Context
 from raftify.objects.state.definition import definition_of
@@ -190,6 +190,27 @@ async def test_schedule_16_a_return_that_loses_fields_needs_an_operator(
     assert b"frozen\0" not in all_records(a.machine)
     await asyncio.sleep(8)
     assert not leader.raft.metrics().problems
+
+
+@replicated(Freezing)
+async def test_an_approval_whose_entry_is_in_the_log_is_not_rejected(members: Members) -> None:
+    nodes = await members.roles()
+    await deposit(members, nodes[0])
+    for node in nodes:
+        await node.stop()
+    for node in nodes:
+        await members.restart(node, Plain)
+    with pytest.raises(UnsupportedCommand):
+        await deposit(members, nodes[0])
+    leader, *followers = await members.roles()
+    for node in followers:
+        members.cluster.network.cut(node.name, leader.name)
+    members.cluster.network.cut(*(node.name for node in followers))
+    async with members.cluster.client(leader.address) as client:
+        with pytest.raises(OutcomeUnknown):
+            await client.request(accept_request(name_of(Plain), is_confirmed=True), timeout=10)
+    members.cluster.heal()
+    await members.cluster.until(lambda: b"frozen\0" not in all_records(leader.machine))
 
 
 @replicated(Doubling)
