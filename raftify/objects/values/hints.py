@@ -383,7 +383,12 @@ def _declarations(kind: Any, bound: dict[Any, Any], place: str) -> Iterator[Decl
 
 def _pydantic_declarations(kind: Any, bound: dict[Any, Any], place: str) -> Iterator[Declaration]:
     is_model = hasattr(kind, "model_rebuild")
-    if is_model and not kind.__pydantic_complete__ and not kind.model_rebuild(raise_errors=False):
+    # The checks of the hints need the schema, which pydantic may build only at the first use.
+    if not kind.__pydantic_complete__ and not (
+        kind.model_rebuild(raise_errors=False)
+        if is_model
+        else sys.modules["pydantic.dataclasses"].rebuild_dataclass(kind, raise_errors=False)
+    ):
         raise ConfigError(f"{place}: a hint of {kind.__name__} names a class that is not defined")
     for name, field in (kind.model_fields if is_model else kind.__pydantic_fields__).items():
         hint = annotate(_substitute(field.annotation, bound), field.metadata)

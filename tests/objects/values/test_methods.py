@@ -103,6 +103,11 @@ class Plugin(pydantic.BaseModel):
     module: pydantic.ImportString[Any]
 
 
+@pydantic.dataclasses.dataclass(config=pydantic.ConfigDict(defer_build=True))
+class DeferredPlugin:
+    module: pydantic.ImportString[Any]
+
+
 class Plugins(pydantic.BaseModel, extra="allow"):
     __pydantic_extra__: dict[str, pydantic.ImportString[Any]]
 
@@ -126,6 +131,7 @@ def test_the_arguments_of_a_stored_job_are_not_validated_again() -> None:
         (Plugins, "could import any module"),
         (Count, "works only in a pydantic model"),
         (Annotated[str, pydantic.StringConstraints(to_lower=True)], "the check `to_lower`"),
+        (DeferredPlugin, "could import any module"),
         (Plugin, "could import any module"),
         (Annotated[str, pydantic.Field(pattern="^a$")], "the check `pattern`"),
         (list[Annotated[int, Meta(multiple_of=2)]], "the check `multiple_of`"),
