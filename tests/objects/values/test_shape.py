@@ -10,6 +10,7 @@ from decimal import Decimal
 from types import GenericAlias
 from typing import Annotated, Any, Generic, Literal, NamedTuple, NotRequired, TypedDict, TypeVar
 from uuid import UUID, uuid4
+from zoneinfo import ZoneInfo
 
 import pydantic
 import pytest
@@ -247,6 +248,14 @@ def test_a_dict_becomes_a_table() -> None:
     assert target.key is not None
     assert target.key.unpack(key, len(target.prefix)) == ("a", Colors.RED)
     assert value == target.codec.encode(Card("1"))
+
+
+def test_a_dict_does_not_become_a_table_that_merges_its_keys() -> None:
+    """The clocks skip an hour in this night, so both keys are the same instant."""
+    hours = {datetime(2026, 3, 29, hour, tzinfo=ZoneInfo("Europe/Berlin")): hour for hour in (2, 3)}
+    data = fields(t=(dict[datetime, int], {}))["t"].codec.encode(hours)
+    with pytest.raises(MalformedMessage, match="two keys would become one"):
+        list(fields(t=Table[datetime, int])["t"].records_of_dict(data))
 
 
 @pytest.mark.parametrize(
