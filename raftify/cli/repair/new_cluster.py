@@ -9,6 +9,7 @@ import argparse
 import asyncio
 from collections.abc import Iterable, Mapping, Sequence
 from pathlib import Path
+from typing import NamedTuple
 
 from raftify.cli.format import Decoders
 from raftify.cli.options import Commands, add_address, add_command, log_index, open_poller
@@ -84,32 +85,38 @@ def _newest(logs: Logs) -> str:
     return max(logs, key=lambda name: (logs[name].term, logs[name].index))
 
 
-def _ask(arguments: argparse.Namespace, others: Iterable[str] = ()) -> list[NodeReport]:
-    """Return the report of each node with data that answers, also of several clusters.
+class _Answers(NamedTuple):
+    """The last report of each node with data, also of several clusters."""
+
+    #: They show which data and terms exist, also if the node no longer answers.
+    reports: list[NodeReport]
+    #: Those of the last poll. Only they can show that there is no leader, because a node can have
+    #: found one since an earlier poll.
+    current: list[NodeReport]
+
+
+def _ask(arguments: argparse.Namespace, others: Iterable[str] = ()) -> _Answers:
+    """Poll the nodes until it is known whether they have a leader.
 
     A working cluster has no leader during an election, so this waits `--timeout` for one. A leader
     steps down only some time after it has lost its majority, so this also waits for that.
-
-    If a node no longer answers, its last report counts only if it names a leader. A report without
-    a leader proves nothing, because the node can have found one since.
     """
 
-    async def ask() -> list[NodeReport]:
+    async def ask() -> _Answers:
         addresses, now = [*arguments.addresses, *others], asyncio.get_running_loop().time
         async with open_poller(arguments, [*dict.fromkeys(addresses)], arguments.timeout) as poller:
             await poller.status()
             start = last_leader = now()
             latest: dict[tuple[str, int], NodeReport] = {}
             while True:
-                latest = {node: report for node, report in latest.items() if report.leader_id}
-                for report in poller.observations.all_reports():
-                    latest[report.cluster_fingerprint, report.node_id] = report
-                reports = [report for report in latest.values() if report.last_index]
+                current = [each for each in poller.observations.all_reports() if each.last_index]
+                latest |= {(each.cluster_fingerprint, each.node_id): each for each in current}
+                reports = [*latest.values()]
                 has_leader = any(report.leader_id for report in reports)
                 last_leader = now() if has_leader else last_leader
                 deadline = (start if has_leader else last_leader) + arguments.timeout
                 if not reports or now() >= deadline or _majority_has_leader(reports):
-                    return reports
+                    return _Answers(reports, current)
                 await asyncio.sleep(0.1)
 
     return asyncio.run(ask())
@@ -125,14 +132,14 @@ def _is_named(voter: LoggedMember, names: Iterable[str]) -> bool:
     return not {voter.name, voter.address, voter.address.rpartition(":")[0]}.isdisjoint(names)
 
 
-def _check_no_leader(logs: Logs, reports: Sequence[NodeReport]) -> None:
+def _check_no_leader(logs: Logs, answers: _Answers) -> None:
     """Raise Rejected if a node knows a leader, or if a running node has not said that."""
-    for report in reports:
+    for report in answers.reports:
         if report.leader_id:
             peer = report.membership.peers.get(report.leader_id)
             name = peer.machine_name if peer else f"node {report.leader_id}"
             raise Rejected(f"the cluster has a leader, {name}")
-    answering = {(report.cluster_fingerprint, report.node_id) for report in reports}
+    answering = {(report.cluster_fingerprint, report.node_id) for report in answers.current}
     running = {n: (fingerprint(x.cluster_uid), x.node_id) for n, x in logs.items() if x.is_running}
     if silent := [name for name, node in running.items() if node not in answering]:
         raise Rejected(
@@ -166,10 +173,10 @@ def _survivor(arguments: argparse.Namespace, _decoders: Decoders) -> None:
         )
     # A learner can have the newest log.
     members = [member for each in (*newest.voters, newest.learners) for member in each]
-    reports = _ask(arguments, (member.address for member in members))
-    _check_no_leader(logs, reports)
+    answers = _ask(arguments, (member.address for member in members))
+    _check_no_leader(logs, answers)
     compared = {log.node_id for log in with_data.values()}
-    if omitted := [report.address for report in reports if report.node_id not in compared]:
+    if omitted := [report.address for report in answers.reports if report.node_id not in compared]:
         raise Rejected(
             f"the node at {', '.join(omitted)} has data, which may be newer: add its LOG"
         )
@@ -185,19 +192,19 @@ def _check_restore(arguments: argparse.Namespace, _decoders: Decoders) -> None:
     logs, history = _read_logs(arguments.logs), _read_history(arguments.history)
     with ProgressReport() as progress:
         header = read_backup(arguments.path, progress.step("verifying")).header
-    reports = _ask(arguments)
+    answers = _ask(arguments)
     try:
-        _check_no_leader(logs, reports)
+        _check_no_leader(logs, answers)
         _check_lost(logs, arguments.lost)
         sets = logs[_newest(logs)].voters or voter_sets(header.snapshot.membership)
-        _check_majority_is_known(sets, logs, reports, arguments.lost)
+        _check_majority_is_known(sets, logs, answers.current, arguments.lost)
     except Rejected as error:
         if not arguments.force:
             raise Rejected(
                 f"{error}. To discard all writes after the backup, add --force"
             ) from None
         print_warning(str(error))
-    terms = [report.term for report in reports]
+    terms = [report.term for report in answers.reports]
     terms += [term for log in (*logs.values(), *history) for term in (log.term, log.node_term)]
     # Only an attack leads to a higher term, and no restore could exceed it.
     highest = max((term for term in terms if term <= MAX_RECOVERED_TERM), default=0)

@@ -278,16 +278,24 @@ def test_the_leader_must_be_absent_for_the_whole_timeout(
     assert (code, "has a leader" in output) == (is_refused, is_refused)
 
 
+class Vanishing(dict[str, NodeReport]):
+    """Nodes that answer only for two seconds."""
+
+    def __contains__(self, address: object) -> bool:
+        return super().__contains__(address) and asyncio.get_running_loop().time() < 2
+
+
+def test_a_node_that_stops_to_answer_still_has_its_data(run: Run) -> None:
+    code, output = run("survivor b:1 LOGS --lost b c", Vanishing(node(2, leader_id=0)), a=log(1))
+    assert (code, "the node at b:1 has data" in output) == (1, True)
+
+
 @pytest.mark.parametrize(
     ("leader_id", "error"), [(3, "the cluster has a leader, "), (0, "does not answer")]
 )
 def test_a_node_that_stops_to_answer_can_have_a_leader(
     run: Run, leader_id: int, error: str
 ) -> None:
-    class Vanishing(dict[str, NodeReport]):
-        def __contains__(self, address: object) -> bool:
-            return super().__contains__(address) and asyncio.get_running_loop().time() < 2
-
     nodes = Vanishing(node(2, leader_id=leader_id))
     code, output = run("survivor b:1 LOGS --lost a c", nodes, b=log(2, is_running=True))
     assert (code, error in output) == (1, True)
