@@ -236,7 +236,7 @@ class FaultRun:
             if until not in self.problems:
                 await self.inject(fault, is_wild=self.has_wild_clocks and number < 3)
         self.is_producing = False
-        await asyncio.sleep(15)
+        await self.drain_queue()
         for program in self.programs:
             program.cancel()
         for error in await asyncio.gather(*self.programs, return_exceptions=True):
@@ -244,6 +244,17 @@ class FaultRun:
         await asyncio.sleep(2 * TTL)
         self.check_state(await self.members.state())
         return self.problems
+
+    async def drain_queue(self) -> None:
+        """Wait while the queue gets shorter. Its length depends on the faults of the seed."""
+        before = math.inf
+        while before:
+            await asyncio.sleep(15)
+            keys = (await self.members.state()).values
+            length = sum(key.startswith(b"queues/q/items/") for key in keys)
+            if length >= before:
+                return
+            before = length
 
     def check_state(self, state: Coordination) -> None:
         writes = [event.current for event in state.history]
