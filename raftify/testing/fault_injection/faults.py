@@ -228,10 +228,11 @@ async def pause(context: RunContext, random: Random) -> None:
 async def starvation(context: RunContext, random: Random) -> None:
     """Let a process run only for short moments, as under a CPU limit."""
     node = _pick_node(context, random)
-    machine, start_count = context.machine_of(node), node.start_count
+    machine = context.machine_of(node)
     seconds, end = random.choice([0.05, 0.2]), context.now + random.uniform(4, 12)
     machine.begin_timing_fault()
     while context.now < end and node.running and not (node.paused or context.over):
+        start_count = node.start_count  # the node can restart between two pauses
         node.pause()
         await sleep_until_end(context, seconds)
         if node.start_count != start_count:

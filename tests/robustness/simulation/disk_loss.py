@@ -54,6 +54,7 @@ async def _try_find_removable_node(context: RunContext, random: Random) -> Simul
     """Return a node whose disk the cluster can lose, or None.
 
     The membership must have at least three voters, and no pending change may modify it.
+    All addresses must be known, because a moved node may reach the others only through this one.
     """
     if context.now < context.membership_unknown_until:
         return None
@@ -68,6 +69,8 @@ async def _try_find_removable_node(context: RunContext, random: Random) -> Simul
         return None
     conf_state = leader.runtime.state.membership.conf_state
     if len(conf_state.voters) < 3 or conf_state.voters_outgoing:
+        return None
+    if not context.all_addresses_known():
         return None
     ids = [i for i in (*conf_state.voters, *conf_state.learners) if i in context.cluster.nodes]
     nodes = [context.cluster.nodes[i] for i in ids]

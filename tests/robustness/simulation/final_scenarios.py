@@ -23,6 +23,9 @@ _TIMEOUT = 10.0
 _TRANSFER_TIMEOUT = 60.0
 #: Duration of the partition between the leader and one voter, in election timeouts.
 _PARTITION_TIMEOUTS = 10
+#: A connection that has lost a packet breaks up to 2 s later, also if the network has healed. Then
+#: the sender reconnects. That would be a second fault during the checks of the leader.
+_RECONNECT_SECONDS = 2.5
 #: Seconds between two checks for a leader.
 _POLL_INTERVAL = 0.005
 #: Maximum time without a leader after a leader transfer, in election timeouts. It is longer than a
@@ -39,6 +42,7 @@ class FinalScenario(Actor):
             await disaster_recovery(context, members)
         else:
             random = Random(f"{seed}/farewell")
+            await asyncio.sleep(_RECONNECT_SECONDS)
             await check_leader_stays(context, random)
             await check_planned_leader_exit(context, random)
 

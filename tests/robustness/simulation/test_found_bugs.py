@@ -18,9 +18,12 @@ from raftify.raft.node.service.peer_service import PeerServiceImpl
 from raftify.raft.node.shared.state import NodeState
 from raftify.raft.peers import Membership, Peer
 from raftify.raft.storage.interface import StoreIdentity
+from raftify.testing.fault_injection.faults import starvation
 from raftify.testing.fault_injection.kv_store import Store
 from raftify.testing.simulation import SimulatedCluster, simulate
+from tests.robustness.simulation.focused import run as focused
 from tests.robustness.simulation.full_run import run_seed
+from tests.robustness.simulation.helpers import context_of
 from tests.support.simulation import simulated
 
 
@@ -332,3 +335,32 @@ def test_proposal_is_repeated_after_wrong_leader_address(many: bool) -> None:
 def test_the_final_check_waits_for_an_entry_that_the_leader_has_just_appended() -> None:
     """Seed 82: the logs were compared while a periodic comparison of states was uncommitted."""
     run_seed(82)
+
+
+@pytest.mark.long
+def test_the_checks_of_the_leader_wait_for_broken_connections() -> None:
+    """Seed 1217: a timeout of an earlier partition separated the leader from a second voter."""
+    run_seed(1217)
+
+
+@pytest.mark.long
+def test_no_disk_is_lost_before_a_moved_node_is_found() -> None:
+    """Seed "focused 1885": two voters remained, and neither knew the address of the other."""
+    focused.run_seed(1885)
+
+
+def test_starvation_resumes_a_node_that_has_restarted() -> None:
+    """Seed 1048: the node restarted between two pauses, and stayed paused."""
+
+    async def scenario(cluster: SimulatedCluster[Store]) -> None:
+        (node,) = await cluster.start(1)
+        fault = asyncio.create_task(starvation(context_of(cluster, 1), cluster.random))
+        await asyncio.sleep(0)
+        while node.paused:  # noqa: ASYNC110 - it has no event
+            await asyncio.sleep(0.001)
+        node.crash()
+        node.start()
+        await fault
+        assert not node.paused
+
+    simulate(scenario, seed=1, machine=Store)
