@@ -168,7 +168,7 @@ class StopSnapshot:
         try:
             await executors.writer.run(lambda: sinks.append(self._quota.create_snapshot_sink()))
             metadata = await self._runner.snapshot(self._metadata, sinks[0])
-            if metadata is None or self._runner.is_wrong:
+            if metadata is None:
                 return
             index, digest = metadata.index, b""
             if self._state.applied == index and not self._applier.is_behind:

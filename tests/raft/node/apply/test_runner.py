@@ -7,6 +7,7 @@ import logging
 import threading
 from collections.abc import Callable
 from typing import BinaryIO
+from unittest.mock import Mock
 
 import pytest
 
@@ -15,7 +16,7 @@ from raftify.core.types import ConfState, SnapshotMetadata
 from raftify.errors import NodeStopped, StateMachineError
 from raftify.raft.node.apply.runner import StateMachineRunner
 from raftify.raft.sessions import OPEN_ENTRY, REQUEST, SESSION_PREFIX
-from raftify.raft.state_machine import BinaryWriter, StreamingStateMachine
+from raftify.raft.state_machine import BinaryWriter, PersistentStateMachine, StreamingStateMachine
 from tests.support.machines import PlainTally, Tally
 
 
@@ -79,6 +80,29 @@ async def test_no_snapshot_after_an_exception_in_apply(
     with pytest.raises(NodeStopped, match="in the middle of an entry"):
         await runner.snapshot(metadata, FailingSink())
     await worker.close()
+
+
+@pytest.mark.parametrize("fault", ["", "damaged", "wrong"])
+async def test_a_snapshot_of_a_state_that_was_repaired_meanwhile_is_discarded(fault: str) -> None:
+    began, gate = threading.Event(), threading.Event()
+
+    def finish() -> None:
+        began.set()
+        gate.wait(10)
+
+    worker, writer = ThreadWorker("test"), ThreadWorker("writer")
+    machine = Mock(PersistentStateMachine, damage="", write_snapshot=lambda _: finish)
+    runner = StateMachineRunner(machine, Executors(worker, worker, writer))
+    snapshot = asyncio.create_task(runner.snapshot(metadata, Mock()))
+    assert await asyncio.to_thread(began.wait, 10)
+    machine.damage, runner.is_wrong = "a test" if fault == "damaged" else "", fault == "wrong"
+    await runner.restore(0, None)
+    runner.end_damage()
+    gate.set()
+    result = await snapshot
+    await worker.close()
+    await writer.close()
+    assert result == (None if fault else metadata())
 
 
 class SlowQuery(Tally):
