@@ -10,6 +10,7 @@ from raftify.raft.storage.backend import Directory, os_errors
 from raftify.raft.storage.snapshot_files import CheckedFile, check_file, name_of
 from raftify.raft.wire.records import SnapshotDescriptor
 
+STOP_SUFFIX: Final = ".stop"
 #: The index and the term of the last entry in the state, the checksum of the file, and the digest
 #: of the state, if it has one.
 _STOP_NAME: Final = re.compile(r"(\d{1,20})-(\d{1,20})-([0-9a-f]{8})([0-9a-f]{32}|)\.stop")
@@ -46,7 +47,7 @@ class RestartFiles:
         self, index: int, term: int, digest: bytes, file_id: str, crc32: int
     ) -> None:
         """Replace the stop snapshot by the file `file_id`, which a `SnapshotSink` has finished."""
-        name = f"{index}-{term}-{crc32:08x}{digest.hex()}.stop"
+        name = f"{index}-{term}-{crc32:08x}{digest.hex()}{STOP_SUFFIX}"
         with os_errors(self.path, "save a snapshot in"):
             self._directory.rename(name_of(file_id), name)
         self._directory.sync()

@@ -268,3 +268,11 @@ def test_snapshots_without_a_log_stay_corrupted(open_store: Open, path: Path) ->
             log.unlink(missing_ok=True)
     with pytest.raises(StorageCorrupted, match="is missing, but the directory has snapshots"):
         open_store(path)
+
+
+def test_a_stop_snapshot_without_a_log_is_not_replaced(open_store: Open, tmp_path: Path) -> None:
+    """Before the first regular snapshot, it is the only other copy of the data."""
+    (snapshots := tmp_path / "without log" / "snapshots").mkdir(parents=True)
+    (snapshots / "7-2-0123abcd.stop").touch()
+    with pytest.raises(StorageCorrupted, match="is missing, but the directory has snapshots"):
+        open_store(snapshots.parent)

@@ -57,6 +57,7 @@ from raftify.raft.storage.records.origin import (
     replace_origin,
 )
 from raftify.raft.storage.records.tail import TailContents
+from raftify.raft.storage.restart_files import STOP_SUFFIX
 from raftify.raft.storage.snapshot_files import FINISHED_SUFFIX, SnapshotFiles
 
 if sys.platform == "win32":
@@ -168,7 +169,8 @@ def check_empty(path: Path, name: str) -> None:
                 "backend, or use an empty directory and a new node id"
             )
     _set_aside_snapshots(path)
-    has_snapshots = any((path / SNAPSHOT_DIRECTORY).glob("*" + FINISHED_SUFFIX))
+    files = (path / SNAPSHOT_DIRECTORY).glob("*")
+    has_snapshots = any(file.suffix in (FINISHED_SUFFIX, STOP_SUFFIX) for file in files)
     if has_snapshots or (path / TAIL_FILE).exists():
         raise StorageCorrupted(
             f"{path / name} is missing, but the directory has "
