@@ -1,14 +1,22 @@
-"""A call that its caller has ended logs no traceback."""
+"""Calls that end early, because their caller has left or has lost its rights."""
 
 from __future__ import annotations
 
 import asyncio
 import logging
+from collections.abc import Iterator
+from contextlib import contextmanager
+from unittest.mock import AsyncMock, Mock
 
 import pytest
 from grpc._cython import cygrpc  # type: ignore[attr-defined]  # it has no stub
 
+from raftify import Config
+from raftify.errors import OutcomeUnknown, PermissionDenied
 from raftify.raft.transport.incoming.admission import drop_references
+from raftify.raft.transport.incoming.recheck import CallRechecker
+from raftify.raft.transport.incoming.services import ServiceCall, ServiceMethod, ServiceRouter
+from raftify.testing.simulation.cluster import virtual_time
 
 
 async def test_only_failed_responses_of_a_node_are_not_logged(
@@ -29,3 +37,28 @@ async def test_only_failed_responses_of_a_node_are_not_logged(
         call("other server", cygrpc.ExecuteBatchError(), is_own=False),
     )
     assert caplog.messages == ["bug", "other server"]
+
+
+@pytest.mark.parametrize("writes", [False, True])
+@virtual_time
+async def test_a_revocation_does_not_reject_a_write_that_has_begun(writes: bool) -> None:
+    rechecker = CallRechecker(Mock(side_effect=PermissionDenied("revoked")))
+    context = Mock(auth_context=dict, invocation_metadata=tuple)
+
+    @contextmanager
+    def admit(*_: object) -> Iterator[Mock]:
+        with rechecker.until_refused(context, None):
+            yield Mock(read_request=AsyncMock(return_value=b"request"))
+
+    async def serve(call: ServiceCall, _request: bytes) -> None:
+        if writes:
+            router.check_writer(call)
+        await asyncio.Event().wait()
+
+    methods = {"/a/Txn": ServiceMethod(serve)}
+    router = ServiceRouter(Mock(), admit, Config(), logging.getLogger("test"), methods)
+    with (
+        pytest.raises(OutcomeUnknown if writes else PermissionDenied, match="revoked"),
+        router.admit(context, "/a/Txn"),
+    ):
+        await router.call("/a/Txn", context)

@@ -11,7 +11,7 @@ from typing import Any, Final, NamedTuple, Protocol
 
 import grpc
 
-from raftify.errors import ConfigError, NodeStopped, RaftifyError
+from raftify.errors import ConfigError, NodeStopped, OutcomeUnknown, PermissionDenied, RaftifyError
 from raftify.raft.config import Config
 from raftify.raft.config.protection import check_protected
 from raftify.raft.peers import Address
@@ -142,6 +142,8 @@ class ServiceRouter(grpc.GenericRpcHandler):
         self._methods: Mapping[str, ServiceMethod] = methods or {}
         self._fixed_paths = frozenset(self._methods)
         self._calls: dict[asyncio.Task[object], ClientCall] = {}
+        #: The unary calls that were cancelled after they had begun to write.
+        self._interrupted_writes: set[asyncio.Task[object]] = set()
         self._idle = asyncio.Event()
         self._is_draining = False
 
@@ -217,7 +219,9 @@ class ServiceRouter(grpc.GenericRpcHandler):
                 raise
             task.uncancel()
             raise NodeStopped("this node is stopping") from None
-        except (RaftifyError, StatusError):
+        except (RaftifyError, StatusError) as error:
+            if isinstance(error, PermissionDenied) and task in self._interrupted_writes:
+                raise OutcomeUnknown(f"the write may take effect, but {error}") from None
             raise
         except (grpc.aio.InternalError, ConnectionError) as error:
             raise asyncio.CancelledError from error  # the caller has disconnected
@@ -227,6 +231,7 @@ class ServiceRouter(grpc.GenericRpcHandler):
             raise StatusError(StatusCode.INTERNAL, message) from None
         finally:
             self._calls.pop(task, None)
+            self._interrupted_writes.discard(task)
             if not self._calls:
                 self._idle.set()
 
@@ -244,7 +249,13 @@ class ServiceRouter(grpc.GenericRpcHandler):
             await counted.reserve()
         call = ServiceCall(context, counted)
         request = b"" if method.reads_stream else await read_single(call.read)
-        if (response := await method.serve(call, request)) is not None:
+        try:
+            response = await method.serve(call, request)
+        except asyncio.CancelledError:
+            if call.is_write and not method.writes_stream:
+                self._interrupted_writes.add(task)
+            raise
+        if response is not None:
             counted.hold_response(len(response), has_effect=call.is_write)
         return response
 
