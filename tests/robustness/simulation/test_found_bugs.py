@@ -338,15 +338,15 @@ def test_the_final_check_waits_for_an_entry_that_the_leader_has_just_appended() 
 
 
 @pytest.mark.long
-def test_the_checks_of_the_leader_wait_for_broken_connections() -> None:
-    """Seed 1217: a timeout of an earlier partition separated the leader from a second voter."""
-    run_seed(1217)
-
-
-@pytest.mark.long
 def test_no_disk_is_lost_before_a_moved_node_is_found() -> None:
     """Seed "focused 1885": two voters remained, and neither knew the address of the other."""
     focused.run_seed(1885)
+
+
+@pytest.mark.long
+def test_a_node_that_starts_is_called_again_as_soon_as_with_grpc() -> None:
+    """Seed 1314: the votes for the first leader waited for a second, so another node won."""
+    run_seed(1314)
 
 
 def test_starvation_resumes_a_node_that_has_restarted() -> None:

@@ -289,7 +289,7 @@ class _PeerStream:
             self._on_rejected(decode_error(error))
 
     def _on_rejected(self, error: RaftifyError) -> None:
-        if isinstance(error, PermissionDenied):
+        if isinstance(error, PermissionDenied | NodeStopped):
             self._on_connection_lost()
             return
         now = self._loop.time()
