@@ -142,7 +142,7 @@ class StorageQuota:
         )
         return (
             f"the storage quota is exceeded: {cause}. If this lasts, {self._remedy}. Writes "
-            "continue while a majority has space"
+            "fail unless a majority has space"
         )
 
     async def run(self, transfer: LeaderTransfer) -> None:

@@ -121,7 +121,7 @@ async def test_the_messages_name_only_the_cause(cluster: SimulatedCluster, limit
     with pytest.raises(QuotaExceeded) as error:
         await node.raft.propose(ENTRY)
     problems = " ".join(problem.text for problem in node.raft.metrics().problems)
-    assert "Writes continue while a majority has space" in problems
+    assert "Writes fail unless a majority has space" in problems
     for text in (problems, str(error.value)):
         assert [word for word in ("disk", "map") if word in text] == [limit]
 
