@@ -40,7 +40,7 @@ def add_new_cluster_checks(commands: Commands) -> None:
         "check-restore",
         "check that a backup can replace the cluster, and print --earlier-restores",
         _check_restore,
-        details="It fails if the cluster has a leader, or if that is unknown.",
+        details="It fails if the cluster may have a leader, or if a log is newer than the backup.",
     )
     add_address(restore, timeout=5)
     add = restore.add_argument
@@ -54,7 +54,7 @@ def add_new_cluster_checks(commands: Commands) -> None:
         help="a line of `recover --last-entry --json` for each earlier restore and recovery",
     )
     add("--at-least", type=log_index, default=0, metavar="N", help="if the history is incomplete")
-    add("--force", action="store_true", help="also replace a cluster that may have a leader")
+    add("--force", action="store_true", help="also replace a working cluster or newer logs")
 
 
 def _add_logs(parser: argparse.ArgumentParser) -> None:
@@ -192,16 +192,27 @@ def _check_restore(arguments: argparse.Namespace, _decoders: Decoders) -> None:
     logs, history = _read_logs(arguments.logs), _read_history(arguments.history)
     with ProgressReport() as progress:
         header = read_backup(arguments.path, progress.step("verifying")).header
-    answers = _ask(arguments)
+    answers, uid = _ask(arguments), header.snapshot.membership.cluster_uid
+    others = [name for name, log in logs.items() if log.index and log.cluster_uid != uid]
     try:
         _check_no_leader(logs, answers)
         _check_lost(logs, arguments.lost)
         sets = logs[_newest(logs)].voters or voter_sets(header.snapshot.membership)
         _check_majority_is_known(sets, logs, answers.current, arguments.lost)
+        if newer := [n for n, log in logs.items() if log.index > header.last_index or n in others]:
+            raise Rejected(  # noqa: TRY301 - --force applies to it, too
+                f"the log of {' '.join(newer)} has entries that the backup lacks. To keep them, "
+                "start the nodes, or use `recover` if a majority is lost"
+            )
     except Rejected as error:
         if not arguments.force:
+            hint = (
+                f"The log of {' '.join(others)} belongs to another cluster than the backup: if an "
+                "interrupted restore has created it, only start the nodes. "
+            )
             raise Rejected(
-                f"{error}. To discard all writes after the backup, add --force"
+                f"{error}. {hint if others else ''}To discard all writes after the backup, add "
+                "--force"
             ) from None
         print_warning(str(error))
     terms = [report.term for report in answers.reports]

@@ -294,10 +294,18 @@ def test_restore_a_backup(cluster: Cluster) -> None:
     cluster.lose_disks(*cluster.nodes[:4])
     wait_until(lambda: "no leader" in cluster.shell("! raftify-cli status"), "no leader")
     cluster.refuses("Restore a backup", "there is no log of node4,", LOST="node1 node2 node3")
+    cluster.refuses("Restore a backup", "the log of node5 has entries that the backup lacks")
+    cluster.lose_disks("node5")
+    lost = " ".join(cluster.nodes)
     cluster.shell("ssh node1 'cat /dev/zero > /var/lib/raftify/dump'", code=1)
-    cluster.refuses("Restore a backup", "No space left")
+    cluster.refuses("Restore a backup", "No space left", LOST=lost)
     cluster.lose_disks("node1")
-    cluster.runs(script("Restore a backup"))
+    restore = script("Restore a backup", LOST=lost)
+    fault = 'ssh() { [[ $* != node3*stop* ]] && command ssh "$@"; }\n'
+    assert "DONE" not in cluster.shell(fault + restore, code=1)
+    cluster.runs(restore)
+    cluster.refuses("Restore a backup", "only start the nodes", LOST=lost)
+    cluster.runs(script("Restore a backup", 1))
     cluster.shell(_AFTER_RESTORE)
     with cluster.writing():
         assert sorted(cluster.voters()) == cluster.nodes
@@ -309,6 +317,7 @@ def test_a_second_restore_repeats_no_term(cluster: Cluster) -> None:
     for count in (1, 2):
         cluster.shell(": > restores.txt")  # only the machines have the term
         cluster.runs(script("Restore a backup").replace("--history", "--force --history"))
+        cluster.runs(script("Restore a backup", 1))
         cluster.shell(_AFTER_RESTORE)
         assert cluster.recoveries() == before + count
 

@@ -244,9 +244,11 @@ RESTORE = "check-restore a:1 backup LOGS --history history --lost a b"
             {"a": log(1, cluster_uid="x"), "b": log(2, cluster_uid="x", is_running=True)},
             "the node runs on b,",
         ),
+        ({}, {"a": log(1, index=6), "b": log(2, index=7)}, "log of b has entries that the backup"),
+        ({}, {"a": log(1, index=6), "b": log(2, index=2, cluster_uid="x")}, "log of b has entries"),
     ],
 )
-def test_a_restore_needs_force_unless_there_is_certainly_no_leader(
+def test_a_restore_needs_force_if_it_may_discard_writes(
     run: Run, nodes: Nodes, logs: dict[str, LogSummary], message: str
 ) -> None:
     Path("backup").write_bytes(sample())
@@ -302,7 +304,7 @@ def test_a_node_that_stops_to_answer_can_have_a_leader(
 
 
 def test_a_restore_exceeds_all_known_terms(run: Run) -> None:
-    Path("backup").write_bytes(sample())
+    Path("backup").write_bytes(sample(index=9))
     assert "earlier restores are unknown" in run(f"{RESTORE} --force", {}, a=EMPTY, b=EMPTY)[1]
     Path("history").touch()
     assert run(RESTORE, {}, a=EMPTY, b=EMPTY) == (0, "0\n")
