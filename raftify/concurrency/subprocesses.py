@@ -92,7 +92,7 @@ def _load_script(reference: ClassReference) -> ModuleType:
 
 
 def _definitions(script: str) -> list[ast.stmt]:
-    """Return the statements before the last main guard, except other guards."""
+    """Return the statements before the last main guard. Other guards are omitted or false."""
     body = ast.parse(Path(script).read_bytes(), script).body
     guards = [s for s in body if isinstance(s, ast.If) and "'__main__'" in ast.unparse(s.test)]
     if not guards:
@@ -100,4 +100,11 @@ def _definitions(script: str) -> list[ast.stmt]:
             f"another process must import {script}, which would run the whole program again: "
             'put the program under `if __name__ == "__main__":`, and the class before it'
         )
-    return [statement for statement in body[: body.index(guards[-1])] if statement not in guards]
+    kept = [statement for statement in body[: body.index(guards[-1])] if statement not in guards]
+    # A guard can also be inside another statement, or its result in a variable.
+    for node in ast.walk(ast.Module(kept, [])):
+        if isinstance(node, ast.Compare):
+            sides = {ast.unparse(side): side for side in (node.left, *node.comparators)}
+            if "__name__" in sides and isinstance(name := sides.get("'__main__'"), ast.Constant):
+                name.value = "the main process"
+    return kept

@@ -71,6 +71,19 @@ def test_a_local_class_is_refused(tmp_path: Path) -> None:
         single(Local, tmp_path)
 
 
+def test_no_main_guard_of_a_script_is_true(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    (script := tmp_path / "script.py").write_text(
+        "IS_MAIN = '__main__' == __name__\n"
+        "class Hazards:\n"
+        "    if IS_MAIN or __name__ == '__main__':\n"
+        "        raise AssertionError\n"
+        "if __name__ == '__main__': pass\n"
+    )
+    monkeypatch.setitem(sys.modules, "__main__", sys.modules["__main__"])
+    loaded = load_class({**class_reference(Hazards), "module": "__main__", "file": str(script)})
+    assert loaded.__module__ == "__main__"
+
+
 def test_a_script_without_a_main_guard_is_not_run_again(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
