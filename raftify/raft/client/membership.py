@@ -203,8 +203,8 @@ class MembershipChanges(ABC):
         NoLeader: no leader accepted the change within `timeout` seconds.
         OutcomeUnknown (also as DeadlineExceeded): the change may or may not take effect.
 
-    A new voter needs several steps. If there is no leader between them, the completed steps stay,
-    although the call raises NoLeader. Repeat the call.
+    A new voter needs several steps. If the leader is lost between them, the completed steps stay,
+    also if the call raises NoLeader or the next leader rejects it. Check the members.
     """
 
     #: The certificates of the caller.
