@@ -92,8 +92,8 @@ class StateMachineRunner:
         self.has_own_files = self.persistent is not None
         #: The state differs from the correct one. No snapshot is taken of it.
         self.is_wrong = False
-        #: How often a wrong or damaged state was replaced. A running snapshot can still have it.
-        self._repairs = 0
+        #: A wrong or damaged state was replaced since the last snapshot began.
+        self._was_repaired = False
         #: The number of reads that wait for the running call.
         self.waiting_reads = 0
         self.sessions = SessionTable(state_machine)
@@ -175,7 +175,7 @@ class StateMachineRunner:
             self._begin_change("restore")
             self.state_machine.entry_index = index
             self.stored_index = 0
-            self._repairs += bool(self.is_wrong or self.damage)
+            self._was_repaired |= bool(self.is_wrong or self.damage)
             await self._guard("restore", index, self._restore(file))
             self._is_inconsistent = self.is_wrong = False
         self._may_read.set()
@@ -427,7 +427,7 @@ class StateMachineRunner:
                 if metadata is None or self.is_wrong or metadata.index < self.stored_index:
                     return None
                 self._set_call("snapshot")
-                start, repairs = loop.time(), self._repairs
+                start, self._was_repaired = loop.time(), False
                 encode = self.sessions.encode
                 file.header = await self._worker.run(encode) if len(self.sessions) else encode()
                 if isinstance(machine, StreamingStateMachine):
@@ -443,7 +443,11 @@ class StateMachineRunner:
         finally:
             file.stop()
         self.snapshot_seconds = loop.time() - start
-        return None if self.damage or self.is_wrong or self._repairs != repairs else metadata
+        return metadata if self.may_save_snapshot() else None
+
+    def may_save_snapshot(self) -> bool:
+        """Return False if the last snapshot can have a wrong or damaged state."""
+        return not (self.damage or self.is_wrong or self._was_repaired)
 
     @asynccontextmanager
     async def _lock_until_idle(self) -> AsyncIterator[None]:

@@ -321,6 +321,8 @@ class SnapshotManager:
         # Its write can wait behind a slow one, and `_save` would then overtake it.
         state, needed = self._state, memberships[0].index
         await state.wait_forever_until(lambda: state.durable_membership.index >= needed)
+        if not self._runner.may_save_snapshot():
+            return None
         snapshot = await self._save(snapshot, latest, needed)
         if self._latencies.is_on:
             self._latencies.snapshot.observe_since(start)

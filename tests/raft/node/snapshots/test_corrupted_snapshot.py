@@ -1,14 +1,17 @@
-"""A leader whose snapshot file is corrupted takes a new snapshot, and sends that one."""
+"""A corrupted snapshot file is replaced, and a wrong state gets no snapshot."""
 
 from __future__ import annotations
 
+import asyncio
 import logging
 from collections.abc import Callable
 from pathlib import Path
 
 import pytest
 
+from raftify.testing.simulation import SimulatedCluster
 from tests.support.local_cluster import LocalCluster
+from tests.support.simulation import simulated
 
 
 def flip_a_bit(path: Path) -> None:
@@ -41,3 +44,18 @@ async def test_a_leader_replaces_a_corrupted_snapshot(
     errors = [r.getMessage() for r in caplog.records if r.levelno >= logging.ERROR]
     assert len(errors) == 1
     assert "takes a new one; check the disk" in errors[0]
+
+
+@simulated(1)
+async def test_a_state_that_proves_wrong_during_the_sync_is_not_saved(
+    cluster: SimulatedCluster,
+) -> None:
+    node = cluster.nodes[1]
+    await node.raft.propose(b"a")
+    runner, before = node.runtime._runner, node.runtime.storage.latest_snapshot()
+    node.disk_latency = 0.5
+    taking = asyncio.ensure_future(node.raft.make_snapshot(timeout=20))
+    await cluster.until(lambda: runner.snapshot_seconds is not None)
+    runner.is_wrong = True
+    await asyncio.gather(taking, return_exceptions=True)
+    assert node.runtime.storage.latest_snapshot() == before
