@@ -100,11 +100,11 @@ def _definitions(script: str) -> list[ast.stmt]:
             f"another process must import {script}, which would run the whole program again: "
             'put the program under `if __name__ == "__main__":`, and the class before it'
         )
-    kept = [statement for statement in body[: body.index(guards[-1])] if statement not in guards]
+    kept = body[: body.index(guards[-1])]
     # A guard can also be inside another statement, or its result in a variable.
     for node in ast.walk(ast.Module(kept, [])):
-        if isinstance(node, ast.Compare):
-            sides = {ast.unparse(side): side for side in (node.left, *node.comparators)}
-            if "__name__" in sides and isinstance(name := sides.get("'__main__'"), ast.Constant):
-                name.value = "the main process"
-    return kept
+        if isinstance(node, ast.Compare | ast.Match) and "'__main__'" in ast.unparse(node):
+            for operand in ast.iter_child_nodes(node):
+                if isinstance(operand, ast.Name) and operand.id == "__name__":
+                    operand.id = "__file__"  # a text that is not "__main__"
+    return [statement for statement in kept if statement not in guards]

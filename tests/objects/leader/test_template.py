@@ -75,7 +75,7 @@ def test_no_main_guard_of_a_script_is_true(tmp_path: Path, monkeypatch: pytest.M
     (script := tmp_path / "script.py").write_text(
         "IS_MAIN = '__main__' == __name__\n"
         "class Hazards:\n"
-        "    if IS_MAIN or __name__ == '__main__':\n"
+        "    if IS_MAIN or __name__ in ('__main__', '__mp_main__'):\n"
         "        raise AssertionError\n"
         "if __name__ == '__main__': pass\n"
     )
