@@ -8,6 +8,7 @@ from __future__ import annotations
 import argparse
 import asyncio
 from collections.abc import Iterable, Mapping, Sequence
+from functools import partial
 from pathlib import Path
 from typing import NamedTuple
 
@@ -17,7 +18,7 @@ from raftify.cli.output import ProgressReport, print_result, print_warning
 from raftify.cli.repair.directory import LoggedMember, LogSummary, voter_sets
 from raftify.errors import ConfigError, Rejected
 from raftify.raft.peers import fingerprint
-from raftify.raft.storage.history.backup_file import read_backup
+from raftify.raft.storage.history.backup_file import BackupHeader, read_backup
 from raftify.raft.storage.log_state import MAX_RECOVERED_TERM, RECOVERY_TERM_STEP
 from raftify.raft.wire.report import NodeReport
 
@@ -192,29 +193,23 @@ def _check_restore(arguments: argparse.Namespace, _decoders: Decoders) -> None:
     logs, history = _read_logs(arguments.logs), _read_history(arguments.history)
     with ProgressReport() as progress:
         header = read_backup(arguments.path, progress.step("verifying")).header
-    answers, uid = _ask(arguments), header.snapshot.membership.cluster_uid
-    others = [name for name, log in logs.items() if log.index and log.cluster_uid != uid]
-    try:
-        _check_no_leader(logs, answers)
-        _check_lost(logs, arguments.lost)
-        sets = logs[_newest(logs)].voters or voter_sets(header.snapshot.membership)
-        _check_majority_is_known(sets, logs, answers.current, arguments.lost)
-        if newer := [n for n, log in logs.items() if log.index > header.last_index or n in others]:
-            raise Rejected(  # noqa: TRY301 - --force applies to it, too
-                f"the log of {' '.join(newer)} has entries that the backup lacks. To keep them, "
-                "start the nodes, or use `recover` if a majority is lost"
-            )
-    except Rejected as error:
+    answers, objections = _ask(arguments), []
+    sets = logs[_newest(logs)].voters or voter_sets(header.snapshot.membership)
+    # --force overrides all checks, so the operator must see each objection first.
+    for check in (
+        partial(_check_no_leader, logs, answers),
+        partial(_check_lost, logs, arguments.lost),
+        partial(_check_majority_is_known, sets, logs, answers.current, arguments.lost),
+        partial(_check_nothing_is_newer, header, logs, answers.reports),
+    ):
+        try:
+            check()
+        except Rejected as error:
+            objections.append(str(error))
+    if text := ". Also, ".join(objections):
         if not arguments.force:
-            hint = (
-                f"The log of {' '.join(others)} belongs to another cluster than the backup: if an "
-                "interrupted restore has created it, only start the nodes. "
-            )
-            raise Rejected(
-                f"{error}. {hint if others else ''}To discard all writes after the backup, add "
-                "--force"
-            ) from None
-        print_warning(str(error))
+            raise Rejected(f"{text}. To discard all writes after the backup, add --force")
+        print_warning(text)
     terms = [report.term for report in answers.reports]
     terms += [term for log in (*logs.values(), *history) for term in (log.term, log.node_term)]
     # Only an attack leads to a higher term, and no restore could exceed it.
@@ -222,6 +217,28 @@ def _check_restore(arguments: argparse.Namespace, _decoders: Decoders) -> None:
     found = highest // RECOVERY_TERM_STEP - header.term // RECOVERY_TERM_STEP
     count = max(found, arguments.at_least)
     print_result({"earlier_restores": count}, str(count), raw=arguments.raw)
+
+
+def _check_nothing_is_newer(
+    header: BackupHeader, logs: Logs, reports: Sequence[NodeReport]
+) -> None:
+    """Raise Rejected if a node has data that the backup lacks."""
+    # By cluster and node id, so that a node with a log and a report appears once.
+    nodes = {(r.cluster_fingerprint, r.node_id): (r.address, r.last_index) for r in reports}
+    for name, log in logs.items():
+        if log.index:
+            nodes[fingerprint(log.cluster_uid), log.node_id] = name, log.index
+    own = fingerprint(header.snapshot.membership.cluster_uid)
+    if others := [name for (cluster, _), (name, _) in nodes.items() if cluster != own]:
+        raise Rejected(
+            f"the log of {' '.join(others)} belongs to another cluster than the backup. If an "
+            "interrupted restore has created it, only start the nodes"
+        )
+    if newer := [name for name, index in nodes.values() if index > header.last_index]:
+        raise Rejected(
+            f"the log of {' '.join(newer)} has entries that the backup lacks. To keep them, let "
+            "the nodes run, or use `recover` if a majority is lost"
+        )
 
 
 def _read_history(path: Path) -> list[LogSummary]:

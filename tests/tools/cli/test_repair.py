@@ -245,7 +245,9 @@ RESTORE = "check-restore a:1 backup LOGS --history history --lost a b"
             "the node runs on b,",
         ),
         ({}, {"a": log(1, index=6), "b": log(2, index=7)}, "log of b has entries that the backup"),
-        ({}, {"a": log(1, index=6), "b": log(2, index=2, cluster_uid="x")}, "log of b has entries"),
+        ({}, {"a": log(1, index=6), "b": log(2, index=2, cluster_uid="x")}, "only start the nodes"),
+        (node(2, leader_id=0), {"a": log(1, index=6)}, "log of b:1 has entries"),
+        (node(2), {"b": log(2), "c": EMPTY}, "has a leader, a. Also, there is no log of c"),
     ],
 )
 def test_a_restore_needs_force_if_it_may_discard_writes(
