@@ -132,7 +132,6 @@ def _publish(replica: Replica, summary: _Summary, *, is_leader: bool) -> None:
         ("pause of jobs", is_leader and is_paused, _PAUSED),
         ("warning: dead letters", is_leader and dead, _DEAD.format(dead)),
         ("warning: late jobs", late and not is_paused, _LATE.format(late)),
-        # Not a warning, so that `status --wait` stops a rolling release.
-        ("code of jobs", missing, _MISSING.format(missing)),
+        ("warning: code of jobs", missing, _MISSING.format(missing)),
     ):
         replica.warn(key, text if applies else "")

@@ -169,7 +169,7 @@ async def test_a_failure_for_then_is_logged_and_a_retry_repeats_only_the_command
 
 
 @replicated(Tower)
-async def test_an_upgraded_follower_reports_a_removed_command(
+async def test_an_upgraded_follower_warns_about_a_removed_command(
     members: Members, caplog: pytest.LogCaptureFixture
 ) -> None:
     leader, follower, _ = await members.roles()
@@ -178,7 +178,6 @@ async def test_an_upgraded_follower_reports_a_removed_command(
     await asyncio.sleep(2.5)
     (text,) = problems(follower).values()
     assert "lacks the command `alarm` (jobs: 1)" in text
-    assert not follower.raft.metrics().problems[0].is_warning
     assert text in caplog.text
     assert not problems(leader)
 
