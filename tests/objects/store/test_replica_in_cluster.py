@@ -154,8 +154,10 @@ async def test_schedule_12a_a_store_behind_the_saved_snapshot_is_rebuilt(
     shutil.copytree(records, tmp_path / "old")
     old = node.machine
     await members.put(b"b")
+    await asyncio.sleep(2)  # until the transport has dropped the message with this entry
     await (await cluster.leader()).raft.make_snapshot()
     assert await members.start(node)
+    node.stall(disk=False)
     await cluster.until(lambda: node.storage.durable.snapshot_index > node.runtime.state.applied)
     node.crash()
     node.machine.close(None)

@@ -204,7 +204,6 @@ CAUSES: dict[str, tuple[Callable[[SimulatedNode], object], str]] = {
     "starved": (lambda node: repeat(node.pause, node.resume, (0.19, 0.02)), "event loop"),
     "clock": (lambda node: setattr(node.runtime, "wall_clock_offset", -60), "clock"),
     "delay": (lambda node: set_links(node, LinkConditions(delay=0.15)), "network"),
-    "loss": (lambda node: set_links(node, LinkConditions(loss=0.3)), "network"),
     "flapping": (flap, "network"),
     "frozen": (SimulatedNode.pause, "no answer"),
 }
@@ -233,6 +232,21 @@ async def test_each_fault_is_one_line_with_the_member_and_the_cause(
     node.resume()
     assert [(problem.kind, problem.node_id) for problem in problems] == [(kind, node_id)]
     assert label(node) in problems[0].text
+
+
+@pytest.mark.parametrize("node_id", [1, 3], ids=["leader", "follower"])
+@simulated(machine=PlainTally, raft_config=FEW_HEARTBEATS)
+async def test_random_loss_is_mostly_one_line_with_the_member(
+    cluster: SimulatedCluster, node_id: int
+) -> None:
+    """A link is judged by its last ten probes, and these can arrive by chance."""
+    await roles(cluster)
+    set_links(node := cluster.nodes[node_id], LinkConditions(loss=0.3))
+    await write(cluster, 10)
+    seen = [(await status_under_load(cluster, 3)).problems for _ in range(11)]
+    causes = [[(problem.kind, problem.node_id) for problem in problems] for problems in seen]
+    assert causes.count([("network", node_id)]) > len(causes) / 2
+    assert all(label(node) in problem.text for problems in seen for problem in problems)
 
 
 @simulated(raft_config=FEW_HEARTBEATS)
