@@ -246,13 +246,13 @@ class FaultRun:
         return self.problems
 
     async def drain_queue(self) -> None:
-        """Wait while the queue gets shorter. Its length depends on the faults of the seed."""
+        """Wait while the workers finish an item per second. The backlog depends on the faults."""
         before = math.inf
         while before:
             await asyncio.sleep(15)
             keys = (await self.members.state()).values
             length = sum(key.startswith(b"queues/q/items/") for key in keys)
-            if length >= before:
+            if before - length < 15:
                 return
             before = length
 
