@@ -204,7 +204,7 @@ class ShapeSwitch:
         self._replica = raft.state_machine()
         self._name, self._shape = definition.name, definition.shape
         self._approvals: list[asyncio.Future[bytes]] = []
-        #: The entry that these have allowed can be committed by a later leader.
+        #: Approvals whose entry may be in the log. A later leader can commit it.
         self._used_approvals: list[asyncio.Future[bytes]] = []
         #: Why this leader neither executes nor switches. It is empty on other members.
         self._refusal = ""

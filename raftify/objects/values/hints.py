@@ -389,7 +389,10 @@ def _pydantic_declarations(kind: Any, bound: dict[Any, Any], place: str) -> Iter
         if is_model
         else sys.modules["pydantic.dataclasses"].rebuild_dataclass(kind, raise_errors=False)
     ):
-        raise ConfigError(f"{place}: a hint of {kind.__name__} names a class that is not defined")
+        raise ConfigError(
+            f"{place}: a hint of {kind.__name__} names a class that is not defined at the top "
+            "level of a module"
+        )
     for name, field in (kind.model_fields if is_model else kind.__pydantic_fields__).items():
         hint = annotate(_substitute(field.annotation, bound), field.metadata)
         has_default = not field.is_required() and field.default_factory is None
