@@ -74,12 +74,18 @@ class RocksEnvironment:
 
     @contextlib.contextmanager
     def reading(self) -> Iterator[ReadTransaction]:
-        with self._read_lock, self._translate_errors("read"):
-            current = self._db.iter()  # first, because a write can begin at any time
-            transaction = ReadTransaction(self._before_write or current)
+        with (
+            self._read_lock,
+            self._translate_errors("read"),
+            contextlib.closing(ReadTransaction(self._synced_state())) as transaction,
+        ):
             counts = _unpack_counts(transaction.get_key(_COUNTS_KEY), self.path)
             transaction.begin(*counts, counted_db=self.log_db)
             yield transaction
+
+    def _synced_state(self) -> rocksdict.RdictIter:
+        current = self._db.iter()  # first, because a write can begin at any time
+        return self._before_write or current
 
     @contextlib.contextmanager
     def writing(self) -> Iterator[WriteTransaction]:
@@ -88,8 +94,10 @@ class RocksEnvironment:
                 f"an earlier write to {self.path} failed, and it is unknown whether it was stored: "
                 "check the disk and its free space, then restart the node"
             )
-        with self._translate_errors("read"):
-            transaction = WriteTransaction(self._db.iter())
+        with (
+            self._translate_errors("read"),
+            contextlib.closing(WriteTransaction(self._db.iter())) as transaction,
+        ):
             transaction.begin(self._txn_id + 1, self._block_count, counted_db=self.log_db)
             yield transaction
         self._commit(transaction)
@@ -186,6 +194,13 @@ class ReadTransaction:
         """Set the number of this transaction, and the number of records in `counted_db`."""
         self._id, self.count, self._counted_db = txn_id, count, counted_db
 
+    def close(self) -> None:
+        """Release the iterator, because it keeps the database locked, also after its `close`.
+
+        A traceback can keep this object and local variables, so no method may copy the iterator.
+        """
+        del self._iterator
+
     def id(self) -> int:
         return self._id
 
@@ -217,31 +232,29 @@ class ReadTransaction:
 
     def at_or_after(self, key: bytes, end: bytes) -> tuple[bytes, bytes] | None:
         """Return the first record with a key in `[key, end)`."""
-        iterator = self._iterator
-        iterator.seek(key)
-        while iterator.valid():
-            found = iterator.key()
+        self._iterator.seek(key)
+        while self._iterator.valid():
+            found = self._iterator.key()
             if found >= end:
                 return None
             if not self._is_hidden(found):
-                return found, iterator.value()
-            iterator.next()
+                return found, self._iterator.value()
+            self._iterator.next()
         # The iterator also becomes invalid on a read error, which `status` raises.
-        iterator.status()
+        self._iterator.status()
         return None
 
     def last_before(self, key: bytes, begin: bytes) -> tuple[bytes, bytes] | None:
         """Return the last record with a key in `[begin, key)`."""
-        iterator = self._iterator
-        iterator.seek_for_prev(key)
-        while iterator.valid():
-            found = iterator.key()
+        self._iterator.seek_for_prev(key)
+        while self._iterator.valid():
+            found = self._iterator.key()
             if found < begin:
                 return None
             if found != key and not self._is_hidden(found):
-                return found, iterator.value()
-            iterator.prev()
-        iterator.status()
+                return found, self._iterator.value()
+            self._iterator.prev()
+        self._iterator.status()
         return None
 
     def _is_hidden(self, key: bytes) -> bool:

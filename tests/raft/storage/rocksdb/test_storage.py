@@ -189,7 +189,8 @@ def test_writes_are_rejected_after_a_failed_write(tmp_path: Path) -> None:
     environment: Any = storage._env
     valid = environment._db
     environment._db = _Failing(valid, "IO error: No space left on device: While appending")
-    with pytest.raises(StorageFull, match="Free some disk space"):
+    # A node keeps its failure, too. The traceback must not keep the database locked.
+    with pytest.raises(StorageFull, match="Free some disk space") as _failure:
         storage.write(WriteBatch(entries=make_entries(12, 20)))
     environment._db = valid
     with pytest.raises(StorageError, match="restart the node"):
