@@ -402,15 +402,17 @@ def _cannot_learn_of_removal(node: SimulatedNode, membership: Membership) -> boo
 
     It stops only after more than half of the other voters in its own membership have rejected it
     (decision 12). That is impossible if too few of them are still members at the address that the
-    node knows, or if the node never was a member.
+    node knows, or if the node never was a member. The node also ignores members whose store id it
+    does not know, because it cannot verify their rejections (decision 24).
     """
-    known = node.runtime.state.membership
+    known, contacts = node.runtime.state.membership, node.runtime.storage.known_store_ids()
     others = known.member_ids() - {node.id}
     others = others.intersection(known.conf_state.voters) or others
     reachable = [
         i
         for i in others & membership.member_ids()
         if known.address_of(i) == membership.address_of(i)
+        if known.peers[i].store_id or i in contacts
     ]
     return 2 * len(reachable) <= len(others)
 

@@ -349,6 +349,12 @@ def test_a_node_that_starts_is_called_again_as_soon_as_with_grpc() -> None:
     run_seed(1314)
 
 
+@pytest.mark.long
+def test_the_operator_stops_a_removed_node_that_can_verify_no_member() -> None:
+    """Seed 1513: all voters were replaced before the new ones had recorded their store ids."""
+    run_seed(1513)
+
+
 def test_starvation_resumes_a_node_that_has_restarted() -> None:
     """Seed 1048: the node restarted between two pauses, and stayed paused."""
 
