@@ -298,6 +298,7 @@ async def replace_machine(
     All requests go to `member`.
     """
     node = machine.node
+    await member.raft.read_index(timeout=timeout)  # an old membership can lack the id
     if member.runtime.state.membership.is_member(node.id):
         try:
             await member.raft.change_config(remove=[node.id], timeout=timeout)
@@ -305,10 +306,9 @@ async def replace_machine(
             if member.runtime.state.membership.conf_state.voters_outgoing:
                 await member.raft.leave_joint(timeout=timeout)
             raise
-    if node.running:
-        # An earlier attempt to join failed, and its progress is unknown.
-        node.wipe()
-        context.invariants.ignore_node(node.id)
+    # An earlier attempt to join can have failed with data on the disk, also by a crash.
+    node.wipe()
+    context.invariants.ignore_node(node.id)
     old_id = node.id
     await context.cluster.rejoin(node, member)
     machine.disk_lost = machine.reserved = machine.removal_requested = False

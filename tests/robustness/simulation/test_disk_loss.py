@@ -12,7 +12,7 @@ from raftify.raft.node.service.peer_service import PeerServiceImpl
 from raftify.testing.fault_injection import RunContext, SimulationFailed
 from raftify.testing.fault_injection.kv_store import Store
 from raftify.testing.simulation import SimulatedCluster, simulate
-from tests.robustness.simulation.disk_loss import damage_disk
+from tests.robustness.simulation.disk_loss import damage_disk, replace_machine
 from tests.robustness.simulation.helpers import context_of
 
 pytestmark = pytest.mark.randomized
@@ -98,5 +98,21 @@ def test_node_with_lost_disk_is_not_selected() -> None:
         assert context.find_leader() is None
         selected = {context.find_node(context.random) for _ in range(30)}
         assert selected == {node for node in cluster.running() if node is not leader}
+
+    simulate(scenario, machine=Store, seed=1)
+
+
+def test_a_machine_that_has_crashed_during_its_join_is_replaced() -> None:
+    """Seed 1888: it started with another id on the data of its first attempt."""
+
+    async def scenario(cluster: SimulatedCluster[Store]) -> None:
+        context = context_of(cluster, 1)
+        leader, _, node = await cluster.start(3, first_leader=1)
+        await cluster.converge()
+        machine = context.machine_of(node)
+        machine.disk_lost = True
+        node.crash()
+        await replace_machine(context, machine, leader, 5)
+        assert sorted(cluster.nodes) == sorted(leader.raft.get_peers()) == [1, 2, 4]
 
     simulate(scenario, machine=Store, seed=1)
