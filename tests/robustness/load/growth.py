@@ -38,9 +38,11 @@ TOLERANCE: dict[str, tuple[float, float]] = {
     "tasks": (3, 0.0),
 }
 #: Resources of one proposal stream. A client keeps a stream to each node that has been leader: to
-#: at least one node in the steady phase, and possibly to all nodes after the restarts. So does a
-#: member, for the requests that it forwards.
+#: at least one node in the steady phase, and possibly to all nodes after the restarts.
 _PER_STREAM = {"tasks": 3, "descriptors": 1}
+#: Two members that have both been leader keep a stream in each direction, for the requests that
+#: they forward. Each end of such a stream has four tasks.
+_PER_MEMBER = {"tasks": 8, "descriptors": 2}
 #: Pools start threads on demand and keep them. Catching up after a restart needs more of them.
 _POOL_THREADS = 2
 _COUNTS = ("descriptors", "threads", "tasks")
@@ -140,8 +142,9 @@ def judge_restarts(samples: Sequence[Sample], restarted: str) -> list[Finding]:
     findings = []
     for who in sorted(names - {restarted}):
         compared = {who} if who == "client" else names - {"client"}
+        per_node = _PER_STREAM if who == "client" else _PER_MEMBER
         for what in _COUNTS:
-            extra = _POOL_THREADS if what == "threads" else _PER_STREAM[what] * (len(names) - 2)
+            extra = _POOL_THREADS if what == "threads" else per_node[what] * (len(names) - 2)
             last_quarters = [
                 _values(steady, name, what)[-len(steady) // len(names) // 4 :] for name in compared
             ]

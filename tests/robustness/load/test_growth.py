@@ -103,8 +103,16 @@ def test_new_leader_may_have_as_many_tasks_as_the_old_one() -> None:
     assert not any(f.grown for f in judge_restarts([*leader, *follower, *calm], "node-1"))
 
 
-@pytest.mark.parametrize(("what", "streams", "leak"), [("tasks", 6, 10), ("descriptors", 2, 4)])
-def test_client_may_keep_a_stream_to_each_former_leader(what: str, streams: int, leak: int) -> None:
+@pytest.mark.parametrize(
+    ("owner", "what", "streams", "leak"),
+    [
+        ("client", "tasks", 6, 10),
+        ("client", "descriptors", 2, 4),
+        ("node-2", "tasks", 16, 20),
+        ("node-2", "descriptors", 4, 6),
+    ],
+)
+def test_streams_to_former_leaders_may_stay(owner: str, what: str, streams: int, leak: int) -> None:
     names = ("node-1", "node-2", "node-3", "client")
     steady = [replace(s, who=who) for who in names for s in HOUR]
     calm = [replace(IDLE, phase="calm", who=who, seconds=3600) for who in names]
@@ -112,7 +120,7 @@ def test_client_may_keep_a_stream_to_each_former_leader(what: str, streams: int,
     def grown(more: int) -> list[str]:
         later = []
         for sample in calm:
-            kept: dict[str, Any] = {what: getattr(sample, what) + more * (sample.who == "client")}
+            kept: dict[str, Any] = {what: getattr(sample, what) + more * (sample.who == owner)}
             later.append(replace(sample, **kept))
         return [f.what for f in judge_restarts([*steady, *later], "node-1") if f.grown]
 
