@@ -43,7 +43,8 @@ def sections(page: str) -> dict[str, str]:
 
 
 SECTIONS = sections("runbooks.md") | sections("deployment.md")
-(_AFTER_RESTORE,) = re.findall(r"Then run `(.*?)`", SECTIONS["Restore a backup"])
+_START_RESTORED = "Start the restored cluster"
+(_AFTER_RESTORE,) = re.findall(r"Then run `(.*?)`", SECTIONS[_START_RESTORED])
 
 
 def script(title: str, block: int = 0, **variables: str) -> str:
@@ -158,12 +159,13 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
 
 def test_each_runbook_is_short_and_has_a_test() -> None:
     _, *runbooks = sections("runbooks.md").items()
-    assert len(runbooks) == 11
+    assert len(runbooks) == 12
     for title, text in runbooks:
         assert len(text.splitlines()) <= 15, title
         # These need no machines: tests/tools/cli/test_jobs.py runs their single commands.
         is_about_jobs = title in ("Paused jobs", "Dead letters", "Late jobs")
-        assert is_about_jobs or f"test_{title.lower().replace(' ', '_')}" in globals()
+        tested = "Restore a backup" if title == _START_RESTORED else title
+        assert is_about_jobs or f"test_{tested.lower().replace(' ', '_')}" in globals()
 
 
 def test_no_block_needs_a_shell_function() -> None:
@@ -305,7 +307,7 @@ def test_restore_a_backup(cluster: Cluster) -> None:
     assert "DONE" not in cluster.shell(fault + restore, code=1)
     cluster.runs(restore)
     cluster.refuses("Restore a backup", "only start the nodes", LOST=lost)
-    cluster.runs(script("Restore a backup", 1))
+    cluster.runs(script(_START_RESTORED))
     cluster.shell(_AFTER_RESTORE)
     with cluster.writing():
         assert sorted(cluster.voters()) == cluster.nodes
@@ -317,7 +319,7 @@ def test_a_second_restore_repeats_no_term(cluster: Cluster) -> None:
     for count in (1, 2):
         cluster.shell(": > restores.txt")  # only the machines have the term
         cluster.runs(script("Restore a backup").replace("--history", "--force --history"))
-        cluster.runs(script("Restore a backup", 1))
+        cluster.runs(script(_START_RESTORED))
         cluster.shell(_AFTER_RESTORE)
         assert cluster.recoveries() == before + count
 
