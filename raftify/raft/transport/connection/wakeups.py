@@ -50,4 +50,5 @@ def _read_all(source: socket.socket, read: Callable[..., object], *args: object)
     except OSError:  # for example, the event loop of another thread has taken the bytes
         count = 1
     for _ in range(count):
-        read(*args)
+        if source.fileno() >= 0:  # an event can free the last gRPC object, which closes the socket
+            read(*args)
