@@ -87,6 +87,22 @@ def test_an_unused_cluster_connects_in_each_process(tmp_path: Path, module: str)
     assert output_of(tmp_path, module, program) == ["0 0 13", "23", "14"]
 
 
+def test_a_fork_waits_for_the_shutdown_of_grpc(tmp_path: Path, module: str) -> None:
+    """Usually, the shutdown takes a millisecond. Here, another channel delays it."""
+    program = """
+        import grpc
+        with blocking.connect(ADDRESS, timeout=30) as separate:
+            separate.map(NAME, int).set("n", 10)
+            others = [grpc.insecure_channel(ADDRESS)]
+        threading.Timer(0.3, lambda: others.pop().close()).start()
+        if not os.fork():
+            print(others or add())
+            os._exit(0)
+        os.wait()
+    """
+    assert output_of(tmp_path, module, program) == ["11"]
+
+
 def test_a_used_cluster_raises_after_a_fork(tmp_path: Path, module: str) -> None:
     program = """
         add()

@@ -6,8 +6,11 @@ import asyncio
 import gc
 import os
 import sys
+import time
 from collections.abc import AsyncIterator, Iterator, Sequence
-from contextlib import asynccontextmanager, contextmanager
+from contextlib import asynccontextmanager, contextmanager, suppress
+from pathlib import Path
+from threading import Event
 from types import SimpleNamespace
 from typing import Final, Protocol
 from weakref import WeakSet
@@ -159,18 +162,41 @@ _in_use: Final[WeakSet[Channel | Server]] = WeakSet()
 _closed: Final[WeakSet[Channel]] = WeakSet()
 #: Those that existed in the parent process when it forked this one.
 _inherited: Final[list[Channel | Server]] = []
+#: A channel or server was created since the last wait for gRPC's threads.
+_was_used: Final = Event()
+_GRPC_THREADS: Final = (b"grpc", b"event_engine", b"lifeguard")
+#: Seconds between the checks for these threads, about two in total.
+_SHUTDOWN_PAUSES: Final = tuple(0.001 * 2**step for step in range(11))
 
 
-def _free_closed_channels() -> None:
-    """End gRPC's threads if only garbage keeps them, such as the traceback of a closed stream."""
+def _end_unused_grpc() -> None:
+    """Before a fork, wait for the end of gRPC's threads, unless a channel or server is open.
+
+    gRPC shuts down in the background after its last object is freed. A child that is forked during
+    that time can never connect. Only one fork waits, because the program can use gRPC, too.
+    """
     if 0 < len(_closed) == len(_in_use):
-        gc.collect()
+        gc.collect()  # for example, the traceback of a closed stream keeps its channel
+    if _was_used.is_set() and len(_closed) == len(_in_use):
+        for pause in _SHUTDOWN_PAUSES:
+            if not _has_grpc_threads():
+                break
+            time.sleep(pause)
+            gc.collect()
+        _was_used.clear()
+
+
+def _has_grpc_threads() -> bool:
+    """gRPC has no function for this. The result is False on systems without /proc."""
+    for thread in Path("/proc/self/task").glob("*"):
+        with suppress(OSError):  # the thread has ended
+            if (thread / "comm").read_bytes().startswith(_GRPC_THREADS):
+                return True
+    return False
 
 
 if hasattr(os, "register_at_fork"):
-    os.register_at_fork(
-        before=_free_closed_channels, after_in_child=lambda: _inherited.extend(_in_use)
-    )
+    os.register_at_fork(before=_end_unused_grpc, after_in_child=lambda: _inherited.extend(_in_use))
 
 
 def check_process() -> None:
@@ -247,6 +273,7 @@ def open_channel(address: str, config: Config, *, dns_name: str = "") -> grpc.ai
                 options = (*options, ("grpc.ssl_target_name_override", name))
             channel = grpc.aio.secure_channel(address, channel_credentials(tls), options=options)
     _in_use.add(channel)
+    _was_used.set()
     return channel
 
 
@@ -259,6 +286,7 @@ def create_server(
     with reading_all_wakeups():
         server = grpc.aio.server(interceptors=interceptors, options=options)
     _in_use.add(server)
+    _was_used.set()
     return server
 
 
