@@ -223,22 +223,25 @@ def _check_nothing_is_newer(
     header: BackupHeader, logs: Logs, reports: Sequence[NodeReport]
 ) -> None:
     """Raise Rejected if a node has data that the backup lacks."""
-    # By cluster and node id, so that a node with a log and a report appears once.
-    nodes = {(r.cluster_fingerprint, r.node_id): (r.address, r.last_index) for r in reports}
-    for name, log in logs.items():
-        if log.index:
-            nodes[fingerprint(log.cluster_uid), log.node_id] = name, log.index
-    own = fingerprint(header.snapshot.membership.cluster_uid)
-    if others := [name for (cluster, _), (name, _) in nodes.items() if cluster != own]:
-        raise Rejected(
-            f"the log of {' '.join(others)} belongs to another cluster than the backup. If an "
-            "interrupted restore has created it, only start the nodes"
+    names = {(fingerprint(log.cluster_uid), log.node_id): name for name, log in logs.items()}
+    found = [(n, fingerprint(log.cluster_uid), log.index) for n, log in logs.items() if log.index]
+    for report in reports:
+        cluster = report.cluster_fingerprint
+        name = names.get((cluster, report.node_id), report.address)
+        found.append((name, cluster, report.last_index))
+    own, objections = fingerprint(header.snapshot.membership.cluster_uid), []
+    if others := {name for name, cluster, _ in found if cluster != own}:
+        objections.append(
+            f"the log of {' '.join(sorted(others))} belongs to another cluster than the backup. If "
+            "an interrupted restore has created it, only start the nodes"
         )
-    if newer := [name for name, index in nodes.values() if index > header.last_index]:
-        raise Rejected(
-            f"the log of {' '.join(newer)} has entries that the backup lacks. To keep them, let "
-            "the nodes run, or use `recover` if a majority is lost"
+    if newer := {name for name, _, index in found if index > header.last_index} - others:
+        objections.append(
+            f"the log of {' '.join(sorted(newer))} has entries that the backup lacks. To keep "
+            "them, let the nodes run, or use `recover` if a majority is lost"
         )
+    if objections:
+        raise Rejected(". Also, ".join(objections))
 
 
 def _read_history(path: Path) -> list[LogSummary]:

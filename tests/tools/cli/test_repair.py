@@ -247,6 +247,13 @@ RESTORE = "check-restore a:1 backup LOGS --history history --lost a b"
         ({}, {"a": log(1, index=6), "b": log(2, index=7)}, "log of b has entries that the backup"),
         ({}, {"a": log(1, index=6), "b": log(2, index=2, cluster_uid="x")}, "only start the nodes"),
         (node(2, leader_id=0), {"a": log(1, index=6)}, "log of b:1 has entries"),
+        (
+            node(2, leader_id=0),
+            {"a": log(1, index=6), "b": log(2, index=6)},
+            "log of b has entries",
+        ),
+        ({}, {"a": log(1), "b": log(1, index=6)}, "log of a has entries"),
+        ({}, {"a": log(1), "b": log(2, cluster_uid="x")}, "nodes. Also, the log of a has entries"),
         (node(2), {"b": log(2), "c": EMPTY}, "has a leader, a. Also, there is no log of c"),
     ],
 )
