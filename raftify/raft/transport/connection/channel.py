@@ -164,6 +164,8 @@ _closed: Final[WeakSet[Channel]] = WeakSet()
 _inherited: Final[list[Channel | Server]] = []
 #: A channel or server was created since the last wait for gRPC's threads.
 _was_used: Final = Event()
+#: Threads that have outlasted a wait, because the program uses gRPC, too. No fork waits again.
+_lasting_threads: Final[set[str]] = set()
 _GRPC_THREADS: Final = (b"grpc", b"event_engine", b"lifeguard")
 #: Seconds between the checks for these threads, about two in total.
 _SHUTDOWN_PAUSES: Final = tuple(0.001 * 2**step for step in range(11))
@@ -173,26 +175,29 @@ def _end_unused_grpc() -> None:
     """Before a fork, wait for the end of gRPC's threads, unless a channel or server is open.
 
     gRPC shuts down in the background after its last object is freed. A child that is forked during
-    that time can never connect. Only one fork waits, because the program can use gRPC, too.
+    that time can never connect.
     """
     if 0 < len(_closed) == len(_in_use):
         gc.collect()  # for example, the traceback of a closed stream keeps its channel
     if _was_used.is_set() and len(_closed) == len(_in_use):
         for pause in _SHUTDOWN_PAUSES:
-            if not _has_grpc_threads():
+            if not (threads := _grpc_threads()) or threads & _lasting_threads:
                 break
             time.sleep(pause)
             gc.collect()
+        else:
+            _lasting_threads.update(threads)
         _was_used.clear()
 
 
-def _has_grpc_threads() -> bool:
-    """gRPC has no function for this. The result is False on systems without /proc."""
+def _grpc_threads() -> set[str]:
+    """Return the ids of gRPC's threads. The result is empty on systems without /proc."""
+    found = set()
     for thread in Path("/proc/self/task").glob("*"):
         with suppress(OSError):  # the thread has ended
             if (thread / "comm").read_bytes().startswith(_GRPC_THREADS):
-                return True
-    return False
+                found.add(thread.name)
+    return found
 
 
 if hasattr(os, "register_at_fork"):
