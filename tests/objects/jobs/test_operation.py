@@ -177,7 +177,9 @@ async def test_an_upgraded_follower_warns_about_a_removed_command(
     await members.restart(follower, Silent)
     await asyncio.sleep(2.5)
     (text,) = problems(follower).values()
-    assert "lacks the command `alarm` (jobs: 1)" in text
+    assert "this release lacks the command `alarm` (jobs: 1)" in text  # a runbook searches for it
+    # Otherwise old members would stop the rolling release that adds a command.
+    assert follower.raft.metrics().problems[0].is_warning
     assert text in caplog.text
     assert not problems(leader)
 
