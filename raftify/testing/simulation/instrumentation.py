@@ -235,7 +235,11 @@ class SimulatedWorker:
 
     def start_next(self) -> None:
         """Start the next call, unless a call is running or the worker is stalled."""
-        if self._busy or not self._queue or self._latency.stalled:
+        if self._busy or self._latency.stalled:
+            return
+        while self._queue and self._queue[0][0].cancelled():  # `ThreadWorker` skips them, too
+            self._queue.popleft()
+        if not self._queue:
             return
         self._busy = True
         before, after = self._latency.draw()
