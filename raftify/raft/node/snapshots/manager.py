@@ -316,17 +316,16 @@ class SnapshotManager:
             )
             snapshot = Snapshot(descriptor.encode(), metadata)
         finally:
-            await self._writer.run(_abort, sinks)
+            # The thread would skip a call that is cancelled before it has begun.
+            await asyncio.shield(self._writer.run(abort_all, sinks))
         # A start reads no entry up to the snapshot, so the stored membership must contain them.
         # Its write can wait behind a slow one, and `_save` would then overtake it.
         state, needed = self._state, memberships[0].index
         await state.wait_forever_until(lambda: state.durable_membership.index >= needed)
-        if not self._runner.may_save_snapshot():
-            return None
-        snapshot = await self._save(snapshot, latest, needed)
-        if self._latencies.is_on:
+        saved = await self._save(snapshot, latest, needed)
+        if saved is not None and self._latencies.is_on:
             self._latencies.snapshot.observe_since(start)
-        return snapshot
+        return saved
 
     def _get_metadata(self, memberships: list[Membership]) -> SnapshotMetadata | None:
         """Return the metadata of the applied state, and add its membership to `memberships`."""
@@ -346,10 +345,15 @@ class SnapshotManager:
 
     async def _save(
         self, snapshot: Snapshot, previous: Snapshot, membership_index: int
-    ) -> Snapshot:
-        """Replace `previous`, the latest snapshot, by `snapshot`, and compact the log."""
+    ) -> Snapshot | None:
+        """Replace `previous`, the latest snapshot, by `snapshot`, and compact the log.
 
-        def save() -> None:
+        Return None if the state has proved wrong before the storage thread could save it.
+        """
+
+        def save() -> bool:
+            if not self._runner.may_save_snapshot():
+                return False
             latest = self._storage.latest_snapshot()
             if latest != previous and latest.metadata.index >= snapshot.metadata.index:
                 # This node requested it from the leader, and the state is to be replaced by it.
@@ -357,9 +361,11 @@ class SnapshotManager:
             if self._storage.membership().index < membership_index:
                 raise InvariantViolation("the membership of a snapshot is not stored yet")
             self._storage.save_snapshot(snapshot)
+            return True
 
         try:
-            await self._storage_worker.run(save)
+            if not await self._storage_worker.run(save):
+                return None
         except SnapshotOutOfDate:
             return self._storage.latest_snapshot()
         index = snapshot.metadata.index
@@ -496,6 +502,7 @@ def _resolve(
             future.set_result(result)
 
 
-def _abort(sinks: list[SnapshotSink]) -> None:
+def abort_all(sinks: list[SnapshotSink]) -> None:
+    """Delete unfinished files. Call it on the thread that creates them, which may still do so."""
     for sink in sinks:
         sink.abort()

@@ -13,9 +13,9 @@ from raftify.raft.node.apply.runner import StateMachineRunner
 from raftify.raft.node.apply.state_comparison import StateComparison
 from raftify.raft.node.loop.quota import StorageQuota
 from raftify.raft.node.shared.context import NodeContext
-from raftify.raft.node.snapshots.manager import SnapshotManager
+from raftify.raft.node.snapshots.manager import SnapshotManager, abort_all
 from raftify.raft.storage.interface import WriteBatch
-from raftify.raft.storage.restart_files import RestartFiles
+from raftify.raft.storage.restart_files import STOP_SUFFIX, RestartFiles
 from raftify.raft.wire.records import SnapshotSink
 
 
@@ -71,8 +71,8 @@ class StopSnapshot:
         except StateMachineError as error:
             raise StateMachineError(
                 f"{error}. The last clean stop wrote this snapshot: start that release again. Or "
-                f"delete {files.path / '*.stop'}; the node then uses its older snapshot and its "
-                "log",
+                f"delete {files.path / '*'}{STOP_SUFFIX}; the node then uses its older snapshot "
+                "and its log",
                 index=error.index,
                 operation=error.operation,
             ) from error.__cause__
@@ -93,8 +93,8 @@ class StopSnapshot:
                 f"{self._state.label} has restored another state than it had at its last stop. "
                 "Probably `snapshot` or `restore` omits a part of the state, or `digest` was "
                 "changed in this release. The log is intact: correct the release, and delete "
-                f"{files.path / '*.stop'}. If the difference is intended, start this node with "
-                f"Config(accept_state_difference_until={index})",
+                f"{files.path / '*'}{STOP_SUFFIX}. If the difference is intended, start this node "
+                f"with Config(accept_state_difference_until={index})",
                 index=index,
             )
 
@@ -175,15 +175,17 @@ class StopSnapshot:
                 digest = await self._comparison.compute(index)
             await executors.storage.run(self._save_commit_index, index)
 
-            def save() -> None:
+            def save() -> bool:
                 file_id, _, crc32 = sinks[0].finish()
-                files.save_stop_snapshot(index, metadata.term, digest, file_id, crc32)
+                if is_correct := self._runner.may_save_snapshot():
+                    files.save_stop_snapshot(index, metadata.term, digest, file_id, crc32)
+                return is_correct
 
-            await executors.writer.run(save)
+            if not await executors.writer.run(save):
+                return
         finally:
             # Without waiting: after a timeout, the state machine may still occupy the thread.
-            if sinks:
-                executors.writer.run(sinks[0].abort)
+            executors.writer.run(abort_all, sinks)
         self._logger.info(
             "%s took a snapshot at index %d for its next start",
             self._state.label, index,

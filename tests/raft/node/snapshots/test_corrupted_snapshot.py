@@ -10,6 +10,7 @@ from pathlib import Path
 import pytest
 
 from raftify.testing.simulation import SimulatedCluster
+from raftify.testing.simulation.instrumentation import SimulatedWorker
 from tests.support.local_cluster import LocalCluster
 from tests.support.simulation import simulated
 
@@ -47,15 +48,19 @@ async def test_a_leader_replaces_a_corrupted_snapshot(
 
 
 @simulated(1)
-async def test_a_state_that_proves_wrong_during_the_sync_is_not_saved(
+async def test_a_state_that_proves_wrong_behind_a_slow_write_is_not_saved(
     cluster: SimulatedCluster,
 ) -> None:
     node = cluster.nodes[1]
     await node.raft.propose(b"a")
     runner, before = node.runtime._runner, node.runtime.storage.latest_snapshot()
-    node.disk_latency = 0.5
+    await cluster.converge()
+    worker = node.runtime.context.executors.storage
+    assert isinstance(worker, SimulatedWorker)
+    worker._latency.stalled = True
     taking = asyncio.ensure_future(node.raft.make_snapshot(timeout=20))
-    await cluster.until(lambda: runner.snapshot_seconds is not None)
+    await cluster.until(lambda: bool(worker._queue))
     runner.is_wrong = True
+    node.unstall()
     await asyncio.gather(taking, return_exceptions=True)
     assert node.runtime.storage.latest_snapshot() == before

@@ -10,6 +10,7 @@ import pytest
 
 from raftify.errors import StateDiverged, StateMachineError
 from raftify.testing.simulation import SimulatedCluster, SimulatedNode
+from raftify.testing.simulation.instrumentation import SimulatedWorker
 from tests.support.machines import CheckedOrders, Orders, Tally, edited
 from tests.support.simulation import follower, simulated, start_with, tally
 
@@ -138,6 +139,56 @@ async def test_a_slow_snapshot_does_not_delay_the_stop(
     assert cluster.now - start == pytest.approx(0 if is_known else 3, abs=0.6)
     assert (node.failure, node.released, files(node)) == (None, True, [".snapshot"] * is_known)
     assert "increase Config.shutdown_timeout" in caplog.text
+
+
+@simulated(1)
+async def test_a_timeout_before_the_file_exists_leaves_no_file(cluster: SimulatedCluster) -> None:
+    node = await cluster.leader()
+    await node.raft.propose(b"a")
+    node.disk_latency = 0.1
+    await node.call(lambda _: node.runtime._stop_snapshot.take(0.01))
+    await node.call(lambda _: node.runtime.context.executors.writer.run(lambda: None))
+    assert files(node) == []
+
+
+@simulated(1)
+async def test_a_stop_does_not_keep_the_file_of_a_failed_snapshot(
+    cluster: SimulatedCluster,
+) -> None:
+    node = await cluster.leader()
+    await node.raft.propose(b"a")
+    writer = node.runtime.context.executors.writer
+    assert isinstance(writer, SimulatedWorker)
+
+    async def fail() -> bytes:
+        writer._latency.stalled = True
+        raise ValueError
+
+    vars(node.machine)["snapshot"] = fail
+    taking = asyncio.ensure_future(node.raft.make_snapshot())
+    await cluster.until(lambda: writer._latency.stalled)
+    stopping = asyncio.create_task(node.stop())
+    await cluster.until(lambda: len(writer._queue) > 1)  # the stop snapshot follows
+    del node.machine.snapshot
+    writer._latency.stalled = False
+    writer.start_next()
+    await asyncio.gather(taking, stopping, return_exceptions=True)
+    assert files(node) == [".stop"]
+
+
+@simulated(1)
+async def test_a_state_that_proves_wrong_during_the_sync_gets_none(
+    cluster: SimulatedCluster,
+) -> None:
+    node = await cluster.leader()
+    await node.raft.propose(b"a")
+    runner = node.runtime._runner
+    node.disk_latency = 0.1
+    stopping = asyncio.create_task(node.stop())
+    await cluster.until(lambda: runner.snapshot_seconds is not None)
+    runner.is_wrong = True
+    await stopping
+    assert ".stop" not in files(node)
 
 
 class Incomplete(CheckedOrders):
