@@ -92,7 +92,7 @@ def _load_script(reference: ClassReference) -> ModuleType:
 
 
 def _definitions(script: str) -> list[ast.stmt]:
-    """Return the statements before the last main guard. Other guards are omitted or false."""
+    """Return the statements before the last main guard. The other guards are false."""
     body = ast.parse(Path(script).read_bytes(), script).body
     guards = [s for s in body if isinstance(s, ast.If) and "'__main__'" in ast.unparse(s.test)]
     if not guards:
@@ -101,10 +101,10 @@ def _definitions(script: str) -> list[ast.stmt]:
             'put the program under `if __name__ == "__main__":`, and the class before it'
         )
     kept = body[: body.index(guards[-1])]
-    # A guard can also be inside another statement, or its result in a variable.
+    # A guard can be inside another statement, or its result in a variable. Its `else` must run.
     for node in ast.walk(ast.Module(kept, [])):
         if isinstance(node, ast.Compare | ast.Match) and "'__main__'" in ast.unparse(node):
             for operand in ast.iter_child_nodes(node):
                 if isinstance(operand, ast.Name) and operand.id == "__name__":
                     operand.id = "__file__"  # a text that is not "__main__"
-    return [statement for statement in kept if statement not in guards]
+    return kept

@@ -74,7 +74,13 @@ def test_a_local_class_is_refused(tmp_path: Path) -> None:
 def test_no_main_guard_of_a_script_is_true(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     (script := tmp_path / "script.py").write_text(
         "IS_MAIN = '__main__' == __name__\n"
-        "class Hazards:\n"
+        "if __name__ == '__main__':\n"
+        "    raise AssertionError\n"
+        "else:\n"
+        "    Base = object\n"
+        "match __name__:\n"
+        "    case '__main__': raise AssertionError\n"
+        "class Hazards(Base):\n"
         "    if IS_MAIN or __name__ in ('__main__', '__mp_main__'):\n"
         "        raise AssertionError\n"
         "if __name__ == '__main__': pass\n"
