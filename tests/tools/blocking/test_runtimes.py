@@ -103,6 +103,32 @@ def test_a_fork_waits_for_the_shutdown_of_grpc(tmp_path: Path, module: str) -> N
     assert output_of(tmp_path, module, program) == ["11"]
 
 
+@pytest.mark.parametrize(("support", "result"), [("0", "ConfigError"), ("1", "11")])
+def test_a_fork_beside_a_channel_of_the_program(
+    tmp_path: Path, module: str, support: str, result: str
+) -> None:
+    """Only the first fork waits. Without gRPC's support for forks, a child cannot connect."""
+    program = f"""
+        os.environ["GRPC_ENABLE_FORK_SUPPORT"] = "{support}"
+        import grpc, time
+        with blocking.connect(ADDRESS, timeout=30) as separate:
+            other = grpc.insecure_channel(ADDRESS)
+            separate.map(NAME, int).set("n", 10)
+        pauses, time.sleep = [], lambda seconds, sleep=time.sleep: pauses.append(sleep(seconds))
+        for use in (int, add):
+            pauses.clear()
+            if not os.fork():
+                print(bool(pauses), flush=True)
+                try:
+                    print(use(), flush=True)
+                except errors.ConfigError:
+                    print("ConfigError", flush=True)
+                os._exit(0)
+            os.wait()
+    """
+    assert output_of(tmp_path, module, program) == ["True", "0", "False", result]
+
+
 def test_a_used_cluster_raises_after_a_fork(tmp_path: Path, module: str) -> None:
     program = """
         add()
