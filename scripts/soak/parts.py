@@ -44,6 +44,11 @@ class Part:
     def group(self) -> str:
         return self.name.partition("/")[0]
 
+    @property
+    def runs_tests(self) -> bool:
+        """False if the command does not run pytest, so that no `test_*.py` affects its result."""
+        return self.summary == _PYTEST
+
 
 _MODULE = ".venv/bin/python -m"
 _PYTEST = r"\d+ (?:passed|failed|errors?)\b[\w ,]*(?= in [\d.]+s)"

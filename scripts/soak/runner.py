@@ -23,6 +23,7 @@ LOGS = "build/soak"
 _STOP_SECONDS = 30
 #: A part hangs if it takes this multiple of the expected duration.
 _TIME_LIMIT_FACTOR = 4
+_TEST_FILE = re.compile(r"/test_\w+\.py$")
 #: These variables of the outer `make` would change what the command of a part runs.
 _NOT_INHERITED = {
     "MAKEFLAGS", "MAKELEVEL", "MAKEOVERRIDES", "MFLAGS", "ARGS", "KIND", "SEED", "SEEDS", "WHAT",
@@ -47,8 +48,9 @@ class Soak:
         return subprocess.check_output(["git", *arguments], cwd=self._root, text=True).rstrip()
 
     def _code(self, part: Part) -> str:
-        trees = self._git("ls-tree", "-r", "HEAD", "--", *COMMON_PATHS, *part.paths)
-        return hashlib.sha256(f"{part.command}\n{trees}".encode()).hexdigest()[:16]
+        files = self._git("ls-tree", "-r", "HEAD", "--", *COMMON_PATHS, *part.paths).splitlines()
+        used = [file for file in files if part.runs_tests or not _TEST_FILE.search(file)]
+        return hashlib.sha256("\n".join([part.command, *used]).encode()).hexdigest()[:16]
 
     def _check_committed(self, *parts: Part) -> None:
         paths = {*COMMON_PATHS, *(path for part in parts for path in part.paths)}

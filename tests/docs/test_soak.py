@@ -84,6 +84,16 @@ def test_only_parts_with_changed_code_run_again(checkout: Checkout) -> None:
 
 
 @pytest.mark.real
+def test_a_new_test_repeats_only_the_parts_that_run_tests(checkout: Checkout) -> None:
+    (suite,) = (part for part in PARTS if part.name == "test")
+    passing = fake("b", "echo 1 passed in 1s")
+    parts = FAKES[0], replace(passing, paths=("a",), summary=suite.summary)
+    assert checkout.soak(parts=parts) == (0, "a/1 b")
+    checkout.commit({"a/test_new.py": ""})
+    assert checkout.soak(parts=parts) == (0, "b")
+
+
+@pytest.mark.real
 def test_uncommitted_code_gets_no_result(checkout: Checkout) -> None:
     changing = fake("a/1", "touch a/new; echo done"), *FAKES[1:]
     assert checkout.soak(parts=changing) == (2, "a/1")
@@ -181,7 +191,8 @@ def test_the_paths_of_a_part_contain_all_modules_that_it_uses() -> None:
             ]
             assert files or name not in command.split(), f"{part.name} runs no existing module"
             for file in files:
-                if not any(map(file.is_relative_to, (*COMMON_PATHS, *part.paths))):
+                is_listed = any(map(file.is_relative_to, (*COMMON_PATHS, *part.paths)))
+                if not is_listed or (file.match("test_*.py") and not part.runs_tests):
                     missing.add((part.group, str(file)))
                 names += set(module.findall((TOP / file).read_text())) - set(names)
     assert not missing
