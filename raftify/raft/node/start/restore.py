@@ -27,6 +27,7 @@ from raftify.raft.storage.log_state import (
 )
 from raftify.raft.storage.records.directory import SNAPSHOT_DIRECTORY, restored_directory
 from raftify.raft.storage.records.store import RecordStorage
+from raftify.raft.storage.restart_files import STOP_SUFFIX
 from raftify.raft.storage.snapshot_files import FINISHED_SUFFIX
 from raftify.raft.wire.records import SnapshotDescriptor
 
@@ -157,18 +158,19 @@ def _find_snapshot(path: Path) -> Path:
     found = [
         file
         for directory in (path, path / SNAPSHOT_DIRECTORY)
-        for file in sorted(directory.glob("*" + FINISHED_SUFFIX))
+        for file in sorted(directory.glob("*"))
+        if file.suffix in (FINISHED_SUFFIX, STOP_SUFFIX)
     ]
     if len(found) == 1:
         return found[0]
     if not found:
         raise ConfigError(
             f"bootstrap_from_snapshot: {path} is neither a file nor a directory with a file "
-            f"'*{FINISHED_SUFFIX}'"
+            f"'*{FINISHED_SUFFIX}' or '*{STOP_SUFFIX}'"
         )
     raise ConfigError(
-        f"bootstrap_from_snapshot: {path} contains {len(found)} snapshots; set it to one of the "
-        f"files: {', '.join(file.name for file in found)}"
+        f"bootstrap_from_snapshot: {path} contains {len(found)} snapshots; set it to the newest of "
+        f"these files: {', '.join(file.name for file in found)}"
     )
 
 

@@ -67,6 +67,16 @@ async def test_the_new_cluster_has_the_state_of_the_snapshot(tmp_path: Path) -> 
 
 
 @pytest.mark.real
+async def test_the_snapshot_of_a_clean_stop_can_be_used(tmp_path: Path) -> None:
+    async with LocalCluster(tmp_path / "old") as cluster:
+        old = await cluster.bootstrap()
+        await old.raft.propose(b"a")
+    async with LocalCluster(tmp_path / "new") as cluster:
+        node = cluster.start(7, free_address(), bootstrap_from_snapshot=old.log_dir)
+        assert await node.raft.propose(b"a") == b"a:2"
+
+
+@pytest.mark.real
 async def test_the_new_cluster_has_another_uid(tmp_path: Path) -> None:
     """Nodes reject members of another cluster UID. The logs of old members do not match."""
     kept, _, old_dir = await create_and_lose_cluster(tmp_path)
@@ -125,8 +135,8 @@ def test_the_snapshot_is_found_in_a_directory(tmp_path: Path) -> None:
             assert file.read() == b"state"
         assert storage.membership().conf_state.voters == (7,)
         assert (storage.first_index(), storage.last_index()) == (2, 1)
-    (tmp_path / "snapshots" / "two.snapshot").write_bytes(b"state")
-    with pytest.raises(ConfigError, match="2 snapshots; set it to one of the files"):
+    (tmp_path / "snapshots" / "9-2-00000000.stop").write_bytes(b"newer state")
+    with pytest.raises(ConfigError, match=r"the newest of these files: 9.*stop, one.snapshot"):
         prepare(MemStorage.create(), tmp_path)
 
 
