@@ -103,7 +103,7 @@ def test_a_fork_waits_for_the_shutdown_of_grpc(tmp_path: Path, module: str) -> N
     assert output_of(tmp_path, module, program) == ["11"]
 
 
-@pytest.mark.parametrize(("support", "result"), [("0", "ConfigError"), ("1", "11")])
+@pytest.mark.parametrize(("support", "result"), [("0", "hint: True"), ("1", "10")])
 def test_a_fork_beside_a_channel_of_the_program(
     tmp_path: Path, module: str, support: str, result: str
 ) -> None:
@@ -115,14 +115,17 @@ def test_a_fork_beside_a_channel_of_the_program(
             other = grpc.insecure_channel(ADDRESS)
             separate.map(NAME, int).set("n", 10)
         pauses, time.sleep = [], lambda seconds, sleep=time.sleep: pauses.append(sleep(seconds))
-        for use in (int, add):
+        def read():
+            with blocking.connect(ADDRESS, timeout={3 if support == "0" else 30}) as own:
+                return own.map(NAME, int).get("n")
+        for use in (int, read):
             pauses.clear()
             if not os.fork():
                 print(bool(pauses), flush=True)
                 try:
                     print(use(), flush=True)
-                except errors.ConfigError:
-                    print("ConfigError", flush=True)
+                except errors.NoLeader as error:
+                    print("hint:", "was forked" in str(error), flush=True)
                 os._exit(0)
             os.wait()
     """

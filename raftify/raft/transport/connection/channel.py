@@ -160,13 +160,14 @@ def channel_options(config: Config) -> _Options:
 _in_use: Final[WeakSet[Channel | Server]] = WeakSet()
 #: The closed channels among them.
 _closed: Final[WeakSet[Channel]] = WeakSet()
-#: Those that existed in the parent process when it forked this one, and `_lasting_threads` there.
-_inherited: Final[list[object]] = []
-#: A channel or server was created since gRPC last had no threads.
+#: Those that existed in the parent process when it forked this one.
+_inherited: Final[list[Channel | Server]] = []
+#: A channel or server was created since the last wait for gRPC's threads.
 _was_used: Final = Event()
-#: The threads that gRPC kept until the last fork, usually because the program uses gRPC, too.
+#: Threads that have outlasted a wait, because the program uses gRPC, too. No fork waits again.
 _lasting_threads: Final[set[str]] = set()
-_FORK_SUPPORT: Final = "GRPC_ENABLE_FORK_SUPPORT"
+#: This process was forked after such a wait. Only a failed connection shows that gRPC is unusable.
+_may_lack_threads: Final = Event()
 _GRPC_THREADS: Final = (b"grpc", b"event_engine", b"lifeguard")
 #: Seconds between the checks for these threads, about two in total.
 _SHUTDOWN_PAUSES: Final = tuple(0.001 * 2**step for step in range(11))
@@ -182,21 +183,13 @@ def _end_unused_grpc() -> None:
         gc.collect()  # for example, the traceback of a closed stream keeps its channel
     if _was_used.is_set() and len(_closed) == len(_in_use):
         for pause in _SHUTDOWN_PAUSES:
-            if _lasting_threads or not _grpc_threads():  # after a failed wait, no fork waits
+            if not (threads := _grpc_threads()) or threads & _lasting_threads:
                 break
             time.sleep(pause)
             gc.collect()
-        _lasting_threads.clear()
-        _lasting_threads.update(_grpc_threads())
-        if not _lasting_threads:
-            _was_used.clear()
-
-
-def _record_inherited() -> None:
-    """After a fork, remember each reason why gRPC cannot work in the child."""
-    _inherited.extend(_in_use)
-    if os.environ.get(_FORK_SUPPORT) == "0":  # otherwise gRPC starts its threads again
-        _inherited.extend(_lasting_threads)
+        else:
+            _lasting_threads.update(threads)
+        _was_used.clear()
 
 
 def _grpc_threads() -> set[str]:
@@ -207,6 +200,12 @@ def _grpc_threads() -> set[str]:
             if (thread / "comm").read_bytes().startswith(_GRPC_THREADS):
                 found.add(thread.name)
     return found
+
+
+def _record_inherited() -> None:
+    _inherited.extend(_in_use)
+    if _lasting_threads:
+        _may_lack_threads.set()
 
 
 if hasattr(os, "register_at_fork"):
@@ -220,14 +219,11 @@ def check_process() -> None:
         ConfigError: the process was forked while gRPC was in use. All calls would hang.
     """
     if _inherited:
-        raise ConfigError(
-            f"gRPC is not available: {FORK_HINT}. If other code keeps a gRPC channel open, close "
-            f"it before the fork, or set {_FORK_SUPPORT}=1"
-        )
+        raise ConfigError(f"gRPC is not available: {FORK_HINT}")
     # By default, gRPC's fork handlers also run before a child process executes another program, and
     # crash up to a quarter of them (`subprocess.run` with `user` or `preexec_fn`). gRPC reads the
     # variable when it is used for the first time.
-    os.environ.setdefault(_FORK_SUPPORT, "0")
+    os.environ.setdefault("GRPC_ENABLE_FORK_SUPPORT", "0")
 
 
 @contextmanager
@@ -407,9 +403,14 @@ class Dialer:
         done, _ = await asyncio.wait((attempt,), timeout=timeout)
         self._check_open()
         if not done:
+            reasons = "the machine is down, the program is frozen, or a firewall drops the packets"
+            if _may_lack_threads.is_set():
+                reasons += (
+                    ". Or this process was forked while other code had a gRPC channel: close it "
+                    "before the fork, or set GRPC_ENABLE_FORK_SUPPORT=1"
+                )
             raise PeerUnreachable(
-                f"no connection to {self._address} within {timeout:.3g} s and no error: the "
-                "machine is down, the program is frozen, or a firewall drops the packets"
+                f"no connection to {self._address} within {timeout:.3g} s and no error: {reasons}"
             )
         return attempt.result()
 
