@@ -11,9 +11,12 @@ import sys
 from functools import reduce
 from pathlib import Path
 from types import ModuleType
-from typing import Any, TypedDict, cast
+from typing import Any, Final, TypedDict, cast
 
 from raftify.errors import ConfigError
+
+#: A variable that replaces `__name__` in the main guards of a script.
+_CHILD_NAME: Final = "__name_in_child__"
 
 
 class ClassReference(TypedDict):
@@ -86,13 +89,14 @@ def _load_script(reference: ClassReference) -> ModuleType:
     file = reference["file"]
     module = sys.modules["__main__"] = ModuleType("__main__")
     module.__file__, module.__package__ = file, reference["package"]
+    vars(module)[_CHILD_NAME] = "child"
     code = compile(ast.Module(_definitions(file), []), file, "exec", dont_inherit=True)
     exec(code, vars(module))  # noqa: S102 - an import
     return module
 
 
 def _definitions(script: str) -> list[ast.stmt]:
-    """Return the statements before the last main guard. The other guards are false."""
+    """Return the statements before the last main guard. Other guards are false or omitted."""
     body = ast.parse(Path(script).read_bytes(), script).body
     guards = [s for s in body if isinstance(s, ast.If) and "'__main__'" in ast.unparse(s.test)]
     if not guards:
@@ -101,10 +105,16 @@ def _definitions(script: str) -> list[ast.stmt]:
             'put the program under `if __name__ == "__main__":`, and the class before it'
         )
     kept = body[: body.index(guards[-1])]
-    # A guard can be inside another statement, or its result in a variable. Its `else` must run.
+    # A guard can also be inside another statement, or its result in a variable.
     for node in ast.walk(ast.Module(kept, [])):
         if isinstance(node, ast.Compare | ast.Match) and "'__main__'" in ast.unparse(node):
             for operand in ast.iter_child_nodes(node):
                 if isinstance(operand, ast.Name) and operand.id == "__name__":
-                    operand.id = "__file__"  # a text that is not "__main__"
-    return kept
+                    operand.id = _CHILD_NAME
+    # The `else` of a plain guard must run. A guard of another form can still be true.
+    unknown = [
+        guard
+        for guard in guards
+        if not (isinstance(guard.test, ast.Compare) and _CHILD_NAME in ast.unparse(guard.test))
+    ]
+    return [statement for statement in kept if statement not in unknown]

@@ -72,12 +72,15 @@ def test_a_local_class_is_refused(tmp_path: Path) -> None:
 
 
 def test_no_main_guard_of_a_script_is_true(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    (script := tmp_path / "script.py").write_text(
+    (script := tmp_path / "__main__.py").write_text(
         "IS_MAIN = '__main__' == __name__\n"
         "if __name__ == '__main__':\n"
         "    raise AssertionError\n"
         "else:\n"
         "    Base = object\n"
+        "if __name__.endswith('__main__'): raise AssertionError\n"
+        "if globals()['__name__'] == '__main__': raise AssertionError\n"
+        "assert '__main__' not in __name__\n"
         "match __name__:\n"
         "    case '__main__': raise AssertionError\n"
         "class Hazards(Base):\n"
