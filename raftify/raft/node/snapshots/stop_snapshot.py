@@ -140,7 +140,8 @@ class StopSnapshot:
     async def take(self, timeout: float) -> None:
         """Take the stop snapshot within `timeout` seconds, or log why that was not possible.
 
-        If the duration is unknown, the node tries it. An abandoned attempt changes no file.
+        If the duration is unknown, the node tries it. An abandoned attempt keeps the previous stop
+        snapshot. If it has finished its file, the next start deletes that file.
         """
         files, runner = self._files, self._runner
         covered = max(self._index, self._storage.latest_snapshot().metadata.index)

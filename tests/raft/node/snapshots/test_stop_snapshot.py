@@ -188,7 +188,9 @@ async def test_a_state_that_proves_wrong_during_the_sync_gets_none(
     await cluster.until(lambda: runner.snapshot_seconds is not None)
     runner.is_wrong = True
     await stopping
-    assert ".stop" not in files(node)
+    node.start()
+    await cluster.converge()
+    assert (tally(node).restored, tally(node).order, files(node)) == (0, ["a"], [])
 
 
 class Incomplete(CheckedOrders):
