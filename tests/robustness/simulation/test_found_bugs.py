@@ -4,7 +4,10 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import math
 from contextlib import suppress
+from dataclasses import replace
+from itertools import pairwise
 from types import SimpleNamespace
 from typing import Any
 
@@ -12,19 +15,21 @@ import pytest
 
 from raftify.core.config import RaftConfig
 from raftify.core.types import ConfState
-from raftify.errors import NodeRemoved, RaftifyError
+from raftify.errors import NodeRemoved, NodeStopped, RaftifyError
 from raftify.raft.config import Config
 from raftify.raft.node.service.peer_service import PeerServiceImpl
 from raftify.raft.node.shared.state import NodeState
 from raftify.raft.peers import Membership, Peer
 from raftify.raft.storage.interface import StoreIdentity
+from raftify.raft.transport.interface import Handshake
 from raftify.testing.fault_injection.faults import starvation
 from raftify.testing.fault_injection.kv_store import Store
+from raftify.testing.fault_injection.runner import _cannot_learn_of_removal
 from raftify.testing.simulation import SimulatedCluster, simulate
-from tests.robustness.simulation.focused import run as focused
+from tests.robustness.simulation.disk_loss import _try_find_removable_node
 from tests.robustness.simulation.full_run import run_seed
 from tests.robustness.simulation.helpers import context_of
-from tests.support.simulation import simulated
+from tests.support.simulation import follower, simulated
 
 
 def node_8(errors: list[RaftifyError], probes: list[int]) -> PeerServiceImpl:
@@ -337,22 +342,49 @@ def test_the_final_check_waits_for_an_entry_that_the_leader_has_just_appended() 
     run_seed(82)
 
 
-@pytest.mark.long
-def test_no_disk_is_lost_before_a_moved_node_is_found() -> None:
+@simulated(3, machine=Store)
+async def test_no_disk_is_lost_before_a_moved_node_is_found(cluster: SimulatedCluster) -> None:
     """Seed "focused 1885": two voters remained, and neither knew the address of the other."""
-    focused.run_seed(1885)
+    context = context_of(cluster, 1)
+    await cluster.converge()
+    assert await _try_find_removable_node(context, cluster.random)
+    context.address_unknown_until = math.inf
+    assert not await _try_find_removable_node(context, cluster.random)
 
 
-@pytest.mark.long
-def test_a_node_that_starts_is_called_again_as_soon_as_with_grpc() -> None:
+@simulated(3)
+async def test_a_node_that_starts_is_called_again_as_soon_as_with_grpc(
+    cluster: SimulatedCluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """Seed 1314: the votes for the first leader waited for a second, so another node won."""
-    run_seed(1314)
+    leader, node = await cluster.leader(), await follower(cluster)
+    attempts: list[float] = []
+
+    def refuse(_: PeerServiceImpl, handshake: Handshake) -> None:
+        if handshake.from_id == leader.id:
+            attempts.append(cluster.now)
+        raise NodeStopped("it starts")
+
+    node.crash()
+    node.start()
+    monkeypatch.setattr(PeerServiceImpl, "check_handshake", refuse)
+    await cluster.until(lambda: len(attempts) == 5)
+    assert max(later - earlier for earlier, later in pairwise(attempts)) < 0.3
 
 
-@pytest.mark.long
-def test_the_operator_stops_a_removed_node_that_can_verify_no_member() -> None:
+@simulated(3)
+async def test_the_operator_stops_a_removed_node_that_can_verify_no_member(
+    cluster: SimulatedCluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """Seed 1513: all voters were replaced before the new ones had recorded their store ids."""
-    run_seed(1513)
+    await cluster.converge()
+    node = await follower(cluster)
+    known = node.runtime.state.membership
+    assert not _cannot_learn_of_removal(node, known)
+    peers = {node_id: replace(peer, store_id="") for node_id, peer in known.peers.items()}
+    monkeypatch.setattr(node.runtime.state, "membership", replace(known, peers=peers))
+    monkeypatch.setattr(node.runtime.storage, "known_store_ids", dict)
+    assert _cannot_learn_of_removal(node, known)
 
 
 def test_starvation_resumes_a_node_that_has_restarted() -> None:
