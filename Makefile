@@ -79,7 +79,7 @@ SIM_objects := tests.robustness.simulation.objects.cluster_run \
 SIM_coordination := tests.coordination.fault_run --seeds $(SEEDS)
 SIM_mutants := scripts.mutation.run
 
-sim: $(RUN) ## randomized fault runs in virtual time; KIND=full, focused, core, start, objects, coordination or mutants; SEEDS=100 runs many, SEED=7 traces one
+sim: $(DEV) ## randomized fault runs in virtual time; KIND=full, focused, core, start, objects, coordination or mutants; SEEDS=100 runs many, SEED=7 traces one
 	@mkdir -p sim-results
 	@$(MODULE) $(SIM_$(call choose,KIND,full,full focused core start objects coordination mutants)) $(ARGS)
 
