@@ -40,6 +40,9 @@ TOLERANCE: dict[str, tuple[float, float]] = {
 #: Resources of one proposal stream. A client keeps a stream to each node that has been leader: to
 #: at least one node in the steady phase, and possibly to all nodes after the restarts.
 _PER_STREAM = {"tasks": 3, "descriptors": 1}
+#: A client that has searched a leader can keep a second connection to each node, to use the node
+#: as a relay (`EndpointTracker.node`).
+_PER_RELAY = {"descriptors": 1}
 #: Two members that have both been leader keep a stream in each direction, for the requests that
 #: they forward. Each end of such a stream has four tasks.
 _PER_MEMBER = {"tasks": 8, "descriptors": 2}
@@ -139,12 +142,15 @@ def judge_restarts(samples: Sequence[Sample], restarted: str) -> list[Finding]:
     """
     steady = [s for s in samples if s.phase == "steady"]
     names = {s.who for s in steady}
+    nodes = len(names) - 1
     findings = []
     for who in sorted(names - {restarted}):
         compared = {who} if who == "client" else names - {"client"}
         per_node = _PER_STREAM if who == "client" else _PER_MEMBER
         for what in _COUNTS:
-            extra = _POOL_THREADS if what == "threads" else per_node[what] * (len(names) - 2)
+            extra = _POOL_THREADS if what == "threads" else per_node[what] * (nodes - 1)
+            if who == "client":
+                extra += _PER_RELAY.get(what, 0) * nodes
             last_quarters = [
                 _values(steady, name, what)[-len(steady) // len(names) // 4 :] for name in compared
             ]

@@ -107,7 +107,7 @@ def test_new_leader_may_have_as_many_tasks_as_the_old_one() -> None:
     ("owner", "what", "streams", "leak"),
     [
         ("client", "tasks", 6, 10),
-        ("client", "descriptors", 2, 4),
+        ("client", "descriptors", 5, 7),
         ("node-2", "tasks", 16, 20),
         ("node-2", "descriptors", 4, 6),
     ],
