@@ -17,6 +17,12 @@ _STOP_NAME: Final = re.compile(r"(\d{1,20})-(\d{1,20})-([0-9a-f]{8})([0-9a-f]{32
 _DIVERGED_NAME: Final = "DIVERGED"
 
 
+def checksum_in_name(name: str) -> int | None:
+    """Return the crc32 in the file name of a stop snapshot, or None for another name."""
+    match = _STOP_NAME.fullmatch(name)
+    return int(match[3], 16) if match else None
+
+
 class RestartFiles:
     """The snapshot of the last clean stop, and the mark of a node whose state has diverged.
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import logging
+import time
 from collections.abc import Callable
 from contextlib import closing
 from dataclasses import replace
@@ -27,7 +28,7 @@ from raftify.raft.storage.log_state import (
 )
 from raftify.raft.storage.records.directory import SNAPSHOT_DIRECTORY, restored_directory
 from raftify.raft.storage.records.store import RecordStorage
-from raftify.raft.storage.restart_files import STOP_SUFFIX
+from raftify.raft.storage.restart_files import STOP_SUFFIX, checksum_in_name
 from raftify.raft.storage.snapshot_files import FINISHED_SUFFIX
 from raftify.raft.wire.records import SnapshotDescriptor
 
@@ -132,6 +133,11 @@ def restore_snapshot(
     own = Peer(node_id, address, identity.store_id)
     first = first_membership(identity.cluster_id, [own])
     descriptor = _copy_snapshot(storage, file, first)
+    if checksum_in_name(file.name) not in (None, descriptor.crc32):
+        raise StorageCorrupted(
+            f"bootstrap_from_snapshot: {file} does not match the checksum in its name: use "
+            "another copy or another snapshot"
+        )
     # The file has neither the UID nor the term of the old cluster.
     old = bootstrap_state(replace(first, cluster_uid="", restore_id=first.cluster_uid))
     old = replace(old, snapshot=Snapshot(descriptor.encode(), old.snapshot.metadata))
@@ -159,7 +165,7 @@ def _find_snapshot(path: Path) -> Path:
         file
         for directory in (path, path / SNAPSHOT_DIRECTORY)
         for file in sorted(directory.glob("*"))
-        if file.suffix in (FINISHED_SUFFIX, STOP_SUFFIX)
+        if file.suffix in (FINISHED_SUFFIX, STOP_SUFFIX) and file.is_file()
     ]
     if len(found) == 1:
         return found[0]
@@ -168,9 +174,10 @@ def _find_snapshot(path: Path) -> Path:
             f"bootstrap_from_snapshot: {path} is neither a file nor a directory with a file "
             f"'*{FINISHED_SUFFIX}' or '*{STOP_SUFFIX}'"
         )
+    files = (f"{file} (modified {time.ctime(file.stat().st_mtime)})" for file in found)
     raise ConfigError(
         f"bootstrap_from_snapshot: {path} contains {len(found)} snapshots; set it to the newest of "
-        f"these files: {', '.join(file.name for file in found)}"
+        f"these files: {', '.join(files)}"
     )
 
 

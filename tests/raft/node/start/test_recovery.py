@@ -4,12 +4,13 @@ from __future__ import annotations
 
 import logging
 import shutil
+import zlib
 from pathlib import Path
 
 import pytest
 
 from raftify import LmdbStorage, Peers, Raft, ReservedId
-from raftify.errors import ConfigError, RaftifyError, StateMachineError
+from raftify.errors import ConfigError, RaftifyError, StateMachineError, StorageCorrupted
 from raftify.raft.config import Config
 from raftify.raft.node.start.open_store import prepare_store
 from raftify.raft.peers import Address
@@ -136,8 +137,18 @@ def test_the_snapshot_is_found_in_a_directory(tmp_path: Path) -> None:
         assert storage.membership().conf_state.voters == (7,)
         assert (storage.first_index(), storage.last_index()) == (2, 1)
     (tmp_path / "snapshots" / "9-2-00000000.stop").write_bytes(b"newer state")
-    with pytest.raises(ConfigError, match=r"the newest of these files: 9.*stop, one.snapshot"):
+    with pytest.raises(ConfigError, match=r"newest .*stop \(modified .*one.snapshot \(modified"):
         prepare(MemStorage.create(), tmp_path)
+
+
+def test_a_corrupted_stop_snapshot_is_rejected(tmp_path: Path) -> None:
+    file, storage = tmp_path / f"9-2-{zlib.crc32(b'state'):08x}.stop", MemStorage.create()
+    file.write_bytes(b"stale")
+    with pytest.raises(StorageCorrupted, match="does not match the checksum in its name"):
+        prepare(storage, tmp_path)
+    file.write_bytes(b"state")
+    prepare(storage, tmp_path)
+    assert storage.membership().conf_state.voters == (7,)
 
 
 def test_the_new_cluster_has_one_member(tmp_path: Path) -> None:
