@@ -96,7 +96,7 @@ def _load_script(reference: ClassReference) -> ModuleType:
 
 
 def _definitions(script: str) -> list[ast.stmt]:
-    """Return the statements before the last main guard. Other guards are false or omitted."""
+    """Return the statements before the last main guard. In the others, `__name__` differs."""
     body = ast.parse(Path(script).read_bytes(), script).body
     guards = [s for s in body if isinstance(s, ast.If) and "'__main__'" in ast.unparse(s.test)]
     if not guards:
@@ -107,14 +107,18 @@ def _definitions(script: str) -> list[ast.stmt]:
     kept = body[: body.index(guards[-1])]
     # A guard can also be inside another statement, or its result in a variable.
     for node in ast.walk(ast.Module(kept, [])):
-        if isinstance(node, ast.Compare | ast.Match) and "'__main__'" in ast.unparse(node):
-            for operand in ast.iter_child_nodes(node):
-                if isinstance(operand, ast.Name) and operand.id == "__name__":
-                    operand.id = _CHILD_NAME
-    # The `else` of a plain guard must run. A guard of another form can still be true.
-    unknown = [
-        guard
-        for guard in guards
-        if not (isinstance(guard.test, ast.Compare) and _CHILD_NAME in ast.unparse(guard.test))
-    ]
-    return [statement for statement in kept if statement not in unknown]
+        match node:
+            case ast.If(test=test) | ast.IfExp(test=test) | (ast.Compare() as test):
+                if "'__main__'" in ast.unparse(test):
+                    _use_child_name(test)
+            case ast.Match() if "'__main__'" in ast.unparse(node):
+                _use_child_name(node.subject)
+    return kept
+
+
+def _use_child_name(test: ast.expr) -> None:
+    for node in ast.walk(test):
+        if isinstance(node, ast.Name) and node.id == "__name__":
+            node.id = _CHILD_NAME
+        elif isinstance(node, ast.Constant) and node.value == "__name__":  # a key of `globals()`
+            node.value = _CHILD_NAME
