@@ -132,6 +132,39 @@ def test_a_fork_beside_a_channel_of_the_program(
     assert output_of(tmp_path, module, program) == ["True", "0", "False", result]
 
 
+@pytest.mark.parametrize(("support", "first"), [("0", "True"), ("1", "False")])
+def test_a_server_warns_of_a_fork_only_while_threads_are_missing(
+    tmp_path: Path, module: str, support: str, first: str
+) -> None:
+    """The child ends before it would use gRPC, which can crash."""
+    program = f"""
+        os.environ["GRPC_ENABLE_FORK_SUPPORT"] = "{support}"
+        import grpc, logging, time
+        from raftify import Config
+        from raftify.raft.transport.connection import channel
+        with blocking.connect(ADDRESS, timeout=30) as separate:
+            other = grpc.insecure_channel(ADDRESS)
+            separate.map(NAME, int).set("n", 10)
+        def fork():
+            if not os.fork():
+                records = []
+                logging.getLogger("raftify").addFilter(records.append)
+                def report(*args, **kwargs):
+                    print(any("was forked" in r.getMessage() for r in records), flush=True)
+                    os._exit(0)
+                grpc.aio.server = report
+                channel.create_server(Config(), [], is_peer_port=True)
+            os.wait()
+        fork()
+        other.close()
+        del other
+        while channel._grpc_threads():
+            time.sleep(0.01)
+        fork()
+    """
+    assert output_of(tmp_path, module, program) == [first, "False"]
+
+
 def test_a_used_cluster_raises_after_a_fork(tmp_path: Path, module: str) -> None:
     program = """
         add()

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import gc
+import logging
 import os
 import sys
 import time
@@ -168,6 +169,11 @@ _was_used: Final = Event()
 _lasting_threads: Final[set[str]] = set()
 #: This process was forked after such a wait. Only a failed connection shows that gRPC is unusable.
 _may_lack_threads: Final = Event()
+_FORK_SUPPORT: Final = "GRPC_ENABLE_FORK_SUPPORT"
+_LACKS_THREADS: Final = (
+    "this process was forked while other code had a gRPC channel: close it before the fork, or "
+    f"set {_FORK_SUPPORT}=1"
+)
 _GRPC_THREADS: Final = (b"grpc", b"event_engine", b"lifeguard")
 #: Seconds between the checks for these threads, about two in total.
 _SHUTDOWN_PAUSES: Final = tuple(0.001 * 2**step for step in range(11))
@@ -179,6 +185,8 @@ def _end_unused_grpc() -> None:
     gRPC shuts down in the background after its last object is freed. A child that is forked during
     that time can never connect.
     """
+    if _lasting_threads:
+        _lasting_threads.intersection_update(_grpc_threads())
     if 0 < len(_closed) == len(_in_use):
         gc.collect()  # for example, the traceback of a closed stream keeps its channel
     if _was_used.is_set() and len(_closed) == len(_in_use):
@@ -204,7 +212,7 @@ def _grpc_threads() -> set[str]:
 
 def _record_inherited() -> None:
     _inherited.extend(_in_use)
-    if _lasting_threads:
+    if _lasting_threads and os.environ.get(_FORK_SUPPORT) == "0":
         _may_lack_threads.set()
 
 
@@ -223,7 +231,7 @@ def check_process() -> None:
     # By default, gRPC's fork handlers also run before a child process executes another program, and
     # crash up to a quarter of them (`subprocess.run` with `user` or `preexec_fn`). gRPC reads the
     # variable when it is used for the first time.
-    os.environ.setdefault("GRPC_ENABLE_FORK_SUPPORT", "0")
+    os.environ.setdefault(_FORK_SUPPORT, "0")
 
 
 @contextmanager
@@ -295,6 +303,8 @@ def create_server(
 ) -> grpc.aio.Server:
     """Return a new server without a port."""
     check_process()
+    if _may_lack_threads.is_set():
+        logging.getLogger("raftify").warning("gRPC can hang or crash, because %s", _LACKS_THREADS)
     options = server_options(config, is_peer_port=is_peer_port)
     with reading_all_wakeups():
         server = grpc.aio.server(interceptors=interceptors, options=options)
@@ -405,10 +415,7 @@ class Dialer:
         if not done:
             reasons = "the machine is down, the program is frozen, or a firewall drops the packets"
             if _may_lack_threads.is_set():
-                reasons += (
-                    ". Or this process was forked while other code had a gRPC channel: close it "
-                    "before the fork, or set GRPC_ENABLE_FORK_SUPPORT=1"
-                )
+                reasons += f". Or {_LACKS_THREADS}"
             raise PeerUnreachable(
                 f"no connection to {self._address} within {timeout:.3g} s and no error: {reasons}"
             )
