@@ -63,7 +63,7 @@ def test_each_setting_has_its_default_and_unit(kind: type) -> None:
 
 
 def test_each_environment_variable_is_listed() -> None:
-    pattern = r'"(RAFTIFY_\w+)"|os\.environ(?:\.\w+\(|\[)\W([A-Z]\w+)'
+    pattern = r'"((?:RAFTIFY|GRPC)_\w+)"|os\.environ(?:\.\w+\(|\[)\W([A-Z]\w+)'
     used = {a or b for a, b in re.findall(pattern, "".join(p.read_text() for p in SOURCES))}
     assert set(rows("Environment variables")) == used - {"PYTHONHASHSEED"}
 
