@@ -107,16 +107,24 @@ def test_a_fork_waits_for_the_shutdown_of_grpc(tmp_path: Path, module: str) -> N
 def test_a_fork_beside_a_channel_of_the_program(
     tmp_path: Path, module: str, support: str, result: str
 ) -> None:
-    """Only the first fork waits. Without gRPC's support for forks, a child cannot connect."""
+    """Only the first fork waits. A child that cannot connect gets a hint.
+
+    Without its support for forks, gRPC usually hangs in the child, but sometimes aborts: its locks
+    can have waiters that were not copied. So that child must not call gRPC. Its timeout lets the
+    client's second, short attempt fail first: the first attempt only ends together with the call.
+    """
     program = f"""
         os.environ["GRPC_ENABLE_FORK_SUPPORT"] = "{support}"
-        import grpc, time
+        import asyncio, grpc, time
+        from raftify.raft.transport.connection.channel import Dialer
         with blocking.connect(ADDRESS, timeout=30) as separate:
             other = grpc.insecure_channel(ADDRESS)
             separate.map(NAME, int).set("n", 10)
+        if {support == "0"}:
+            Dialer._connect = lambda _: asyncio.Event().wait()
         pauses, time.sleep = [], lambda seconds, sleep=time.sleep: pauses.append(sleep(seconds))
         def read():
-            with blocking.connect(ADDRESS, timeout={3 if support == "0" else 30}) as own:
+            with blocking.connect(ADDRESS, timeout={10 if support == "0" else 30}) as own:
                 return own.map(NAME, int).get("n")
         for use in (int, read):
             pauses.clear()
