@@ -44,7 +44,7 @@ def cli(command):
     return output.buffer.getvalue()
 
 ME = "127.0.0.1:7171"
-OPTIONS = dict(address=ME, cluster=ME, config=raftify.Config(tick_interval=0.01))
+OPTIONS = dict(address=ME, cluster=ME)
 for _ in range(2):
     with blocking.Node(Bank, data_dir="bank", **OPTIONS) as node:
         print(node.call(Bank.deposit, "ann", 5))

@@ -35,8 +35,8 @@ class Count(raftify.State):
         self.value += 1
         return self.value
 
-ME, config = "127.0.0.1:7171", raftify.Config(tick_interval=0.01)
-node = blocking.Node(Count, address=ME, cluster=ME, data_dir="data", config=config)
+ME = "127.0.0.1:7171"
+node = blocking.Node(Count, address=ME, cluster=ME, data_dir="data")
 client = blocking.Client(Count, cluster=ME).with_options(timeout=30)
 """
 
