@@ -61,7 +61,8 @@ async def test_recovery_example_in_the_recovery_guide(
 ) -> None:
     monkeypatch.chdir(tmp_path)
     machine = Tally()
-    (tmp_path / "rescued.snapshot").write_bytes(b'[["old"], {"old": 1}]')
+    (tmp_path / "rescued").mkdir()
+    (tmp_path / "rescued/1.snapshot").write_bytes(b'[["old"], {"old": 1}]')
     [code] = [
         code
         for _, code in snippets("../operations/recovery.md")
