@@ -210,7 +210,7 @@ class MemberHealth:
 
     Attributes:
         disk_seconds: the median of its last three sampled flushes, or the age of a longer one that
-            still runs. None without recent writes.
+            still runs. None without recent writes, and while the only sample is slow.
         loop_seconds: the typical delay of a timer of its event loop.
         is_busy: its process uses a quarter of a core, or it commits 1,000 entries per second.
         blocked_seconds: the age of a call of the state machine behind which entries or reads wait.

@@ -14,7 +14,7 @@ from raftify.raft.wire.probe import Probe, decode_probe, encode_probe
 from raftify.raft.wire.report import LinkHealth, MemberHealth
 from raftify.testing.simulation import LinkConditions, SimulatedCluster, SimulatedNode
 from tests.support.machines import PlainTally, Tally
-from tests.support.simulation import FEW_HEARTBEATS, simulated
+from tests.support.simulation import FEW_HEARTBEATS, simulated, until
 
 Cluster = SimulatedCluster[Tally]
 
@@ -75,6 +75,23 @@ async def test_a_short_stall_of_the_last_writes_is_no_slow_disk(cluster: Cluster
     await asyncio.sleep(6)
     assert leader.leads
     assert not degraded(leader)
+
+
+@pytest.mark.parametrize("is_stall", [True, False])
+@simulated(0, raft_config=FEW_HEARTBEATS)
+async def test_a_slow_first_flush_needs_a_second_one(cluster: Cluster, is_stall: bool) -> None:
+    """A new node that gets no writes has one sample for a minute."""
+    starting = asyncio.create_task(cluster.start(3, first_leader=1))
+    await until(lambda: 1 in cluster.nodes, 1)
+    cluster.nodes[1].disk_latency = 0.114
+    leader, *_ = await starting
+    await asyncio.sleep(6)
+    assert leader.leads
+    assert not degraded(leader)
+    if is_stall:
+        leader.disk_latency = 0
+    assert await observe(cluster, 6) == (set() if is_stall else {(1, "disk")})
+    assert leader.leads == is_stall
 
 
 @pytest.mark.parametrize("is_flapping", [False, True])
