@@ -113,6 +113,13 @@ def _definitions(script: str) -> list[ast.stmt]:
                     _use_child_name(test)
             case ast.Match() if "'__main__'" in ast.unparse(node):
                 _use_child_name(node.subject)
+    for guard in guards[:-1]:
+        if _CHILD_NAME not in ast.unparse(guard.test):
+            raise ConfigError(
+                f"another process must import {script}, and the condition in line {guard.lineno} "
+                'can be true there: write `if __name__ == "__main__":`, or move the class to a '
+                "module"
+            )
     return kept
 
 
@@ -120,5 +127,3 @@ def _use_child_name(test: ast.expr) -> None:
     for node in ast.walk(test):
         if isinstance(node, ast.Name) and node.id == "__name__":
             node.id = _CHILD_NAME
-        elif isinstance(node, ast.Constant) and node.value == "__name__":  # a key of `globals()`
-            node.value = _CHILD_NAME

@@ -79,14 +79,13 @@ def test_no_main_guard_of_a_script_is_true(tmp_path: Path, monkeypatch: pytest.M
         "else:\n"
         "    Base = object\n"
         "if __name__.endswith('__main__'): raise AssertionError\n"
-        "if globals()['__name__'] == '__main__': raise AssertionError\n"
         "try:\n"
         "    if __name__.endswith('__main__'): raise AssertionError\n"
         "except ImportError: pass\n"
         "if __name__ == '__main__' and not __package__: raise AssertionError\n"
         "else: steps = [1]\n"
         "if not __name__ == '__main__': steps.append(2)\n"
-        "if '__main__' in __import__('sys').modules: steps.append(3)\n"
+        "if __name__ != '__main__' and getattr(int, '__name__', None): steps.append(3)\n"
         "assert steps == [1, 2, 3] and '__main__' not in __name__\n"
         "match __name__:\n"
         "    case '__main__': raise AssertionError\n"
@@ -100,12 +99,22 @@ def test_no_main_guard_of_a_script_is_true(tmp_path: Path, monkeypatch: pytest.M
     assert loaded.__module__ == "__main__"
 
 
-def test_a_script_without_a_main_guard_is_not_run_again(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+@pytest.mark.parametrize(
+    ("start", "message"),
+    [
+        ("", "put the program under `if __name__"),
+        ("if globals()['__name__'] == '__main__': ", "line 2 can be true there"),
+        ("if C.__module__ == '__main__': ", "line 2 can be true there"),
+    ],
+)
+def test_a_script_without_a_usual_main_guard_is_not_run_again(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, start: str, message: str
 ) -> None:
-    (script := tmp_path / "script.py").write_text("raise SystemExit('the program runs')")
+    end = "if __name__ == '__main__': pass" if start else ""
+    script = tmp_path / "script.py"
+    script.write_text(f"class C: pass\n{start}raise AssertionError('the program runs')\n{end}")
     monkeypatch.setitem(sys.modules, "__main__", sys.modules["__main__"])
-    with pytest.raises(ConfigError, match="put the program under `if __name__"):
+    with pytest.raises(ConfigError, match=message):
         load_class({**class_reference(Hazards), "module": "__main__", "file": str(script)})
 
 
