@@ -140,7 +140,7 @@ def test_a_fork_beside_a_channel_of_the_program(
     assert output_of(tmp_path, module, program) == ["True", "0", "False", result]
 
 
-@pytest.mark.parametrize(("support", "first"), [("0", "True"), ("1", "False")])
+@pytest.mark.parametrize(("support", "first"), [("0", "True"), ("false", "True"), ("1", "False")])
 def test_a_server_warns_of_a_fork_only_while_threads_are_missing(
     tmp_path: Path, module: str, support: str, first: str
 ) -> None:
@@ -163,14 +163,22 @@ def test_a_server_warns_of_a_fork_only_while_threads_are_missing(
                 grpc.aio.server = report
                 channel.create_server(Config(), [], is_peer_port=True)
             os.wait()
+        def wait_for_threads(*, exist):
+            while bool(channel._grpc_threads()) != exist:
+                time.sleep(0.01)
         fork()
         other.close()
         del other
-        while channel._grpc_threads():
-            time.sleep(0.01)
+        wait_for_threads(exist=False)
+        other = grpc.insecure_channel(ADDRESS)
+        wait_for_threads(exist=True)
+        fork()
+        other.close()
+        del other
+        wait_for_threads(exist=False)
         fork()
     """
-    assert output_of(tmp_path, module, program) == [first, "False"]
+    assert output_of(tmp_path, module, program) == [first, first, "False"]
 
 
 def test_a_used_cluster_raises_after_a_fork(tmp_path: Path, module: str) -> None:

@@ -185,8 +185,6 @@ def _end_unused_grpc() -> None:
     gRPC shuts down in the background after its last object is freed. A child that is forked during
     that time can never connect.
     """
-    if _lasting_threads:
-        _lasting_threads.intersection_update(_grpc_threads())
     if 0 < len(_closed) == len(_in_use):
         gc.collect()  # for example, the traceback of a closed stream keeps its channel
     if _was_used.is_set() and len(_closed) == len(_in_use):
@@ -198,6 +196,8 @@ def _end_unused_grpc() -> None:
         else:
             _lasting_threads.update(threads)
         _was_used.clear()
+    if _lasting_threads and not _grpc_threads():
+        _lasting_threads.clear()
 
 
 def _grpc_threads() -> set[str]:
@@ -212,7 +212,7 @@ def _grpc_threads() -> set[str]:
 
 def _record_inherited() -> None:
     _inherited.extend(_in_use)
-    if _lasting_threads and os.environ.get(_FORK_SUPPORT) == "0":
+    if _lasting_threads and os.environ.get(_FORK_SUPPORT, "").lower() not in ("1", "true", "yes"):
         _may_lack_threads.set()
 
 
