@@ -14,7 +14,7 @@ from raftify.core.types import Message, MessageType
 from raftify.errors import MalformedMessage
 from raftify.raft.wire.report import LinkHealth, MemberHealth
 
-_HEADER: Final = Struct("<Q6d?d?qH")
+_HEADER: Final = Struct("<Q6d?d??qH")
 _LINK: Final = Struct("<Q3dI")
 _UNKNOWN: Final = -1.0
 _LIMIT: Final = 1e11
@@ -47,7 +47,8 @@ def encode_probe(probe: Probe, from_id: int, to: int) -> Message:
     health = probe.health
     disk = _UNKNOWN if health.disk_seconds is None else health.disk_seconds
     own = disk, health.loop_seconds, health.is_busy, health.blocked_seconds
-    data = _HEADER.pack(*probe[:5], *own, health.can_lead, health.priority, len(health.links))
+    flags = health.can_lead, health.is_single_flush
+    data = _HEADER.pack(*probe[:5], *own, *flags, health.priority, len(health.links))
     for node_id, link in health.links.items():
         times = link.round_trip_seconds, link.slow_round_trip_seconds, link.clock_seconds
         # They depend on that member's probes, which must not make this one invalid.
@@ -60,7 +61,7 @@ def decode_probe(message: Message) -> Probe:
     """Ignore further bytes, which a later release can add. Raises MalformedMessage."""
     data = message.context
     try:
-        number, *numbers, can_lead, priority, count = _HEADER.unpack_from(data)
+        number, *numbers, can_lead, is_single_flush, priority, count = _HEADER.unpack_from(data)
         links = [_LINK.unpack_from(data, _HEADER.size + i * _LINK.size) for i in range(count)]
     except StructError:
         raise MalformedMessage(f"the probe of node {message.from_} is incomplete") from None
@@ -80,5 +81,6 @@ def decode_probe(message: Message) -> Probe:
         can_lead,
         priority,
         {link[0]: LinkHealth(*link[1:]) for link in links},
+        is_single_flush,
     )
     return Probe(number, sent, wall_clock, echo, held, health)

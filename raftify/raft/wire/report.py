@@ -210,7 +210,7 @@ class MemberHealth:
 
     Attributes:
         disk_seconds: the median of its last three sampled flushes, or the age of a longer one that
-            still runs. None without recent writes, and while the only sample is slow.
+            still runs. None without recent writes.
         loop_seconds: the typical delay of a timer of its event loop.
         is_busy: its process uses a quarter of a core, or it commits 1,000 entries per second.
         blocked_seconds: the age of a call of the state machine behind which entries or reads wait.
@@ -218,6 +218,7 @@ class MemberHealth:
             snapshot.
         priority: its `RaftConfig.priority`.
         links: by member, if that one answers.
+        is_single_flush: `disk_seconds` is the only sample since its start, and no write runs.
     """
 
     disk_seconds: float | None = None
@@ -227,6 +228,7 @@ class MemberHealth:
     can_lead: bool = True
     priority: _Signed = 0
     links: Mapping[int, LinkHealth] = field(default_factory=dict)
+    is_single_flush: bool = False
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

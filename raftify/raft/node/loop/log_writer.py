@@ -13,7 +13,6 @@ from raftify.core.log.entry_size import limit_size
 from raftify.core.types import Entry, HardState, RaftState, Snapshot
 from raftify.errors import SnapshotTemporarilyUnavailable
 from raftify.raft.latency import Latencies
-from raftify.raft.node.shared.degradation import DISK_FLOOR
 from raftify.raft.storage.interface import StableStorage, WriteBatch
 
 #: Seconds without a flush after which the speed of the disk is unknown.
@@ -81,11 +80,12 @@ class LogWriter:
     def flush_seconds(self, now: float) -> float | None:
         """Return `MemberHealth.disk_seconds`."""
         is_recent = self._flushes and now - sum(self._flushes[-1]) < _FLUSH_MEMORY
-        samples = [seconds for _, seconds in self._flushes]
-        # One slow flush can be a stall. Without writes, no second sample would correct it.
-        is_known = is_recent and (len(samples) > 1 or samples[0] <= DISK_FLOOR)
-        typical = median_low(samples) if is_known else None
+        typical = median_low(seconds for _, seconds in self._flushes) if is_recent else None
         return typical if self._write is None else max(typical or 0, self.stalled_for(now))
+
+    def is_single_flush(self) -> bool:
+        """Return `MemberHealth.is_single_flush`."""
+        return len(self._flushes) == 1 and self._write is None
 
     async def run(self) -> None:
         """Wait until `finish` was called and all batches are durable.

@@ -24,7 +24,7 @@ STUCK_SECONDS: Final = 10.0
 
 _FACTOR: Final = 5
 #: The floors, in seconds.
-DISK_FLOOR: Final = 0.05
+_DISK: Final = 0.05
 _BLOCKED: Final = 1.0
 _ROUND_TRIP: Final = 0.05
 _CLOCK: Final = 2.0
@@ -92,9 +92,11 @@ def degradations(members: Mapping[int, MemberHealth], known: Membership) -> Iter
 
 def _of_member(own: MemberHealth, others: list[MemberHealth]) -> Iterator[tuple[Kind, str]]:
     disks = [other.disk_seconds for other in others if other.disk_seconds is not None]
-    floor = DISK_FLOOR + _ITERATIONS * own.loop_seconds
-    if disks and own.disk_seconds and own.disk_seconds > floor + _FACTOR * min(disks):
-        times = f"{_time(own.disk_seconds)}, and {_time(min(disks))} on another member"
+    floor = _DISK + _ITERATIONS * own.loop_seconds
+    # One slow flush can be a stall. Without writes, no second sample would correct it.
+    flush = None if own.is_single_flush else own.disk_seconds
+    if disks and flush and flush > floor + _FACTOR * min(disks):
+        times = f"{_time(flush)}, and {_time(min(disks))} on another member"
         yield "disk", f"has a slow disk: a flush takes {times}. Check the disk and its other users"
     best = min(other.loop_seconds for other in others)
     floor = _BUSY_LOOP if own.is_busy else _STARVED_LOOP

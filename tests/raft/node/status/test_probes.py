@@ -88,6 +88,10 @@ async def test_a_slow_first_flush_needs_a_second_one(cluster: Cluster, is_stall:
     await asyncio.sleep(6)
     assert leader.leads
     assert not degraded(leader)
+    # Transfers and elections need the value, and so does the comparison with a hanging disk.
+    health = cluster.nodes[2].runtime.context.health.members[1]
+    assert health.is_single_flush
+    assert (health.disk_seconds or 0) > 0.1
     if is_stall:
         leader.disk_latency = 0
     assert await observe(cluster, 6) == (set() if is_stall else {(1, "disk")})
