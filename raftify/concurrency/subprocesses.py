@@ -110,20 +110,19 @@ def _definitions(script: str) -> list[ast.stmt]:
         match node:
             case ast.If(test=test) | ast.IfExp(test=test) | (ast.Compare() as test):
                 if "'__main__'" in ast.unparse(test):
-                    _use_child_name(test)
+                    _use_child_name(test, script, is_guard=node in guards)
             case ast.Match() if "'__main__'" in ast.unparse(node):
-                _use_child_name(node.subject)
-    for guard in guards[:-1]:
-        if _CHILD_NAME not in ast.unparse(guard.test):
-            raise ConfigError(
-                f"another process must import {script}, and the condition in line {guard.lineno} "
-                'can be true there: write `if __name__ == "__main__":`, or move the class to a '
-                "module"
-            )
+                _use_child_name(node.subject, script, is_guard=False)
     return kept
 
 
-def _use_child_name(test: ast.expr) -> None:
-    for node in ast.walk(test):
-        if isinstance(node, ast.Name) and node.id == "__name__":
-            node.id = _CHILD_NAME
+def _use_child_name(test: ast.expr, script: str, *, is_guard: bool) -> None:
+    """Replace the variable `__name__`. Refuse a condition that gets the name in another way."""
+    names = [n for n in ast.walk(test) if isinstance(n, ast.Name) and n.id == "__name__"]
+    if "'__name__'" in ast.unparse(test) or (is_guard and not names):
+        raise ConfigError(
+            f"another process must import {script}, and the condition in line {test.lineno} can "
+            'be true there: write `if __name__ == "__main__":`, or move the class to a module'
+        )
+    for name in names:
+        name.id = _CHILD_NAME

@@ -85,7 +85,7 @@ def test_no_main_guard_of_a_script_is_true(tmp_path: Path, monkeypatch: pytest.M
         "if __name__ == '__main__' and not __package__: raise AssertionError\n"
         "else: steps = [1]\n"
         "if not __name__ == '__main__': steps.append(2)\n"
-        "if __name__ != '__main__' and getattr(int, '__name__', None): steps.append(3)\n"
+        "if __name__ != '__main__' and int.__name__ == 'int': steps.append(3)\n"
         "assert steps == [1, 2, 3] and '__main__' not in __name__\n"
         "match __name__:\n"
         "    case '__main__': raise AssertionError\n"
@@ -104,6 +104,7 @@ def test_no_main_guard_of_a_script_is_true(tmp_path: Path, monkeypatch: pytest.M
     [
         ("", "put the program under `if __name__"),
         ("if globals()['__name__'] == '__main__': ", "line 2 can be true there"),
+        ("IS_MAIN = globals().get('__name__') == '__main__'\nif IS_MAIN: ", "line 2 can be true"),
         ("if C.__module__ == '__main__': ", "line 2 can be true there"),
     ],
 )
