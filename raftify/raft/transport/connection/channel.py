@@ -212,7 +212,8 @@ def _grpc_threads() -> set[str]:
 
 def _record_inherited() -> None:
     _inherited.extend(_in_use)
-    if _lasting_threads and os.environ.get(_FORK_SUPPORT, "").lower() not in ("1", "true", "yes"):
+    has_support = os.environ.get(_FORK_SUPPORT, "").lower() in ("1", "t", "true", "y", "yes")
+    if _lasting_threads and not has_support:
         _may_lack_threads.set()
 
 
