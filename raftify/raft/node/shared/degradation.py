@@ -64,13 +64,15 @@ class ClusterHealth:
         before, self._found, self.degraded = self._found, {}, {}
         self.members, self._suspects = members, set()
         for found in degradations(members, known):
+            if found.kind in SLOW_LEADER:
+                self._suspects.add(found.node_id)
+            if found.kind == "disk" and members[found.node_id].is_single_flush:
+                continue  # it can be a stall, and without writes no second sample corrects it
             keys = [found[:2]]
             if found.kind == "link":  # with loss, the number of a member's bad links varies
                 keys = [(found.node_id, "network"), (found.other_id, "network")]
             rounds, since = max(before.get(key, (0, now)) for key in keys)
             self._found |= dict.fromkeys(keys, (rounds + 1, since))
-            if found.kind in SLOW_LEADER:
-                self._suspects.add(found.node_id)
             if rounds + 1 >= _ROUNDS:
                 self.degraded[found] = since
 
@@ -93,10 +95,8 @@ def degradations(members: Mapping[int, MemberHealth], known: Membership) -> Iter
 def _of_member(own: MemberHealth, others: list[MemberHealth]) -> Iterator[tuple[Kind, str]]:
     disks = [other.disk_seconds for other in others if other.disk_seconds is not None]
     floor = _DISK + _ITERATIONS * own.loop_seconds
-    # One slow flush can be a stall. Without writes, no second sample would correct it.
-    flush = None if own.is_single_flush else own.disk_seconds
-    if disks and flush and flush > floor + _FACTOR * min(disks):
-        times = f"{_time(flush)}, and {_time(min(disks))} on another member"
+    if disks and own.disk_seconds and own.disk_seconds > floor + _FACTOR * min(disks):
+        times = f"{_time(own.disk_seconds)}, and {_time(min(disks))} on another member"
         yield "disk", f"has a slow disk: a flush takes {times}. Check the disk and its other users"
     best = min(other.loop_seconds for other in others)
     floor = _BUSY_LOOP if own.is_busy else _STARVED_LOOP

@@ -89,9 +89,9 @@ async def test_a_slow_first_flush_needs_a_second_one(cluster: Cluster, is_stall:
     assert leader.leads
     assert not degraded(leader)
     # Transfers and elections need the value, and so does the comparison with a hanging disk.
-    health = cluster.nodes[2].runtime.context.health.members[1]
-    assert health.is_single_flush
-    assert (health.disk_seconds or 0) > 0.1
+    health = cluster.nodes[2].runtime.context.health
+    assert (health.members[1].disk_seconds or 0) > 0.1
+    assert health.is_suspect(1)  # so no transfer prefers it
     if is_stall:
         leader.disk_latency = 0
     assert await observe(cluster, 6) == (set() if is_stall else {(1, "disk")})
