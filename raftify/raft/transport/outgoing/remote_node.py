@@ -33,7 +33,7 @@ from raftify.raft.service import Caller
 from raftify.raft.transport.connection.channel import Dialer, call_timeout, check_process
 from raftify.raft.transport.connection.rpc_errors import error_of_call, is_being_cancelled
 from raftify.raft.transport.interface import Handshake
-from raftify.raft.transport.outgoing.propose_client import (
+from raftify.raft.transport.outgoing.call_streams import (
     CANCEL_SECONDS,
     ProposalStream,
     QueryStream,

@@ -25,7 +25,7 @@ from raftify.raft.transport.interface import (
     PeerService,
     VerifiedCaller,
 )
-from raftify.raft.transport.outgoing.propose_client import request_fields
+from raftify.raft.transport.outgoing.call_streams import request_fields
 from raftify.raft.transport.outgoing.remote_node import GrpcRemoteNode, RpcClient
 from raftify.raft.transport.protocol.authorization import authorize, caller_of, check_request
 from raftify.raft.transport.protocol.handshake import caller_metadata, wants_forwarding
