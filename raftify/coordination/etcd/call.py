@@ -20,7 +20,7 @@ from raftify.coordination.store.key_values import KeyValueStore
 from raftify.coordination.store.quota import ResultSize
 from raftify.coordination.store.steps import Steps, finish
 from raftify.coordination.store.watches import WatchHub
-from raftify.raft.transport.services import ServiceCall, StatusCode, StatusError, decode_protobuf
+from raftify.raft.transport.services import GrpcCall, StatusCode, StatusError, decode_protobuf
 
 #: The etcd version that the server reports. Clients use it to select features. Kubernetes sends
 #: progress requests only to newer versions, because older ones could respond ahead of events.
@@ -105,7 +105,7 @@ class EtcdMember:
 @dataclass(slots=True)
 class EtcdCall:
     member: EtcdMember
-    context: ServiceCall
+    context: GrpcCall
     request_type: Any
 
     def writer(self) -> MemberCaller:

@@ -19,8 +19,8 @@ from raftify.errors import DeadlineExceeded, NodeStopped, NoLeader, RaftifyError
 from raftify.errors.arguments import require_extra
 from raftify.raft.peers import Address
 from raftify.raft.transport.services import (
-    ServiceCall,
-    ServiceMethod,
+    GrpcCall,
+    GrpcMethod,
     StatusCode,
     StatusError,
     serve_gateway,
@@ -51,13 +51,13 @@ async def serve_etcd(
     member = EtcdMember(node, hub)
     address = None if gateway is None else Address.parse(gateway)
     methods = {
-        each.path: ServiceMethod(
+        each.path: GrpcMethod(
             partial(_serve, member, each), each.reads_stream, each.writes_stream, each.is_short
         )
         for each in METHODS
     }
     for name, status in UNSUPPORTED.items():
-        methods[f"/etcdserverpb.{name}"] = ServiceMethod(partial(_reject, *status), is_short=True)
+        methods[f"/etcdserverpb.{name}"] = GrpcMethod(partial(_reject, *status), is_short=True)
     async with AsyncExitStack() as stack:
         if address:
             require_extra("http", "aiohttp", "the gateway")
@@ -91,7 +91,7 @@ async def _reject(code: StatusCode, message: str, *_: object) -> None:
 
 
 async def _serve(
-    member: EtcdMember, method: EtcdMethod, context: ServiceCall, data: bytes
+    member: EtcdMember, method: EtcdMethod, context: GrpcCall, data: bytes
 ) -> bytes | None:
     try:
         return await _run(EtcdCall(member, context, method.request), method, data)

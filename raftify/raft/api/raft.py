@@ -80,7 +80,7 @@ from raftify.raft.state_machine import AbstractLogEntry, Machine, Machine_co
 from raftify.raft.storage.interface import StableStorage
 from raftify.raft.storage.records.directory import set_aside_log
 from raftify.raft.transport.grpc_transport import GrpcTransport
-from raftify.raft.transport.incoming.services import ServiceRouter
+from raftify.raft.transport.incoming.services import GrpcRouter
 from raftify.raft.transport.interface import NodeApi, Transport
 from raftify.raft.transport.protocol.handshake import validate_unary_message
 from raftify.raft.wire.report import Metrics, NodeReport, RunningState
@@ -867,7 +867,7 @@ class Raft(MembershipChanges, ServiceCalls, Generic[Machine_co]):
         """
         return self._node.storage
 
-    def services(self) -> ServiceRouter:
+    def services(self) -> GrpcRouter:
         """Return the object that serves further gRPC methods on this node's client port.
 
         Raises:

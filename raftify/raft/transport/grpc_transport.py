@@ -29,7 +29,7 @@ from raftify.raft.transport.connection.trust import revocations_of
 from raftify.raft.transport.incoming.admission import DecodeErrorInterceptor
 from raftify.raft.transport.incoming.budget import ClientBudget
 from raftify.raft.transport.incoming.server import RaftServicer
-from raftify.raft.transport.incoming.services import ServiceRouter
+from raftify.raft.transport.incoming.services import GrpcRouter
 from raftify.raft.transport.interface import PeerService, RemoteNode, Transport
 from raftify.raft.transport.outgoing.peer_stream import PeerStream
 from raftify.raft.transport.outgoing.remote_node import GrpcRemoteNode
@@ -98,7 +98,7 @@ class GrpcTransport(Transport):
         return (*self._addresses, gateway) if gateway else self._addresses
 
     @property
-    def services(self) -> ServiceRouter | None:
+    def services(self) -> GrpcRouter | None:
         """The further methods of the client port; None before `start`."""
         servicer = self._listeners[0].servicer
         return servicer.services if servicer else None

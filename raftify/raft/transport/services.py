@@ -1,6 +1,6 @@
 """Further gRPC services on the client port of a node, such as the etcd API.
 
-`Raft.services` returns the `ServiceRouter`, whose `serve` adds methods. They have the TLS settings,
+`Raft.services` returns the `GrpcRouter`, whose `serve` adds methods. They have the TLS settings,
 roles and limits of the node. `serve_gateway` opens an HTTP port for the same methods, and
 `run_stream` calls one of them from another process.
 """
@@ -19,9 +19,9 @@ from raftify.raft.transport.connection.rpc_errors import status_of
 from raftify.raft.transport.incoming.admission import read_single
 from raftify.raft.transport.incoming.services import (
     CallContext,
-    ServiceCall,
-    ServiceMethod,
-    ServiceRouter,
+    GrpcCall,
+    GrpcMethod,
+    GrpcRouter,
     StatusCode,
     StatusError,
 )
@@ -31,9 +31,9 @@ from raftify.raft.wire.framing import check_all_fields
 
 __all__ = [
     "CallContext",
-    "ServiceCall",
-    "ServiceMethod",
-    "ServiceRouter",
+    "GrpcCall",
+    "GrpcMethod",
+    "GrpcRouter",
     "StatusCode",
     "StatusError",
     "decode_protobuf",
@@ -71,7 +71,7 @@ def serve_gateway(
 
     Args:
         handle: returns aiohttp's response to a request. It must check the caller with
-            `ServiceRouter.admit`.
+            `GrpcRouter.admit`.
 
     Raises:
         ConfigError: the host of `address` does not belong to this machine, or is outside loopback

@@ -31,7 +31,7 @@ from raftify.raft.config.secret import generate_secret
 from raftify.raft.transport.connection import channel
 from raftify.raft.transport.connection.authority import issue_from_secret
 from raftify.raft.transport.incoming import budget
-from raftify.raft.transport.incoming.services import ServiceCall
+from raftify.raft.transport.incoming.services import GrpcCall
 from raftify.raft.transport.interface import VerifiedCaller
 from raftify.testing.simulation.cluster import virtual_time
 from tests.coordination.etcd.blocking_client import fails, op_get, op_put
@@ -495,7 +495,7 @@ async def test_the_streams_of_a_caller_run_512_renewals_at_a_time() -> None:
         return LeaseInfo(1, 1, 10, 10)
 
     async def stream(name: str, ids: range) -> None:
-        context = ServiceCall(Mock(), counted.admit(VerifiedCaller(client_name=name), name))
+        context = GrpcCall(Mock(), counted.admit(VerifiedCaller(client_name=name), name))
         receive = AsyncMock(side_effect=[*(pb.LeaseKeepAliveRequest(ID=i) for i in ids), None])
         call = Mock(context=context, header=lambda _: None, receive=receive, send=AsyncMock())
         call.writer.return_value.call = renew

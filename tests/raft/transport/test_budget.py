@@ -23,7 +23,7 @@ from raftify.errors import OutcomeUnknown, Overloaded
 from raftify.raft.config import Config
 from raftify.raft.transport import connect
 from raftify.raft.transport.incoming import budget, propose_server, sockets
-from raftify.raft.transport.incoming.services import ServiceMethod, ServiceRouter
+from raftify.raft.transport.incoming.services import GrpcMethod, GrpcRouter
 from raftify.raft.transport.interface import RemoteNode, VerifiedCaller
 from raftify.raft.transport.outgoing.remote_node import RpcClient
 from raftify.raft.wire import raft_service_pb2 as pb
@@ -254,8 +254,8 @@ async def test_a_stream_that_waits_to_send_its_status_keeps_no_message() -> None
     async def abort(*_status: object) -> None:
         assert references[0]() is None
 
-    methods = {"/a/b": ServiceMethod(fail, reads_stream=True, writes_stream=True)}
-    router = ServiceRouter(
+    methods = {"/a/b": GrpcMethod(fail, reads_stream=True, writes_stream=True)}
+    router = GrpcRouter(
         AsyncMock(), lambda *_: nullcontext(Mock()), CONFIG, logging.getLogger(), methods
     )
     context = Mock(abort=AsyncMock(side_effect=abort))
@@ -373,7 +373,7 @@ async def test_unread_bytes_of_long_calls_count_as_incomplete_requests(
     """A node accepts so many of these calls that their windows would hold 750 MiB."""
     monkeypatch.setattr(budget, "_GROWTH", -1)
     assert one.transport.services is not None
-    idle = ServiceMethod(lambda *_: asyncio.Future(), reads_stream=True, writes_stream=True)
+    idle = GrpcMethod(lambda *_: asyncio.Future(), reads_stream=True, writes_stream=True)
     async with one.transport.services.serve({"/a/b": idle}):
         for _ in range(200):
             await attacker.send_message(attacker.call("/a/b"), bytes(60_000))

@@ -15,7 +15,7 @@ from raftify import Config
 from raftify.errors import OutcomeUnknown, PermissionDenied
 from raftify.raft.transport.incoming.admission import drop_references
 from raftify.raft.transport.incoming.recheck import CallRechecker
-from raftify.raft.transport.incoming.services import ServiceCall, ServiceMethod, ServiceRouter
+from raftify.raft.transport.incoming.services import GrpcCall, GrpcMethod, GrpcRouter
 from raftify.testing.simulation.cluster import virtual_time
 
 
@@ -50,13 +50,13 @@ async def test_a_revocation_does_not_reject_a_write_that_has_begun(writes: bool)
         with rechecker.until_refused(context, None):
             yield Mock(read_request=AsyncMock(return_value=b"request"))
 
-    async def serve(call: ServiceCall, _request: bytes) -> None:
+    async def serve(call: GrpcCall, _request: bytes) -> None:
         if writes:
             router.check_writer(call)
         await asyncio.Event().wait()
 
-    methods = {"/a/Txn": ServiceMethod(serve)}
-    router = ServiceRouter(Mock(), admit, Config(), logging.getLogger("test"), methods)
+    methods = {"/a/Txn": GrpcMethod(serve)}
+    router = GrpcRouter(Mock(), admit, Config(), logging.getLogger("test"), methods)
     with (
         pytest.raises(OutcomeUnknown if writes else PermissionDenied, match="revoked"),
         router.admit(context, "/a/Txn"),

@@ -32,7 +32,7 @@ from raftify.raft.peers import Peer
 from raftify.raft.transport.incoming.budget import ClientBudget
 from raftify.raft.transport.interface import VerifiedCaller
 from raftify.raft.transport.protocol import rpcs
-from raftify.raft.transport.services import ServiceRouter, StatusError
+from raftify.raft.transport.services import GrpcRouter, StatusError
 from raftify.raft.wire import raft_service_pb2 as pb
 from raftify.raft.wire.records import encode_peers
 from raftify.testing.simulation import SimulatedCluster, SimulatedNode, simulate
@@ -279,7 +279,7 @@ class _EtcdCall:
 def etcd(random: Random) -> None:
     """A call of etcd's API returns, or ends with a status other than "internal error"."""
 
-    async def call(router: ServiceRouter, method: EtcdMethod, context: _EtcdCall) -> None:
+    async def call(router: GrpcRouter, method: EtcdMethod, context: _EtcdCall) -> None:
         with suppress(errors.Rejected, errors.MalformedMessage, StatusError), router.admit(context):
             if response := await router.call(method.path, context):
                 await context.write(response)
@@ -287,7 +287,7 @@ def etcd(random: Random) -> None:
     async def serve(raft: Any, cluster: SimulatedCluster[Any]) -> None:
         budget = ClientBudget(cluster.config, cluster.logger)
         admit = lambda call, kind: nullcontext(budget.admit(VerifiedCaller(), call.peer(), kind))  # noqa: E731
-        router = ServiceRouter(Mock(), admit, cluster.config, cluster.logger)
+        router = GrpcRouter(Mock(), admit, cluster.config, cluster.logger)
         raft.services, node = lambda: router, MemberCaller(raft)
         async with run_member(node) as hub, serve_etcd(node, hub), asyncio.TaskGroup() as tasks:
             await node.call(Coordination.grant, 2.0, 1)

@@ -24,7 +24,7 @@ from raftify.raft.transport.interface import VerifiedCaller
 
 T = TypeVar("T")
 #: A "stream" is a call that waits for a message of `Service.stream`. A "probe" is a health check.
-#: A "long" call is a `ServiceMethod` that can be idle for any time: a watch, or a waiting lock.
+#: A "long" call is a `GrpcMethod` that can be idle for any time: a watch, or a waiting lock.
 #: "queries" is the stream of queries that each reading client keeps open.
 CallKind = Literal["call", "stream", "probe", "long", "queries"]
 
@@ -68,7 +68,7 @@ _QUIET_STEPS: Final = 5
 #: Seconds without an empty queue after which a flood begins, and its longest duration.
 _FLOOD_DELAY: Final = 0.1
 _FLOOD_SECONDS: Final = 1.0
-#: See `ServiceCall.writes`.
+#: See `GrpcCall.writes`.
 _STREAM_WRITES: Final = 512
 #: Concurrent queries of one caller that can be forwarded. The leader builds all their results.
 _RELAYED_QUERIES: Final = 32

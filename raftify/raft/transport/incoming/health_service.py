@@ -7,8 +7,8 @@ from functools import partial
 from typing import Final
 
 from raftify.raft.transport.incoming.services import (
-    ServiceCall,
-    ServiceMethod,
+    GrpcCall,
+    GrpcMethod,
     StatusCode,
     StatusError,
 )
@@ -19,10 +19,10 @@ from raftify.raft.wire import health as wire
 _INTERVAL: Final = 0.25
 
 
-def health_methods(node: PeerService) -> dict[str, ServiceMethod]:
+def health_methods(node: PeerService) -> dict[str, GrpcMethod]:
     return {
-        "/grpc.health.v1.Health/Check": ServiceMethod(partial(_check, node)),
-        "/grpc.health.v1.Health/Watch": ServiceMethod(partial(_watch, node), writes_stream=True),
+        "/grpc.health.v1.Health/Check": GrpcMethod(partial(_check, node)),
+        "/grpc.health.v1.Health/Watch": GrpcMethod(partial(_watch, node), writes_stream=True),
     }
 
 
@@ -34,14 +34,14 @@ async def _status(node: PeerService, name: str) -> bytes:
     return wire.NOT_SERVING if getattr(await node.check_health(), name) else wire.SERVING
 
 
-async def _check(node: PeerService, _call: ServiceCall, request: bytes) -> bytes:
+async def _check(node: PeerService, _call: GrpcCall, request: bytes) -> bytes:
     status = await _status(node, wire.service_name(request))
     if status == wire.SERVICE_UNKNOWN:
         raise StatusError(StatusCode.NOT_FOUND, f"use a service of: {', '.join(Health._fields)}")
     return status
 
 
-async def _watch(node: PeerService, call: ServiceCall, request: bytes) -> None:
+async def _watch(node: PeerService, call: GrpcCall, request: bytes) -> None:
     name, sent = wire.service_name(request), None
     while True:
         if (status := await _status(node, name)) != sent:

@@ -26,7 +26,7 @@ from raftify.raft.transport.incoming.health_service import health_methods
 from raftify.raft.transport.incoming.propose_server import ProposeSession
 from raftify.raft.transport.incoming.query_server import QuerySession
 from raftify.raft.transport.incoming.recheck import CallRechecker
-from raftify.raft.transport.incoming.services import CallContext, ServiceRouter
+from raftify.raft.transport.incoming.services import CallContext, GrpcRouter
 from raftify.raft.transport.incoming.snapshot_receiver import SnapshotReceiver
 from raftify.raft.transport.interface import (
     CallerRole,
@@ -99,9 +99,9 @@ class RaftServicer(RaftServiceServicer):
         self._peer_calls: set[asyncio.Task[object]] = set()
         self._other_calls: set[asyncio.Task[object]] = set()
         self._closing = False
-        self.services = ServiceRouter(self, self._admit_reader, config, logger)
+        self.services = GrpcRouter(self, self._admit_reader, config, logger)
         # Health checks have their own limit: a probe must not fail because the node is busy.
-        self.health = ServiceRouter(
+        self.health = GrpcRouter(
             self, lambda context, _: self._admit_reader(context, "probe"),
             config, logger, health_methods(service),
         )  # fmt: skip

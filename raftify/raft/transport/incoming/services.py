@@ -1,4 +1,4 @@
-"""ServiceRouter: further gRPC methods on a node's client port, with the checks of its own calls."""
+"""GrpcRouter: further gRPC methods on a node's client port, with the checks of its own calls."""
 
 from __future__ import annotations
 
@@ -51,7 +51,7 @@ class CallContext(Protocol):
         """Send a response of a stream. Wait while the caller does not read."""
 
 
-class ServiceCall:
+class GrpcCall:
     """The context that a method receives. Its messages count for `Config.max_client_bytes`.
 
     `read` and `write` raise Overloaded for a large message while the caller has used up its share.
@@ -75,7 +75,7 @@ class ServiceCall:
         self.turn = call.account.turn
         #: Hold it during each concurrent write of a stream, because other callers wait behind them.
         self.writes = call.account.writes
-        #: The method has called `ServiceRouter.check_writer`.
+        #: The method has called `GrpcRouter.check_writer`.
         self.is_write = False
 
     async def read(self) -> object:
@@ -87,7 +87,7 @@ class ServiceCall:
         self._call.sent()  # not after a cancellation, because gRPC still has the message
 
 
-class ServiceMethod(NamedTuple):
+class GrpcMethod(NamedTuple):
     """`serve` takes the call and the request, which is empty if it reads a stream itself.
 
     `is_short` is for a unary method that does not wait for other clients. Its calls start only when
@@ -95,7 +95,7 @@ class ServiceMethod(NamedTuple):
     have separate limits.
     """
 
-    serve: Callable[[ServiceCall, bytes], Awaitable[bytes | None]]
+    serve: Callable[[GrpcCall, bytes], Awaitable[bytes | None]]
     reads_stream: bool = False
     writes_stream: bool = False
     is_short: bool = False
@@ -117,7 +117,7 @@ class _Servicer(Protocol):
     async def send_accepted(self, context: RpcContext) -> None: ...
 
 
-class ServiceRouter(grpc.GenericRpcHandler):
+class GrpcRouter(grpc.GenericRpcHandler):
     """Runs methods by their path. A caller needs the roles of Query.
 
     A method must limit the requests that it decodes, and call `check_writer` before each write.
@@ -131,7 +131,7 @@ class ServiceRouter(grpc.GenericRpcHandler):
         admit: Callable[[CallContext, CallKind], AbstractContextManager[ClientCall]],
         config: Config,
         logger: logging.Logger,
-        methods: Mapping[str, ServiceMethod] | None = None,
+        methods: Mapping[str, GrpcMethod] | None = None,
     ) -> None:
         self.config = config
         #: The further port of the running `serve`.
@@ -139,7 +139,7 @@ class ServiceRouter(grpc.GenericRpcHandler):
         self._servicer = servicer
         self._admit = admit
         self._logger = logger
-        self._methods: Mapping[str, ServiceMethod] = methods or {}
+        self._methods: Mapping[str, GrpcMethod] = methods or {}
         self._fixed_paths = frozenset(self._methods)
         self._calls: dict[asyncio.Task[object], ClientCall] = {}
         #: The unary calls that were cancelled after they had begun to write.
@@ -147,14 +147,14 @@ class ServiceRouter(grpc.GenericRpcHandler):
         self._idle = asyncio.Event()
         self._is_draining = False
 
-    def check_writer(self, call: ServiceCall) -> None:
+    def check_writer(self, call: GrpcCall) -> None:
         """Raise PermissionDenied unless the caller may propose."""
         self._servicer.check_writer(call)
         call.is_write = True
 
     @asynccontextmanager
     async def serve(
-        self, methods: Mapping[str, ServiceMethod], *, gateway: str | None = None
+        self, methods: Mapping[str, GrpcMethod], *, gateway: str | None = None
     ) -> AsyncIterator[None]:
         """Serve `methods` inside the block.
 
@@ -247,7 +247,7 @@ class ServiceRouter(grpc.GenericRpcHandler):
         counted = self._calls[task]
         if method.is_short:
             await counted.reserve()
-        call = ServiceCall(context, counted)
+        call = GrpcCall(context, counted)
         request = b"" if method.reads_stream else await read_single(call.read)
         try:
             response = await method.serve(call, request)
@@ -259,7 +259,7 @@ class ServiceRouter(grpc.GenericRpcHandler):
             counted.hold_response(len(response), has_effect=call.is_write)
         return response
 
-    def _find(self, path: str) -> ServiceMethod | None:
+    def _find(self, path: str) -> GrpcMethod | None:
         return self._methods.get(path) or self._methods.get(path.rpartition("/")[0])
 
     def service(self, details: grpc.HandlerCallDetails) -> grpc.RpcMethodHandler[Any, Any] | None:
