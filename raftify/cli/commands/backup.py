@@ -98,7 +98,10 @@ def add_backup(commands: Commands) -> None:
     verify = add_command(commands, "verify", "check a backup file", _verify)
     verify.epilog = "exit codes:\n  0  the file is valid\n  1  it is damaged\n  2  it is unreadable"
     verify.add_argument("path", type=Path, metavar="FILE", help="a file that `backup` has written")
+    _add_restore(commands)
 
+
+def _add_restore(commands: Commands) -> None:
     restore = add_command(
         commands,
         "restore",

@@ -111,6 +111,10 @@ def add_member(commands: Commands) -> None:
         _leave_joint,
     )
     _add_if_index(leave)
+    _add_raise_feature_level(members)
+
+
+def _add_raise_feature_level(members: Commands) -> None:
     level = add_command(
         members,
         "raise-feature-level",
