@@ -3,7 +3,10 @@
 from __future__ import annotations
 
 import ast
+import io
 import subprocess
+import tokenize
+from functools import cache
 from pathlib import Path
 
 import pytest
@@ -12,9 +15,8 @@ from tests.support.syntax import nodes_of
 
 ROOT = Path(__file__).resolve().parents[2]
 PROGRAMS = ("raftify", "examples", "benchmarks")
-MAX_FILE_LINES = 700
-#: Exceptions. The whole API of a node is in one file.
-LONGER_FILES = {"raftify/raft/api/raft.py": 1000}
+#: The limits count only lines of code, so that an explanation never makes a file too long.
+MAX_FILE_LINES = 550
 MAX_FUNCTION_LINES = 60
 
 
@@ -28,12 +30,44 @@ def name_of(path: Path) -> str:
     return str(path.relative_to(ROOT))
 
 
+@cache
+def code_lines(path: Path) -> set[int]:
+    """Return the numbers of the lines with code: not comments, docstrings or empty lines."""
+    text = path.read_text()
+    lines: set[int] = set()
+    for token in tokenize.generate_tokens(io.StringIO(text).readline):
+        if token.type != tokenize.COMMENT and token.string.strip():
+            lines.update(range(token.start[0], token.end[0] + 1))
+    for node in nodes_of(path):
+        if isinstance(node, ast.Expr) and isinstance(node.value, ast.Constant):
+            is_docstring = isinstance(node.value.value, str)
+            if is_docstring:
+                lines.difference_update(lines_of(node))
+    return lines
+
+
+def lines_of(node: ast.stmt) -> range:
+    assert node.end_lineno is not None
+    return range(node.lineno, node.end_lineno + 1)
+
+
+def test_only_code_counts_for_the_limits(tmp_path: Path) -> None:
+    lines = [
+        "def show():",
+        '    """A docstring',
+        '    with two lines."""',
+        "    # A comment.",
+        "",
+        '    print("""A text',
+        '    # that is no comment""")  # a comment after code',
+    ]
+    (path := tmp_path / "module.py").write_text("\n".join(lines))
+    assert code_lines(path) == {1, 6, 7}
+
+
 def test_files_are_small() -> None:
-    files = {name_of(path): path.read_text() for path in sources(*PROGRAMS)}
-    lengths = {name: len(text.splitlines()) for name, text in files.items()}
-    assert not {
-        name: n for name, n in lengths.items() if n > LONGER_FILES.get(name, MAX_FILE_LINES)
-    }
+    lengths = {name_of(path): len(code_lines(path)) for path in sources(*PROGRAMS)}
+    assert not {name: length for name, length in lengths.items() if length > MAX_FILE_LINES}
 
 
 def test_functions_are_small() -> None:
@@ -41,19 +75,10 @@ def test_functions_are_small() -> None:
     for path in sources(*PROGRAMS):
         for node in nodes_of(path):
             if isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef):
-                assert node.end_lineno is not None
-                length = node.end_lineno - node.lineno + 1 - docstring_lines(node)
+                length = len(code_lines(path).intersection(lines_of(node)))
                 if length > MAX_FUNCTION_LINES:
-                    too_long.append(f"{name_of(path)}: {node.name} has {length} lines")
+                    too_long.append(f"{name_of(path)}: {node.name} has {length} lines of code")
     assert not too_long
-
-
-def docstring_lines(node: ast.FunctionDef | ast.AsyncFunctionDef) -> int:
-    """Return the number of lines of the docstring, which do not count for the limit."""
-    first = node.body[0]
-    if ast.get_docstring(node) is None or first.end_lineno is None:
-        return 0
-    return first.end_lineno - first.lineno + 1
 
 
 def test_every_module_has_a_docstring() -> None:
