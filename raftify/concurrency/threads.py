@@ -25,7 +25,7 @@ from raftify.errors import NodeStopped
 
 P = ParamSpec("P")
 T = TypeVar("T")
-_Call: TypeAlias = "tuple[asyncio.Future[Any], Callable[[], object], _Turns | None]"
+_Call: TypeAlias = "tuple[asyncio.Future[Any], Callable[[], object], _GilShare | None]"
 MACHINE_THREAD: Final = "raftify-state-machine"
 #: The number of innermost frames that `interrupt` returns.
 _STACK_FRAMES: Final = 12
@@ -35,11 +35,11 @@ _INTERRUPT_ATTEMPTS: Final = 100
 _LOCK_FUNCTIONS: Final = frozenset(
     {"acquire", "release", "_acquireLock", "_releaseLock", "__enter__", "__exit__"}
 )
-#: Seconds between two turns of a thread, and between two checks if it cannot use a turn.
+#: Seconds between two pauses for a thread, and between two checks if it cannot use a pause.
 _MIN_INTERVAL: Final = 0.001
 _MAX_INTERVAL: Final = 0.05
-#: Seconds after which a turn ends if the thread has not computed.
-_TURN_STEP: Final = 0.001
+#: Seconds after which a pause ends if the thread has not computed.
+_PAUSE_STEP: Final = 0.001
 
 
 class SerialExecutor(Protocol):
@@ -84,7 +84,7 @@ class ThreadWorker:
     `run_in_executor` would create a second future and several locks for each write.
 
     Args:
-        computes: the calls mostly compute, so they get `_Turns` beside a busy event loop.
+        computes: the calls mostly compute, so they get a `_GilShare` beside a busy event loop.
     """
 
     def __init__(self, name: str, *, computes: bool = True) -> None:
@@ -92,8 +92,8 @@ class ThreadWorker:
         self._calls: SimpleQueue[_Call | None] = SimpleQueue()
         self._thread = Thread(target=_run_calls, args=(self._calls,), name=name, daemon=True)
         self._is_closed = False
-        self._has_turns = computes and hasattr(time, "pthread_getcpuclockid")
-        #: `_Turns.running` of the last call.
+        self._shares_gil = computes and hasattr(time, "pthread_getcpuclockid")
+        #: `_GilShare.running` of the last call.
         self._last_running: LockType | None = None
         # For a worker that is freed without `close`. An exit handler may still need the thread.
         self.end_thread = weakref.finalize(self, self._calls.put, None)
@@ -105,11 +105,11 @@ class ThreadWorker:
         if self._thread.ident is None:
             self._thread.start()
         future: asyncio.Future[T] = asyncio.get_running_loop().create_future()
-        turns = None
-        if self._has_turns:
-            turns = _Turns(future, self._last_running)
-            self._last_running = turns.running
-        self._calls.put((future, partial(call, *args, **kwargs), turns))
+        share = None
+        if self._shares_gil:
+            share = _GilShare(future, self._last_running)
+            self._last_running = share.running
+        self._calls.put((future, partial(call, *args, **kwargs), share))
         return future
 
     def clock(self) -> float:
@@ -154,16 +154,16 @@ class ThreadWorker:
         return self._thread.is_alive()
 
 
-class _Turns:
+class _GilShare:
     """Lets a busy event loop wait for one call on a thread, for as long as it has computed itself.
 
     The LMDB binding releases the GIL for each record, like files and database drivers for each
     call. Beside a busy event loop, a thread then needs milliseconds to get it back each time. With
-    turns, it gets the share of a thread that keeps the GIL, and delays the event loop no more than
-    that one. A turn ends when the thread does not compute, because it may wait for a disk.
+    pauses, it gets the share of a thread that keeps the GIL, and delays the event loop no more than
+    that one. A pause ends when the thread does not compute, because it may wait for a disk.
 
     Args:
-        previous: `running` of the call before. Until that one ends, this call gets no turns.
+        previous: `running` of the call before. Until that one ends, this call gets no share.
             Otherwise the event loop would wait once for each call in the queue.
     """
 
@@ -194,16 +194,16 @@ class _Turns:
             is_blocked = interval > sys.getswitchinterval() and self._cpu_seconds() == thread_cpu
             is_queued = self._previous is not None and self._previous.locked()
             is_due = computed > interval / 2 and not (is_blocked or is_queued)
-            is_used = is_due and self._give_turn(computed)
+            is_used = is_due and self._pause_loop(computed)
             self._check_after(_MIN_INTERVAL if is_used else min(2 * interval, _MAX_INTERVAL))
 
-    def _give_turn(self, seconds: float) -> bool:
-        """Block the event loop. Return False if the thread has not used the turn."""
+    def _pause_loop(self, seconds: float) -> bool:
+        """Block the event loop. Return False if the thread has not used the pause."""
         end = monotonic() + min(seconds, sys.getswitchinterval())
         used = self._cpu_seconds()
-        while not self.running.acquire(timeout=_TURN_STEP):
+        while not self.running.acquire(timeout=_PAUSE_STEP):
             before, used = used, self._cpu_seconds()
-            if used - before < _TURN_STEP / 4:
+            if used - before < _PAUSE_STEP / 4:
                 return False
             if monotonic() > end:
                 return True
@@ -236,15 +236,15 @@ def _run_calls(calls: SimpleQueue[_Call | None]) -> None:
 
 
 def _run_call(
-    future: asyncio.Future[Any], call: Callable[[], object], turns: _Turns | None
+    future: asyncio.Future[Any], call: Callable[[], object], share: _GilShare | None
 ) -> None:
     def finish() -> None:
-        if turns is not None:
-            turns.timer.cancel()
+        if share is not None:
+            share.timer.cancel()
         if not future.done():
             resolve()
 
-    with turns or nullcontext():
+    with share or nullcontext():
         if future.cancelled():
             return
         try:
