@@ -21,6 +21,9 @@ class Backoff:
         self._delay = FIRST_DELAY
 
     def next_delay(self, limit: float = MAX_DELAY) -> float:
-        """Return the next delay in seconds. Half of it is random."""
+        """Return the next delay in seconds: between half and all of the current base delay.
+
+        The base delay doubles with each call. The result is at most `limit` seconds.
+        """
         delay, self._delay = self._delay, min(2 * self._delay, max(limit, MAX_DELAY))
         return min(delay, limit) * (0.5 + 0.5 * self._random.random())

@@ -1,8 +1,17 @@
 """The event loop, the clock for deadlines, and the interpreter settings for a node.
 
-Deadlines must keep running in a test that uses freezegun or time-machine.
-freezegun replaces `time.monotonic`, also in the modules that have imported it, and so it stops the
-timers of asyncio's own event loop. It does not affect uvloop. time-machine replaces the wall clock.
+A program's tests may replace the clocks with freezegun or time-machine. The elections and deadlines
+of a node must keep running in such a test.
+
+- freezegun replaces `time.monotonic`, also in the modules that have imported it. That stops the
+  timers of asyncio's own event loop, but not those of uvloop. `monotonic` reads the same clock
+  through a function that freezegun does not replace. `RealTimeLoop` uses `monotonic`, and
+  `keep_timers_running` makes an existing event loop use it.
+- Both libraries replace the wall clock. gRPC computes a deadline with `time.time` and compares it
+  with the real clock, so the transport asks `is_wall_clock_replaced` before it sets one.
+
+`new_event_loop` prefers uvloop. `tune_interpreter` changes settings of the whole process, so
+importing raftify does not call it.
 """
 
 from __future__ import annotations

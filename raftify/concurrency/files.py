@@ -1,4 +1,23 @@
-"""Opens the files of a data directory without following links, syncs and deletes them."""
+"""Opens the files of a data directory without following links, syncs and deletes them.
+
+Links: the owner of a data directory could replace a file by a symbolic link, for example to
+/etc/passwd. A command that runs as root would then overwrite that file. `private_opener` and
+`reject_links` refuse such links.
+
+Syncs: `sync_file` chooses the system call that makes data durable on this platform.
+
+Deletion: freeing a file of 1 GB at once can occupy a disk for a second, and the writes of the log
+wait meanwhile. So `remove_file` opens a file of more than 16 MiB before it removes the name. A
+daemon thread then shortens the open file by 16 MiB at a time. After each step, it sleeps three
+times as long as the step took.
+
+Invariants:
+
+- When `remove_file` returns, the name is gone. The space may become free later.
+- A file is shortened only if it has no other name and is not open elsewhere, for example in a
+  running snapshot transfer. Only Linux can check this. In all other cases the thread only closes
+  the file.
+"""
 
 from __future__ import annotations
 
@@ -19,9 +38,11 @@ from raftify.errors import StorageError
 if sys.platform != "win32":
     import fcntl
 
+#: Only the owner may read and write the files.
 FILE_MODE: Final = 0o600
-#: Windows lacks the first flag. Without the second, it removes a last byte 0x1A from the file.
+#: Windows has no O_NOFOLLOW. Without O_BINARY, Windows removes a last byte 0x1A from the file.
 _FLAGS: Final[int] = getattr(os, "O_NOFOLLOW", 0) | getattr(os, "O_BINARY", 0)
+#: The bytes that one step frees. A file up to this size is freed at once.
 _STEP_BYTES: Final = 16 << 20
 #: The pause after a step, relative to its duration.
 _PAUSE_FACTOR: Final = 3
@@ -73,8 +94,6 @@ def reject_links(directory: Path, names: re.Pattern[str]) -> None:
 def remove_file(path: Path) -> None:
     """Remove the name if it exists. A thread frees the space of a large file in steps.
 
-    Freeing 1 GB at once can occupy a disk for a second, and the writes of the log wait meanwhile.
-
     Raises:
         OSError: the name cannot be removed.
     """
@@ -93,6 +112,7 @@ def remove_file(path: Path) -> None:
 
 
 def _free(descriptor: int) -> None:
+    """Shorten an open file in steps if that is safe, and close it. Runs on a separate thread."""
     try:
         with suppress(OSError):
             size = os.fstat(descriptor).st_size if _is_only_user(descriptor) else 0
@@ -108,8 +128,9 @@ def _is_only_user(descriptor: int) -> bool:
     """Return True if the file has no name, and no reader in any process. Raises OSError."""
     if sys.platform != "linux" or os.fstat(descriptor).st_nlink:
         return False
-    # Linux refuses this lease while the file is open or mapped elsewhere. It reports a later
-    # opening, through /proc, with a signal, which by default would end the process.
+    # Linux refuses a write lease while the file is open or mapped elsewhere. If a process opens the
+    # file through /proc during the lease, Linux sends a signal. The default, SIGIO, would end this
+    # process. SIGURG is ignored.
     fcntl.fcntl(descriptor, fcntl.F_SETSIG, signal.SIGURG)
     fcntl.fcntl(descriptor, fcntl.F_SETLEASE, fcntl.F_WRLCK)
     fcntl.fcntl(descriptor, fcntl.F_SETLEASE, fcntl.F_UNLCK)

@@ -1,4 +1,13 @@
-"""Objects that cannot be used in a forked process, because threads are not copied to it."""
+"""Makes objects raise an error in a forked process, because their threads are not copied to it.
+
+Example: a web server starts a node and then forks its workers. A worker has a copy of the node, but
+not its threads, so a call of the node would wait forever.
+
+`forbid_after_fork` registers an object with an error. After each fork, a handler in the child
+replaces the class of the object by a subclass that raises this error at each access to an
+attribute. So the methods need no check, and the parent process is not affected. The child never
+frees these objects, because freeing one could wait for a thread, too.
+"""
 
 from __future__ import annotations
 
@@ -7,7 +16,7 @@ import os
 from typing import Final, NoReturn
 from weakref import WeakKeyDictionary
 
-#: The end of error messages.
+#: The second half of the message of such an error: the cause and the remedy.
 FORK_HINT: Final = (
     "this process was forked from the one that uses it, and has none of its threads. Start child "
     "processes with the method `spawn` of multiprocessing; in a server that forks its workers, "
@@ -20,14 +29,12 @@ _errors: Final[WeakKeyDictionary[object, Exception]] = WeakKeyDictionary()
 
 
 def forbid_after_fork(item: object, error: Exception) -> None:
-    """Let each use of `item` raise `error` in all processes that are forked from this one.
-
-    Otherwise, calls would wait forever for threads that do not exist.
-    """
+    """Let each use of `item` raise `error` in all processes that are forked from this one."""
     _errors[item] = error
 
 
 def _replace_classes() -> None:
+    """Make the registered objects unusable. Runs in the child, directly after a fork."""
     for item, error in _errors.items():
         item.__class__ = _unusable(type(item), error)
         # Never free it: RocksDB would wait for its threads, and the process would not exit.

@@ -1,8 +1,14 @@
 """Support for processes in which gevent or eventlet has replaced threads by greenlets.
 
-gRPC waits for events in C code, which stops all greenlets of its thread. With gevent, gRPC and the
-event loop of the blocking API therefore get native threads. They share locks and events with the
-program, which gevent allows and eventlet does not. A node needs many threads, so it is refused.
+After such a patch, `threading.Thread` creates a greenlet, and all greenlets share one native
+thread. gRPC waits for events in C code, which would stop all of them, including the program.
+
+- A client works with gevent. gRPC and the event loop of the blocking API run on a `NativeThread`. A
+  greenlet of the program waits for their results with `GreenletWakeups`.
+- A node is refused with gevent (`check_native_threads`). Its worker threads would be greenlets, so
+  each disk write would stop the whole node.
+- eventlet is always refused. The native threads share locks and events with the program, and those
+  of eventlet fail between native threads.
 """
 
 from __future__ import annotations
@@ -73,7 +79,10 @@ class NativeThread:
 
 
 class GreenletWakeups:
-    """Replaces a `SimpleQueue[None]`: a native thread wakes a greenlet, and the others run."""
+    """Replaces a `SimpleQueue[None]` with which a native thread wakes a greenlet.
+
+    Other greenlets run while `get` waits. Several calls of `put` before a `get` count as one.
+    """
 
     def __init__(self) -> None:
         from gevent.event import Event  # noqa: PLC0415 - only if the program uses gevent

@@ -1,4 +1,14 @@
-"""Runs a node as long as a web application: its own task, and the signals of the server."""
+"""Runs a node for the lifetime of a web application, and handles the signals of a process.
+
+A node that fails cancels the `async with` block that has entered it. In the lifespan of a web
+server, that would end only the lifespan, and the server would continue without its node. So
+`run_in_background` enters the node in a separate task. An error of the start reaches the caller. A
+later failure is logged, and ends the process with status 1 if `exit_on_failure` is set.
+
+`handle_signal` replaces the handler of a signal, for programs that own their process.
+`on_stop_signal` adds a callback to the existing handlers of SIGINT and SIGTERM, which belong to the
+web server.
+"""
 
 from __future__ import annotations
 
@@ -18,7 +28,10 @@ from typing import NoReturn
 async def run_in_background(
     node: AbstractAsyncContextManager[object], *, exit_on_failure: bool
 ) -> AsyncIterator[None]:
-    """Enter `node` in its own task, so that its failure does not cancel the caller's block."""
+    """Enter `node` in a separate task, so that its failure does not cancel the caller's block.
+
+    The block begins when the node has started. The node stops when the block ends.
+    """
     started = asyncio.get_running_loop().create_future()
 
     async def run() -> None:
@@ -46,8 +59,9 @@ async def run_in_background(
 
 
 def _exit_process() -> NoReturn:
-    # uvicorn catches SystemExit in a lifespan and continues. After SIGTERM it waits for all
-    # connections, and systemd does not count the exit as a failure.
+    """Flush the logs, and end the process at once with status 1."""
+    # `sys.exit` is not sufficient: uvicorn catches SystemExit in a lifespan and continues. SIGTERM
+    # is not either: uvicorn waits for all connections, and systemd does not count it as a failure.
     try:
         logging.shutdown()
         sys.stdout.flush()

@@ -12,6 +12,8 @@ from traceback import walk_stack
 from types import FrameType
 from typing import Final
 
+#: Limits for the time and the size of a report: the frames of one stack, the tasks that are
+#: examined, and the characters of the result.
 _MAX_FRAMES: Final = 50
 _MAX_TASKS: Final = 10_000
 _MAX_CHARACTERS: Final = 200_000
@@ -20,7 +22,8 @@ _MAX_CHARACTERS: Final = 200_000
 def format_stacks() -> str:
     """Return the stacks of all threads, and of the tasks of the running loop, innermost call last.
 
-    The text has no variables, source lines and task names, because they can contain user data.
+    Tasks with equal stacks appear once, with their number. The text has no variables, source lines
+    and task names, because they can contain user data.
     """
     names = {thread.ident: thread.name for thread in threading.enumerate()}
     parts = []
@@ -36,7 +39,10 @@ def format_stacks() -> str:
 
 
 def walk_coroutine(coroutine: object) -> Iterator[tuple[FrameType, int]]:
-    """Yield the frames, the outermost first. `Task.get_stack` would return only that one."""
+    """Yield the frames and line numbers of a coroutine and of the coroutines that it awaits.
+
+    The outermost frame is first. `Task.get_stack` would return only that frame.
+    """
     while frame := getattr(coroutine, "cr_frame", None):
         yield frame, frame.f_lineno
         coroutine = getattr(coroutine, "cr_await", None)

@@ -1,4 +1,25 @@
-"""Import a class in another process, for commands and for the conformance suites."""
+"""Imports a class in another process, for commands and for the conformance suites.
+
+The parent creates a `ClassReference` and sends it as JSON. The child passes it to `load_class`,
+which takes over the parent's `sys.path` and `sys.argv`, and imports the module.
+
+A class in the main script is the difficult case::
+
+    class Jobs(State): ...
+
+    if __name__ == "__main__":
+        asyncio.run(main())
+
+The child must define `Jobs`, but must not run the program again. The class must also keep the
+module name `__main__`, which it has in the parent. So the child runs the script as `__main__`, but
+only the statements before the last *main guard*, which is a top-level `if` that mentions
+"__main__". In earlier comparisons with "__main__", it replaces `__name__` by a variable with
+another value.
+
+ConfigError is raised for a class inside a function or without a file, for a script without a main
+guard, and for a condition that gets the module's name in another way than from the variable
+`__name__`.
+"""
 
 from __future__ import annotations
 
@@ -96,7 +117,10 @@ def _load_script(reference: ClassReference) -> ModuleType:
 
 
 def _definitions(script: str) -> list[ast.stmt]:
-    """Return the statements before the last main guard. In the others, `__name__` differs."""
+    """Return the statements of `script` before its last main guard.
+
+    In these statements, comparisons with "__main__" use `_CHILD_NAME` instead of `__name__`.
+    """
     body = ast.parse(Path(script).read_bytes(), script).body
     guards = [s for s in body if isinstance(s, ast.If) and "'__main__'" in ast.unparse(s.test)]
     if not guards:
@@ -117,7 +141,11 @@ def _definitions(script: str) -> list[ast.stmt]:
 
 
 def _use_child_name(test: ast.expr, script: str, *, is_guard: bool) -> None:
-    """Replace the variable `__name__`. Refuse a condition that gets the name in another way."""
+    """Replace the variable `__name__` in `test` by `_CHILD_NAME`.
+
+    Raise ConfigError if the condition gets the name in another way, as `globals()["__name__"]`
+    does.
+    """
     names = [n for n in ast.walk(test) if isinstance(n, ast.Name) and n.id == "__name__"]
     if "'__name__'" in ast.unparse(test) or (is_guard and not names):
         raise ConfigError(

@@ -1,4 +1,12 @@
-"""Deadlines, supervised background tasks, shielding and cancellation."""
+"""Deadlines, supervised background tasks, shielding and cancellation.
+
+- `Deadline` divides one timeout among the steps of a call.
+- `BackgroundTasks` keeps tasks that no caller awaits, because asyncio holds only weak references to
+  tasks. It logs their failures, and cancels them when the node stops.
+- `run_shielded` finishes work such as a shutdown, even if the caller is cancelled.
+- `InterruptedBlock` cancels the body of `async with raft:` when the task of the node fails.
+- `cancel_and_wait` and `settle` cancel tasks and wait for them, with and without a time limit.
+"""
 
 from __future__ import annotations
 
@@ -35,7 +43,8 @@ class BackgroundTasks:
 
     def __init__(self, logger: logging.Logger) -> None:
         self._logger = logger
-        # A dict keeps the order, so that a repeated simulation run cancels them in the same one.
+        #: The purpose of each task. A dict keeps the order, so that a repeated simulation run
+        #: cancels the tasks in the same order.
         self._tasks: dict[asyncio.Future[Any], str] = {}
 
     def add(self, task: asyncio.Future[Any], purpose: str = "") -> None:
@@ -92,7 +101,8 @@ class InterruptedBlock:
         watched.add_done_callback(self._on_done)
 
     def _on_done(self, watched: asyncio.Task[Any]) -> None:
-        # asyncio still calls a callback that is removed after the end of the task.
+        # This can run after `end`: asyncio schedules the callbacks when the task ends, and
+        # `remove_done_callback` has no effect on a scheduled one.
         if self._is_inside and not watched.cancelled() and watched.exception() is not None:
             self._was_interrupted = self._block.cancel()
 
@@ -101,8 +111,8 @@ class InterruptedBlock:
         self._is_inside = False
         self._watched.remove_done_callback(self._on_done)
         if self._was_interrupted:
-            # Also if the block raised another exception or continued: a remaining request can
-            # cancel a later `TaskGroup` of the program.
+            # Withdraw the cancellation, also if the block has caught it or has raised another
+            # exception. A remaining request could cancel a later `TaskGroup` of the program.
             self._block.uncancel()
 
 

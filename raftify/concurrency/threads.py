@@ -1,4 +1,30 @@
-"""The worker threads of a node, which keep disk I/O and user code off the event loop."""
+"""The worker threads of a node, which keep disk I/O and user code off the event loop.
+
+A blocked event loop sends no heartbeats. So each kind of blocking call has one thread
+(`Executors`): writes to the log, calls of the state machine, and writes to snapshot files.
+`ThreadWorker.run` queues a call for such a thread, and returns a future of the event loop. The
+simulation replaces the threads by other implementations of `SerialExecutor`.
+
+A thread can starve beside a busy event loop (decision 40). Example: a command reads 100 records
+from LMDB, which releases the GIL for each. While the event loop computes, the thread waits for
+Python's switch interval of 5 ms to get the GIL back, so the command takes half a second.
+
+`_GilShare` prevents this. While a call runs, a timer checks the CPU time of the event loop. If the
+event loop has computed for most of the time, say for 3 ms, it *pauses*: it blocks for 3 ms, and the
+thread has the GIL alone. A pause ends early if the call ends, or if the thread does not compute,
+because it waits for a disk or a lock. The storage thread mostly waits for the disk, so the event
+loop does not pause for it.
+
+User code may never end. `ThreadWorker.interrupt` then closes the worker, and raises an exception
+inside its thread. This ends a loop in Python, but not a call of a C function.
+
+Invariants:
+
+- The calls of a worker run one at a time, in the order of `run`, and always on the same thread.
+- A call whose future is cancelled before its start does not run. A running call continues.
+- An idle event loop never pauses. A pause lasts about one switch interval at most.
+- The threads are daemons, so a call that hangs does not prevent the exit of the process.
+"""
 
 from __future__ import annotations
 
@@ -25,20 +51,25 @@ from raftify.errors import NodeStopped
 
 P = ParamSpec("P")
 T = TypeVar("T")
+#: An item in the queue of a thread. None in its place ends the thread.
 _Call: TypeAlias = "tuple[asyncio.Future[Any], Callable[[], object], _GilShare | None]"
+#: The name of the threads that run a state machine. The blocking API refuses calls from them.
 MACHINE_THREAD: Final = "raftify-state-machine"
 #: The number of innermost frames that `interrupt` returns.
 _STACK_FRAMES: Final = 12
-#: `interrupt` tries again after these seconds, while the thread takes or releases a lock.
+#: While the thread takes or releases a lock, `interrupt` delays its exception. It tries again after
+#: these seconds, and gives up after this number of attempts.
 _INTERRUPT_DELAY: Final = 0.01
 _INTERRUPT_ATTEMPTS: Final = 100
+#: The names of functions that take or release a lock, including those of `logging`.
 _LOCK_FUNCTIONS: Final = frozenset(
     {"acquire", "release", "_acquireLock", "_releaseLock", "__enter__", "__exit__"}
 )
-#: Seconds between two pauses for a thread, and between two checks if it cannot use a pause.
+#: Seconds between two checks of `_GilShare`. The interval doubles after each check that gives the
+#: thread no useful pause, up to the maximum.
 _MIN_INTERVAL: Final = 0.001
 _MAX_INTERVAL: Final = 0.05
-#: Seconds after which a pause ends if the thread has not computed.
+#: Seconds of one step of a pause. The pause ends if the thread has hardly computed in a step.
 _PAUSE_STEP: Final = 0.001
 
 
@@ -78,13 +109,14 @@ class InterruptibleExecutor(SerialExecutor, Protocol):
 
 
 class ThreadWorker:
-    """Implements InterruptibleExecutor with one thread.
+    """Implements InterruptibleExecutor with one thread, which starts at the first call.
 
-    It is always the same thread: LMDB requires that a write transaction begins and commits on one.
-    `run_in_executor` would create a second future and several locks for each write.
+    It is always the same thread, because an LMDB write transaction must begin and commit on one
+    thread. `run_in_executor` would create a second future and several locks for each write.
 
     Args:
-        computes: the calls mostly compute, so they get a `_GilShare` beside a busy event loop.
+        computes: the calls mostly compute, so a busy event loop pauses for them (`_GilShare`). This
+            has no effect on a platform that cannot read the CPU time of another thread.
     """
 
     def __init__(self, name: str, *, computes: bool = True) -> None:
@@ -95,7 +127,9 @@ class ThreadWorker:
         self._shares_gil = computes and hasattr(time, "pthread_getcpuclockid")
         #: `_GilShare.running` of the last call.
         self._last_running: LockType | None = None
-        # For a worker that is freed without `close`. An exit handler may still need the thread.
+        #: Ends the thread after the queued calls, without waiting. It also runs when a worker is
+        #: freed without `close`, but not at the exit of the process: an exit handler may still need
+        #: the thread.
         self.end_thread = weakref.finalize(self, self._calls.put, None)
         self.end_thread.atexit = False
 
@@ -129,16 +163,19 @@ class ThreadWorker:
     def interrupt(self, error: type[BaseException]) -> list[str]:
         self._is_closed = True
         frame = self._frame()
-        # This loads the source files first. The thread continues while a file is read.
+        # Get the stack first: this loads the source files that `_is_at_lock` needs. Reading a file
+        # releases the GIL, so the thread could reach a lock between that check and the exception.
         stack = traceback.extract_stack(frame, _STACK_FRAMES) if frame is not None else []
         self._raise(error, _INTERRUPT_ATTEMPTS)
         self._calls.put(None)
         return [f"{found.filename}, line {found.lineno}, in {found.name}" for found in stack]
 
     def _frame(self) -> FrameType | None:
+        """Return the innermost frame of the thread, or None if the thread does not run."""
         return sys._current_frames().get(self._thread.ident or 0) if self.is_alive() else None
 
     def _raise(self, error: type[BaseException], attempts: int) -> None:
+        """Raise `error` in the thread. If the thread is at a lock, try again later."""
         import ctypes  # noqa: PLC0415 - few programs need it
 
         raise_in_thread = ctypes.pythonapi.PyThreadState_SetAsyncExc
@@ -155,21 +192,23 @@ class ThreadWorker:
 
 
 class _GilShare:
-    """Lets a busy event loop wait for one call on a thread, for as long as it has computed itself.
+    """Pauses a busy event loop for one call on a thread; the module docstring has an example.
 
-    The LMDB binding releases the GIL for each record, like files and database drivers for each
-    call. Beside a busy event loop, a thread then needs milliseconds to get it back each time. With
-    pauses, it gets the share of a thread that keeps the GIL, and delays the event loop no more than
-    that one. A pause ends when the thread does not compute, because it may wait for a disk.
+    The event loop pauses for about as long as it has computed. So the call gets as much CPU time as
+    a thread that never releases the GIL, and delays the event loop no more than such a thread.
+
+    The worker thread enters this object while it runs the call. All other methods run on the event
+    loop.
 
     Args:
-        previous: `running` of the call before. Until that one ends, this call gets no share.
-            Otherwise the event loop would wait once for each call in the queue.
+        previous: `running` of the call before. The event loop does not pause for this call until
+            that call has ended. Otherwise it would pause once for each call in the queue.
     """
 
     def __init__(self, future: asyncio.Future[Any], previous: LockType | None) -> None:
         self._future = future
         self._previous = previous
+        #: Locked from now until the call has ended. A pause is a wait for this lock.
         self.running = Lock()
         self.running.acquire()
         #: The clock of the thread's CPU time, after the call has begun.
@@ -188,9 +227,15 @@ class _GilShare:
         self.timer = loop.call_later(interval, self._check, interval, *clocks)
 
     def _check(self, interval: float, loop_cpu: float, thread_cpu: float) -> None:
+        """Pause the event loop if it was busy in the last `interval`, and schedule the next check.
+
+        `loop_cpu` and `thread_cpu` are the CPU seconds of both threads at the start of the
+        interval.
+        """
         if self.running.locked() and not self._future.done():
             computed = time.thread_time() - loop_cpu
-            # A thread that waits for the GIL wakes up after each switch interval.
+            # A thread that waits for the GIL wakes up after each switch interval, which takes CPU
+            # time. So a thread without any CPU time in a longer interval waits for something else.
             is_blocked = interval > sys.getswitchinterval() and self._cpu_seconds() == thread_cpu
             is_queued = self._previous is not None and self._previous.locked()
             is_due = computed > interval / 2 and not (is_blocked or is_queued)
@@ -198,7 +243,11 @@ class _GilShare:
             self._check_after(_MIN_INTERVAL if is_used else min(2 * interval, _MAX_INTERVAL))
 
     def _pause_loop(self, seconds: float) -> bool:
-        """Block the event loop. Return False if the thread has not used the pause."""
+        """Block the event loop for about `seconds`, one switch interval, or until the call ends.
+
+        The shortest of these times applies. Return False if the pause has ended early because the
+        thread did not compute.
+        """
         end = monotonic() + min(seconds, sys.getswitchinterval())
         used = self._cpu_seconds()
         while not self.running.acquire(timeout=_PAUSE_STEP):
@@ -211,6 +260,7 @@ class _GilShare:
         return True
 
     def _cpu_seconds(self) -> float:
+        """Return the CPU time of the worker thread, or 0 before the call has begun."""
         with suppress(OSError):  # the thread has ended
             if self._clock is not None:
                 return time.clock_gettime(self._clock)
@@ -218,9 +268,10 @@ class _GilShare:
 
 
 def _is_at_lock(frame: FrameType) -> bool:
-    """Return True if an exception could arrive between a lock and the block that releases it.
+    """Return True if `frame` seems to take or release a lock, judged by its name and its line.
 
-    With the lock of a log handler, the next log line of the event loop would then wait forever.
+    An exception at that point could leave the lock held. If it is the lock of a log handler, the
+    next log line of the event loop would wait forever.
     """
     line = linecache.getline(frame.f_code.co_filename, frame.f_lineno or 0).lstrip()
     return (
@@ -229,6 +280,10 @@ def _is_at_lock(frame: FrameType) -> bool:
 
 
 def _run_calls(calls: SimpleQueue[_Call | None]) -> None:
+    """Run the queued calls until None arrives. This is the main function of a worker thread.
+
+    It has no reference to the `ThreadWorker`, so that an unused worker can be freed.
+    """
     with suppress(BaseException):  # `interrupt` can arrive between two calls
         while (item := calls.get()) is not None:
             _run_call(*item)
@@ -238,6 +293,8 @@ def _run_calls(calls: SimpleQueue[_Call | None]) -> None:
 def _run_call(
     future: asyncio.Future[Any], call: Callable[[], object], share: _GilShare | None
 ) -> None:
+    """Run `call` on the worker thread, and resolve `future` on its event loop."""
+
     def finish() -> None:
         if share is not None:
             share.timer.cancel()

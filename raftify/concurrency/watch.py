@@ -1,4 +1,23 @@
-"""ClusterWatch: an iterator over changes that notices when it has lost its cluster."""
+"""ClusterWatch: an iterator over changes that notices when it has lost its cluster.
+
+A quiet cluster and a lost cluster both send no changes, so a watch alone cannot distinguish them.
+Therefore each connection has a `Contact`, which runs a *check* every 5 s: it asks the leader to
+confirm that the connection is up to date. All watches of the connection share these checks.
+
+Example: a watch has a `timeout` of 30 s, and the network fails. The next check begins at second
+100, and tries again every 0.5 s. At second 105, `is_connected` becomes False and one warning is
+logged. At second 130, the task that waits in the watch gets NoLeader. If the leader answers before
+that, the watch continues.
+
+This module does not fetch changes and does not reconnect. The iterator that a watch wraps does
+that. The base class `ClosableIterator` lets another task end a wait in this iterator.
+
+Invariants:
+
+- At most one task waits in a watch. A second task gets ConfigError.
+- An error or a cancellation during a wait closes the watch.
+- A connection has at most one check at a time, and no checks without a started, open watch.
+"""
 
 from __future__ import annotations
 
@@ -25,7 +44,7 @@ Confirm = Callable[[], Awaitable[object]]
 
 #: Seconds between two checks. Each costs the cluster a read.
 _CHECK_INTERVAL: Final = 5.0
-#: Seconds for which a check can take before the watches are disconnected. An election is shorter.
+#: Seconds that a check can take before the watches count as disconnected. An election is shorter.
 _PATIENCE: Final = 5.0
 #: Seconds between the attempts of a check, and the precision of a watch's timeout.
 _STEP: Final = 0.5
@@ -38,8 +57,9 @@ class ClosableIterator(Generic[T]):
     def __init__(self, values: AsyncIterator[T]) -> None:
         self._values = values
         self._is_closed = False
-        #: Exists while a task waits for a value.
+        #: Exists while a task waits for a value. It has no deadline until `_interrupt` sets one.
         self._wait: asyncio.Timeout | None = None
+        #: The error that the interrupted task raises. With None, its iteration ends normally.
         self._error: RaftifyError | None = None
 
     def __aiter__(self) -> Self:
@@ -47,7 +67,8 @@ class ClosableIterator(Generic[T]):
 
     async def __anext__(self) -> T:
         if self._is_closed:
-            await self.aclose()  # the first call may have come too late to interrupt a wait
+            # If `aclose` was called just when a value arrived, `_values` is still open.
+            await self.aclose()
             raise StopAsyncIteration
         if self._wait is not None:
             raise ConfigError("another task or thread waits in this watch: use one for each")
@@ -68,6 +89,7 @@ class ClosableIterator(Generic[T]):
         return await anext(self._values)
 
     def _interrupt(self, error: RaftifyError | None) -> None:
+        """End the wait of the task in `__anext__`, if there is one, by expiring its timeout."""
         if self._wait is not None and self._wait.when() is None:
             self._error = error
             self._wait.reschedule(-math.inf)
@@ -96,8 +118,10 @@ class ClusterWatch(ClosableIterator[T]):
         self, values: AsyncIterator[T], contact: Contact, confirm: Confirm, timeout: float | None
     ) -> None:
         super().__init__(values)
-        self._contact, self._confirm = contact, confirm
+        self._contact = contact
+        self._confirm = confirm
         self._timeout = seconds(timeout, math.inf)
+        #: The time of the event loop at the first iteration.
         self._started_at: float | None = None
 
     @property
@@ -124,6 +148,10 @@ class ClusterWatch(ClosableIterator[T]):
         await super().aclose()
 
     def _check_timeout(self, asked_at: float, now: float, problem: str) -> None:
+        """Raise NoLeader in the waiting task if the check from `asked_at` exceeds the timeout.
+
+        The time before the first iteration of this watch does not count.
+        """
         if self._started_at is not None and now - max(asked_at, self._started_at) >= self._timeout:
             self._interrupt(
                 NoLeader(
@@ -141,15 +169,19 @@ class Contact:
         self._loop: asyncio.AbstractEventLoop | None = None
         #: The running check, or the timer of the next one.
         self._check: asyncio.Task[None] | asyncio.TimerHandle | None = None
+        #: The time of the event loop at which the last check succeeded.
         self._confirmed_at = -math.inf
+        #: Why the running check has not succeeded yet, for the warning and for NoLeader.
         self._problem = ""
         self._has_warned = False
 
     def is_recent(self) -> bool:
+        """Return True if a check has succeeded within the last 10 s."""
         limit = self._confirmed_at + _CHECK_INTERVAL + _PATIENCE
         return self._loop is not None and self._loop.time() < limit
 
     def add(self, watch: ClusterWatch[Any]) -> None:
+        """Include `watch` in the checks. Start a check unless one is running or scheduled."""
         if (loop := asyncio.get_running_loop()) is not self._loop:
             self._watches.clear()  # a client can move to another event loop or process
             self._loop, self._check, self._confirmed_at = loop, None, -math.inf
@@ -158,6 +190,7 @@ class Contact:
             self._start()
 
     def remove(self, watch: ClusterWatch[Any]) -> None:
+        """Exclude `watch` from the checks. The checks end with the last watch."""
         if watch in self._watches:
             self._watches.remove(watch)
             if not self._watches and self._check is not None:
@@ -175,26 +208,32 @@ class Contact:
             self._check = asyncio.create_task(self._run(watch._confirm), name="raftify-contact")
 
     async def _run(self, confirm: Confirm) -> None:
-        loop, self._problem = asyncio.get_running_loop(), "no response"
+        """Run one check. If it succeeds, schedule the next one."""
+        loop = asyncio.get_running_loop()
+        self._problem = "no response"
         loop.call_later(_STEP, self._report, loop.time(), asyncio.current_task())
         try:
             if await self._ask(confirm):
                 if self._has_warned:
                     _LOGGER.info("the watches are connected again")
-                self._confirmed_at, self._has_warned = loop.time(), False
+                self._confirmed_at = loop.time()
+                self._has_warned = False
                 self._check = loop.call_later(_CHECK_INTERVAL, self._start)
         finally:
             if self._check is asyncio.current_task():
                 self._check = None
 
     async def _ask(self, confirm: Confirm) -> bool:
+        """Repeat `confirm` until it succeeds. Return False if no watch needs the answer anymore."""
         while self._watches:
             try:
                 await confirm()
             except RaftifyError as error:
                 self._problem = str(error)
                 is_temporary = is_retryable(error) or isinstance(error, OutcomeUnknown | Overloaded)
-                # After the end of its connection, a watch that is not read must not keep a task.
+                # A permanent error means, for example, that the connection is closed. A watch that
+                # no task reads must not keep this task alive then. Its next iteration starts a new
+                # check.
                 if not is_temporary and not any(watch._wait for watch in self._watches):
                     break
                 await asyncio.sleep(_STEP)
@@ -203,7 +242,11 @@ class Contact:
         return False
 
     def _report(self, asked_at: float, check: object) -> None:
-        """Warn and end watches while `check` has no answer."""
+        """Log the warning and end the watches whose timeout has passed.
+
+        This runs every `_STEP` seconds while the task `check`, which began at `asked_at`, has no
+        answer.
+        """
         if check is not self._check:
             return
         loop = asyncio.get_running_loop()
