@@ -1,4 +1,26 @@
-"""LeaderClock: advances the replicated clocks while this node leads."""
+"""LeaderClock: advances the replicated clocks while this node leads.
+
+All members must see the same time when they apply an entry, so they cannot read their own clocks.
+Instead, the leader writes a *stamp* into entries with a session header (`sessions.py`), directly
+before it appends them. Other entries are not changed. A stamp has two times:
+
+- The leader's wall clock, for timestamps.
+- The monotonic time since this leader's previous stamp, or since its election. The members add
+  these values up to the elapsed time, with which sessions and leases expire.
+
+Example: node 1 stamps a batch at second 100, and fails. Node 2 is elected at second 103, and stamps
+a batch at second 104. The elapsed time advances by 1 s, whatever the wall clocks show.
+
+While sessions exist, a leader that has written no stamp for 60 s proposes an entry that only
+advances the clocks. Otherwise the sessions of an idle cluster would never expire.
+
+Invariants:
+
+- The elapsed time does not advance without a leader, and no interval counts twice.
+- Only the first session entry of a batch has the times, and a checksum of the cluster's UID.
+- A stamp that a caller has written itself is overwritten. So a client can neither set the time, nor
+  mark its entry as one that the leader's program has proposed.
+"""
 
 from __future__ import annotations
 
@@ -22,28 +44,33 @@ _EMPTY_STAMP: Final = STAMP.pack(SESSION_PREFIX, 0, 0, 0, 0)
 
 
 def clock_entry_of(cluster_uid: str) -> bytes:
-    """Return an entry with the stamp of this cluster and the earliest possible time."""
+    """Return a clock entry with the stamp of this cluster and the earliest possible time.
+
+    It advances no clock. A restore appends it, so that the state machine sees the cluster's UID.
+    """
     stamp = STAMP.pack(SESSION_PREFIX, 0, 1, 0, zlib.crc32(cluster_uid.encode()))
     return stamp + CLOCK_ENTRY[STAMP.size :]
 
 
 class LeaderClock:
-    """Writes the time into entries with a session header, directly before they are appended.
-
-    The elapsed time counts from this leader's previous stamp or its election. So it is independent
-    of all wall clocks, and does not advance without a leader.
-    """
+    """Writes the time into entries with a session header, directly before they are appended."""
 
     def __init__(self, context: NodeContext, sessions: SessionTable) -> None:
         self._context = context
         self._sessions = sessions
-        self._last_stamp = self._new_stamp = self._last_tick = 0.0
+        #: The time of the event loop at the last stamp that was appended.
+        self._last_stamp = 0.0
+        #: The value of `_last_stamp` if the core accepts the batch that was stamped last.
+        self._new_stamp = 0.0
+        #: When `on_tick` last proposed an entry.
+        self._last_tick = 0.0
 
     def stamp(self, payloads: Sequence[bytes], terms: Sequence[int]) -> Sequence[bytes]:
         """Return the payloads with stamps. Call `on_appended` if the core accepts them.
 
         Args:
-            terms: those of the proposals. Only this node's program can set one.
+            terms: for each payload, the term of its `Proposal`, or 0. Only this node's program can
+                set a term, so the stamp marks such an entry as proposed by the leader.
         """
         self._new_stamp = self._last_stamp
         positions = [i for i, data in enumerate(payloads) if data.startswith(SESSION_PREFIX)]
@@ -60,16 +87,19 @@ class LeaderClock:
         stamped = list(payloads)
         for i in positions:
             data = stamped[i]
+            # `time` is 0 after the first stamp. A later entry changes only if it is from the
+            # leader's program, or if its caller has written something into the stamp.
             needs_stamp = time or terms[i] or not data.startswith(_EMPTY_STAMP)
             if needs_stamp and len(data) >= REQUEST.size:
                 stamp = STAMP.pack(SESSION_PREFIX, terms[i], time, delta, cluster)
                 stamped[i] = stamp + data[STAMP.size :]
                 time = delta = cluster = 0
-        if time:  # all headers were incomplete
+        if time:  # all headers were incomplete, so no entry has the time
             self._new_stamp = self._last_stamp
         return stamped
 
     def on_appended(self) -> None:
+        """Record that the core has accepted the last result of `stamp`."""
         self._last_stamp = self._new_stamp
 
     def on_tick(self) -> None:

@@ -1,4 +1,21 @@
-"""CommitBroadcaster: sends the commit index to followers that receive no further appends."""
+"""CommitBroadcaster: sends the commit index to followers that receive no further appends.
+
+A follower applies an entry only when it knows that the entry is committed. By default, the core
+sends a message to each follower after each commit. Under load that doubles the number of messages
+without need, because the next append contains the commit index, too. So a node turns these messages
+off (`skip_bcast_commit`), and this module covers the two cases that need them.
+
+No further append: the leader commits entry 7. If it appends entry 8 within 10 ms, that append
+carries the commit index 7. Otherwise the leader sends heartbeats, which carry it, 10 ms after the
+last commit.
+
+A follower waits: it has forwarded a proposal, and its caller continues only when the follower has
+applied the entry. When the leader returns such a result, it calls `broadcast_commits`. That sends
+the commit index at once, and turns the messages of the core on until a second has passed without
+such a call.
+
+Reads by `read_index` are not delayed. The commit index of the leader itself is not affected.
+"""
 
 from __future__ import annotations
 
@@ -11,21 +28,18 @@ from raftify.raft.node.shared.context import NodeContext
 
 #: Seconds after the last commit until an idle leader sends the commit index.
 _DELAY: Final = 0.01
-#: See `CommitBroadcaster.broadcast_commits`.
+#: Seconds after a call of `broadcast_commits` in which the core sends each commit index at once.
 _BROADCAST_SECONDS: Final = 1.0
 
 
 class CommitBroadcaster:
-    """Sends heartbeats if followers lack a commit index shortly after the last commit.
-
-    Every append contains the commit index, so under load no separate message is needed. This
-    halves the number of messages. Reads by `read_index` are not delayed.
-    """
+    """Sends heartbeats if followers lack a commit index shortly after the last commit."""
 
     def __init__(self, context: NodeContext) -> None:
         self._raw = context.raw
         self._queue = context.queue
         self._broadcast_until = 0.0
+        #: The leader's commit index, and the last commit index that was sent to the followers.
         self._committed = 0
         self._sent = 0
         self._last_commit_time = 0.0
@@ -51,8 +65,8 @@ class CommitBroadcaster:
     def broadcast_commits(self) -> None:
         """Send the commit index to the followers without delay, also after the next commits.
 
-        Called when a follower receives the results of its proposals. It waits until it has applied
-        them, too, and should do this at the same time as this leader.
+        Called when a follower receives the results of its proposals. The follower waits until it
+        has applied them, too, so each delay would add to the latency of its callers.
         """
         now = asyncio.get_running_loop().time()
         if now >= self._broadcast_until and self._raw.skips_bcast_commit:
@@ -72,6 +86,7 @@ class CommitBroadcaster:
             self._timer = None
 
     def _on_timer(self) -> None:
+        """Send an unsent commit index if `_DELAY` has passed since the last commit, or wait on."""
         self._timer = None
         if self._committed <= self._sent:
             return

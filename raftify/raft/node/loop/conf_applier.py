@@ -1,4 +1,25 @@
-"""ConfChangeApplier: applies committed configuration changes to the membership."""
+"""ConfChangeApplier: applies committed configuration changes to the membership.
+
+The state machine can be far behind the commit index, but a membership change must not wait for it
+(decision 2). So RaftLoop passes committed entries to this module first. Two kinds matter here:
+
+- A configuration change. It is applied to the core and to `Membership`.
+- An internal command in the `context` of an entry. It reserves an id, sets addresses, blocks
+  machines or raises the feature level. Commands that compare or correct the state of the state
+  machine are passed on to the applier.
+
+The module also resolves the futures of the calls that have proposed these entries. Example: entry 7
+replaces voter 3 by voter 4, and enters a joint configuration that the leader leaves automatically
+with entry 8. The caller of entry 7 receives the membership after entry 8.
+
+Invariants:
+
+- Entries are applied in log order, so all members compute the same memberships.
+- An entry up to `Membership.index` is skipped. After a restart the core returns such entries again,
+  but the stored membership contains them already.
+- An invalid entry is ignored on all members, and its caller gets the error. An unknown command
+  stops the node, because a newer release has written it and other members apply it.
+"""
 
 from __future__ import annotations
 
@@ -40,13 +61,9 @@ from raftify.raft.wire.records import (
 class ConfChangeApplier:
     """Applies committed entries to the membership: configuration changes and internal commands.
 
-    RaftLoop calls it in log order, before the state machine receives the entries. So a slow state
-    machine does not delay a configuration change (decision 2).
-
-    `waiters` receive the membership after their entry. If the entry enters a joint configuration
-    that the leader leaves automatically, they receive the membership after that.
-
-    `on_state_command` receives the commands that concern the state machine.
+    Args:
+        on_state_command: receives the index and the command, for commands that concern the state
+            machine.
     """
 
     def __init__(
@@ -60,7 +77,10 @@ class ConfChangeApplier:
         self._on_state_command = on_state_command
         self._logger = logger
         self.membership = membership
+        #: The calls that have proposed an entry. They receive the membership after it.
         self.waiters: EntryWaiters[Membership] = EntryWaiters("configuration change")
+        #: The calls whose entry has entered a joint configuration that the leader leaves
+        #: automatically. They receive the membership after the next configuration change.
         self._awaiting_joint_exit: list[asyncio.Future[Membership]] = []
 
     def apply(self, entries: Sequence[Entry]) -> Membership | None:

@@ -1,4 +1,30 @@
-"""LogWriter makes Readies durable. WriteBehindLog shows the core entries that are being written."""
+"""LogWriter makes Readies durable. WriteBehindLog shows the core entries that are being written.
+
+A flush takes milliseconds, and RaftLoop must not wait for it. So `LogWriter` writes on the storage
+thread, one write at a time. The batches that arrive meanwhile are merged into the next write (group
+commit), so no timer is needed.
+
+Example: Ready 5 with entry 7 is being written. Ready 6 with entry 8 and Ready 7 with entry 9
+arrive, and wait. When the write ends, one write with the entries 8 and 9 starts, and
+`on_persisted(5)` is called. The next call is `on_persisted(7)`.
+
+A batch that contains only a new commit index causes no write. It is reported as persisted, and its
+hard state becomes part of the next write, or of a last one at the stop. If the commit index is lost
+in a crash, the node learns it again (decision 7).
+
+The core expects to read the entries 7 to 9 from its storage as soon as their Readies are submitted.
+`WriteBehindLog` is that storage: it returns entries from memory until they are durable, and all
+others from the disk.
+
+`LogWriter` also measures the duration of flushes, for the health probes and for `SlowDisks`.
+
+Invariants:
+
+- `on_persisted(n)` is called only when batch n and all earlier ones are durable, apart from their
+  commit index.
+- A snapshot is always in the first batch of a write, because it replaces the log.
+- After a failed write, nothing more is written or reported, and `run` raises the error.
+"""
 
 from __future__ import annotations
 
@@ -17,28 +43,21 @@ from raftify.raft.storage.interface import StableStorage, WriteBatch
 
 #: Seconds without a flush after which the speed of the disk is unknown.
 _FLUSH_MEMORY: Final = 60.0
-#: Of the flushes below this many seconds, one is sampled in this time. Otherwise a short stall
-#: before a time without writes would count as a slow disk for all of `_FLUSH_MEMORY`.
+#: Seconds between two samples of the flush duration. A flush that takes longer than this is always
+#: a sample. Without the interval, one short stall could provide all three samples. If no writes
+#: followed, the disk would count as slow for all of `_FLUSH_MEMORY`.
 _SAMPLE_INTERVAL: Final = 0.5
 
 
 class _Job(NamedTuple):
+    """The batch of Ready `number`, while it waits for a write."""
+
     number: int
     batch: WriteBatch
 
 
 class LogWriter:
-    """Writes the batches of Readies on the storage thread, in order.
-
-    While a write is being synced, further batches are queued. They are merged into the next
-    write (group commit), so no timer is needed.
-
-    A batch that contains only a new commit index is not written immediately. Its hard state is part
-    of the next write. If it is lost in a crash, the node learns the commit index again
-    (decision 7).
-
-    Invariant: `on_persisted(n)` is called only when batch n and all earlier ones are durable.
-    """
+    """Writes the batches of Readies on the storage thread, in order."""
 
     def __init__(
         self,
@@ -52,8 +71,10 @@ class LogWriter:
         self._worker = worker
         self._on_persisted = on_persisted
         self._jobs: list[_Job] = []
+        #: A hard state with only a new commit index. It waits for the next write.
         self._deferred_hard_state: HardState | None = None
         self._closing = False
+        #: The running write, its start as a time of the event loop, and whether it flushes.
         self._write: asyncio.Future[None] | None = None
         self._write_start = 0.0
         self._is_synced = False
@@ -78,7 +99,10 @@ class LogWriter:
         return 0.0 if self._write is None else now - self._write_start
 
     def flush_seconds(self, now: float) -> float | None:
-        """Return `MemberHealth.disk_seconds`."""
+        """Return `MemberHealth.disk_seconds`: the median of the samples, or None if they are old.
+
+        If the running write has taken longer already, return its age.
+        """
         is_recent = self._flushes and now - sum(self._flushes[-1]) < _FLUSH_MEMORY
         typical = median_low(seconds for _, seconds in self._flushes) if is_recent else None
         return typical if self._write is None else max(typical or 0, self.stalled_for(now))
@@ -132,6 +156,7 @@ class LogWriter:
         return jobs
 
     def _on_written(self, done: asyncio.Future[None], number: int) -> None:
+        """Start the next write, and report that the Readies up to `number` are durable."""
         if done.cancelled():
             return
         error = done.exception()
@@ -169,6 +194,7 @@ class LogWriter:
 
 
 def _can_defer(batch: WriteBatch) -> bool:
+    """Return True if `batch` is empty or has only a new commit index."""
     return (
         not batch.must_sync
         and not batch.entries
@@ -226,8 +252,8 @@ class WriteBehindLog:
     `on_missing(index, to)` is called when the core needs a snapshot that does not exist. The core
     requests it again at the follower's next response.
 
-    Invariant: `_entries` are contiguous from `_offset` on. They are the latest entries that the
-    batches in flight contain for each index.
+    Invariant: `_entries` are contiguous from the index `_offset` on. If several batches in flight
+    have an entry at one index, `_entries` has that of the latest batch.
     """
 
     def __init__(self, storage: StableStorage, on_missing: Callable[[int, int], None]) -> None:
@@ -281,7 +307,7 @@ class WriteBehindLog:
             in_flight = self._entries[low - self._offset : high - self._offset]
             return limit_size(in_flight, max_size_bytes)
         stored = self._storage.entries(low, self._offset, max_size_bytes)
-        if len(stored) < self._offset - low:
+        if len(stored) < self._offset - low:  # the size limit has ended the list
             return stored
         return limit_size(stored + self._entries[: high - self._offset], max_size_bytes)
 

@@ -1,7 +1,29 @@
 """Proposals and linearizable reads: passes them to the core in batches, and resolves their futures.
 
-A waiting call is matched to its entry by term and index, never by data in the entry. Only term and
-index distinguish the entry from another one that replaced it.
+Only the leader accepts these requests. On another node they fail with NotLeader.
+
+Proposals: each iteration of RaftLoop takes up to 4,096 from the queue. The batch must fit into
+`max_uncommitted_size` and into the storage quota. A batch that does not fit is halved again and
+again, so that only the proposals that do not fit fail. `LeaderClock` stamps the batch, and the core
+appends it. `EntryWaiters` keeps each future until the state machine has applied the entry.
+
+Example: a proposal is appended at index 7 in term 3. If entry 7 is applied with term 3, the caller
+gets the result of `apply`. If the entry has term 4, another leader has replaced it, and the caller
+gets ProposalDropped. Usually this node notices earlier that it has lost its leadership, and
+RaftLoop fails the future with OutcomeUnknown.
+
+Reads: all reads of one iteration form a *round*, which is one `read_index` request to the core.
+When a quorum has confirmed the leader, `ReadWaiters` gives the read index to all reads of the
+round. The callers wait for the state machine themselves.
+
+Invariants:
+
+- A future is matched to its entry by term and index, never by data in the entry. Only term and
+  index distinguish the entry from another one that replaced it.
+- Proposals are appended in the order of the queue. A cancelled one that is still queued is not.
+- A proposal that names a term is appended only in this term.
+- Deadlines are checked at each tick, without a timer for each request. An entry whose deadline has
+  passed can still take effect.
 """
 
 from __future__ import annotations
@@ -36,8 +58,8 @@ T = TypeVar("T")
 
 #: Maximum number of proposals in one iteration of RaftLoop, so that heartbeats are not delayed.
 _MAX_PROPOSALS_PER_ITERATION: Final = 4096
-#: Larger proposals leave a sixteenth of `max_uncommitted_size` free, so that a flood of them does
-#: not keep small ones out, such as the renewals of leases.
+#: A batch of more bytes must leave a sixteenth of `max_uncommitted_size` free. So a flood of large
+#: proposals does not keep small ones out, such as the renewals of leases.
 _SMALL_BYTES: Final = 4096
 
 
@@ -59,6 +81,7 @@ class RequestQueue:
         self._not_leader = context.loop_executor.not_leader
         self._max_reads = context.config.max_pending_requests
         self._max_uncommitted_bytes = context.config.raft_config.max_uncommitted_size
+        #: The reads that wait for the next round, with their deadlines.
         self._new_reads: list[tuple[asyncio.Future[int], float]] = []
         self.proposals: EntryWaiters[bytes] = EntryWaiters("proposal")
         self.reads = ReadWaiters()
@@ -131,6 +154,7 @@ class RequestQueue:
         self._propose(pending)
 
     def _check_term(self, future: asyncio.Future[bytes], wanted: int) -> bool:
+        """Return True if the current term is `wanted`. Otherwise fail `future` with NotLeader."""
         term = self._raw.term
         if wanted == term:
             return True
@@ -143,6 +167,7 @@ class RequestQueue:
         return False
 
     def _propose(self, proposals: list[Proposal]) -> None:
+        """Append `proposals` as one batch if it fits, and otherwise in parts. Fail the rest."""
         if not proposals:
             return
         payloads, futures, deadlines, terms = zip(*proposals, strict=True)
@@ -151,7 +176,8 @@ class RequestQueue:
             # If nothing else is uncommitted, the core accepts a batch of any size.
             self._propose_halves(proposals)
             return
-        # A batch that needs the reserve is split. Only this node's program can set a term.
+        # Only a single proposal of this node's program, which alone can set a term, may use the
+        # reserve of the quota. In a batch that does not fit, the halving below isolates it.
         use_reserve = len(terms) == 1 and terms[0] > 0 and payloads[0].startswith(RESERVE_HEADER)
         try:
             if size > _SMALL_BYTES:
@@ -176,6 +202,7 @@ class RequestQueue:
         self.proposals.add_all(term, index, futures, deadlines)
 
     def _check_uncommitted(self, size: int) -> None:
+        """Raise Overloaded if `size` bytes would use the space that is kept for small batches."""
         uncommitted = self._raw.uncommitted_size
         if uncommitted and uncommitted + size > self._max_uncommitted_bytes * 15 // 16:
             raise Overloaded(
@@ -186,6 +213,7 @@ class RequestQueue:
     def _propose_entries(
         self, payloads: Sequence[bytes], futures: Sequence[asyncio.Future[bytes]]
     ) -> tuple[int, int]:
+        """Append `payloads`; return the term and the index of the first entry."""
         normal = EntryType.NORMAL
         try:
             return self._raw.propose_batch(
@@ -224,6 +252,7 @@ class EntryWaiters(Generic[T]):
         self._kind = kind
         #: By index: the term of the entry, the future, and its deadline.
         self._waiters: dict[int, tuple[int, asyncio.Future[T], float]] = {}
+        #: No deadline is earlier than this, so `expire` need not search before.
         self._next_deadline = float("inf")
 
     def __len__(self) -> int:

@@ -1,4 +1,29 @@
-"""StorageQuota: limits the entries of clients, so that the storage never becomes full."""
+"""StorageQuota: limits the entries of clients, so that the storage never becomes full.
+
+A failed write stops a node, so clients that fill all disks would stop the cluster. Therefore each
+node computes how many bytes of entries it can still store (decision 25). It leaves room for the
+next snapshots, and for a *reserve*. Entries of the framework, such as membership changes, are never
+refused and use the reserve. The storage thread measures the space every second, and more often
+while the log grows fast. In between, the node subtracts each entry that it *admits*.
+
+- A follower reports its space in its responses, and shortens an append to the entries that fit.
+- The leader refuses a proposal with QuotaExceeded unless it fits on the leader and on a quorum. An
+  entry that no quorum can store would block all later entries.
+- A node whose log has used half of its space asks for a compaction (`needs_compaction`).
+- A leader that lacks space for 2 s transfers its leadership, if the others with space are a quorum.
+- The write of a snapshot file fails with StorageFull before it fills the disk.
+
+Example: leader 1 has 50 MB of space, node 2 reports 10 MB, and node 3 reports 0. Node 2 has not
+acknowledged 4 MB of entries yet, so the leader counts 6 MB for it. A proposal of 5 MB fits on the
+nodes 1 and 2, and is appended. A proposal of 8 MB is refused.
+
+Invariants:
+
+- The check of an entry does not access the disk. It uses the last measurement and running totals.
+- Reports can be old, so a follower accepts a quarter of the reserve beyond its quota. The leader's
+  program may use an eighth of the reserve, for entries that do not enlarge the state.
+- Nothing of the quota is stored or replicated. A node without a quota counts as unlimited.
+"""
 
 from __future__ import annotations
 
@@ -25,7 +50,7 @@ _ENTRY_OVERHEAD: Final = 48
 _MEASURE_INTERVAL: Final = 1.0
 #: Seconds for which a follower asks for no appends, after an entry did not fit.
 _PAUSE_SECONDS: Final = 1.0
-#: Seconds for which the node tries to get space for an entry that did not fit.
+#: Seconds for which the node tries to get space for an entry that did not fit (`_wanted`).
 _WANTED_SECONDS: Final = 10.0
 #: Seconds without space after which a leader transfers leadership. A short snapshot takes less.
 _TRANSFER_SECONDS: Final = 2.0
@@ -39,7 +64,12 @@ REPORTS: Final = frozenset(
 
 @dataclass(slots=True)
 class _Report:
-    """The space of another node. Positions are values of `StorageQuota._admitted`."""
+    """The space that another node has reported, and the entries that it had received by then.
+
+    A *position* is a value of `StorageQuota._admitted`: the total bytes of entries up to a point in
+    the log. The leader does not keep the position of each index. It remembers one pair of index and
+    position, and takes a new pair when the node acknowledges that index.
+    """
 
     #: The node had received at least the entries up to this position.
     position: int
@@ -52,31 +82,36 @@ class _Report:
 
 
 class StorageQuota:
-    """Decides which entries of clients fit into the storage (decision 25). Sizes are in bytes.
-
-    The storage thread measures the space. Between two measurements, this class subtracts the
-    entries that it has admitted. Entries of the framework are always admitted: they use a reserve.
-    """
+    """Decides which entries of clients fit into the storage. Sizes are in bytes."""
 
     def __init__(self, context: NodeContext, persistent: PersistentStateMachine | None) -> None:
         self._context = context
         self._persistent = persistent
         self._raw = context.raw
         self._reserve = context.config.storage_reserve_bytes
+        #: Measures the space, and blocks meanwhile. None if this node has no quota.
         self._check = context.storage.space_check() if self._reserve else None
         self._space = StorageSpace(UNLIMITED, UNLIMITED, 0)
         #: The space for entries at the last measurement.
         self._measured = UNLIMITED
-        #: Running totals of the entries: admitted, written, and written before that measurement.
-        self._admitted = self._written = self._counted = 0
+        #: The total size of the entries that this node has accepted since its start.
+        self._admitted = 0
+        #: The part of `_admitted` that is written.
+        self._written = 0
+        #: The part of `_written` that the last measurement includes.
+        self._counted = 0
         #: The number of each Ready that is being written, and `_admitted` at that time.
         self._in_flight: deque[tuple[int, int]] = deque()
+        #: True while almost no space is left. The node then accepts no proposal without the
+        #: reserve.
         self._is_full = False
         #: True if `Config.lmdb_map_size` leaves less space than the disk.
         self._is_limited_by_map = False
         #: The size of the last entry that did not fit, and when that was.
-        self._wanted, self._refused_at = 0, float("-inf")
-        #: True if the leader had sent that entry. This node then takes no later ones either.
+        self._wanted = 0
+        self._refused_at = float("-inf")
+        #: True if that entry came from the leader. This node can then store no later entries
+        #: either, so it reports no space.
         self._is_behind = False
         self._has_refused_snapshot = False
         #: The space that the other nodes have reported in the term `_reports_term`.
@@ -84,6 +119,7 @@ class StorageQuota:
         self._reports_term = 0
         #: `_admitted` before that term.
         self._term_position = 0
+        #: Starts the next measurement before its time.
         self._wake = asyncio.Event()
 
     # -- the space of this node -------------------------------------------------------------
@@ -104,12 +140,13 @@ class StorageQuota:
 
     @property
     def _available(self) -> int:
+        """The space for entries now: the last measurement, minus the entries that it lacks."""
         return self._measured - (self._admitted - self._counted)
 
     @property
     def _available_to_follower(self) -> int:
-        # The leader admits entries on the basis of older reports. If a majority refused them, no
-        # later entry of the framework could be committed.
+        # A follower has a margin, because the leader admits entries on the basis of old reports. If
+        # a majority refused such an entry, no later entry of the framework could be committed.
         return self._available + self._reserve // 4
 
     @property
@@ -119,6 +156,7 @@ class StorageQuota:
 
     @property
     def _is_short(self) -> bool:
+        """True if this node is full, or has recently refused an entry that still does not fit."""
         return self._is_full or self._measured < self._wanted
 
     @property
@@ -174,7 +212,8 @@ class StorageQuota:
         disk = space.disk_free_bytes - reserve
         if self._persistent is None:
             # An entry needs space in the log. It may also enlarge the state, which is on the disk
-            # twice while one snapshot replaces another.
+            # twice while one snapshot replaces another. So keep room for one more snapshot, and for
+            # twice the entries that are in the log already.
             disk -= snapshot.size_bytes + 2 * space.log_bytes
             copies = 2
         else:
@@ -183,18 +222,23 @@ class StorageQuota:
             size = self._persistent.size_bytes
             disk -= 2 * size + max(size - snapshot.size_bytes, 0)
             copies = 4
+        # Each new byte of entries needs one byte in the log, and `copies` bytes for the state. Only
+        # the log can use the free space inside its files (`reusable_bytes`).
         on_disk = min((disk + space.reusable_bytes) // (copies + 1), disk // copies)
         in_map = space.max_log_bytes - reserve - space.log_bytes
         self._measured, self._is_limited_by_map = min(on_disk, in_map), in_map < on_disk
-        # With a single limit, each small change of the free space could change the state.
+        # The node is full below a sixteenth of the reserve, until it has an eighth again. With a
+        # single limit, each small change of the free space could switch between the two states.
         self._is_full = self._measured < reserve // (8 if self._is_full else 16)
         if self._has_refused_snapshot:
+            # The node cannot catch up without that snapshot, so it counts as short of space.
             self._has_refused_snapshot = False
             self._refuse(self._measured + 1)
         elif asyncio.get_running_loop().time() - self._refused_at > _WANTED_SECONDS:
             self._wanted = 0
 
     def _refuse(self, size: int, *, is_proposal: bool = False) -> None:
+        """Record that an entry of `size` bytes did not fit: a proposal, or one from the leader."""
         self._is_behind = not is_proposal
         self._wanted, self._refused_at = max(size, 1), asyncio.get_running_loop().time()
 
@@ -210,6 +254,8 @@ class StorageQuota:
                 message.available_bytes = space
                 if not is_behind:
                     message.reserve_bytes = max(self._available_with_reserve - space, 0)
+                # The leader answers a heartbeat response with the missing entries. Without a pause,
+                # each read would make it send the refused append again.
                 message.pause_appends = (
                     message.msg_type is MessageType.HEARTBEAT_RESPONSE
                     and self._wanted > self._available_to_follower
@@ -217,7 +263,10 @@ class StorageQuota:
                 )
 
     def on_persisted(self, number: int) -> None:
-        """Record that the Readies up to `number` are written."""
+        """Record that the Readies up to `number` are written.
+
+        Measure again if an eighth of the space was written since the last measurement.
+        """
         while self._in_flight and self._in_flight[0][0] <= number:
             _, self._written = self._in_flight.popleft()
         if self._written - self._counted > max(self._measured // 8, 0):
@@ -248,7 +297,9 @@ class StorageQuota:
 
     def _peer_spaces(self, *, use_reserve: bool = False) -> dict[int, int]:
         """Return the space that each other node has after it has received all entries."""
-        # A snapshot replaces the entries that the log does not have anymore.
+        # A node needs space for the entries after its position, but at most for this node's whole
+        # log, which begins at the position `first`. Instead of older entries it receives a
+        # snapshot.
         admitted, first = self._admitted, self._counted - self._space.log_bytes
         return {
             i: max(r.space + use_reserve * r.reserve - admitted + max(r.position, first), 0)
@@ -284,8 +335,10 @@ class StorageQuota:
             raise self._exceeded({own_id}, self._remedy)
         if size > min(self._peer_spaces().values(), default=UNLIMITED):
             active, fitting = self._peers_with(0), self._peers_with(size, use_reserve=use_reserve)
+            # Without an active quorum, the space is not the reason why the entry cannot be
+            # committed.
             if raw.has_quorum({own_id, *active}) and not raw.has_quorum({own_id, *fitting}):
-                # The reports do not contain the cause.
+                # The reports do not say whether the disk or the LMDB map of a node is full.
                 raise self._exceeded(active - fitting, "see the cause in `raftify-cli status`")
 
     def _exceeded(self, node_ids: set[int], remedy: str) -> QuotaExceeded:
@@ -335,7 +388,7 @@ class StorageQuota:
             try:
                 self._check_disk(size)
             except StorageFull:
-                self._has_refused_snapshot = True
+                self._has_refused_snapshot = True  # `measure` handles it on the event loop
                 raise
         sink = self._context.storage.create_snapshot_sink(file_id)
         return _LimitedSink(sink, self._check_disk) if self.is_enabled else sink
@@ -359,6 +412,7 @@ class _LimitedSink:
     def __init__(self, sink: SnapshotSink, check_disk: Callable[[int], int]) -> None:
         self._sink = sink
         self._check_disk = check_disk
+        #: The bytes that may be written before the next check.
         self._allowed = 0
         self.finish, self.abort = sink.finish, sink.abort
 

@@ -1,4 +1,35 @@
-"""RaftLoop: the task that owns the core, and processes its queue and its Readies."""
+"""RaftLoop: the task that owns the core, and processes its queue and its Readies.
+
+The core (`RawNode`) does no I/O. It returns its work as a `Ready`: messages to send, data to
+persist and entries to apply. This task does that work without waiting for the disk, the network or
+the state machine, so that none of them delays heartbeats. Other tasks reach it through
+`RaftLoopQueue`. One iteration does the following, in this order:
+
+1. It steps the messages of peers. It filters them first: health probes go to `on_probe`, forwarded
+   requests of raft-rs are ignored, and the storage quota can shorten an append.
+2. It runs the queued function calls, and passes proposals and reads to the core.
+3. It lets `CatchUpPacer` send old entries to followers.
+4. If a tick is due, it expires deadlines and advances the timers of the core.
+5. It completes the Readies that have become durable, and starts new ones.
+6. It copies role, leader, term and commit index to `NodeState`. If this node has lost its
+   leadership, waiting proposals fail with OutcomeUnknown, and waiting reads with NotLeader.
+
+Example: a follower steps an append with entry 7. Ready 12 contains the entry and the response. The
+loop passes the entry to `LogWriter`, keeps the response, and continues with other work. When Ready
+12 is durable, a later iteration sends the response. When entry 7 is committed, another Ready
+contains it. The loop applies it to the membership, and queues it for the state machine.
+
+The loop also starts the log of a new node with the first membership (`bootstrap`, `first_log`).
+
+Invariants:
+
+- Only this task changes `RawNode`. An iteration contains no `await`.
+- Steps 1 and 5 each end after about 20 ms, and leave the rest to the next iteration.
+- A vote or an append response is sent only after its Ready and all earlier ones are durable. A
+  received snapshot is restored only then, too.
+- A changed membership is synced with its Ready. A response reports no commit index whose membership
+  changes are not on the disk.
+"""
 
 from __future__ import annotations
 
@@ -56,13 +87,10 @@ class _InFlightReady(NamedTuple):
 
 
 class RaftLoop:
-    """Steps RawNode with everything in `RaftLoopQueue`, and processes its Readies.
+    """Steps RawNode with everything in `RaftLoopQueue`, and processes its Readies."""
 
-    Only this task changes RawNode. An iteration never waits: other tasks and threads write to the
-    disk, send messages and apply entries. They report back through the queue.
-    """
-
-    #: Takes the probes of members. `RaftNode` sets it, because its owner is created later.
+    #: Receives the health probes of members. `RaftNode` sets it after it has created
+    #: `HealthProbes`.
     on_probe: Callable[[Message], None]
 
     def __init__(
@@ -97,13 +125,16 @@ class RaftLoop:
         self._addresses = context.addresses
         self._activity = context.activity
         self._latencies = context.latencies
+        #: The last term in which this node has known a leader.
         self._leader_term = 0
         self._logger = context.logger
+        #: The Readies that `LogWriter` has not reported as durable yet, oldest first.
         self._in_flight: deque[_InFlightReady] = deque()
         self._campaign_requested = False
         self._next_warning = 0.0
-        #: The first log of the cluster that this new node belongs to. It is stored together with
-        #: the first vote. Before that, nodes that lose their disks can create another cluster.
+        #: The first log of the cluster that this new node belongs to, until it is stored. That
+        #: happens at the first vote request, append or heartbeat. Until then this node stays new,
+        #: so it can still create another cluster if the other nodes lose their disks.
         self.first_log: Snapshot | None = None
 
     # -- the loop ---------------------------------------------------------------------------
@@ -138,7 +169,8 @@ class RaftLoop:
             message = messages.popleft()
             try:
                 if not message.term and is_probe(message):
-                    self.on_probe(message)  # it does not show that the member can persist entries
+                    # A probe does not count as contact: a member whose disk hangs sends them, too.
+                    self.on_probe(message)
                     continue
                 self._activity.record_contact(message.from_, now)
                 if message.msg_type in _FORWARDED:
@@ -151,7 +183,8 @@ class RaftLoop:
                     message = self._quota.limit_append(message)
                 elif message.msg_type in REPORTS:
                     self._quota.on_report(message)
-                    if message.term == self._raw.term:  # the announcement of an address is older
+                    # `MembershipMonitor` sends responses of an old term, which report no state.
+                    if message.term == self._raw.term:
                         self._activity.record_state(message.from_, is_lacking=message.lacks_state)
                 self._raw.step(message)
                 if message.msg_type is MessageType.SNAPSHOT and not self._state.cluster_uid:
@@ -188,6 +221,7 @@ class RaftLoop:
         self._raw.on_entries_fetched()
         enabled = self._state.runtime_config
         if enabled.tick and not self._slow_disks.skips_tick(self._leader_term):
+            # A node with a rival cluster must not become the leader (see `Rivals`).
             elect = enabled.elect and not self._state.rival_uid
             self._raw.tick(heartbeat=enabled.heartbeat, elect=elect)
 
@@ -211,8 +245,8 @@ class RaftLoop:
     def _bind_to_cluster(self) -> None:
         """After the first snapshot, accept messages from its cluster only.
 
-        Before that, this node accepts any caller, because it may join any cluster. Messages that it
-        has not processed yet may be from another cluster, so they are dropped.
+        Before that, this node accepts any caller, because it may join any cluster. The messages
+        that are still in the queue may be from another cluster, so they are dropped.
         """
         snapshot = self._raw.snap()
         if snapshot is not None:
@@ -265,6 +299,10 @@ class RaftLoop:
             self._campaign()
 
     def _handle_ready(self, ready: Ready) -> None:
+        """Do the parts of `ready` that need no disk, and pass its data to `LogWriter`.
+
+        `_process_persisted` does the rest when the data is durable.
+        """
         if self._latencies.is_on and ready.entries and self._raw.role is Role.LEADER:
             self._latencies.on_appended(ready.entries[-1].index)
         if ready.messages:
@@ -288,6 +326,8 @@ class RaftLoop:
         self._in_flight.append(
             _InFlightReady(ready.number, ready.persisted_messages, snapshot, membership)
         )
+        # Until its first snapshot is restored, this node says in its responses that it has no
+        # state. The leader does not promote such a learner.
         for message in () if self._state.applied else ready.persisted_messages:
             message.lacks_state = message.msg_type in REPORTS
         self._quota.on_ready(ready.number, ready.persisted_messages)
@@ -318,8 +358,8 @@ class RaftLoop:
         return membership
 
     def _advance_applied(self, index: int) -> None:
-        # The core does not wait for the state machine, which may be slow. An entry is "applied"
-        # when the membership contains it (decision 2).
+        # For the core, an entry is "applied" when the membership contains it (decision 2). So the
+        # core does not wait for the state machine, which may be slow.
         self._state.conf_applied_index = max(self._state.conf_applied_index, index)
         self._raw.advance_apply_to(index)
         self._applier.advance_to(self._state.conf_applied_index)
@@ -345,6 +385,7 @@ class RaftLoop:
     # -- changes of the published state -----------------------------------------------------
 
     def _publish_state(self) -> None:
+        """Copy the state of the core to `NodeState`, and wake the calls that wait for a change."""
         raw, state = self._raw, self._state
         if raw.role is not state.role or raw.leader_id != state.leader_id:
             self._on_soft_state(raw.role, raw.leader_id)
@@ -363,6 +404,7 @@ class RaftLoop:
         state.notify()
 
     def _on_soft_state(self, role: Role, leader_id: int) -> None:
+        """Publish and log a new role or leader. A former leader fails its requests."""
         state, term = self._state, self._raw.term
         was_leader, former_leader_id = state.role is Role.LEADER, state.leader_id
         state.role, state.leader_id = role, leader_id

@@ -1,4 +1,26 @@
-"""SlowDisks: keeps and elects a leader while a flush takes longer than the election timeout."""
+"""SlowDisks: keeps and elects a leader while a flush takes longer than the election timeout.
+
+All messages of a follower or candidate wait until its earlier writes are durable. Assume that the
+election timeout is 1 s, and that a flush takes 2 s on all members. The leader would then get no
+heartbeat responses in time, and step down. Each election would time out before its votes are
+written. This module has one remedy for each problem.
+
+Early messages: when a write has run for longer than a tick, a node sends copies of its heartbeat
+responses at once. The copies confirm only the term. Pre-votes and their responses do not wait
+either, because they promise nothing.
+
+Slower election timer: in a term whose leader is not known yet, the timer stops while this node
+writes its term or vote. After its vote, the node skips ticks, so that the timeout grows by about
+two flushes. In the example it skips four ticks for each one that counts. The duration of a flush is
+that of its own vote, or that of the fastest quorum in the health probes if that is longer.
+
+Invariants:
+
+- No message is sent early while this node's term or vote is not durable.
+- Votes and append responses are never sent early.
+- No message is sent early during a write that exceeds `Config.disk_stall_timeout`. Such a disk has
+  failed, so the leader must not count this node as active.
+"""
 
 from __future__ import annotations
 
@@ -17,12 +39,7 @@ _PRE_VOTES: Final = (MessageType.REQUEST_PRE_VOTE, MessageType.REQUEST_PRE_VOTE_
 
 
 class SlowDisks:
-    """Keeps the time of flushes out of the timeouts of the core. Only RaftLoop calls this class.
-
-    The core holds back all messages of a follower or candidate until its earlier writes are
-    durable. With slow disks, each leader would fail its quorum check, and each election would time
-    out. A write that exceeds `Config.disk_stall_timeout` is not slow: its disk has failed.
-    """
+    """Keeps the time of flushes out of the timeouts of the core. Only RaftLoop calls this class."""
 
     def __init__(self, context: NodeContext, writer: LogWriter) -> None:
         self._context = context
@@ -30,8 +47,12 @@ class SlowDisks:
         self._config = context.config
         self._writer = writer
         self._term_and_vote = (context.raw.term, context.raw.vote)
-        #: The Ready that writes them, or 0 if they are durable. The start and the duration of that.
-        self._vote_number, self._vote_start, self._vote_seconds = 0, 0.0, 0.0
+        #: The number of the Ready that writes `_term_and_vote`, or 0 if they are durable.
+        self._vote_number = 0
+        #: When that Ready began, and the seconds that the last such Ready took to become durable.
+        self._vote_start = 0.0
+        self._vote_seconds = 0.0
+        #: Grows with each tick that counts, also by fractions. A skipped tick subtracts 1.
         self._ticks_to_skip = 0.0
         self._last_leader_id = 0
 
@@ -46,13 +67,15 @@ class SlowDisks:
                 self._send_early(ready.persisted_messages)
 
     def _send_early(self, messages: list[Message]) -> None:
-        """Send what confirms only the term, which is durable. Modifies `messages`.
+        """Send the messages that confirm only the term, which is durable. Modifies `messages`.
 
         Copies of heartbeat responses are sufficient for the quorum check and for reads (thesis
-        section 6.4). They have no commit index (see `cap_reported_commit`), and ask for no appends,
-        which would fill the memory. The originals follow after the write.
+        section 6.4). The copies have no commit index (see `cap_reported_commit`). They ask for no
+        appends, which would fill the memory while the disk is busy. The originals follow after the
+        write.
 
-        A pre-vote promises nothing. If pre-votes waited, several nodes would win them together.
+        A pre-vote promises nothing. If pre-votes waited for the write, several nodes would win
+        their pre-votes at the same time, and split the real votes.
         """
         early = [message for message in messages if message.msg_type in _PRE_VOTES]
         messages[:] = [message for message in messages if message.msg_type not in _PRE_VOTES]
