@@ -1,4 +1,29 @@
-"""AutomaticTransfer: moves leadership away from a degraded or unwanted leader (decision 43)."""
+"""AutomaticTransfer: moves leadership away from a degraded or unwanted leader (decision 43).
+
+Raft replaces only a silent leader. A leader with a slow disk, event loop, state machine or network
+still sends heartbeats, and delays all writes. `ClusterHealth` finds such a *degraded* member by
+comparing the health probes. At each tick, the leader checks three cases:
+
+1. It is degraded, and hangs: a write has exceeded `Config.disk_stall_timeout`, or a call of the
+   state machine 10 s. It transfers at once, also to a voter that is slow but twice as fast. If its
+   disk hangs and a transfer cannot succeed, it may step down, so that the others elect a leader.
+2. It is degraded, and only slow. It transfers after the *hold-down*, if the other voters that are
+   healthy, or much faster than itself, form a quorum.
+3. It is not degraded, but has a negative priority. It transfers to a healthy and ready voter with a
+   higher priority, after 2.5 election timeouts plus the hold-down.
+
+The hold-down prevents a cycle if the load makes each leader slow. Example, with an election timeout
+of 1 s: node 1 is degraded, and transfers to node 2 at once. Node 2 must be degraded for 5 s before
+it transfers, the next leader for 15 s, and so on up to 405 s. A replaced leader counts for 30
+minutes. Each member counts these changes itself, so the next leader knows its hold-down.
+
+Invariants:
+
+- A failed transfer stops writes for about an election timeout. So the time between repeated
+  attempts doubles, from 2 up to 32 election timeouts.
+- No attempt starts while another transfer runs or the node is quitting.
+- A priority of 0 or more causes no transfer, because each transfer fails the pending writes.
+"""
 
 from __future__ import annotations
 
@@ -13,25 +38,23 @@ from raftify.raft.node.shared.degradation import SLOW_LEADER, STUCK_SECONDS, Deg
 from raftify.raft.peers import label_of
 from raftify.raft.wire.report import MemberHealth
 
-#: These times are numbers of election timeouts. A degradation must last for a hold-down, whose
-#: length depends on the number of degraded leaders that were replaced within `_MEMORY`.
+# All times in these constants are numbers of election timeouts.
+#: The hold-down, by the number of suspect leaders that were replaced within `_MEMORY`.
 _HOLD_DOWNS: Final = (0, 5, 15, 45, 135, 405)
 _MEMORY: Final = 1800
-#: After this time, the probes of the others are not older than the start of the leadership.
+#: After leading for this time, a node has probes that the others have sent during its leadership.
 _FRESH_PROBES: Final = 2.5
 #: The longest time between two attempts. A failed one stops writes for an election timeout.
 _MAX_RETRY: Final = 32
-#: The time after the third attempt in a row. A leader whose disk hangs makes no further one.
+#: The value of `_retry` after the third attempt in a row. A leader whose disk hangs then steps down
+#: instead of trying again.
 _LAST_RETRY: Final = 8
 #: A suspect voter counts as healthy if it is this many times faster than a stalled leader.
 _MUCH_FASTER: Final = 5
 
 
 class AutomaticTransfer:
-    """Transfers leadership if this leader is degraded, or has a negative priority.
-
-    Each member counts the changes of the leader itself, so the next leader knows the hold-down.
-    """
+    """Transfers leadership if this leader is degraded, or has a negative priority."""
 
     def __init__(self, context: NodeContext, transfer: LeaderTransfer) -> None:
         self._context = context
@@ -41,9 +64,13 @@ class AutomaticTransfer:
         self._unit = context.config.election_timeout
         self._priority = context.config.raft_config.priority
         self._last_leader = 0
-        #: When a degraded leader was replaced.
+        #: The times at which a suspect leader was replaced, for any reason.
         self._moves: deque[float] = deque(maxlen=len(_HOLD_DOWNS) - 1)
-        self._next_attempt, self._retry = -math.inf, 1
+        #: The earliest time of the next attempt.
+        self._next_attempt = -math.inf
+        #: The election timeouts between the last attempt and `_next_attempt`.
+        self._retry = 1
+        #: The number of transfers that this class has started.
         self.attempts = 0
 
     def on_tick(self) -> None:
@@ -63,22 +90,29 @@ class AutomaticTransfer:
             self._leave_to_preferred(now)
 
     def _hold_down(self, now: float) -> float:
+        """Return the seconds for which this leader must be degraded before it transfers."""
         return self._unit * _HOLD_DOWNS[sum(now - at < _MEMORY * self._unit for at in self._moves)]
 
     def _leave_degraded(self, found: Degradation, since: float, now: float) -> None:
+        """Transfer or step down if that helps. This leader has been degraded since `since`.
+
+        `among` are the possible targets. `quorum` are the voters that must be able to commit
+        without this node.
+        """
         context, members = self._context, self._health.members
         own = members[found.node_id]
         active = self._transfer.active_voters().keys() & members.keys()
         is_hanging = (own.disk_seconds or 0) > context.config.disk_stall_timeout
         if is_hanging or own.blocked_seconds > STUCK_SECONDS:
-            # No write ends here, so a slow voter is better, too. The target can also get the votes
-            # of members that this leader does not reach.
+            # This leader completes no write, so a slow voter is better, too. The target can also
+            # get the votes of members that it reaches and this leader does not.
             among = {i for i in active if 2 * _stall(members[i]) < _stall(own)}
             quorum = active.union(*(members[i].links for i in among)) - {found.node_id}
         elif now - max(since, context.activity.leader_since) >= self._hold_down(now):
             among = self._transfer.healthy_voters() & members.keys()
             if found.kind in ("disk", "state machine"):
-                # A distant voter is always suspect.
+                # A distant voter is always suspect because of its round trips, but it can still be
+                # much faster than this leader.
                 among |= {i for i in active if _MUCH_FASTER * _delay(members[i]) < _stall(own)}
             quorum = among
         else:
@@ -93,15 +127,21 @@ class AutomaticTransfer:
             self._start(to, now)
 
     def _needs_election(self, to: int, now: float) -> bool:
-        """Return True if the heartbeats of a leader whose disk hangs only prevent an election."""
+        """Return True if this leader, whose disk hangs, should step down instead of transferring.
+
+        Its heartbeats prevent an election. `to` is the target, or 0 if the others have no quorum.
+        """
         if to:
-            # The target may need this disk to catch up.
+            # A target that is not ready may need entries from the hanging disk to catch up.
             has_failed = self._retry >= _LAST_RETRY and self._is_repeated(now)
             return has_failed or not self._transfer.is_ready(to)
-        # This leader serves no reads, and can lack a change that gives the others a quorum.
+        # Without a quorum of the others, this leader stays as long as it can serve reads. It cannot
+        # if its disk lacks committed entries. One of them can also be a membership change that
+        # gives the others a quorum.
         return self._state.committed > self._context.raw.status().persisted
 
     def _leave_to_preferred(self, now: float) -> None:
+        """Transfer to a healthy, ready voter with this program version and a higher priority."""
         context, members = self._context, self._health.members
         if now - context.activity.leader_since < _FRESH_PROBES * self._unit + self._hold_down(now):
             return
@@ -117,6 +157,7 @@ class AutomaticTransfer:
             self._start(to, now)
 
     def _is_repeated(self, now: float) -> bool:
+        """Return True if an attempt at `now` follows the last one so soon that it is a retry."""
         return now - self._next_attempt < _MAX_RETRY * self._unit
 
     def _start(self, to: int, now: float) -> None:
@@ -128,6 +169,7 @@ class AutomaticTransfer:
 
 
 def _stall(health: MemberHealth) -> float:
+    """Return the seconds for which the disk or the state machine of a member delays a write."""
     return max(health.disk_seconds or 0, health.blocked_seconds)
 
 

@@ -1,6 +1,27 @@
 """LeaderClient: sends requests to the leader, which may be this node.
 
-The callers are the program that runs this node, and clients that are connected to it.
+Only the leader can process a proposal, a read index or a membership change, but callers may use any
+member. The callers are the program that runs this node, the node itself, and clients that are
+connected to it. `call` waits until a leader is known. It then calls this node's own `NodeApi`, or
+that of the leader over a connection that it keeps.
+
+Example: the program on node 2 proposes an entry, and node 2 sends it to node 1. Node 1 has just
+lost its leadership, and answers NotLeader. Node 2 waits for a new leader, at most for a tick, and
+then sends the entry to node 3. Node 3 returns the result. With `wait_for_apply`, node 2 also waits
+until it has applied the entry, so that its program can read its own write. If that takes too long,
+the caller gets LocalApplyPending, which contains the result.
+
+The calls of clients are *forwarded*. They use a separate connection, and wait only four election
+timeouts for a leader, so that the client can try another member.
+
+When the leader changes, this node checks whether the former leader still responds. If not, it
+closes the connection, so that the pending requests fail without waiting for their deadlines.
+
+Invariants:
+
+- A request is repeated only if it had no effect (`is_retryable`), or if the remote leader has
+  stopped and the caller has marked the request as `repeatable`. Otherwise a write could run twice.
+- All attempts of a call share one deadline. NoLeader means that no leader has accepted it.
 """
 
 from __future__ import annotations
@@ -34,13 +55,9 @@ _PROBE_TIMEOUT: Final = 0.5
 
 
 class LeaderClient:
-    """Sends requests to the leader, and repeats them until one accepts them.
+    """Sends requests to the leader, and repeats them until a leader accepts them."""
 
-    A request is repeated only if it had no effect (see `is_retryable`). If its outcome is unknown,
-    the caller gets the error.
-    """
-
-    #: The service of this node. It uses this class, so `RaftNode` sets it after creating both.
+    #: The `NodeApi` of this node. It uses this class, so `RaftNode` sets it after creating both.
     local: NodeApi
 
     def __init__(self, context: NodeContext) -> None:
@@ -50,8 +67,10 @@ class LeaderClient:
         self._background = context.background
         config = context.config
         self._retry_interval = config.tick_interval
-        #: Seconds, enough for two elections.
+        #: Seconds for which a forwarded call waits for a leader. They are enough for two elections.
         self._forward_patience = 4 * config.election_timeout
+        #: The connections by the leader's id, its address, and whether they are for forwarded
+        #: calls.
         self._remotes: dict[tuple[int, str, bool], RemoteNode] = {}
 
     async def call(
@@ -69,11 +88,11 @@ class LeaderClient:
 
         Args:
             what: names the request in error messages.
-            repeatable: the request may be sent again if its outcome is unknown.
+            repeatable: the request may be sent again if the leader stopped while it processed it.
             wait_for_apply: if another node leads, wait until this node has applied the proposal or
                 the membership change, too.
             patience: for forwarded calls, the seconds to wait for a leader.
-            last_error: of an earlier attempt, for the message of NoLeader.
+            last_error: the error of an earlier attempt of the caller, for the message of NoLeader.
 
         Raises:
             NoLeader: no leader accepted the request within `timeout` seconds. It had no effect.
@@ -132,6 +151,7 @@ class LeaderClient:
     async def _wait_for_effect(
         self, has_effect: Callable[[], bool], result: object, deadline: float, what: str
     ) -> None:
+        """Wait until `has_effect()` on this node, or raise LocalApplyPending with `result`."""
         state = self._state
         try:
             remaining = max(deadline - asyncio.get_running_loop().time(), 0)
@@ -233,6 +253,7 @@ class LeaderClient:
     def _forward_write(
         self, send: Callable[[NodeApi, float], Awaitable[bytes]], timeout: float, what: str
     ) -> asyncio.Future[bytes]:
+        """Forward a write in a new task, and return the task. The node cancels it when it stops."""
         forwarding = self.forward(send, timeout=timeout, what=what, repeatable=False)
         task = asyncio.get_running_loop().create_task(forwarding)
         self._background.add(task)
@@ -243,7 +264,11 @@ class LeaderClient:
     async def propose_many(
         self, payloads: Sequence[bytes], *, timeout: float
     ) -> list[bytes | RaftifyError]:
-        """Propose all payloads at once; return the result or the error of each, as `call` would."""
+        """Propose all payloads at once; return the result or the error of each, as `call` would.
+
+        Only the payloads that were rejected without an effect are sent again. If another node
+        leads, wait until this node has applied the accepted ones.
+        """
         loop = asyncio.get_running_loop()
         deadline = loop.time() + timeout
         results: dict[int, bytes | RaftifyError] = {}
@@ -302,6 +327,7 @@ class LeaderClient:
         last_error: Exception | None,
         patience: float | None = None,
     ) -> NodeApi:
+        """Wait for a leader, and return its API. Raise NoLeader after `deadline` or `patience`."""
         loop, state = asyncio.get_running_loop(), self._state
         reason = f"no leader accepted {what} before the deadline"
         if patience is not None and loop.time() + patience < deadline:
@@ -333,8 +359,9 @@ class LeaderClient:
     async def _close_when_silent(self, key: tuple[int, str, bool], leader: RemoteNode) -> None:
         """Close the connection when another node leads and `leader` does not respond.
 
-        It is frozen or cut off. Its pending requests fail, so that their callers can continue. gRPC
-        would detect this only after seconds. A former leader that responds fails them itself.
+        Such a former leader is frozen or cut off, which gRPC would detect only after seconds.
+        Closing fails the pending requests, so that their callers can continue. A former leader that
+        responds fails them itself. Its connection is kept for the case that it leads again.
         """
         state = self._state
 
@@ -359,13 +386,18 @@ class LeaderClient:
         return self._state.leader_id, leader.address_for_members if leader else ""
 
     def _has_leader(self) -> bool:
+        """Return True if this node leads, or knows another leader and its address."""
         state = self._state
         return state.is_leader or (
             state.leader_id not in (INVALID_ID, state.node_id) and bool(state.leader_address)
         )
 
     async def _wait_before_retry(self, deadline: float) -> None:
-        """Wait for a new leader or term, but at most one tick: this node may learn of it late."""
+        """Wait for a new leader or term, but at most one tick.
+
+        The next attempt can succeed before this node notices a change, or without any change, for
+        example after an aborted transfer.
+        """
         loop, state = asyncio.get_running_loop(), self._state
         before = (state.leader_id, state.term)
         remaining = deadline - loop.time()

@@ -1,4 +1,28 @@
-"""LeaderTransfer: transfers leadership to another voter (thesis section 3.10)."""
+"""LeaderTransfer: transfers leadership to another voter (thesis section 3.10).
+
+The core does the transfer itself: it refuses proposals, sends the target its missing entries, and
+asks it to campaign. This module chooses the target, starts the transfer, and waits for the result.
+Writes stop meanwhile, so a bad target costs an election timeout, or more with slow disks.
+
+`choose` ranks the active voters. The most important criterion is that a voter is *ready*: it has
+the entries that were committed half an election timeout ago, no transfer to it has failed recently,
+and its health probe says that it can lead. Then follow the leader's program version, the health,
+the priority, a snapshot that it has just finished, and the longest log.
+
+Example: leader 1 shuts down. Node 2 has the higher priority, but lags by some seconds. So node 3 is
+chosen. If the connection to node 3 fails during the transfer, node 1 aborts it at once. Node 3 then
+does not count as ready for ten election timeouts.
+
+`transfer` serves the calls of users, and raises an error if the target does not become leader. The
+other `transfer_...` methods serve the parts of the node. They make one attempt, and ignore a
+failure.
+
+Invariants:
+
+- Only a voter of the incoming configuration becomes a target, never a learner or an outgoing voter.
+- `choose` never returns an inactive voter. It returns one that is not ready if no other is.
+- `transfer` returns only when this node knows that the target leads.
+"""
 
 from __future__ import annotations
 
@@ -19,6 +43,7 @@ from raftify.raft.wire.report import MemberHealth
 _FAILURE_MEMORY: Final = 10
 #: Flushes of a target before it requests votes: one in progress, the last entries, and its vote.
 _FLUSHES_PER_TRANSFER: Final = 3
+#: The values of a member without a health probe: it can lead, and has the priority 0.
 _NO_PROBE: Final = MemberHealth()
 
 
@@ -32,9 +57,11 @@ class LeaderTransfer:
         self._executor = context.loop_executor
         self._activity = context.activity
         self._min_interval = config.conf_change_request_timeout
+        #: The time of the event loop before which `transfer_unless_recent` does nothing.
         self._no_transfer_before = 0.0
         self._health = context.health
         self._failure_memory = _FAILURE_MEMORY * config.election_timeout
+        #: By voter: until when it is not ready, because a transfer to it has failed.
         self._not_ready_until: dict[int, float] = {}
         #: The commit index at each tick of the last half of an election timeout.
         self._commits = deque([0], maxlen=config.raft_config.election_tick // 2 + 1)
@@ -45,14 +72,16 @@ class LeaderTransfer:
     # -- the target -------------------------------------------------------------------------
 
     def choose(self, among: Collection[int] | None = None, *, has_snapshot: int = 0) -> int:
-        """Return the best active voter, if given, of those in `among`. Return 0 if there is none.
+        """Return the best active voter, or 0 if there is none.
 
-        Each transfer without a given target uses this order: ready, with this node's
-        `program_version` (another release may be unable to serve yet), healthy, by priority.
+        Each transfer without a given target uses the order in `rank`. A voter with this node's
+        `program_version` is preferred, because another release may be unable to serve yet.
 
         Args:
-            has_snapshot: a member that has just finished a snapshot, and caught up. Its last probe
-                can be older. It needs no snapshot soon, so it is the first of equal voters.
+            among: if given, only these voters are candidates.
+            has_snapshot: the id of a member that has just finished a snapshot, and has caught up.
+                Its last health probe can be from the time of the snapshot, so `can_lead` is
+                ignored. It needs no snapshot soon, so it is the first of otherwise equal voters.
         """
         matched = {i: at for i, at in self.active_voters().items() if among is None or i in among}
 
@@ -147,13 +176,18 @@ class LeaderTransfer:
             await self.transfer_to_best()
 
     def _election_timeouts(self, to: int) -> int:
-        """Return how long a transfer may stop writes. It is longer only if both disks are slow."""
+        """Return the number of election timeouts after which the core aborts a transfer to `to`.
+
+        It is more than 1 only if the disks of both nodes are slow. If only the target's disk is
+        slow, the target is not worth a longer stop of the writes.
+        """
         members, config = self._health.members, self._config
         flushes = (members.get(i, _NO_PROBE).disk_seconds or 0 for i in (to, self._state.node_id))
         seconds = _FLUSHES_PER_TRANSFER * min(*flushes, config.disk_stall_timeout)
         return 1 + round(seconds / config.election_timeout)
 
     async def _transfer(self, choose: Callable[[], int], timeout: float) -> int:
+        """Transfer leadership to the result of `choose`, which runs on the task of RaftLoop."""
         state = self._state
 
         def start(future: asyncio.Future[int], _deadline: float) -> None:
@@ -172,10 +206,9 @@ class LeaderTransfer:
         deadline = Deadline(timeout)
         to = await self._executor.submit(start, timeout)
         target = label_of(state.membership, to)
-        was_connected, why = (
-            self._activity.version_of(to) is not None,
-            "within one election timeout",
-        )
+        # `version_of` is None after the connection to a member has failed.
+        was_connected = self._activity.version_of(to) is not None
+        why = "within one election timeout"
 
         def is_lost() -> bool:
             return was_connected and self._activity.version_of(to) is None
@@ -190,7 +223,8 @@ class LeaderTransfer:
             timeout=deadline.remaining(),
             what=f"the transfer to {target}",
         )
-        if self._raw.lead_transferee == to:  # writes need not wait for a target that has stopped
+        if self._raw.lead_transferee == to:
+            # The target is lost. A transfer to this node itself aborts, so that writes continue.
             why = "before its connection failed"
             with suppress(NotLeader):
                 await self._executor.submit(abort, deadline.remaining())
