@@ -51,7 +51,8 @@ class Overlay(Reader):
     def scan(
         self, low: bytes, high: bytes, /, *, reverse: bool = False
     ) -> Iterator[tuple[bytes, bytes]]:
-        keys, records = self._sorted_keys(), self._records
+        keys = self._sorted_keys()
+        records = self._records
         stored = self._scan_below(low, high, reverse=reverse)
         places = range(bisect_left(keys, low), bisect_left(keys, high))
         if not places:

@@ -61,7 +61,8 @@ class JobOrigin(NamedTuple):
         digest = blake2b(f"{self.cluster_uid} {self.revision} {number}".encode(), digest_size=10)
         # Consecutive jobs share pages of the store. With random keys, each job would change a page.
         position = (self.revision % 2**32).to_bytes(4) + (number % 2**16).to_bytes(2)
-        key, order = str(UUID(bytes=position + digest.digest(), version=4)), (self.revision, number)
+        key = str(UUID(bytes=position + digest.digest(), version=4))
+        order = (self.revision, number)
         if time is None:
             return JobRecord(key, key, order, 0.0, state=JobState.DELAYED, retry_at=self.elapsed)
         return JobRecord(key, key, order, max(0.0, round(time, 6)))

@@ -56,7 +56,9 @@ class Table(MutableMapping[K, V]):
                 "a Table exists only as a field of a State, without a default: write "
                 "`name: Table[Key, Value]` in the class, and use a dict in other places"
             )
-        self._scope, self._field, self._keys = scope, field, field.key
+        self._scope = scope
+        self._field = field
+        self._keys = field.key
         #: Numbers the insertions, so that a loop can omit those after its start.
         self._serial = 0
         self._created: dict[bytes, int] = {}
@@ -76,7 +78,8 @@ class Table(MutableMapping[K, V]):
         #: The last record that was read, because `table[key] += 1` needs it twice.
         self._last: tuple[bytes, bytes | None] = b"", None
         self._length = -1
-        self._added = self._freed = 0
+        self._added = 0
+        self._freed = 0
         self._version += 1
 
     def __getitem__(self, key: K, /) -> V:
