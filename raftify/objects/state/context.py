@@ -1,4 +1,23 @@
-"""`context`, and the scope of a running command or read with its limits."""
+"""`context`, and the scope of a running command or read with its limits.
+
+A method of the user gets only `self` and its arguments. It calls `context()` for the revision and
+the clocks, and to schedule or cancel jobs. A command or read finds its `Context` through the
+`Scope` of its thread. An effect has no scope, and uses a context variable, because many `async`
+effects share one thread.
+
+`Scope` is the internal state of one running command or read. It counts the records that stay in
+memory, and it remembers a fatal error, because the user's code can catch any exception. For
+example, a command changes 100,001 records in a loop with `except Exception: continue`. The last
+record exceeds the limit, so the scope stores the error in `failure` and raises it. The loop catches
+the error, and the command returns. `StateTransaction.run` then raises `failure` again, so the
+incomplete work is not committed. An error of the store and the time limit (`Interrupted`) use
+`failure` in the same way.
+
+Invariants:
+
+- A scope with a `failure` produces no changes.
+- Only a running command can schedule or cancel a job, and only with its own `Context`.
+"""
 
 from __future__ import annotations
 
@@ -22,9 +41,11 @@ from raftify.objects.store.records import Reader
 P = ParamSpec("P")
 R = TypeVar("R")
 
-#: The records that one command keeps in memory until its end, and their stored bytes.
+#: Limits for the records that one command or read keeps in memory until its end: their number, and
+#: their stored bytes.
 MAX_TOUCHED_RECORDS: Final = 100_000
 MAX_TOUCHED_BYTES: Final = 64 << 20
+#: The advice in the error of a command that exceeds a limit for its size.
 HOW_TO_SPLIT: Final = (
     "Split the work into several calls, for example with `scan(start, limit=1000)`. `clear` and "
     "`delete_range` delete any number of records, and a query can read any number"
@@ -35,9 +56,9 @@ class Context:
     """The revision, the clocks and the jobs of a command, read or effect; see `context`.
 
     Attributes:
-        revision: the number of the transaction. It grows with each command, also after a
-            recovery, so it is a fencing token. In a read, it is that of the last command, from
-            which `watch` can continue.
+        revision: the number of the transaction. It grows with each command, also after a recovery,
+            so it is a fencing token. A read gets the revision of the last command, after which
+            `watch` can continue.
         elapsed: seconds for deadlines. Only leaders advance this clock, by their monotonic time.
             A leader that fails loses the time since its last command.
     """
@@ -55,15 +76,20 @@ class Context:
     ) -> None:
         self.revision = revision
         self.elapsed = elapsed
+        #: The value of `now`, in seconds since the Unix epoch.
         self._timestamp = timestamp
         self._random = random
-        #: Unlike `_timestamp`, it does not stay in the future after a wrong clock.
+        #: The leader's own wall clock, from which the delays of jobs are measured. `_timestamp`
+        #: never goes back, so it stays in the future after one leader has had a wrong clock.
         self._wall_clock = timestamp if wall_clock is None else wall_clock
+        #: The cluster uid, which makes the keys of jobs unique among all clusters.
         self._cluster = cluster
+        #: The key of the job if this is the context of an effect. The scheduler sets it.
         self._key = ""
 
     @property
     def _origin(self) -> JobOrigin:
+        """The values that a new job takes from this transaction, with whole microseconds."""
         clocks = round(self._wall_clock, 6), round(self.elapsed, 6)
         return JobOrigin(self._cluster, self.revision, *clocks)
 
@@ -144,6 +170,7 @@ class Context:
         return self._job_changes("cancel").cancel(name)
 
     def _job_changes(self, action: str) -> JobChanges:
+        """Return the jobs of the running command, and count one more record for its limit."""
         scope: Scope | None = CURRENT.scope
         if scope is None or scope.is_read or scope.context is not self:
             raise ConfigError(
@@ -172,19 +199,27 @@ def context() -> Context:
 
 
 class Interrupted(BaseException):
-    """Ends a command or read that has exceeded its time limit, even if its code catches this."""
+    """Ends a command or read that has exceeded its time limit, or whose member stops.
+
+    The member raises it asynchronously in the thread. The transaction fails even if the user's code
+    catches the exception.
+    """
 
     def __init__(self, *args: object) -> None:
         super().__init__(*args)
-        # Python also creates an asynchronous exception in the thread that receives it.
+        # Python creates the instance of an asynchronous exception in the thread that receives it.
+        # So `CURRENT.scope` is the scope of the interrupted command or read.
         if CURRENT.scope is not None:
             CURRENT.scope.failure = self
 
 
 class Scope:
-    """The part of a transaction that its tables share.
+    """The part of a transaction that its tables share. `StateTransaction` is the subclass.
 
     Attributes:
+        view: the records before this transaction.
+        label: names the command or read in error messages.
+        has_ended: the method has returned or raised. Each later use of a field is an error.
         failure: ends the transaction without changes, even if the user's code has caught it.
     """
 
@@ -198,9 +233,11 @@ class Scope:
         self.touched = self.touched_bytes = 0
 
     def job_changes(self) -> JobChanges:
+        """Return the jobs that this transaction schedules or cancels."""
         raise NotImplementedError
 
     def get(self, view: Reader, key: bytes) -> bytes | None:
+        """Read a record from `view`. An error of the store becomes the `failure` of this scope."""
         try:
             return view.get(key)
         except StorageError as error:
@@ -208,7 +245,7 @@ class Scope:
             raise
 
     def touch(self, size: int) -> None:
-        """Count a record with `size` stored bytes that stays in memory until the end."""
+        """Count a record with `size` stored bytes that stays in memory. Fail above the limits."""
         self.touched += 1
         self.touched_bytes += size
         if self.touched > MAX_TOUCHED_RECORDS or self.touched_bytes > MAX_TOUCHED_BYTES:
@@ -218,7 +255,7 @@ class Scope:
             )
 
     def fail(self, reason: str) -> NoReturn:
-        """End the transaction with an error for its caller."""
+        """End the transaction with an error for its caller. An earlier `failure` has priority."""
         self.failure = self.failure or self.error(reason)
         raise self.failure
 
@@ -229,6 +266,7 @@ class Scope:
 
 
 def used_after_end(what: str) -> ConfigError:
+    """Return the error for a table, iterator or state that is used after its transaction."""
     return ConfigError(
         f"{what} can be used only during its command or read, because it is a view of the store: "
         "return a copy of the data, for example with `list(...)` or `dict(...)`"

@@ -1,4 +1,13 @@
-"""Definition: the fields, commands and queries of a `State` class."""
+"""Definition: the fields, commands and queries of a `State` class.
+
+The definition is built once for each class, usually when the class is defined. It compiles the type
+hints, computes the shape, and checks the other attributes of the class. So a class that cannot be
+replicated raises ConfigError before it has stored any data.
+
+It also replaces each field of the class by a descriptor, `_Attribute`. The first use of
+`self.deposits` in a command calls this descriptor, which loads the record into the `__dict__` of
+the instance. Later uses find the value there, at the speed of a normal attribute.
+"""
 
 from __future__ import annotations
 
@@ -20,7 +29,12 @@ _NO_DEFAULT: Final = object()
 
 @dataclass(frozen=True, slots=True)
 class Marker:
-    """The arguments of a decorator, and the function before and after it."""
+    """What `@command` or `@query` attaches to a method: the arguments of the decorator.
+
+    Attributes:
+        function: the user's function.
+        wrapper: replaces `function` in the class. It passes a direct call to the transaction.
+    """
 
     kind: Literal["command", "query"]
     function: Callable[..., Any]
@@ -47,10 +61,13 @@ class Definition:
         self.queries: dict[str, Method] = {}
         #: The times of the periodic commands.
         self.periods: dict[str, timedelta | Cron] = {}
-        #: The methods and the classes of their undeclared exceptions that are in the log.
+        #: The undeclared exceptions that were logged, as the names of the method and of the
+        #: exception class. Each pair is logged only once.
         self.logged: set[tuple[str, str]] = set()
-        #: A test tool sets it in its copy, to get the exception of each failed timer.
+        #: Gets the exception of each failed timer. A test tool sets it in its copy of the
+        #: definition.
         self.on_timer_error: Callable[[BaseException], None] | None = None
+        #: The method for each `Marker.wrapper`, including the overridden ones of base classes.
         self._methods: dict[object, Method] = {}
         for name in dict.fromkeys(n for base in reversed(kind.__mro__) for n in vars(base)):
             if name not in self.fields and not name.startswith(("__", "_raftify", "_abc_")):
@@ -59,11 +76,18 @@ class Definition:
             self._install(name)
 
     def method_of(self, function: object) -> Method | None:
-        """Return the method for a function that a caller passes, also for that of a base class."""
+        """Return the method for a function that a caller passes, such as `Bank.deposit`, or None.
+
+        The function of a base class selects the method that overrides it.
+        """
         return self._methods.get(function) if inspect.isfunction(function) else None
 
     def _add(self, name: str, owners: list[type]) -> None:
-        """Add or check the attribute `name`, which the classes `owners` define."""
+        """Add the attribute `name` if it is a command or query. Otherwise check that it is allowed.
+
+        Args:
+            owners: the classes that define the attribute, in method resolution order.
+        """
         value, *overridden = [vars(owner)[name] for owner in owners]
         label, marker = f"{self.name}.{name}", _marker_of(value)
         if marker is None:
@@ -82,13 +106,18 @@ class Definition:
         self._methods.update(dict.fromkeys(filter(_marker_of, (value, *overridden)), method))
 
     def _install(self, name: str) -> None:
+        """Replace the default of the field `name` in the class by a descriptor that loads it."""
         default = inspect.getattr_static(self.kind, name, _NO_DEFAULT)
         if not isinstance(default, _Attribute):
             setattr(self.kind, name, _Attribute(name, default))
 
 
 class _Attribute:
-    """Loads a field at its first use. It has no `__set__`, so the instance then has the value."""
+    """The descriptor of a field. It loads the value at its first use in a transaction.
+
+    It has no `__set__`. So Python prefers the loaded value in the `__dict__` of the instance, and
+    does not call the descriptor again.
+    """
 
     def __init__(self, name: str, default: object) -> None:
         self._name, self._default = name, default
@@ -102,10 +131,14 @@ class _Attribute:
 
 
 def definition_of(kind: Any) -> Definition:
-    """Return the definition of a `State` class, or raise ConfigError."""
+    """Return the definition of a `State` class, or raise ConfigError.
+
+    The definition is built now if a type hint named a class that did not exist earlier.
+    """
     if not isinstance(kind, type) or "_raftify_definition" not in vars(kind):
         raise ConfigError(f"expected a subclass of raftify.State, not {kind!r:.60}")
-    _check_not_a_dataclass(kind)  # the decorator runs after the class is defined
+    # `@dataclass` runs after `__init_subclass__`, so the first check has not seen its `__init__`.
+    _check_not_a_dataclass(kind)
     definition: Definition | None = vars(kind)["_raftify_definition"]
     if definition is None:
         definition = Definition(kind)
@@ -114,6 +147,7 @@ def definition_of(kind: Any) -> Definition:
 
 
 def _marker_of(value: object) -> Marker | None:
+    """Return the marker of a class attribute, also below `@property` or `@classmethod`, or None."""
     inner = value.fget if isinstance(value, property) else getattr(value, "__func__", value)
     marker = getattr(inner, "_raftify_marker", None)
     return marker if isinstance(marker, Marker) else None

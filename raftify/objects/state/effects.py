@@ -1,4 +1,22 @@
-"""`effect`: a function that a command schedules, and that can use the network."""
+"""`effect`: a function that a command schedules, and that can use the network.
+
+A command can run again or be undone, so it must not charge a card or send a mail. It schedules an
+effect instead, which the leader runs after the commit (`jobs/effect_runs.py`). This module has the
+decorator, its limits, and the registry of all effects of the process.
+
+A job stores only the name of the function. For example, a command on node 1 schedules `charge`, and
+node 1 fails. Node 2 becomes leader, finds "charge" in the job, and looks it up in its own
+`EFFECTS`. The name lacks the module, so the function can move between releases.
+
+Invariants:
+
+- A job can select only a function with `@effect`.
+- Two modules cannot define effects with the same name. If one module defines a name twice, a
+  command can schedule only the later definition.
+- An effect that was defined or imported inside a method cannot be scheduled, because the next
+  leader may never have run that method.
+- A command or read cannot call an effect directly.
+"""
 
 from __future__ import annotations
 
@@ -24,6 +42,7 @@ class _Current(threading.local):
     scope: Any = None
 
 
+#: The state of the current thread. It is defined here because `context.py` imports this module.
 CURRENT: Final = _Current()
 
 
@@ -63,6 +82,7 @@ class EffectFunction(Generic[P, R, Returned]):
         self.name = function.__name__
         self._function = function
         self._limits = limits
+        #: The effect was defined, or its module was imported, during a command or read.
         self._is_from_command = CURRENT.scope is not None
 
     def __call__(self, *args: P.args, **kwargs: P.kwargs) -> Returned:
@@ -79,10 +99,11 @@ class EffectFunction(Generic[P, R, Returned]):
 
     @functools.cached_property
     def _method(self) -> Method:
+        """The codec of the arguments. Its creation fails while a hint names an undefined class."""
         return Method(self._function, "effect", self.name)
 
 
-#: The effects that this process has defined. A job can select no other code.
+#: The effects that this process has defined, by name. A job can select no other code.
 EFFECTS: Final[dict[str, EffectFunction[..., Any, Any]]] = {}
 
 
@@ -94,7 +115,8 @@ def method_for_job(target: EffectFunction[..., Any, Any]) -> Method:
             "would not have it: import it with the module of the class, at its start or its end"
         )
     found = EFFECTS.get(target.name, target)
-    # A script that is also imported under its name has two copies, with different globals.
+    # Equal globals mean that one module has defined the name twice. Different globals are harmless:
+    # a script that is also imported under its name has two copies of each effect.
     if found is not target and _globals_of(found) is _globals_of(target):
         raise ConfigError(
             f"{target.__module__} later defines another effect {target.name}, but a job "
@@ -137,12 +159,14 @@ def effect(
     After an exception, a timeout or a failover, it runs again. So it can run twice, also at the
     same time; `context().key` is then the same.
 
-    `async def` suits hundreds of calls at a time. It runs on the node's event loop, so blocking
-    causes elections. Share one HTTP client, because a new one blocks while it loads certificates.
+    Use `async def` for hundreds of calls at a time. Such an effect runs on the node's event loop,
+    so a blocking call in it can cause an election. Share one HTTP client between the calls,
+    because a new client blocks while it loads certificates.
 
     Args:
-        attempts: their delay begins with 1 s, and doubles up to 10 min. After the last one, the
-            job is a dead letter, unless the command of `then` accepts an `EffectFailure`.
+        attempts: the maximum number of attempts. The delay between them begins with 1 s, and
+            doubles up to 10 min. After the last attempt, the job is a dead letter, unless the
+            command of `then` accepts an `EffectFailure`.
         timeout: seconds for one attempt. A coroutine is then cancelled, as at the end of the
             leadership. A thread cannot be cancelled, and counts for `concurrency` until it ends.
         concurrency: the number of jobs of this effect that run at a time.
@@ -161,6 +185,7 @@ def effect(
 
 
 def _define(limits: EffectLimits, function: Any) -> EffectFunction[..., Any, Any]:
+    """Check `function`, and register it as an effect."""
     is_generator = inspect.isgeneratorfunction(function) or inspect.isasyncgenfunction(function)
     if not inspect.isfunction(function) or is_generator or not function.__name__.isidentifier():
         raise ConfigError(f"@effect needs a function without `yield`, not {function!r:.60}")
@@ -180,13 +205,18 @@ def _define(limits: EffectLimits, function: Any) -> EffectFunction[..., Any, Any
     try:
         _ = defined._method
     except ConfigError as error:
-        if not isinstance(error.__context__, NameError):  # the module can define it later
+        # A hint can name a class that the module defines later. The first use then checks it.
+        if not isinstance(error.__context__, NameError):
             raise
     EFFECTS[defined.name] = defined
     return defined
 
 
 def _has_same_origin(first: Any, second: Any) -> bool:
-    """A notebook defines a function again, and a script can also be imported under its name."""
+    """Return True if both functions come from one module or one file.
+
+    The second function may then replace the first one: a notebook defines a function again, and a
+    script can run as `__main__` and also be imported under its name.
+    """
     files = {inspect.unwrap(function).__code__.co_filename for function in (first, second)}
     return first.__module__ == second.__module__ or len(files) == 1

@@ -1,4 +1,22 @@
-"""The records of a `State` instance that a test creates."""
+"""The records of a `State` instance that a test creates, such as `Bank()`.
+
+A unit test wants to use the fields like those of a plain object, but its commands must behave as in
+a cluster. So the instance belongs to a transaction that never ends, `DirectAccess`, and each
+command or query gets a normal transaction on the same records in memory::
+
+    bank = Bank()
+    bank.accounts["a"] = 5    # a change in `DirectAccess`
+    bank.withdraw("a", 9)     # stores that change, and then runs in a new transaction
+
+If `withdraw` raises, its changes are dropped, and the account still has 5.
+
+Invariants:
+
+- Arguments, results and declared exceptions are encoded and decoded, as in a cluster. Only an
+  undeclared exception reaches the test unchanged, so that the test shows its stack.
+- The limits for the size of a transaction apply to commands, but not to direct changes.
+- After a call, an object that the test has read earlier is a copy. Changing it stores nothing.
+"""
 
 from __future__ import annotations
 
@@ -22,6 +40,8 @@ _Clocks = Callable[[], tuple[float, float]]
 
 
 class _NoRecords:
+    """An empty `Reader`. The overlay on top of it has all records of the instance."""
+
     def get(self, key: bytes, /) -> None:
         return None
 
@@ -32,10 +52,7 @@ class _NoRecords:
 
 
 class DirectAccess(StateTransaction):
-    """The endless transaction of `Bank()`, in which a test arranges and asserts without limits.
-
-    Before each command or query, it stores its changes. The method then gets its own transaction.
-    """
+    """The endless transaction of `Bank()`, in which a test reads and assigns fields directly."""
 
     max_bytes = math.inf
 
@@ -43,14 +60,14 @@ class DirectAccess(StateTransaction):
         self.records = Overlay(_NoRecords())
         super().__init__(definition, self.records, Context(0, time.time(), 0.0), is_read=False)
         start = monotonic()
-        #: Return the values of `context` for a command. The test tools replace them.
+        #: `clocks` and `random` supply the `Context` of each command. The test tools replace them.
         self.clocks: _Clocks = lambda: (time.time(), monotonic() - start)
         self.random: Random | None = None
-        #: The last warning of a command.
+        #: The last warning of a command about a plain field that is too large, or "".
         self.warning = ""
 
     def touch(self, size: int) -> None:
-        pass
+        """Count nothing, because a test may use any number of records."""
 
     def call(self, marker: Marker, args: tuple[object, ...], kwargs: dict[str, object]) -> object:
         """Run a method like a cluster, but let its undeclared exceptions pass."""
@@ -88,7 +105,10 @@ class DirectAccess(StateTransaction):
             self.records.update(outcome.changes)
 
     def flush(self) -> None:
-        """Store the direct changes. The objects that the test holds become copies."""
+        """Store the direct changes, and forget the loaded values, so that they are read again.
+
+        The objects that the test still holds are no longer part of the state.
+        """
         changes = self.changes()
         if changes is not None:
             self.records.update(changes)
@@ -101,7 +121,10 @@ class DirectAccess(StateTransaction):
         attributes["_raftify_transaction"] = self
 
     def _note_insertions(self, changes: Changes) -> None:
-        """Hide new keys from the running loops of the test, which might never end otherwise."""
+        """Hide the keys that a command has inserted from the running loops of the test.
+
+        Otherwise `for key in bank.accounts: bank.open(key + "x")` would never end.
+        """
         for table in self._tables.values():
             table._serial += 1
             for key in changes.records:

@@ -1,4 +1,24 @@
-"""Overlay: uncommitted changes on top of the records."""
+"""Overlay: uncommitted changes on top of the records.
+
+A command must see the changes of earlier commands before the store has them, and a scan must see
+the changes of its own command. An overlay keeps such changes in memory, and merges them with the
+records of the `Reader` below it. It never writes to that reader.
+
+A change is a new value, a deleted key, or a deleted range. A range is stored only as its two
+bounds, as a hidden range, so `clear` does not depend on the number of records.
+
+Scans add hidden ranges, too. For example, a table is used as a queue, and 1,000 commands each
+delete its first record. The reader below still has these records, so command 1,000 would have to
+skip 999 of them. Instead, a scan hides the records that it has skipped, and the next scan starts
+behind them.
+
+Invariants:
+
+- The reader below does not change while the overlay is used.
+- A key in `_records` has priority over the hidden ranges and over the reader below.
+- A range that a scan hides contains no visible record of the reader below, so it changes no result.
+- A running scan is invalid after `update`. The caller must start a new scan.
+"""
 
 from __future__ import annotations
 
@@ -11,20 +31,18 @@ from raftify.objects.store.records import Changes, Reader
 
 
 class Overlay(Reader):
-    """A `Reader` that shows the records of `below` after some changes. `below` must not change.
-
-    A scan passes each deleted record only once: it remembers the passed keys as a hidden range,
-    and the next scan starts behind it. So a queue does not get slower with its deletions.
-    """
+    """A `Reader` that shows the records of `below` after some changes."""
 
     def __init__(self, below: Reader) -> None:
         self._below = below
+        #: The new value of each changed key. None means that the record is deleted.
         self._records: dict[bytes, Any] = {}
-        #: The starts and ends of the ranges in which no record of `below` is visible, in order.
+        #: The ranges in which no record of `below` is visible, as one sorted list: start, end,
+        #: start, end. A key is hidden if an odd number of these bounds is at or before it.
         self._hidden: list[bytes] = []
         #: The keys of `_records` that have a value, in order. Only scans and ranges need them.
         self._keys: list[bytes] = []
-        #: The keys that have changed since `_keys` was sorted. None until it is needed.
+        #: The keys that have changed since `_keys` was sorted. None before the first sort.
         self._unsorted: set[bytes] | None = None
 
     def update(self, changes: Changes) -> None:
@@ -61,6 +79,7 @@ class Overlay(Reader):
         return iter(heapq.merge(stored, own, reverse=reverse))
 
     def _sorted_keys(self) -> list[bytes]:
+        """Bring `_keys` up to date, and return it. After many changes, a full sort is faster."""
         keys, records = self._keys, self._records
         if self._unsorted is None or len(self._unsorted) * 8 > len(records):
             keys[:] = sorted([key for key, value in records.items() if value is not None])
@@ -73,17 +92,23 @@ class Overlay(Reader):
         return keys
 
     def _hide(self, low: bytes, high: bytes) -> None:
+        """Add a hidden range, and merge it with the ranges that it overlaps or touches."""
         if low < high:
             first, last = bisect_left(self._hidden, low), bisect_right(self._hidden, high)
+            # An odd position means that the bound lies in an existing range, whose bound stays.
             self._hidden[first:last] = ([] if first % 2 else [low]) + ([] if last % 2 else [high])
 
     def _scan_below(
         self, low: bytes, high: bytes, *, reverse: bool
     ) -> Iterator[tuple[bytes, bytes]]:
-        """Yield the records of `below` that no change has replaced or deleted."""
+        """Yield the records of `below` that no change has replaced or deleted.
+
+        The records that it skips become hidden ranges, so that the next scan does not read them.
+        """
         hidden = self._hidden
         while low < high:
-            # The next part lies between two neighbours in `hidden`.
+            # The next part, from `start` to `stop`, lies between two neighbours in `hidden`. An odd
+            # `place` means that this part is a hidden range.
             place = bisect_left(hidden, high) if reverse else bisect_right(hidden, low)
             start = max(low, hidden[place - 1]) if place else low
             stop = min(high, hidden[place]) if place < len(hidden) else high
@@ -104,5 +129,7 @@ class Overlay(Reader):
                 else:
                     start = key + b"\0"
                 yield record
-            if has_skipped or low < high:  # the second case joins the next hidden range
+            # The rest of the part has no visible record. If `low < high`, a hidden range follows,
+            # and hiding the rest merges it with that range.
+            if has_skipped or low < high:
                 self._hide(start, stop)

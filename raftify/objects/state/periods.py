@@ -1,4 +1,8 @@
-"""The times of a periodic command: an interval, or `Cron`."""
+"""The times of a periodic command: an interval, or `Cron`.
+
+A period has a start and an end, and the command runs at its end. `jobs/steps.py` stores the current
+period, and uses these functions to compute the next one.
+"""
 
 from __future__ import annotations
 
@@ -11,7 +15,7 @@ from zoneinfo import ZoneInfo
 from raftify.errors import ConfigError
 from raftify.errors.arguments import text
 
-#: Each period costs two log entries.
+#: The shortest interval. Each run needs two log entries: the start of its attempt, and the command.
 _MIN_INTERVAL: Final = timedelta(milliseconds=100)
 
 
@@ -56,6 +60,7 @@ class Cron:
 
 
 def check_period(every: object) -> None:
+    """Raise ConfigError unless `every` is a valid argument for `@command(every=...)`."""
     if not isinstance(every, Cron) and not (
         isinstance(every, timedelta) and every >= _MIN_INTERVAL
     ):
@@ -73,13 +78,18 @@ def next_time(every: timedelta | Cron, after: float) -> float:
     from cronsim import CronSim  # noqa: PLC0415 - few programs need it
 
     times = CronSim(every.expression, datetime.fromtimestamp(after, ZoneInfo(every.zone)))
-    # In the repeated hour, the first one can be in the past.
+    # When daylight saving time ends, an hour is repeated. The first time that cronsim returns can
+    # then be before `after`.
     return next(time for time in map(datetime.timestamp, times) if time > after)
 
 
 def period_start(every: timedelta | Cron, due: float, now: float) -> float:
-    """Return the start of the next period, if the one that has ended at `due` runs `now`."""
+    """Return the start of the next period. The command was due at `due`, and runs `now`.
+
+    Missed periods are skipped. An interval keeps its rhythm, so that late runs cause no drift: with
+    60 s, `due` 100 and `now` 250, the next period starts at 220 and ends at 280.
+    """
     if isinstance(every, Cron):
         return now
-    interval = every.total_seconds()  # an interval does not drift by the delay of its runs
+    interval = every.total_seconds()
     return round(due + (now - due + 1e-6) // interval * interval, 6)

@@ -1,4 +1,22 @@
-"""The jobs that one command schedules or cancels. They are stored with its other changes."""
+"""The jobs that one command schedules or cancels. They are stored with its other changes.
+
+A job must exist exactly if its command is committed. So `context().schedule` starts nothing. It
+checks and encodes the call, and adds a `JobRecord` to the `JobChanges` of the transaction. `named`
+and `then` edit this pending job. At the end of the command, `finish` turns the pending jobs into
+changes of records (`store/jobs.py`), and the leader later runs them (`jobs/`).
+
+Each job has a key and a name. The key is a UUID that is computed from the cluster uid, the revision
+and the job's number in its command. The name is the key, unless the program chooses one. For
+example, revision 7 schedules a timer with the name "expire-17". Revision 9 uses this name again,
+which replaces the timer by one with a new key. `cancel("expire-17")` deletes it.
+
+Invariants:
+
+- At most one stored job has a given name, and no two committed jobs have the same key.
+- A new job does not delete a dead letter with its name. The dead letter gets its key as its name,
+  and stays for the operator. `cancel` does delete it.
+- The arguments are encoded when the job is scheduled, so later changes of them have no effect.
+"""
 
 from __future__ import annotations
 
@@ -32,15 +50,17 @@ R = TypeVar("R")
 
 
 class _State(Protocol):
-    """Only a `State` has this attribute. That class depends on this module."""
+    """Stands for `State` in type hints. An import of that class would be a cycle."""
 
     _raftify_version: ClassVar[int]
 
 
-#: The `self` of a command. With `Any`, an effect without its first argument would pass as one.
+#: The `self` of a command. With `Any`, a type checker would accept an effect whose first argument
+#: is missing, because it would take the first parameter for `self`.
 AnyState = TypeVar("AnyState", bound=_State)
 
-#: For one call. A job has two, and each attempt writes it to the log again.
+#: The limit for one encoded call. A job can have two, for its effect and for `then`, and each
+#: attempt writes the whole job to the log again.
 MAX_CALL_BYTES: Final = 256 << 10
 
 
@@ -48,7 +68,8 @@ class JobOrigin(NamedTuple):
     """The transaction that creates jobs. No two committed ones have the same cluster and revision.
 
     Attributes:
-        wall_clock: the leader's clock, from which delays are measured.
+        wall_clock: the leader's clock, in seconds since the Unix epoch. Delays begin at this time.
+        elapsed: `Context.elapsed`, in seconds.
     """
 
     cluster_uid: str
@@ -57,9 +78,16 @@ class JobOrigin(NamedTuple):
     elapsed: float
 
     def new_job(self, number: int, time: float | None) -> JobRecord:
-        """Return a job without a call. Without a `time`, no wrong clock can delay it."""
+        """Return a job that has its key and its time, but no call yet.
+
+        Args:
+            number: distinguishes the jobs of this transaction.
+            time: the start on the wall clock. With None, the job is due at the current elapsed
+                time, so a leader with a wrong wall clock cannot delay it.
+        """
         digest = blake2b(f"{self.cluster_uid} {self.revision} {number}".encode(), digest_size=10)
-        # Consecutive jobs share pages of the store. With random keys, each job would change a page.
+        # The key begins with the position, so that consecutive jobs share pages of the store. With
+        # random keys, each job would change another page.
         position = (self.revision % 2**32).to_bytes(4) + (number % 2**16).to_bytes(2)
         key = str(UUID(bytes=position + digest.digest(), version=4))
         order = (self.revision, number)
@@ -69,6 +97,7 @@ class JobOrigin(NamedTuple):
 
 
 def check_call_size(call: bytes, label: str) -> bytes:
+    """Return `call`, or raise ConfigError if it is too large for a job."""
     if len(call) > MAX_CALL_BYTES:
         raise ConfigError(
             f"the arguments of {label} have {len(call):,} bytes, but a job allows "
@@ -106,6 +135,7 @@ class Scheduled:
         return self
 
     def _change(self, **values: object) -> None:
+        """Replace fields of the pending job. Raise ConfigError if it is no longer pending."""
         jobs, old = self._owner.jobs, self._job
         if jobs.get(old.name) is not old:
             raise ConfigError("this job was replaced or cancelled, or its command has ended")
@@ -147,13 +177,13 @@ class ScheduledEffect(Scheduled, Generic[R]):
 
 
 class JobChanges:
-    """The jobs of one transaction.
+    """The jobs that one transaction has scheduled or cancelled so far.
 
     Args:
         method_of: returns the method of the State class for a function, or None.
 
     Attributes:
-        jobs: by name. None cancels the stored job.
+        jobs: the pending jobs by name. None means that the name was cancelled.
     """
 
     def __init__(
@@ -169,6 +199,7 @@ class JobChanges:
         self._count = 0
 
     def command_of(self, function: object) -> Method:
+        """Return the command for `Shop.expire` or `self.expire`, or raise ConfigError."""
         method = self._method_of(getattr(function, "__func__", function))
         if method is None or method.kind != "command":
             raise ConfigError(
@@ -193,6 +224,7 @@ class JobChanges:
         return ScheduledEffect[Any](self, job)
 
     def cancel(self, name: object) -> bool:
+        """Delete the pending or stored job with this name. Return False if there is none."""
         name = check_job_name(name)
         if name in self.jobs:
             job = self.jobs[name]
@@ -202,18 +234,21 @@ class JobChanges:
         return job is not None
 
     def finish(self) -> Jobs:
-        """Return the changes of the records."""
+        """Write the pending jobs, and return the `Jobs` that has the changes of the records."""
         stored = self._stored
         while self.jobs:
             name, job = self.jobs.popitem()
+            # The key of a new job is unique, so no stored job has it as its name.
             old = None if job is not None and name == job.key else stored.get(name)
             stored.replace(old, job)
-            # Otherwise a nightly job would delete the failure of the night before.
+            # Keep a replaced dead letter, under its key. Otherwise a job that is scheduled each
+            # night would delete the failure of the night before.
             if old is not None and old.state is JobState.DEAD and stored.get(old.key) is None:
                 stored.replace(None, structs.replace(old, name=old.key))
         return stored
 
     def _time_of(self, when: object) -> float | None:
+        """Convert the argument `when` to seconds since the Unix epoch. None means at once."""
         if when is None:
             return None
         if isinstance(when, timedelta):

@@ -1,4 +1,16 @@
-"""`State` and its decorators."""
+"""`State` and its decorators.
+
+An instance of a `State` class is a view of the records for one transaction, which is its
+`_raftify_transaction`. The framework creates a new instance for each command and read. `Bank()`
+creates one whose records are in memory (`memory.py`).
+
+`@command` and `@query` replace the method by a wrapper with a `Marker`, from which `Definition`
+learns the methods of the class. A direct call such as `self.deposit(...)` goes through this wrapper
+to the transaction of the instance.
+
+Only fields are stored. So `State` raises ConfigError for an assignment that would be lost, such as
+`self.depsits = 1`, and for a use of the instance after its transaction.
+"""
 
 from __future__ import annotations
 
@@ -23,7 +35,10 @@ S = TypeVar("S", bound="State")
 
 
 class _StateType(ABCMeta):
-    """Protects the descriptors of the fields. With its base, a State class can be an ABC."""
+    """The metaclass of `State`. It refuses an assignment that would replace a field's descriptor.
+
+    It derives from ABCMeta, so that a State class can also derive from ABC.
+    """
 
     def __setattr__(cls, name: str, value: object) -> None:
         definition = vars(cls).get("_raftify_definition")
@@ -89,7 +104,9 @@ class State(metaclass=_StateType):
         try:
             cls._raftify_definition = Definition(cls)
         except ConfigError as error:
-            if not isinstance(error.__context__, NameError):  # the module can define it later
+            # A hint can name a class that the module defines later. `definition_of` then builds the
+            # definition at the first use.
+            if not isinstance(error.__context__, NameError):
                 raise
 
     def __repr__(self) -> str:
@@ -102,9 +119,8 @@ class State(metaclass=_StateType):
     def __reduce__(self) -> NoReturn:
         raise ConfigError(f"a {type(self).__name__} is a view of the store: copy its fields")
 
-    if (
-        not TYPE_CHECKING
-    ):  # with these methods, type checkers would accept any attribute or argument
+    # If type checkers saw these methods, they would accept any attribute and any argument.
+    if not TYPE_CHECKING:
 
         def __new__(cls, *args, **kwargs):
             definition = definition_of(cls)
@@ -126,7 +142,11 @@ class State(metaclass=_StateType):
 
 
 def _check_assignment(state: State, name: str) -> None:
-    """Raise ConfigError unless `name` is a property of a state that is in use."""
+    """Check an assignment that is not one to a plain field of a running transaction.
+
+    Only an assignment to a property is allowed, and only before the end of the transaction. Each
+    other one raises ConfigError.
+    """
     transaction, label = state._raftify_transaction, f"{type(state).__name__}.{name}"
     fields = transaction.definition.fields
     if transaction.has_ended:
@@ -167,8 +187,8 @@ def command(
     Args:
         raises: these exceptions and their subclasses reach the caller as themselves. For others
             the caller gets CommandFailed.
-        time_limit: seconds after which the command fails, because all others wait for it. The
-            default is 5.
+        time_limit: seconds after which the command fails. The limit exists because all other
+            commands wait while this one runs. The default is 5.
         every: the leader also runs it after each interval, or at each time of a `Cron`, like a
             timer. It runs once for any number of periods that an outage has missed.
 
@@ -208,6 +228,7 @@ def query(
 def _mark(
     kind: Literal["command", "query"], raises: Any, time_limit: Any, every: Any, function: Any
 ) -> Any:
+    """Check the arguments of a decorator, and return the wrapper that replaces `function`."""
     is_lazy = (inspect.iscoroutinefunction, inspect.isgeneratorfunction, inspect.isasyncgenfunction)
     is_plain = inspect.isfunction(function) and not any(check(function) for check in is_lazy)
     if not is_plain or not signature_of(function).parameters:

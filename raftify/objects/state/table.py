@@ -1,4 +1,26 @@
-"""Table: an ordered mapping with one record for each key."""
+"""Table: an ordered mapping with one record for each key.
+
+A table can be larger than the memory, but a command must be able to use it like a dict. So a
+`Table` object exists only for one transaction. It reads records on demand, and keeps its changes in
+memory until the transaction collects them.
+
+For example, a command runs `self.accounts["a"].balance += 1`. The table decodes the record, and
+keeps the object in `_values` and the stored bytes in `_old`. It does not notice the change. At the
+end, `_collect` encodes each kept object, and reports those whose bytes differ. A read keeps no
+loaded objects, and neither does a table of immutable values.
+
+A scan must also show the keys that this transaction has inserted, and omit the deleted ones. For
+that, the table has a private `Overlay`, which knows only which keys exist. `delete_range` and
+`clear` are stored as one range, and the number of records is a separate record, so `len` needs no
+scan.
+
+Invariants:
+
+- For a key in `_values`, that entry is the current value. The view and the overlay may be older.
+- Within a command, each lookup of a mutable value returns the same object.
+- A loop may change the table. It never visits a key that was inserted after its start, so it ends.
+- The table writes nothing to the store, and raises ConfigError after the end of its transaction.
+"""
 
 from __future__ import annotations
 
@@ -25,7 +47,9 @@ _Second = TypeVar("_Second", bound=TableKey)
 _Third = TypeVar("_Third", bound=TableKey)
 _Text = TypeVar("_Text", str, bytes)
 
+#: Replaces the value of a deleted key in `Table._values`.
 _DELETED: Final = object()
+#: The number of records that `repr` shows.
 _SHOWN_RECORDS: Final = 20
 
 
@@ -59,26 +83,36 @@ class Table(MutableMapping[K, V]):
         self._scope = scope
         self._field = field
         self._keys = field.key
-        #: Numbers the insertions, so that a loop can omit those after its start.
+        #: The number of the last insertion. A loop omits the keys that were inserted after its
+        #: start.
         self._serial = 0
+        #: The number of the insertion for each key that this transaction has inserted.
         self._created: dict[bytes, int] = {}
-        #: Changes when running scans of the view become invalid.
+        #: Grows when the running scans become invalid. `_walk` then starts a new scan.
         self._version = 0
         self._reset()
 
     def _reset(self) -> None:
         """Forget all changes and cached records."""
-        #: The objects that were assigned or can be changed in place, and their stored bytes.
+        #: The objects that were assigned or can be changed in place, or `_DELETED`, by stored key.
         self._values: dict[bytes, Any] = {}
+        #: The stored bytes of each key in `_values`. None if it had no record.
         self._old: dict[bytes, bytes | None] = {}
+        #: The deleted ranges of stored keys.
         self._ranges: list[tuple[bytes, bytes]] = []
-        #: Shows which keys exist. Only scans and ranges need it, so point changes reach it late.
+        #: Shows which keys exist. It is created when a scan or a range first needs it.
         self._overlay: Overlay | None = None
+        #: Insertions (b"") and deletions (None) that `_overlay` does not have yet. Most commands do
+        #: not scan, so they never pay for the overlay.
         self._unsynced: dict[bytes, bytes | None] = {}
-        #: The last record that was read, because `table[key] += 1` needs it twice.
+        #: The key and the bytes of the last record that was read, because `table[key] += 1` needs
+        #: the record twice.
         self._last: tuple[bytes, bytes | None] = b"", None
+        #: The number of records before this transaction, or -1 until it is read.
         self._length = -1
+        #: The number of insertions minus the number of deletions.
         self._added = 0
+        #: A lower bound for the stored bytes in `_ranges`, for the quota.
         self._freed = 0
         self._version += 1
 
@@ -213,8 +247,10 @@ class Table(MutableMapping[K, V]):
         self._scope.touch(0)
         if start is None and stop is None:
             count = len(self)
-            has_effect = bool(count or self._values)  # these can be deletions
-            self._freed = self._length * len(low)  # at least
+            # `_values` can have deletions although the table is empty. The range must replace them.
+            has_effect = bool(count or self._values)
+            # The records are not read, but each one has at least the prefix of the table.
+            self._freed = self._length * len(low)
             self._values.clear()
         else:
             count = 0
@@ -241,18 +277,20 @@ class Table(MutableMapping[K, V]):
             raise used_after_end(f"the table `{self._field.name}` or its iterator")
 
     def _pack(self, key: object) -> bytes:
+        """Return the stored key: the prefix of the table, and the encoded `key`."""
         if self._scope.has_ended:
             self._check_open()
         return self._field.prefix + self._keys.pack(key)
 
     def _bounds(self, start: K | None, stop: K | None) -> tuple[bytes, bytes]:
+        """Return the range of stored keys for `start` and `stop`. None is an end of the table."""
         self._check_open()
         prefix = self._field.prefix
         low = prefix if start is None else self._pack(start)
         return low, after_prefix(prefix) if stop is None else self._pack(stop)
 
     def _read(self, packed: bytes) -> bytes | None:
-        """Return the stored bytes of a key that is not in `_values`."""
+        """Return the stored bytes of a key that is not in `_values`, or None without a record."""
         if self._last[0] != packed:
             if len(packed) > MAX_KEY_BYTES:
                 return None
@@ -265,6 +303,7 @@ class Table(MutableMapping[K, V]):
         return self._read(packed) is not None
 
     def _load(self, packed: bytes, data: bytes) -> V:
+        """Decode a record. Keep the object if a command could change it in place."""
         codec = self._field.codec
         value: Any = codec.decode(data)
         if not (codec.is_immutable or self._scope.is_read):
@@ -273,7 +312,7 @@ class Table(MutableMapping[K, V]):
         return value  # type: ignore[no-any-return]  # the codec has the type of the values
 
     def _prepare_write(self, packed: bytes) -> bool:
-        """Remember the stored bytes of a key. Return True if the key exists."""
+        """Remember the stored bytes of a key before it is changed. Return True if it exists."""
         if packed in self._values:
             return self._values[packed] is not _DELETED
         old = self._read(packed)
@@ -282,6 +321,7 @@ class Table(MutableMapping[K, V]):
         return old is not None
 
     def _sync(self) -> Overlay:
+        """Pass the latest insertions and deletions to the overlay, and return the overlay."""
         if self._overlay is None:
             self._overlay = Overlay(self._scope.view)
         if self._unsynced:
@@ -291,7 +331,10 @@ class Table(MutableMapping[K, V]):
         return self._overlay
 
     def _walk(self, low: bytes, high: bytes, *, reverse: bool) -> Iterator[tuple[bytes, bytes]]:
-        """Yield the existing keys. The bytes are valid for those that are not in `_values`."""
+        """Yield the existing keys in a range with their bytes, while the caller changes the table.
+
+        The bytes are valid only for a key that is not in `_values`.
+        """
         scope, created, serial = self._scope, self._created, self._serial
         self._check_open()
         while low < high:
@@ -305,6 +348,7 @@ class Table(MutableMapping[K, V]):
                     if key not in values:
                         self._last = record
                     yield record
+                    # If the caller has made this scan invalid, start a new one behind `key`.
                     if scope.has_ended or version != self._version:
                         self._check_open()
                         low, high = (low, key) if reverse else (key + b"\0", high)
@@ -344,11 +388,14 @@ class Table(MutableMapping[K, V]):
                 if value is _DELETED:
                     if old is not None:
                         add(packed, None, old)
-                elif old is None or packed in self._created:  # a range may have deleted `old`
+                # Write an inserted key even if it has its old value: a range may have deleted
+                # `old`.
+                elif old is None or packed in self._created:
                     add(packed, codec.encode(value), old)
                 elif (data := codec.changed(value, old)) is not None:
                     add(packed, data, old)
             except TypeError as error:
+                # Add the key to the place in the message, as in `accounts['a'].balance`.
                 key = short_repr(self._keys.unpack(packed, len(self._field.prefix)))
                 rest = str(error).removeprefix(codec.place)
                 raise TypeError(f"{codec.place}[{key}]{rest}") from None

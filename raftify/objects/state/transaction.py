@@ -1,4 +1,26 @@
-"""Runs one command or read on a view of the records, and collects the changes."""
+"""Runs one command or read on a view of the records, and collects the changes.
+
+A command is ordinary Python code on ordinary objects, but it must take effect completely or not at
+all. So it never works on shared objects. Each transaction creates a new instance of the class, and
+decodes a field when the code first uses it. At the end, it encodes the used values again, and
+compares them with the stored bytes. The differences are its `Changes`.
+
+For example, `transfer` subtracts 5 from account "a", and then raises KeyError for account "b". The
+transaction discards its objects, so nothing has to be undone. Its `CommandOutcome` has the encoded
+error as its result, and no changes. Without the error, the outcome would have the result and two
+changed records. The executor puts the outcome into a log entry.
+
+Invariants:
+
+- A transaction only reads its view. The caller decides whether the changes are stored.
+- A read returns no changes, and cannot call a command. A command that calls another method runs it
+  in the same transaction.
+- The changes and the result have at most `MAX_TRANSACTION_BYTES`. A larger command fails here,
+  because `apply` cannot refuse an entry for its size.
+- `run_command` and `run_query` return each error of the user's code as an encoded result. Only
+  `Interrupted` and an error of the store are raised.
+- After the end, the instance and its tables raise ConfigError, because the view may be closed.
+"""
 
 from __future__ import annotations
 
@@ -31,28 +53,33 @@ from raftify.objects.values.methods import Method, describe_error, encode_failur
 R = TypeVar("R")
 _OnError = Callable[[BaseException], None] | None
 
-#: The changes and the result of one command. Its entry then fits `Config.max_proposal_bytes`.
+#: The limit for the changes and the result of one command, so that its entry fits into
+#: `Config.max_proposal_bytes`.
 MAX_TRANSACTION_BYTES: Final = 2 << 20
 #: A plain field of this size causes a warning.
 LARGE_FIELD_BYTES: Final = 32 << 10
-#: At least the bytes that an entry needs around a key and its value, and around a transaction.
+#: Upper bounds for the bytes that the encoding of an entry adds to each record and transaction.
 _RECORD_BYTES: Final = 8
 _TRANSACTION_BYTES: Final = 32
+#: The number of the innermost stack frames that are logged for an undeclared exception.
 _LOGGED_FRAMES: Final = 10
 _LOGGER: Final = line_logger(logging.getLogger("raftify"))
 
 
 class CommandOutcome(Struct):
-    """The effect of a command.
+    """The result and the changes of one command.
 
     Attributes:
-        command: its name, or "" if the class does not have it.
-        changes: None if it has failed or has changed nothing.
-        size: at least the bytes of the changes and the result in an entry.
-        growth: at least the bytes by which the user's data grows. It is negative if they shrink.
-        large_field: a warning, or "".
-        next_job: the earliest time of the jobs that it has scheduled.
-        is_final: it has returned or raised a declared exception. Other failures can be temporary.
+        result: the encoded return value or error, for the caller.
+        command: the name of the command, or "" if no command has run.
+        changes: None if there is nothing to store, for example after an error.
+        size: an upper bound for the bytes of the changes and the result in an entry.
+        growth: an upper bound for the bytes by which the user's data grows, for the quota. It is
+            negative if the data shrinks.
+        large_field: a warning about a plain field that should be a table, or "".
+        next_job: the earliest `JobRecord.time` of the jobs that the command has scheduled.
+        is_final: the command has returned, or has raised a declared exception. An idempotency key
+            stores only such a result, because other failures can be temporary.
         job_failure: describes a job whose last attempt has failed, or is "".
     """
 
@@ -67,7 +94,7 @@ class CommandOutcome(Struct):
     job_failure: str = ""
 
     def add_records(self, records: dict[bytes, bytes | None]) -> int:
-        """Add changes of the framework. Return their size."""
+        """Add records of the framework to the changes. Return their size in an entry, in bytes."""
         if self.changes is None:
             self.changes = Changes()
             self.size += len(self.command) + _TRANSACTION_BYTES
@@ -80,7 +107,8 @@ class CommandOutcome(Struct):
 class StateTransaction(Scope):
     """The objects that one command or read uses. `state` is the `self` of the user's methods."""
 
-    #: A job has stored the arguments, so their errors need another advice.
+    #: The arguments come from a stored job. An error in them then needs other advice than for a
+    #: caller.
     is_job = False
 
     max_bytes: float = MAX_TRANSACTION_BYTES
@@ -92,6 +120,7 @@ class StateTransaction(Scope):
     ) -> None:
         Scope.__init__(self, view, context, is_read=is_read)
         self.definition = definition
+        #: The values for `CommandOutcome.size` and `growth`, so far.
         self._size = self._growth = 0
         self._large_field = ""
         self.state: Any = object.__new__(definition.kind)
@@ -99,10 +128,11 @@ class StateTransaction(Scope):
         #: The stored bytes of the plain fields that were read.
         self._old: dict[str, bytes] = {}
         self._tables: dict[str, Table[Any, Any]] = {}
+        #: The changed records, which `changes` collects.
         self._records: dict[bytes, bytes | None] = {}
 
     def load(self, name: str) -> object:
-        """Return the value of a field, and store it in `state`."""
+        """Return the value of a field at its first use, and keep it in `state`."""
         if self.has_ended:
             raise used_after_end(f"an instance of {self.definition.name}")
         field = self.definition.fields[name]
@@ -143,7 +173,8 @@ class StateTransaction(Scope):
             attributes = self.state.__dict__
             attributes.clear()
             attributes["_raftify_transaction"] = self
-            # Without these cycles, the objects are freed at once.
+            # Break the reference cycles, so that the objects are freed without the garbage
+            # collector.
             self.state = None
             self._tables.clear()
             self._jobs = None
@@ -151,7 +182,7 @@ class StateTransaction(Scope):
                 raise self.failure
 
     def execute(self, method: Method, arguments: Any) -> CommandOutcome:
-        """The work of a command or query with the encoded `arguments`."""
+        """Call `method` with the encoded `arguments`, and return its outcome. `run` calls this."""
         self.label = method.label
         try:
             args, kwargs = method.decode_arguments(arguments, is_job=self.is_job)
@@ -201,6 +232,7 @@ class StateTransaction(Scope):
             if table._added:
                 key, length = COUNT + table._field.prefix, len(table)
                 records[key] = b"%d" % length if length else None
+                # A count has at most 20 digits.
                 self._count(len(key) + 20)
         if self._jobs is not None:
             self._collect_jobs(self._jobs)
@@ -215,6 +247,7 @@ class StateTransaction(Scope):
             self._count(len(key) + len(value or b""))
 
     def _stored(self, name: str) -> bytes:
+        """Return the stored bytes of a plain field, or its encoded default if it has no record."""
         data = self._old.get(name)
         if data is None:
             field = self.definition.fields[name]
@@ -222,6 +255,7 @@ class StateTransaction(Scope):
         return data
 
     def _add(self, key: bytes, data: bytes | None, old: bytes | None) -> None:
+        """Add a record that changes from `old` to `data`. None means that it does not exist."""
         self._records[key] = data
         size = len(key)
         if old is not None:
@@ -232,6 +266,7 @@ class StateTransaction(Scope):
         self._count(size)
 
     def _count(self, size: int) -> None:
+        """Count a change of `size` bytes. Fail if the transaction becomes too large."""
         self._size += size + _RECORD_BYTES
         if self._size > self.max_bytes:
             self.fail(
@@ -248,7 +283,7 @@ class StateTransaction(Scope):
 
 
 class _GuardedReader:
-    """Reads the view of a scope. An error of the store ends the scope, even if it is caught."""
+    """The view of a scope, for `Jobs`. A StorageError in `get` becomes the scope's `failure`."""
 
     def __init__(self, scope: Scope) -> None:
         self.get = partial(scope.get, scope.view)
@@ -267,7 +302,8 @@ def run_command(
     """Run the command of an encoded call. Its errors and exceeded limits become its result.
 
     Args:
-        on_error: also gets the exception, with the variables of its stack.
+        on_error: also gets the exception of a failed command. Its stack frames then keep their
+            variables, so that a test tool can show them.
         is_job: a timer has stored the call.
 
     Raises:
@@ -301,6 +337,7 @@ def _run(
     call: bytes,
     on_error: _OnError = None,
 ) -> CommandOutcome:
+    """Run the method that `call` names, and turn its exception into an encoded result."""
     try:
         name, arguments = split_call(call)
         method = methods.get(name)
@@ -312,12 +349,14 @@ def _run(
     try:
         return transaction.run(transaction.execute, method, arguments)
     except BaseException as error:
+        # True if the framework has ended the transaction, and not an exception of the user's code.
         is_ours = error is transaction.failure
         if isinstance(error, Interrupted) or (is_ours and isinstance(error, StorageError)):
             raise
         transaction.failure = None
         if on_error is None:
-            traceback.clear_frames(error.__traceback__)  # after a MemoryError, they hold the memory
+            # After a MemoryError, the variables of the stack still hold the memory.
+            traceback.clear_frames(error.__traceback__)
         else:
             on_error(error)
         if is_ours and isinstance(error, RaftifyError):
@@ -329,6 +368,7 @@ def _run(
 
 
 def _encode_exception(transaction: StateTransaction, method: Method, error: BaseException) -> bytes:
+    """Return the result for an exception of the user's code. Log it if it is not declared."""
     if not isinstance(error, method.raises):
         _log_once(transaction.definition, method, error)
     result = method.encode_exception(error)
@@ -343,7 +383,10 @@ def _encode_exception(transaction: StateTransaction, method: Method, error: Base
 
 
 def _log_once(definition: Definition, method: Method, error: BaseException) -> None:
-    """The caller gets only the message, so the log has the stack."""
+    """Log an undeclared exception with its stack, once for each method and exception class.
+
+    The caller gets only the message, so the developer needs the log to find the line.
+    """
     key = method.name, type(error).__qualname__
     if key not in definition.logged:
         definition.logged.add(key)
@@ -356,6 +399,7 @@ def _log_once(definition: Definition, method: Method, error: BaseException) -> N
 
 
 def _unknown(transaction: StateTransaction, name: str) -> UnsupportedCommand:
+    """Return the error for a method that the class lacks, or that is of the other kind."""
     definition = transaction.definition
     if name in definition.commands or name in definition.queries:
         kind, verb = ("command", "call") if transaction.is_read else ("query", "read")
@@ -367,6 +411,6 @@ def _unknown(transaction: StateTransaction, name: str) -> UnsupportedCommand:
 
 
 def _escape(transaction: StateTransaction, value: object) -> ConfigError | None:
-    """Return the error for a result that needs its transaction."""
+    """Return an error if `value` is unusable after the transaction, like a table or an iterator."""
     is_view = isinstance(value, Table | MappingView | Iterator | transaction.definition.kind)
     return used_after_end(f"a result of the type {type(value).__name__}") if is_view else None
