@@ -1,4 +1,30 @@
-"""MembershipService: the calls with which the leader changes the membership."""
+"""MembershipService: the calls with which the leader changes the membership.
+
+The core accepts any valid configuration change, also one that stops the cluster: it can add a voter
+that never starts, or remove a voter that the quorum needs. So `change_config` surrounds a change
+with checks (`checks.py`) and waits. `force=True` skips the checks that depend on the state of the
+members, and adds voters at once.
+
+Example: a caller replaces voter 3 by the new node 4.
+
+1. The leader adds node 4 as a learner.
+2. It waits until `JoiningMembers` has promoted node 4, which has then caught up. For a change with
+   an explicit joint configuration it only waits until node 4 has caught up.
+3. It checks and proposes the rest of the change. If that removes the leader's own vote, it first
+   transfers its leadership, and the caller repeats the call at the new leader.
+4. It returns when a majority of the remaining voters has persisted the change (`VoterRemoval`).
+
+The other calls append an internal command: they reserve an id for a node that will join, set
+addresses, block machines, or raise the feature level. `wait_for_member` only waits.
+
+Invariants:
+
+- A new leader proposes no configuration change before it has committed an entry of its term.
+- The last checks and the proposal are one call on the task of RaftLoop, so the membership cannot
+  change between them.
+- A configuration change without an effect appends no entry, so a caller can repeat a change.
+- If step 3 is rejected after step 1, the caller gets OutcomeUnknown: a part has taken effect.
+"""
 
 from __future__ import annotations
 
@@ -53,7 +79,8 @@ from raftify.raft.wire.records import (
 
 #: Maximum length of the name of an id reservation, which every member stores.
 _MAX_IDENTITY_LENGTH: Final = 512
-#: Unused id reservations that need no storage quota, so that nodes can join a full cluster.
+#: This many unused id reservations are accepted without a check of the storage quota, so that nodes
+#: can join a cluster whose storage is full.
 _FREE_IDS: Final = 16
 
 
@@ -169,7 +196,7 @@ class MembershipService:
         return after
 
     async def _wait_for_learners(self, change: ConfChangeV2, timeout: float) -> None:
-        """Wait until the learners in `change` respond and have a state; see `_wait_briefly`."""
+        """Wait briefly until the learners that `change` promotes respond and have a state."""
 
         def are_ready() -> bool:
             return not unready_learners(change, self._state.membership, self._raw, self._activity)
@@ -186,7 +213,8 @@ class MembershipService:
     ) -> None:
         """Wait for a condition for at most `election_timeouts`, while this node leads.
 
-        The first responses to a new leader, or of a new member, may still be on their way.
+        The first responses to a new leader, or of a new member, may still be on their way. A
+        timeout raises no error here, because the check that follows names the cause.
         """
         with suppress(DeadlineExceeded):
             await self._state.wait_until(
@@ -220,6 +248,7 @@ class MembershipService:
     def _propose_conf_change(
         self, change: ConfChangeV2, future: asyncio.Future[Membership], deadline: float
     ) -> None:
+        """Propose `change`, unless it has no effect. `future` receives the membership after it."""
         membership = self._state.membership
         normalized = normalize_conf_change(change, membership)
         if normalized is None:
@@ -232,6 +261,7 @@ class MembershipService:
     def _propose_command(
         self, command: InternalCommand, future: asyncio.Future[Membership], deadline: float
     ) -> None:
+        """Propose `command`. `future` receives the membership after it."""
         term, index = self._raw.propose_batch([Entry(context=encode_command(command))])
         self._waiters.add(term=term, index=index, future=future, deadline=deadline)
 
@@ -327,6 +357,11 @@ class MembershipService:
     async def request_id(
         self, raft_addr: str, identity: str, *, timeout: float
     ) -> ClusterJoinTicket:
+        """Reserve an id for the node `identity`, by default `raft_addr`, and return its ticket.
+
+        A repeated request returns the same id. While no leader is known, any member that has the
+        reservation answers it.
+        """
         address = reachable_address("raft_addr", raft_addr)
         identity = identity or address
         if len(identity) > _MAX_IDENTITY_LENGTH:
@@ -342,7 +377,8 @@ class MembershipService:
                 future.set_result(membership)
                 return
             for peer in membership.peers.values():
-                # With an explicit identity, the machine may have lost its disk.
+                # A caller with an explicit identity may use the address of a member: that machine
+                # may have lost its disk.
                 if peer.address == address == identity:
                     raise JoinRejected(
                         f"{label_of(membership, peer.node_id)}, a member of this cluster, has the "
@@ -354,8 +390,9 @@ class MembershipService:
                 self._quota.admit(size, 1)
             self._propose_command(ReserveId(identity), future, deadline)
 
-        # After a stop of all nodes, the election may need the caller. If this membership is old,
-        # the id may have been removed: the leader then rejects the node when it joins.
+        # Without a leader, answer from the local membership: after a stop of all nodes, the
+        # election may need the caller's vote. If this membership is old, the id may have been
+        # removed. The leader then rejects the node when it joins.
         state, membership = self._state, self._state.membership
         if state.leader_id or identity not in membership.reserved_ids:
             membership = await self._executor.submit(reserve, timeout)

@@ -1,4 +1,25 @@
-"""The checks of a configuration change before a leader proposes it."""
+"""The checks of a configuration change before a leader proposes it.
+
+A committed change cannot be undone if it leaves the cluster without a quorum. Example: voter 3 of
+the voters 1, 2 and 3 is down, and an operator removes node 2 by mistake. The nodes 1 and 2 commit
+that. Then one of two voters runs, and no further entry is committed. The functions here refuse such
+changes. They only read their arguments.
+
+`normalize_conf_change` applies to each change. It refuses ids that were removed or belong to
+another store, blocked machines, duplicate addresses, and a change that leaves no voter. It
+completes the peers from the membership, and returns None for a change without an effect.
+
+Three checks depend on the state of the members, and `force=True` skips them:
+
+- `check_active_quorum` refuses a removal after which the active voters are no quorum, unless the
+  cluster is no worse off than before (decision 17).
+- `check_learner_caught_up` refuses to promote a learner that lags, is silent or has no state.
+- `check_machine_names` refuses a joining node if an active member has the name of its machine.
+
+`check_adds_only_itself` limits what a machine may request before it is a member. `learners_first`
+computes the first step of a change that adds voters. `next_feature_level` finds the members that
+prevent a higher feature level.
+"""
 
 from __future__ import annotations
 
@@ -26,8 +47,6 @@ from raftify.raft.wire.records import encode_peers
 #: A new id can be at most this far above the highest one. Lower ids count as used, so without a
 #: limit one change could use up all ids.
 _MAX_ID_STEP: Final = 1 << 32
-
-# -- before the proposal --------------------------------------------------------------------
 
 
 def normalize_conf_change(change: ConfChangeV2, membership: Membership) -> ConfChangeV2 | None:
@@ -69,6 +88,7 @@ def voters_after(change: ConfChangeV2, membership: Membership) -> set[int]:
 
 
 def _check_added_node(node_id: int, peer: Peer | None, membership: Membership) -> None:
+    """Raise an error unless `node_id` may be added, or may get another role."""
     if membership.was_removed(node_id):
         raise JoinRejected(
             f"id {node_id} was removed from this cluster and is never used again: request a new "
@@ -121,6 +141,7 @@ def check_adds_only_itself(name: str, change: ConfChangeV2, membership: Membersh
 
 
 def _check_addresses(peers: Iterable[Peer], membership: Membership) -> None:
+    """Raise an error if one of `peers` is invalid, or has the address of another node."""
     owners = {p.address: p.node_id for p in membership.peers.values()}
     for peer in peers:
         check_peer(peer)
@@ -142,8 +163,9 @@ def _for_joining_nodes(
 ) -> ConfChangeV2:
     """Adapt a change that adds nodes with `Peer.is_joining`.
 
-    A node that repeats its request after it became a voter remains one. A learner that did not
-    finish joining is removed if its machine joins again with a new id.
+    A node asks to join as a learner. If it repeats this request after its promotion, it must not be
+    demoted, so that part is dropped. A learner that did not finish joining is removed if its
+    machine joins again with a new id.
     """
     joining = {peer.node_id: peer.machine_name for peer in added if peer.is_joining}
     if not joining:
@@ -161,7 +183,8 @@ def _for_joining_nodes(
 def learners_first(change: ConfChangeV2, membership: Membership) -> ConfChangeV2 | None:
     """Return a change that adds the new voters of `change` as learners; None if there are none.
 
-    The leader promotes them, unless `change` requests a joint configuration for that.
+    The learners get `Peer.is_joining`, so that `JoiningMembers` promotes them. If `change` requests
+    a joint configuration, they do not get it, because `change` itself must promote them.
     """
     is_joining = change.transition is ConfChangeTransition.AUTO
     new = {
@@ -207,6 +230,7 @@ def check_machine_names(
 def _is_already_applied(
     single: ConfChangeSingle, peer: Peer | None, membership: Membership
 ) -> bool:
+    """Return True if `single` would change neither the role of its node nor its `Peer`."""
     conf = membership.conf_state
     if conf.voters_outgoing:
         return False
@@ -345,8 +369,6 @@ def _spare_voters(voters: set[int], inactive: set[int]) -> int:
 
 
 def _nodes(membership: Membership, ids: Iterable[int]) -> str:
+    """Return the labels of the nodes `ids` as a list in English: "a, b and c"."""
     *others, last = (label_of(membership, i) for i in sorted(ids))
     return f"{', '.join(others)} and {last}" if others else last
-
-
-# -- after the commit -----------------------------------------------------------------------

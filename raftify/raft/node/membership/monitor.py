@@ -1,4 +1,29 @@
-"""MembershipMonitor: keeps the cluster's information about this node correct."""
+"""MembershipMonitor: keeps the cluster's information about this node correct.
+
+Raft does not tell the cluster that a node has moved, and does not tell a node when it may stop
+after its removal. So each node checks its own entry in the membership once per election timeout
+(decisions 11 and 19):
+
+- The entry has an old address or name, or no store id: the node asks the leader to update it. While
+  the store id is missing, the node also *contacts* all members, so that they record its proof.
+- The node was removed: it contacts all members.
+- The node is no voter, and its leader is silent: it contacts all members. It may have been removed
+  while it was down, or the leader may have its old address. A voter campaigns instead.
+
+To contact a member, the node sends a heartbeat response of term 1. Only the handshake before this
+message matters. A member learns this node's address from the handshake, or rejects it with
+NodeRemoved.
+
+Example: node 3 applies its own removal. It must not stop yet, because the others may need its vote
+to learn that the removal is committed (etcd-io/etcd#10563). So it contacts the nodes 1 and 2 again
+and again. `PeerServiceImpl.report_rejected` stops it when enough of them have rejected it.
+
+Invariants:
+
+- This module never stops the node itself.
+- A contact message has no effect on terms, elections or the leader's quorum check.
+- At most one request to update the entry runs at a time.
+"""
 
 from __future__ import annotations
 
@@ -13,18 +38,12 @@ from raftify.raft.node.leader.leader_client import LeaderClient
 from raftify.raft.node.shared.context import NodeContext
 from raftify.raft.peers import Peer
 
-#: The term of a probe message; see `_send_handshakes`.
+#: The term of a contact message; see `_send_handshakes`.
 _OLDEST_TERM: Final = 1
 
 
 class MembershipMonitor:
-    """Checks once per election timeout that the membership has this node, at its current address.
-
-    A removed node must not stop as soon as it has applied its removal, because the others may need
-    its vote to commit the removal (etcd-io/etcd#10563). It contacts all members instead, and stops
-    when enough of them reject the handshake with NodeRemoved (see
-    `PeerServiceImpl.report_rejected`).
-    """
+    """Checks once per election timeout that the membership has this node, at its address."""
 
     def __init__(self, context: NodeContext, leader: LeaderClient) -> None:
         config = context.config
@@ -39,7 +58,7 @@ class MembershipMonitor:
         self._ticks = 0
         self._contact_requested = False
         self._removal_logged = False
-        #: Reports this node's address.
+        #: The last task that has asked the leader to update this node's entry.
         self._task: asyncio.Task[None] | None = None
 
     def on_tick(self) -> None:
@@ -52,7 +71,8 @@ class MembershipMonitor:
         own = state.membership.peers.get(state.node_id)
         if own is not None and not own.store_id and (is_due or self._ticks == 1):
             self._announce_store_id()
-        # Until the membership has the store id, new members cannot verify this node.
+        # Until the membership has the store id, new members cannot verify this node. So the first
+        # update starts as soon as a leader is known.
         is_urgent = own is not None and not own.store_id and self._task is None
         if own is not None and (is_due or is_urgent) and not self._is_busy():
             current = self._current(own)
@@ -83,11 +103,14 @@ class MembershipMonitor:
         if not self._raw.promotable and self._raw.is_leader_silent:
             self.contact_members()
 
-    # -- probes -----------------------------------------------------------------------------
+    # -- contact messages -------------------------------------------------------------------
 
     def contact_members_soon(self) -> None:
-        """Call `contact_members` at the next tick. A rejection would otherwise cause the next probe
-        immediately, without end."""
+        """Call `contact_members` at the next tick.
+
+        This follows each rejection. Without the delay, messages and rejections would follow each
+        other as fast as the network allows.
+        """
         self._contact_requested = True
 
     def contact_members(self, *others: int) -> None:

@@ -1,4 +1,26 @@
-"""JoiningMembers: the leader promotes nodes that join, when they have caught up."""
+"""JoiningMembers: the leader promotes nodes that join, when they have caught up.
+
+A new voter that is unreachable, lacks the log, or fails because it runs another program could stop
+the cluster. So a node joins as a learner with `Peer.is_joining`. At each tick, the leader looks for
+such a learner that is active, lacks at most `Config.learner_max_lag` entries, and has restored its
+first snapshot. It makes that learner a voter. The mark is part of the membership, so the next
+leader continues an unfinished join.
+
+Example: the machine "beta" was node 2, has lost its disk, and joins as learner 4. When node 4 has
+caught up and node 2 is inactive, one change promotes node 4 and removes node 2. If the leader
+receives messages from node 2 instead, two machines use one name, or the old disk has returned. The
+leader then removes node 4.
+
+A node with `Config.learner` is not promoted. The leader removes the earlier ids of its machine, and
+then clears the mark.
+
+Invariants:
+
+- An earlier id is removed only after this leader has had no message from it for an election
+  timeout.
+- This class runs one change at a time, and starts none in a joint configuration.
+- After a failed change, the leader waits for a second, and decides again.
+"""
 
 from __future__ import annotations
 
@@ -19,13 +41,7 @@ _RETRY_DELAY: Final = 1.0
 
 
 class JoiningMembers:
-    """Promotes learners with `Peer.is_joining` to voters.
-
-    A node becomes a voter only after it has received the log and has restored the state. A voter
-    that is unreachable, or that stops because it runs another program, could stop the cluster.
-    If the machine has lost its disk, the same change removes its old id. A node with
-    `Config.learner` replaces its old id, too, but is not promoted.
-    """
+    """Promotes learners with `Peer.is_joining` to voters, and removes the ids that they replace."""
 
     def __init__(self, context: NodeContext, membership: MembershipService) -> None:
         self._state = context.state
@@ -82,7 +98,8 @@ class JoiningMembers:
         return has_called and not self._is_inactive(node_id)
 
     def _has_caught_up(self, node_id: int) -> bool:
-        # While there are new writes, the last ones are always on their way to the learner.
+        """Return True if the learner is active, and has a state and nearly the whole log."""
+        # A lag is allowed: while there are new writes, the last ones are always on their way.
         progress = self._raw.progress(node_id)
         return (
             progress is not None

@@ -1,4 +1,28 @@
-"""VoterRemoval: the steps of a leader before and after a change that removes voters."""
+"""VoterRemoval: the steps of a leader before and after a change that removes voters.
+
+An operator shuts a removed voter down as soon as the call returns. That must not stop the cluster
+(etcd-io/etcd#10563). Example: of the voters 1 and 2, leader 1 removes itself. It commits the change
+and stops. Node 2 has not learned that the change is committed. So it still needs the vote of node
+1, and is never elected. Two steps prevent this:
+
+- Before the change, a leader that would lose its vote transfers leadership to a remaining voter. If
+  that fails, or if it has tried recently, it proposes the change itself.
+- After the change, the call waits until a majority of the remaining voters has persisted the new
+  membership. The followers report this as the commit index in their responses, so the leader sends
+  heartbeats at each tick. If this node loses its leadership meanwhile and is still a member, it
+  asks the new leader to wait. A node that was removed itself waits until the members have confirmed
+  its removal.
+
+`check_not_removed` is the other side of that confirmation: it rejects the handshake of a removed
+node with NodeRemoved, which makes that node stop.
+
+Invariants:
+
+- Each change returns only after the new membership is on this node's disk.
+- After the removal of a vote, the wait for a majority is skipped only while the configuration is
+  joint, because the removed voter is still a member then, or with `force` if no majority is active.
+- This node sends NodeRemoved only if the removal is on its own disk.
+"""
 
 from __future__ import annotations
 
@@ -22,12 +46,7 @@ _ADVICE: Final = (
 
 
 class VoterRemoval:
-    """Ensures that a removed voter can be shut down when the membership change returns.
-
-    Before the change, leadership is transferred to a remaining voter. After it, the call waits for
-    a majority of the remaining voters to persist the change. Without this, a new leader could
-    need the vote of the removed node to learn that the change is committed (etcd-io/etcd#10563).
-    """
+    """Ensures that a removed voter can be shut down when the membership change returns."""
 
     def __init__(
         self, context: NodeContext, leader_transfer: LeaderTransfer, leader: LeaderClient
@@ -154,6 +173,7 @@ class VoterRemoval:
         )
 
     def _is_confirmed(self, index: int, *, force: bool) -> bool:
+        """Return True if the wait for the membership with `index` may end on this node."""
         state = self._state
         if not state.is_leader:
             return state.removal_confirmed
@@ -163,8 +183,13 @@ class VoterRemoval:
         )
 
     def _quorum_persisted(self, index: int) -> bool:
+        """Return True if a majority of the voters has persisted the membership with `index`.
+
+        A follower reports a commit index only if its disk has the membership changes up to that
+        index (see `cap_reported_commit`).
+        """
         progress, own_id = self._raw.status().progress, self._state.node_id
-        # The durable membership, because a later change could be lost in a crash.
+        # Count the voters of the durable membership: a later change could be lost in a crash.
         voters = self._state.durable_membership.conf_state.voters
         acked = [v for v in voters if v in progress and progress[v].committed_index >= index]
         return 2 * len({own_id, *acked} & {*voters}) > len(voters)
