@@ -1,7 +1,10 @@
 """The steps from a data directory to a member.
 
-`open_store.py` opens the storage, and `discovery.py` asks the other nodes. With their answers,
-`cluster_finder.py` decides to resume, to join, to create a cluster or to wait, and `rivals.py`
-finds other clusters with the same name. `restore.py` creates a cluster from a backup or a snapshot.
-`join.py` only sends the request to join.
+open_store.py         opens and checks the storage, before the node runs
+discovery.py          asks other nodes for their cluster, and answers them
+cluster_finder.py     decides with these answers to resume, to join, to create or to wait
+first_membership.py   computes the first membership of a new cluster, and its UID
+join.py               sends the request to join
+rivals.py             finds other clusters with the same name
+restore.py            creates a cluster from a backup or a snapshot
 """

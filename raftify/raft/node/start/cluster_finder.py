@@ -1,4 +1,35 @@
-"""ClusterFinder: how a running node gets its cluster. It resumes, joins, creates one, or waits."""
+"""ClusterFinder: how a running node gets its cluster. It resumes, joins, creates one, or waits.
+
+All nodes of `Raft.open` start with the same call. An empty data directory can mean a first start, a
+new machine, or a lost disk. A node that wrongly creates a cluster would accept writes beside the
+real one. So a node decides with the answers of the others (`Discovery`), regularly and after each
+answer (decision 20). A node is *new* if it has no log and no vote. The first case that applies:
+
+1. The node has a leader. Nothing is to be done.
+2. An answer has a membership with this node's store. A new node takes its id from there. The node
+   contacts the leader, in case one of them has an old address of the other.
+3. An answer has a membership without this node. A new node reserves an id, and asks the leader to
+   add it as a learner. A node with a log asks again with its id, unless it was removed. The node
+   stops if it is refused for too long, for example because another machine uses its name.
+4. The node is new, and so are all others. They create a cluster.
+5. Otherwise the node waits, and logs the reason. It also waits if it finds two unrelated clusters.
+
+Example for case 4: the new nodes a, b and c ask each other. Each computes the same first membership
+(the *plan*), and puts its UID into its answers. Node a has id 1 in the plan. When it has run for 3
+s and all answers have that UID, it writes the first log and campaigns. The nodes b and c write the
+same log when its vote request arrives. If a does not do this, b does it a second later.
+
+`Rivals` is checked before each decision, also while the node has a leader.
+
+Invariants:
+
+- A node creates a cluster only if it is in its own list, and if all listed nodes have answered in
+  the last 3 s that they are new and have the same plan.
+- It creates none while a member of an existing cluster calls it. Only with `Config.initial_peers`
+  it ignores callers, and does not wait for the 3 s.
+- A node with a log or a vote never creates a cluster. A node with a log joins no other cluster.
+- At most one action (take an id, create, join) runs at a time.
+"""
 
 from __future__ import annotations
 
@@ -27,9 +58,9 @@ from raftify.raft.peers import DiscoveryAnswer, InitialRole, Membership, Peer
 from raftify.raft.storage.log_state import BOOTSTRAP_INDEX, bootstrap_state
 from raftify.raft.wire.report import RunningState
 
-#: Seconds for which a new node listens for calls before it creates a cluster. The answers that it
-#: uses are not older. So a node that has created a cluster and was restarted as a new one, because
-#: its disk is missing, cannot be counted with its earlier answer.
+#: Seconds for which a new node listens for calls before it creates a cluster. It also uses no older
+#: answers. Otherwise it could count the earlier answer of a node that has created a cluster since,
+#: has lost its disk, and has started as a new node again.
 _LISTEN: Final = 3.0
 #: Seconds for which the only voter of a cluster listens for calls before it leads. If the machine
 #: belongs to another cluster, its members call this address once a second.
@@ -39,29 +70,18 @@ _JOIN_INTERVAL: Final = 1.0
 #: Seconds after which a node gives up if another machine uses its name, in addition to two election
 #: timeouts.
 _NAME_CONFLICT_TIMEOUT: Final = 10.0
-#: The same for a node with a fixed id whose disk was lost.
+#: Seconds after which a node with a fixed id gives up if the cluster knows that id with another
+#: store, in addition to two election timeouts.
 _LOST_DISK_TIMEOUT: Final = 3.0
 #: Seconds after which a reason for waiting is logged. Most reasons last for a shorter time.
 _LOG_DELAY: Final = 1.5
 _LEARNER_WAITS: Final = "a cluster to join. It must not create one, because it is a learner"
-#: Seconds after which it is logged again.
+#: Seconds after which the same reason for waiting is logged again.
 _LOG_INTERVAL: Final = 30.0
 
 
 class ClusterFinder:
     """Decides at each answer of another node what this node does; see `Raft.open`.
-
-    The first case that applies:
-
-    - The node has a leader: nothing to do.
-    - Other nodes know a cluster with this node's store: it belongs to it (`_adopt`), or contacts
-      the leader.
-    - Other nodes know the cluster of this node, but without it: it joins again.
-    - The node is new, and there is a cluster: it joins when there is a leader.
-    - The node is new, and so are all others: they create a cluster (`_create_or_wait`).
-    - Otherwise it waits, and logs the reason.
-
-    Independently of this, `Rivals` looks for predecessors and other clusters with this machine.
 
     `on_failed(error)` is called if the node must stop.
     """
@@ -87,17 +107,24 @@ class ClusterFinder:
         self._timeout = config.conf_change_request_timeout
         self._election_timeout = config.election_timeout
         self.discovery = discovery
-        discovery.on_answer, discovery.plan = self._decide, self._planned_uid
+        discovery.on_answer = self._decide
+        discovery.plan = self._planned_uid
         self._rivals = rivals
         #: The program has set the id of this node, or gets it from `Raft.request_id`.
         self._has_fixed_id = settings.initial_peers is not None or not settings.addresses
+        #: The time of the event loop at the first tick.
         self._started_at = 0.0
+        #: When the reason for waiting is logged next, and with which level.
         self._log_at = 0.0
         self._wait_level = logging.INFO
+        #: The earliest time of the next request to join.
         self._join_at = 0.0
+        #: Since when the cluster refuses this node; see `_fail_if_repeated`.
         self._conflict_since: float | None = None
         self._has_warned = False
+        #: True if an answer since the start has shown a cluster for this node.
         self._has_found_cluster = False
+        #: The last action. No decision is made while it runs.
         self._task: asyncio.Task[None] | None = None
 
     def on_tick(self) -> None:
@@ -109,6 +136,7 @@ class ClusterFinder:
     # -- decisions --------------------------------------------------------------------------
 
     def _decide(self) -> None:
+        """Choose the case in the module docstring that applies now, and start its action."""
         state = self._state
         is_busy = self._task is not None and not self._task.done()
         if state.running is not RunningState.RUNNING or is_busy:
@@ -122,6 +150,7 @@ class ClusterFinder:
             return
         is_new = self.discovery.is_new()
         if not is_new:
+            # Any program can make this node ask an address. A member ignores such answers.
             answers = {a: answer for a, answer in answers.items() if self.discovery.is_listed(a)}
         self._record_addresses(answers.values())
         members = [
@@ -165,9 +194,10 @@ class ClusterFinder:
             )
 
     def _record_addresses(self, answers: Iterable[DiscoveryAnswer]) -> None:
-        """Use the new addresses of members. All nodes can move at the same time.
+        """Use the addresses at which members have answered.
 
-        A member that is still new may not know its id.
+        If all nodes move at the same time, no leader exists that could update the membership. A
+        member that is still new may not know its id, so it is recognized by its store.
         """
         membership = self._state.membership
         ids = {store_of(peer): i for i, peer in membership.peers.items() if peer.store_id}
@@ -189,7 +219,12 @@ class ClusterFinder:
     def _find_leader(
         self, members: list[DiscoveryAnswer], answers: Mapping[str, DiscoveryAnswer]
     ) -> None:
-        """Contact the leader, join the cluster, or wait, according to the newest membership."""
+        """Contact the leader, join the cluster, or wait, according to the newest membership.
+
+        Args:
+            members: the answers that have a membership of the cluster for this node.
+            answers: all answers by address, to explain a wait.
+        """
         state = self._state
         newest = max(members, key=lambda answer: answer.membership.index).membership
         if newest.index < state.membership.index:
@@ -197,7 +232,8 @@ class ClusterFinder:
         own = self._find_own(newest)
         is_new = self.discovery.is_new()
         if is_new and own and not self._is_assigned(own.node_id, newest.cluster_uid):
-            # The first static member with a log can be a learner, which never campaigns.
+            # In a static cluster, start the log without waiting for a message. The only member with
+            # a log can be a learner, which never campaigns.
             adopt = self._adopt(newest, own, creates=self._settings.initial_peers is not None)
             self._start(adopt, "start with the membership of the cluster")
             return
@@ -212,7 +248,8 @@ class ClusterFinder:
                 "replaced, so its votes are lost. Remove the node from the cluster and let the "
                 "machine join with a new id. `Raft.open` does this automatically"
             )
-            # If other disks are lost, too, the leader is about to step down.
+            # Do not stop at once. If other disks are lost, too, the leader is about to step down,
+            # and this node must report the lost majority instead.
             self._fail_if_repeated(error, after=_LOST_DISK_TIMEOUT)
         elif own or (newest.is_member(state.node_id) and (self._has_fixed_id or not is_new)):
             # The leader may have an old address of this node, or this node one of the leader.
@@ -240,6 +277,7 @@ class ClusterFinder:
         return known is not None and store_of(known) not in ("", store_of(self._state.own_peer()))
 
     def _create_or_wait(self) -> None:
+        """Create a cluster if all conditions hold. Otherwise record the first reason against it."""
         if not self._settings.addresses:
             return
         plan, missing = self._plan()
@@ -252,7 +290,8 @@ class ClusterFinder:
         elif callers:
             self._wait_for(f"the cluster of {', '.join(callers)}, which called this node")
         elif self._has_found_cluster and settings.addresses == (state.address,):
-            # A longer list needs the answers of others, which can also have lost their disks.
+            # With only its own address, no other answer keeps this node from creating a second
+            # cluster. With a longer list it may create one, because all disks can be lost.
             self._wait_for(
                 "the cluster of this machine, which has answered before. If it no longer exists, "
                 "start this node again"
@@ -282,10 +321,11 @@ class ClusterFinder:
             self._create(plan, loop.time() - self._started_at)
 
     def _create(self, plan: Membership, running_seconds: float) -> None:
-        """Create the cluster `plan`, or wait for the call of the node that does it.
+        """Create the cluster `plan`, or take an id in it and wait for the node that creates it.
 
-        The first node creates it. If it is not allowed to, the next one does it a second later. The
-        nodes of a static cluster all start their logs at once.
+        Node 1 of the plan creates it after `_LISTEN` seconds. Node 1 may not be allowed to, so node
+        2 does it a second later, and so on. The nodes of a static cluster all start their logs at
+        once.
         """
         own = self._find_own(plan)
         assert own is not None
@@ -309,22 +349,23 @@ class ClusterFinder:
         """
         if self._settings.initial_peers is not None:
             return []
-        # A new node also calls the others when it expects the same new cluster.
+        # A caller that answers that it is new has no data. It calls because it has taken its id in
+        # a planned cluster.
         found = self.discovery.answers(max_age=_LISTEN)
         return [a for a in self.discovery.callers() if a not in found or not found[a].is_new]
 
     def _planned_uid(self) -> str:
-        """Return the UID of the cluster that this node is ready to create with the others."""
+        """Return the UID of the cluster that this node is ready to create, or ""."""
         if not self.discovery.is_new() or self._settings.was_member or self._callers_with_data():
             return ""
         plan, _ = self._plan()
         return "" if plan is None else plan.cluster_uid
 
     def _plan(self) -> tuple[Membership | None, str]:
-        """Return the first membership of the cluster that this node would create.
+        """Return the first membership of the cluster that this node would create, and "".
 
-        Without it, return None and what is missing. All new nodes compute the same membership from
-        the same answers.
+        If there is none yet, return None and a text that says what the node waits for. All new
+        nodes compute the same membership from the same answers.
         """
         settings, discovery = self._settings, self.discovery
         answers = discovery.answers(max_age=_LISTEN)
@@ -363,6 +404,7 @@ class ClusterFinder:
         ids = sorted(peer.node_id for peer in peers.values())
         if settings.initial_peers is not None and ids != [*settings.initial_peers]:
             return None, "nodes with the ids and addresses in Config.initial_peers"
+        # An answer has only a fingerprint. The store id arrives in a question of that node.
         hidden = [peer.address for peer in peers.values() if peer.store_id == store_of(peer)]
         if hidden:
             return None, f"a call of {', '.join(hidden)}; perhaps their lists of nodes differ"
@@ -389,7 +431,7 @@ class ClusterFinder:
     def _wait_for_leader(
         self, membership: Membership, answers: Mapping[str, DiscoveryAnswer], own_id: int
     ) -> None:
-        """Say which members are missing for a leader. `own_id` is 0 if this node is new."""
+        """Record why the cluster has no leader. `own_id` is 0 if this node is new."""
         voters = [
             membership.peers[i] for i in membership.conf_state.voters if i in membership.peers
         ]
@@ -397,8 +439,8 @@ class ClusterFinder:
         present = {a.node.node_id for a in answers.values() if store_of(a.node) in stores} | {
             own_id
         }
-        # The last answer of a node that stopped just after the creation of the cluster was that it
-        # is new, but its disk is the one in the membership.
+        # The voters whose disks are lost. An answer that a node is new is not sufficient for this:
+        # it can be from just before the creation of the cluster. The store must differ, too.
         empty = [
             peer.address
             for peer in voters
@@ -503,6 +545,7 @@ class ClusterFinder:
         the membership, only the leader can send the log.
         """
         self._state.expects_proof = True
+        # The first log must have the real store ids. Most answers have only their fingerprints.
         is_first = membership.index == BOOTSTRAP_INDEX and own.store_id != store_of(own)
         first_log = bootstrap_state(membership).snapshot if is_first else None
         await self._assign_id(own.node_id, membership.cluster_uid, first_log, creates=creates)
@@ -537,7 +580,8 @@ class ClusterFinder:
                 timeout=self._timeout,
             )
         except JoinRejected as error:
-            # A machine that was just lost still counts as active.
+            # Do not stop at once: the old id of a machine that has just lost its disk counts as
+            # active for an election timeout.
             self._fail_if_repeated(error, after=_NAME_CONFLICT_TIMEOUT)
         except RaftifyError as error:
             self._wait_for(f"the leader {leader.leader_address} to add this node: {error}")

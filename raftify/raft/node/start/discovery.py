@@ -1,7 +1,31 @@
 """Discovery: asks other nodes which cluster they belong to, and answers the same question.
 
-A node without a leader asks the nodes in its configuration and the members that it knows. A leader
-asks members that are absent. In a healthy cluster there are no questions.
+Raft messages travel only inside a cluster. A node also needs to find its cluster, and to notice a
+second one with the same name. So it sends *questions*, once a second, and more often just after the
+start of a new node. An answer says whether the other node is new, and has its leader and its
+membership. This module keeps the latest answer of each address for 10 s. `ClusterFinder` and
+`Rivals` make the decisions.
+
+- A node without a leader asks the addresses in its settings, and the members that it knows.
+- The leader asks the same addresses, except those of active members.
+- Each node asks *callers* from another cluster in return, and the other members of that cluster.
+
+So a healthy cluster whose settings list only members has no questions. With `initial_size`, DNS
+names in the settings are replaced by their addresses.
+
+Example: node a has lost its disk, and lists only its own address. The leader b misses a, and asks
+its address. So a records b as a caller, asks b in return, and learns of its cluster.
+
+Store ids are secret, but the nodes that create a cluster must exchange them. So a new node puts its
+store id into its questions, only to the addresses in its settings.
+
+Invariants:
+
+- An answer has fingerprints instead of store ids. The exception is a caller that has sent a store
+  id of the first membership, while that membership is current: it needs the same first log.
+- Any program can ask. So a question can only add an address to ask, or a store id that counts when
+  an answer has its fingerprint. The numbers of both are limited.
+- At most one question to an address runs at a time. The age of an answer counts from its question.
 """
 
 from __future__ import annotations
@@ -23,18 +47,19 @@ from raftify.raft.transport.protocol.handshake import is_same_secret
 
 #: Seconds between two questions to the same address.
 _INTERVAL: Final = 1.0
-#: The same for the first questions of a new node, and their number.
+#: Seconds between the first rounds of questions of a new node, and the number of these rounds.
 _FAST_INTERVAL: Final = 0.2
 _FAST_ROUNDS: Final = 25
 #: Number of rounds between two DNS queries of a leader.
 _DNS_ROUNDS: Final = 30
-#: Key of the DNS query among the questions to addresses.
+#: The key of the task for the DNS query in `Discovery._asking`, whose other keys are addresses.
 _DNS: Final = "the name server"
 #: Seconds that an answer may take.
 _TIMEOUT: Final = 2.0
 #: Seconds after which answers and callers are forgotten.
 _EXPIRY: Final = 10.0
-#: Seconds for which questions share a connection. A new one follows, because a host name can move.
+#: Seconds for which the questions to an address share a connection. It is then replaced, because a
+#: host name can move to another machine.
 _CONNECTION_SECONDS: Final = 30.0
 #: Maximum number of callers of other clusters that this node asks in return.
 _MAX_CALLERS: Final = 16
@@ -82,7 +107,9 @@ class _Connections:
     """The connections to one address. A TLS handshake for each question overloads a slow machine.
 
     Attributes:
-        remotes: by the required name, and the id and the cluster that this node has sent.
+        close_at: the time of the event loop from which they are replaced.
+        remotes: by the machine name that the certificate must have, this node's id, and its cluster
+            UID. A connection keeps the id and the UID with which it was created.
     """
 
     close_at: float
@@ -90,7 +117,7 @@ class _Connections:
 
 
 class Discovery:
-    """Keeps the latest answer of each address."""
+    """Keeps the latest answer of each address, and answers the questions of other nodes."""
 
     #: Called after each answer. `ClusterFinder` sets it, and `plan`.
     on_answer: Callable[[], None]
@@ -106,15 +133,19 @@ class Discovery:
         self._settings = settings
         tls = context.config.tls
         self._has_certified_names = tls is not None and bool(tls.node_name)
+        #: Identifies this process in answers, because it can be reached at several addresses.
         self.process_id = f"{random.getrandbits(64):016x}"
         self._next_round = 0.0
         self._rounds = 0
         self._received: dict[str, _Received] = {}
-        #: Rejections of addresses, for example because they belong to a cluster of another name.
+        #: By address: why it has rejected the last question, for example because its cluster has
+        #: another name, or why its DNS query has failed.
         self.rejections: dict[str, str] = {}
+        #: By address: when a node of another cluster has last called this node.
         self._callers: dict[str, float] = {}
         #: The store ids of new nodes, by fingerprint.
         self._store_ids: dict[str, str] = {}
+        #: The running questions, by address.
         self._asking: dict[str, asyncio.Task[None]] = {}
         self._connections: dict[str, _Connections] = {}
         #: The configured addresses. DNS names are replaced by their addresses if `initial_size` is
@@ -133,7 +164,8 @@ class Discovery:
             if len(self._store_ids) > _MAX_STORE_IDS:
                 del self._store_ids[next(iter(self._store_ids))]
         node, membership = self._state.own_peer(), state.membership
-        # All nodes that create a cluster store the same first membership.
+        # All nodes that create a cluster must store the same first membership, with its store ids.
+        # A caller that knows one of these store ids is such a node.
         needs_first_log = membership.index == BOOTSTRAP_INDEX and any(
             is_same_secret(store_id, peer.store_id) for peer in membership.peers.values()
         )
@@ -166,7 +198,10 @@ class Discovery:
         return replace(node, store_id=known.get(node.store_id, node.store_id))
 
     def is_new(self) -> bool:
-        """Return True if this node has no log and no vote, and did not receive a join ticket."""
+        """Return True if this node has no log, no term and no vote.
+
+        A node without addresses in its settings is not new either once it joins with a ticket.
+        """
         raw = self._raw
         return (
             raw.last_index == INVALID_INDEX
@@ -211,7 +246,8 @@ class Discovery:
     def is_listed(self, address: str) -> bool:
         """Return True if the settings or the membership contain `address`.
 
-        Any program can make this node ask another address, and answer there.
+        Answers from other addresses deserve less trust: any program can make this node ask its
+        address, and can answer anything there.
         """
         members = self._state.membership.peers.values()
         return address in self.addresses or any(peer.address == address for peer in members)
@@ -222,7 +258,7 @@ class Discovery:
         return state.is_leader or (state.leader_id != INVALID_ID and not self._raw.is_leader_silent)
 
     def on_tick(self) -> None:
-        """Ask all addresses whose answer is needed. Has an effect once a second."""
+        """Start a round of questions if it is due. Close old and unused connections."""
         now = asyncio.get_running_loop().time()
         if now < self._next_round:
             return
@@ -233,7 +269,7 @@ class Discovery:
         oldest = now - _EXPIRY
         self._callers = {a: at for a, at in self._callers.items() if at >= oldest}
         self._received = {a: r for a, r in self._received.items() if r.asked_at >= oldest}
-        # A leader only looks for other clusters at these addresses.
+        # A leader needs the DNS names only to look for other clusters, so it resolves them rarely.
         needs_names = not self.has_leader() or (
             self._state.is_leader and self._rounds % _DNS_ROUNDS == 0
         )
@@ -250,6 +286,7 @@ class Discovery:
                 self._start(address, self._ask(address, now))
 
     def _addresses_to_ask(self) -> set[str]:
+        """Return the addresses for this round; the module docstring has the rules."""
         state = self._state
         members = state.membership.peers.values()
         wanted = {*self._callers}
@@ -265,6 +302,8 @@ class Discovery:
                 if answer.membership.cluster_uid == state.cluster_uid
                 and answer.node.node_id in active
             }
+        # Addresses that only answers have named. A new node also asks each node at the address that
+        # this node reports for itself, because the membership will contain that address.
         named: list[str] = []
         for address, answer in self.answers().items():
             if self.is_new() and address in self.addresses:
@@ -286,6 +325,7 @@ class Discovery:
         self._background.add(task, f"ask {key}")
 
     async def _resolve(self) -> None:
+        """Replace `addresses` by the current addresses of the DNS names in the settings."""
         found: list[str] = []
         for address in self._settings.addresses:
             try:
@@ -305,9 +345,10 @@ class Discovery:
             if self.is_listed(address):  # any program can cause a question to another address
                 self.rejections[address] = str(error)
             self._received.pop(address, None)
-            self._connections[address].close_at = now  # the next one can have a new certificate
+            # Use a new connection next time: a certificate may have been replaced by then.
+            self._connections[address].close_at = now
         except RaftifyError:
-            # The last answer expires.
+            # The node is unreachable. Its last answer remains until it expires.
             return
         else:
             self.rejections.pop(address, None)

@@ -1,4 +1,18 @@
-"""The first membership of a cluster and its UID, for every way to create a cluster."""
+"""The first membership of a cluster and its UID, for every way to create a cluster.
+
+The nodes that create a cluster have no leader yet, but must all start with the same log. So each
+node computes the first membership itself, with a function that depends only on the name of the
+cluster and on the members. The UID of the cluster is a hash of these values. Two nodes that have
+found different members get different UIDs, and reject each other's messages.
+
+Example: the machines "b", "c" and "a" find each other, in any order. `with_ids` gives them the ids
+2, 3 and 1 on each node, and `first_membership` returns the same UID on each. If they lose all disks
+and start again, their new random store ids lead to another UID.
+
+`initialize` is the manual way: a caller names the members, and one waiting voter starts its log
+with them. It knows no store ids, so equal members lead to an equal UID. A repeated call succeeds
+without an effect. A call on a node of another cluster is rejected.
+"""
 
 from __future__ import annotations
 
@@ -36,8 +50,9 @@ def check_initial_member(node_id: int, address: str, peers: Peers, name: str) ->
 def first_membership(cluster_id: str, members: Iterable[Peer]) -> Membership:
     """Return the first membership of a cluster. Its UID is a hash of the arguments.
 
-    The random store ids of `members` make the UID unique, and it does not reveal them. It then also
-    depends on the feature level, because all nodes must write the same first log.
+    The random store ids of `members` make the UID unique, and the hash does not reveal them. With
+    store ids, the UID also depends on the feature level of this release. So nodes whose releases
+    would write different first logs do not create a cluster together.
 
     `initialize` knows no store ids. Its UID is the same in all releases, so that a program can
     repeat the call after an upgrade.

@@ -25,8 +25,9 @@ async def ask_to_join(
     The leader adds them as learners, and promotes them when they have caught up.
 
     Args:
-        change_config: this method of the leader, or of a client that finds the leader.
-        members: those of the cluster. This node must respond to them before it has the membership.
+        change_config: the method `change_config` of the leader, or of a client that finds it.
+        members: the current members. This node needs their addresses to respond to them before it
+            has received the membership.
         wait_for_vote: return after the promotion, not after the addition as learners.
     """
     context.addresses.add_peers(members)

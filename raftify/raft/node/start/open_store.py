@@ -1,4 +1,24 @@
-"""Prepares the storage before a node starts: it resumes, creates a cluster, or waits for one."""
+"""Prepares the storage before a node starts: it resumes, creates a cluster, or waits for one.
+
+A node that starts with the wrong data can lose acknowledged writes. Example: node 2 votes in term
+5, and an operator then replaces its directory by yesterday's backup. Node 2 has forgotten its vote,
+and could vote for a second leader in term 5. This module makes all checks that need only the disk
+and the settings. `ClusterFinder` makes the decisions that need other nodes.
+
+`open_data_directory` is the first step of `Raft.open`. It *sets aside* a copied or restored log:
+the data moves into a subdirectory, and the node continues as a new one. The log of a removed node
+is set aside with `rejoin`, and raises NodeRemoved without it.
+
+`prepare_store` runs at every start. It refuses a copied storage, one of another node or cluster,
+and settings that would have no effect. A storage with a log is resumed. A new one gets a random
+store id. It also gets a first log if the node creates a cluster alone, with or without a snapshot.
+
+Invariants:
+
+- No data is deleted here, and an existing log is never replaced.
+- In a directory with a log that was set aside, `prepare_store` creates no empty cluster.
+- A storage is used by one node of this process at a time (`claim_storage`).
+"""
 
 from __future__ import annotations
 
@@ -110,6 +130,7 @@ def prepare_store(
 
 
 def _check_settings_have_effect(storage: StableStorage, node_id: int, config: Config) -> None:
+    """Raise ConfigError for a setting that this way to start a node would ignore."""
     if config.raft_config.id not in (INVALID_ID, node_id):
         raise ConfigError(
             "raft_config.id has no effect, so remove it: a node has the id that was passed to "

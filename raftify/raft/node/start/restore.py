@@ -1,4 +1,25 @@
-"""Creates the log of a new cluster from a backup file (decision 32) or from a snapshot file."""
+"""Creates the log of a new cluster from a backup file (decision 32) or from a snapshot file.
+
+The old cluster can have continued after the backup, and some of its members may still run. So the
+result is a *new* cluster, as after `raftify-cli recover`: it has a new UID, this node is its only
+member, and its term is 10^9 higher. Other machines join it with empty directories.
+
+`restore_backup` fills an empty data directory, without a running node. It writes the snapshot and
+the entries of the backup, appends clock entries (`_record_lost_clusters`), and recovers the log.
+Example: a backup ends in term 5, and the old cluster went on to term 8. The restored cluster has a
+term above 1,000,000,005, so a term that serves as a fencing token does not repeat. If the same
+backup was restored before, `earlier_restores=1` adds another 10^9.
+
+`restore_snapshot` serves `Config.bootstrap_from_snapshot` at the start of a node, with any storage.
+A snapshot file has only the state. It has neither the UID nor the term of the old cluster, so the
+new cluster does not know its predecessor, and counts its term from the start.
+
+Invariants:
+
+- Existing data is never replaced: the directory must be empty, or the storage must have no log.
+- After an error or a crash, no node starts with a part of the data. The call can be repeated.
+- Each restore gives the membership a new `restore_id`.
+"""
 
 from __future__ import annotations
 
@@ -63,7 +84,8 @@ def restore_backup(
         raise ConfigError(f"this backup allows at most {most} earlier restores")
     old = header.snapshot.membership
     own = next((p for p in old.peers.values() if p.address == address), Peer(old.max_id + 1, ""))
-    # The node adds its name when it starts. It may have another certificate than the old member.
+    # The name stays empty, and the node adds its own when it starts. The name can come from a
+    # certificate, and the node may have another certificate than the old member.
     old = replace(old, peers={own.node_id: replace(own, name="")}, restore_id=uuid4().hex)
     metadata = SnapshotMetadata(old.conf_state, header.snapshot_index, header.snapshot_term)
     with restored_directory(data_dir) as path, closing(open_storage(path)) as storage:
@@ -91,8 +113,10 @@ def restore_backup(
 def _record_lost_clusters(storage: RecordStorage, header: BackupHeader, count: int) -> None:
     """Append one clock entry for the backup's cluster, and one for each of `count` restores.
 
-    `entry_recoveries` grows when the cluster UID in a clock entry changes. The backup may contain
-    no clock entry with the UID of the backed-up cluster, so this function adds one.
+    `AbstractStateMachine.entry_recoveries` grows when the cluster UID in a stamp differs from the
+    one before. The backup may contain no stamp with the UID of its own cluster, so this function
+    adds one. The UIDs of the earlier restores are unknown. Any different values have the same
+    effect.
     """
     old = header.snapshot.membership
     uids, term = [old.cluster_uid, *map(str, range(count))], storage.term(header.last_index)

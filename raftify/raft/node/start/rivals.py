@@ -1,4 +1,30 @@
-"""Rivals: finds other clusters with the same name, and stops this node from leading beside them."""
+"""Rivals: finds other clusters with the same name, and stops this node from leading beside them.
+
+Two clusters with one name would both accept the writes of clients. That can happen in two ways: a
+node creates a cluster because its disk is missing while all other members are down, or old members
+still run after `raftify-cli recover`. This module detects both in the answers of `Discovery`.
+
+Another cluster *claims* this node if it contains this machine, or if this node's cluster was
+recovered from it (a *predecessor*). It is a *rival* if at least as many nodes answer for it as
+support this node's cluster. A node with a rival steps down, and does not campaign. A smaller
+cluster only causes an error in the log.
+
+Example: node a of the cluster {a, b, c} starts without its disk while b and c are down. It lists
+only itself, and creates the cluster {a}. Then b and c return, and call a. Two nodes answer for the
+old cluster and one for the new one, so a stops leading. The nodes b and c continue.
+
+Invariants:
+
+- Any program can invent a cluster. So a rival must answer at an address in the settings or in the
+  membership. A node also believes callers only if its cluster has one voter, or if it lists only
+  itself.
+- After a restart, the only voter of a cluster leads only when it has listened for callers, if its
+  settings have addresses.
+- A node may lead again when the other cluster is no longer a rival. The only voter of a cluster may
+  not until its restart, unless the rival was a predecessor.
+- The node stops with an error if a cluster that was recovered from its own answers at the address
+  of a member.
+"""
 
 from __future__ import annotations
 
@@ -11,12 +37,13 @@ from raftify.raft.node.shared.context import NodeContext
 from raftify.raft.node.start.discovery import ClusterSettings, Discovery, store_of
 from raftify.raft.peers import DiscoveryAnswer
 
-#: Value of `NodeState.rival_uid` while the only voter of a cluster listens for calls.
+#: The value of `NodeState.rival_uid` while the only voter of a cluster listens for calls after its
+#: start. Like the UID of a rival, it keeps the node from campaigning.
 _UNKNOWN: Final = "unknown"
 
 
 class Rivals:
-    """Sets `NodeState.rival_uid`. Calls `on_failed(error)` if the cluster has a successor."""
+    """Sets `NodeState.rival_uid`. Calls `on_failed(error)` if this cluster was recovered."""
 
     def __init__(
         self,
@@ -43,10 +70,7 @@ class Rivals:
         return self._state.rival_uid not in ("", _UNKNOWN)
 
     def check(self, answers: Mapping[str, DiscoveryAnswer], *, has_listened: bool) -> None:
-        """Stop leading while another cluster, to which this machine belongs, has as many nodes.
-
-        This happens if a node lost its disk while all other members were down, and created a new
-        cluster, or if the old members still run after a recovery. Clients would write to both.
+        """Update `NodeState.rival_uid` from `answers`, and step down if there is a rival.
 
         Args:
             has_listened: the node has run long enough for the members of another cluster to call.
@@ -57,7 +81,8 @@ class Rivals:
         if not has_work or not state.membership.member_ids():
             return
         self._check_successor(answers, own_uid)
-        # This node can also answer itself, at another name for its address.
+        # By cluster: the processes that answer for it. Addresses could count a node twice, and this
+        # node can also answer itself, at another name for its address.
         nodes = {own_uid: {self._discovery.process_id}}
         claiming: set[str] = set()
         stores = {store_of(peer) for peer in state.membership.peers.values()}
@@ -65,7 +90,8 @@ class Rivals:
         for answer in answers.values():
             uid = answer.membership.cluster_uid
             if uid not in predecessors and store_of(answer.node) in stores:
-                uid = own_uid  # a new node may belong to this cluster, and need this leader
+                # A member of this cluster can still be new, and need this leader for its log.
+                uid = own_uid
             nodes.setdefault(uid, set()).add(answer.process_id)
             if uid in predecessors or (uid != own_uid and self._discovery.has_this_machine(answer)):
                 claiming.add(uid)
@@ -95,6 +121,7 @@ class Rivals:
             self._context.queue.put_call(self._context.raw.step_down)
 
     def _report(self, uid: str, answers: Mapping[str, DiscoveryAnswer], *, is_rival: bool) -> None:
+        """Log an error that says where the cluster `uid` runs, and what the operator must do."""
         where = ", ".join(sorted(a for a, x in answers.items() if x.membership.cluster_uid == uid))
         state = self._state
         effect = f"{state.label} does not lead and accepts no writes"
@@ -119,8 +146,9 @@ class Rivals:
     def _credible_clusters(self, answers: Mapping[str, DiscoveryAnswer]) -> set[str]:
         """Return the UIDs of the clusters that can stop this node from leading.
 
-        Any caller can invent a cluster. Only a node that could create its cluster without asking
-        other nodes depends on callers, and only on those whose cluster contains this machine.
+        Any caller can invent a cluster, so normally only answers from listed addresses count. A
+        node that is the only voter, or lists only itself, can learn of its real cluster only from
+        callers. It believes those whose cluster contains this machine.
         """
         state = self._state
         is_alone = len(state.membership.conf_state.voters) == 1
