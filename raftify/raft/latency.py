@@ -1,4 +1,22 @@
-"""Histograms of a node's latencies, in seconds of the event loop's clock."""
+"""Histograms of a node's latencies, in seconds of the event loop's clock.
+
+Timing each entry would slow a node down, and most nodes have no reader for the values. So a node
+measures only while an exporter is registered, and for 10 s after a DebugNode call. Even then it
+records one value for each batch, and times at most one write and one read of callers per
+millisecond. So the counts in a histogram are not the numbers of requests.
+
+- `commit`: on the leader, from the append of a batch until its commit.
+- `apply`: one batch in the state machine.
+- `disk_sync`: one write to the log with a flush.
+- `snapshot`: the creation of one snapshot.
+- `send`: from the queue of a peer until the message is written to its stream.
+- `write`, `read`: a whole call, on the member that the caller has called.
+
+Example: the leader appends the entries 5 to 9 as one batch, and `on_appended(9)` stores the time.
+`on_committed(7)` records nothing. `on_committed(9)` records one value for the batch.
+
+The errors of writes and reads are always counted, also while nothing is timed.
+"""
 
 from __future__ import annotations
 
@@ -17,14 +35,18 @@ BUCKETS: Final = (
 )  # fmt: skip
 #: Seconds of measuring after a DebugNode call.
 _DEBUG_SECONDS: Final = 10.0
-#: Further batches that wait for their commit are not measured.
+#: The most batches that are timed while they wait for their commit. Further ones are not timed.
 _MAX_UNCOMMITTED: Final = 1024
 #: Of the calls that begin within this number of seconds, only the first is timed.
 _SAMPLE_INTERVAL: Final = 0.001
 
 
 class Histogram:
-    """`counts` has the number of values in each of `BUCKETS`, and then that of larger values."""
+    """Counts durations in `BUCKETS`, and adds them up.
+
+    `counts` has the number of values in each bucket, and then that of larger values. The numbers
+    are not cumulative.
+    """
 
     def __init__(self) -> None:
         self.counts = [0] * (len(BUCKETS) + 1)
@@ -51,7 +73,7 @@ class Calls(Histogram):
         self._next_sample = float("-inf")
 
     def sample(self, now: float) -> float | None:
-        """Return `now` if the call that begins is to be timed."""
+        """Return `now` if the call that begins now is to be timed, and otherwise None."""
         if now < self._next_sample or not self.is_on:
             return None
         self._next_sample = now + _SAMPLE_INTERVAL
@@ -62,7 +84,10 @@ class Calls(Histogram):
 
     @contextmanager
     def measure(self) -> Iterator[None]:
-        """Record the call in the block. The most frequent calls avoid the cost of this."""
+        """Record the call in the block.
+
+        A context manager is slow, so the most frequent calls use `sample` and `count` directly.
+        """
         now = asyncio.get_running_loop().time
         start = self.sample(now())
         try:
@@ -89,11 +114,11 @@ class Calls(Histogram):
 
 
 class Latencies:
-    """The parts of a node record one value for each batch, and only while `is_on` is set."""
+    """The histograms of a node. Its parts record values only while `is_on` is set."""
 
     def __init__(self) -> None:
         self.is_on = False
-        #: Any thread can change this set.
+        #: The registered exporters. Any thread can change this set.
         self.exporters: set[object] = set()
         self.histograms = {
             name: Histogram() for name in ("commit", "apply", "disk_sync", "snapshot", "send")
@@ -115,6 +140,7 @@ class Latencies:
         self._switch(is_on=True)
 
     def on_tick(self) -> None:
+        """Stop measuring if no exporter is left, and the last DebugNode call is old."""
         is_polled = asyncio.get_running_loop().time() < self._debug_until
         self._switch(is_on=is_polled or bool(self.exporters))
 
@@ -122,9 +148,11 @@ class Latencies:
         self.is_on = self.write.is_on = self.read.is_on = is_on
 
     def on_appended(self, index: int) -> None:
+        """Start to time the batch that this leader has appended, and that ends at `index`."""
         if len(self.uncommitted) < _MAX_UNCOMMITTED:
             self.uncommitted.append((index, asyncio.get_running_loop().time()))
 
     def on_committed(self, index: int) -> None:
+        """Record the commit latency of the batches that end at `index` or before."""
         while self.uncommitted and self.uncommitted[0][0] <= index:
             self.commit.observe_since(self.uncommitted.popleft()[1])

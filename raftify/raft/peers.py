@@ -2,7 +2,28 @@
 
 `Peers` is the input of the user: the initial members of a cluster. `Membership` is the replicated
 state. It changes only when a log entry is applied, is persisted with that entry and is part of
-every snapshot. All classes here are immutable.
+every snapshot. The module also has the answers that describe a cluster (`ClusterJoinTicket`,
+`ClusterView`, `DiscoveryAnswer`), and the checks of addresses, names and ids.
+
+A member has three identities, because disks and addresses change independently:
+
+- The *node id* is its identity in Raft. It belongs to one disk.
+- The *store id* is a random secret on that disk. Outsiders see at most its `fingerprint`.
+- The *machine name* survives a lost disk. By default it is the address.
+
+Example: the machine "beta" is node 2, and loses its disk. It reserves id 4 for its new store, and
+joins. Node 2 is removed. Because another member has its machine name, id 2 stays reserved for the
+old store. If the old disk returns, it can join again. If an operator removes node 3, no reservation
+remains, and `Membership.was_removed` is true for id 3 forever.
+
+Invariants:
+
+- All classes here are immutable. The methods of `Membership` return a new value, which depends only
+  on their arguments, so all members compute the same one.
+- `Membership.max_id` never decreases. An id up to it that is neither a member nor reserved counts
+  as removed, so no list of removed ids is needed.
+- At most `MAX_RESERVED_IDS` ids are reserved for nodes that are not members. The lowest is dropped
+  first.
 """
 
 from __future__ import annotations
@@ -305,6 +326,7 @@ class Membership:
         }
         names = {peer.machine_name for peer in peers.values()}
         removed = [peer for i, peer in self.peers.items() if i not in members]
+        # Drop the reservations of the members that this change removes.
         reserved = {
             k: i for k, i in self.reserved_ids.items() if i in members or i not in self.peers
         }
@@ -363,14 +385,17 @@ def check_index(membership: Membership, expected: int) -> None:
 
 
 def node_label(node_id: int, name: str, address: str = "") -> str:
-    """Return how messages name a node: its machine first, because ids change with repairs."""
+    """Return how messages name a node, for example "beta (node 2) at 10.0.0.2:7171".
+
+    The machine is first, because its id changes when its disk is replaced.
+    """
     name = name or address
     label = f"{short_line(name)} (node {node_id})" if name else f"node {node_id}"
     return label if address in ("", name) else f"{label} at {address}"
 
 
 def label_of(membership: Membership, node_id: int, *, with_address: bool = False) -> str:
-    """Return the `node_label` of a member. Another node has only its id."""
+    """Return the `node_label` of a member. The label of a non-member has only its id."""
     peer = membership.peers.get(node_id) or Peer(node_id, "")
     return node_label(node_id, peer.machine_name, peer.address if with_address else "")
 
@@ -405,9 +430,10 @@ class ClusterJoinTicket:
 
 @dataclass(frozen=True, slots=True)
 class ClusterView:
-    """The leader and the membership as the node `node_id` knows them; `leader_id` 0: no leader.
+    """The leader and the membership as the node `node_id` knows them.
 
-    `problems` are the problems that this node reports, see `Metrics.problems`.
+    `leader_id` is 0 if that node knows no leader. `problems` are the problems that it reports, see
+    `Metrics.problems`.
     """
 
     node_id: int
