@@ -15,9 +15,9 @@ answer (decision 20). A node is *new* if it has no log and no vote. The first ca
 5. Otherwise the node waits, and logs the reason. It also waits if it finds two unrelated clusters.
 
 Example for case 4: the new nodes a, b and c ask each other. Each computes the same first membership
-(the *plan*), and puts its UID into its answers. Node a has id 1 in the plan. When it has run for 3
-s and all answers have that UID, it writes the first log and campaigns. The nodes b and c write the
-same log when its vote request arrives. If a does not do this, b does it a second later.
+(the *plan*), and puts its UID into its answers. Node a has id 1 in the plan. When it has run for
+3 s and all answers have that UID, it writes the first log and campaigns. The nodes b and c write
+the same log when its vote request arrives. If a does not do this, b does it a second later.
 
 `Rivals` is checked before each decision, also while the node has a leader.
 
