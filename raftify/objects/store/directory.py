@@ -73,7 +73,8 @@ class RecordDirectory:
         """Write sorted records to a new file, which then replaces the current one."""
         path = self.path / f"{secrets.token_hex(4)}.mdb"
         lock_file, temporary = Path(f"{path}{LOCK_SUFFIX}"), self.path / f"{_CURRENT}.new"
-        records, synced = None, 0
+        records = None
+        synced = 0
         try:
             records = LmdbRecords(path)
             for block in blocks:

@@ -261,8 +261,10 @@ class _LmdbReader:
     def scan(
         self, low: bytes, high: bytes, /, *, reverse: bool = False
     ) -> Iterator[tuple[bytes, bytes]]:
-        count, is_complete = _FIRST_BATCH, False
-        is_whole_file, total = (low, high) == (b"", END), 0
+        count = _FIRST_BATCH
+        is_complete = False
+        is_whole_file = (low, high) == (b"", END)
+        total = 0
         while not is_complete:
             items, is_complete = self._read(low, high, count, reverse=reverse)
             for item in items:
@@ -271,7 +273,8 @@ class _LmdbReader:
                 yield item
             if items:
                 low, high = (low, items[-1][0]) if reverse else (items[-1][0] + b"\0", high)
-            count, total = min(4 * count, _MAX_BATCH), total + len(items)
+            count = min(4 * count, _MAX_BATCH)
+            total = total + len(items)
         if is_whole_file:
             self._check_count(total)
 

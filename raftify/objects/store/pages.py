@@ -62,10 +62,13 @@ def answer_page_query(reader: Reader, data: bytes) -> bytes:
         raise QueryFailed(f"invalid request for records: {error}") from None
     prefix = field_prefix(request.field) if request.field else COUNT
     high = after_prefix(prefix) if request.high is None else prefix + request.high
-    page, size = RecordPage(reader.get(SHAPE)), 0
+    page = RecordPage(reader.get(SHAPE))
+    size = 0
     if request.has_jobs:
         jobs = Jobs(reader)
-        prefix, records, page.are_jobs_paused = b"", jobs.listed(request.low), jobs.is_paused()
+        prefix = b""
+        records = jobs.listed(request.low)
+        page.are_jobs_paused = jobs.is_paused()
         page.periods = {name: period for name, period in jobs.periods().items() if period.end}
     else:
         records = reader.scan(prefix + request.low, high, reverse=request.reverse)

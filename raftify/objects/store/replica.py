@@ -94,7 +94,8 @@ class Replica(PersistentStateMachine):
     def apply(self, data: bytes) -> bytes:
         if not self.entry_is_from_leader:
             raise RejectEntry("only the leader can propose changes of a State class")
-        entry, previous = _decode_entry(data), self.head
+        entry = _decode_entry(data)
+        previous = self.head
         if entry.base != previous.id:
             raise RejectEntry("the entry was computed on another state")
         changes = [transaction.changes for transaction in entry.transactions]
@@ -158,7 +159,8 @@ class Replica(PersistentStateMachine):
                 raise StorageCorrupted(f"a record of the framework is invalid: {error}") from None
         if isinstance(records, LmdbRecords):
             records.on_damage = self._on_damage
-        previous, old = self.head, self.records
+        previous = self.head
+        old = self.records
         self.records, self.head, self.shape = records, head, shape
         self.size_bytes = records.size_bytes
         if isinstance(old, LmdbRecords):
