@@ -1,10 +1,24 @@
 """RecordDirectory: the files of the records, and the marker of a clean stop.
 
-    CURRENT       the name of the file that is in use, for readers in other processes
-    1f0c9e2a.mdb  the records; LMDB adds a file with the suffix "-lock"
-    CLEAN         exists only between a clean stop and the next start
+Writes to the LMDB file are not synced, because the log is already durable. After a power failure,
+the file can have a mixture of old and new pages, and LMDB cannot detect that. So the file is used
+again only after a clean stop (decision 36). The directory has these files::
 
-A new file has a new name. So an open reader keeps its old file, together with the reader table.
+    CURRENT       the name of the file that is in use, also for readers in other processes
+    1f0c9e2a.mdb  the records; LMDB adds a file with the suffix "-lock"
+    CLEAN         the checkpoint; exists only between a clean stop and the next start
+
+For example, a member stops at index 900. `close` syncs the records, and then writes CLEAN. At the
+next start, the node finds that this checkpoint matches its log, and `resume` opens the file. If the
+member then crashes, CLEAN is missing. The node calls `clear`, and builds the records again from its
+snapshot and its log.
+
+Invariants:
+
+- CLEAN is written after the records are synced. Its removal is synced before the next write.
+- CLEAN is valid only while the file has the same name, size and modification time.
+- `create` gives each new file a new name, and changes CURRENT only when the file is complete. So an
+  open reader keeps its old file, together with LMDB's table of readers.
 
 The files have no version. A release that changes their format must also change `_checksum`. Each
 release then ignores the marker of the other one, and builds the records from the log.
@@ -40,13 +54,16 @@ _SYNC_BYTES: Final = 8 << 20
 
 
 class RecordDirectory:
-    """Its methods raise StorageFull if the disk is full, and otherwise StorageError."""
+    """The directory of one member's records.
+
+    Its methods raise StorageFull if the disk is full, and StorageError after other failures.
+    """
 
     def __init__(self, path: Path) -> None:
         self.path = path
 
     def read_checkpoint(self) -> bytes | None:
-        """Return the argument of the last `close`, unless the file has changed since."""
+        """Return the checkpoint of the last `close`. None if it is missing or the file differs."""
         self._reject_links()
         try:
             data = _read(self.path / _CLEAN)
@@ -56,7 +73,7 @@ class RecordDirectory:
         return data[4:] if is_valid else None
 
     def resume(self) -> LmdbRecords:
-        """Open the file of the checkpoint."""
+        """Remove the checkpoint, because the file will change, and open the file."""
         with self._errors():
             self._remove_checkpoint()
             return LmdbRecords(_current_file(self.path))
@@ -104,6 +121,7 @@ class RecordDirectory:
             _sync(self.path)
 
     def _reject_links(self) -> None:
+        """Raise StorageError if the directory is or contains a symbolic link."""
         reject_links(self.path.parent, re.compile(re.escape(self.path.name)))
 
     def _remove_checkpoint(self) -> None:
@@ -169,6 +187,7 @@ def _write(path: Path, data: bytes) -> None:
 
 
 def _checksum(file: Path, checkpoint: bytes) -> bytes:
+    """Return the checksum for CLEAN. It also covers the name, size and mtime of `file`."""
     stat = file.stat()
     identity = f"{file.name} {stat.st_size} {stat.st_mtime_ns}"
     return crc32(checkpoint, crc32(identity.encode())).to_bytes(4)
@@ -176,11 +195,13 @@ def _checksum(file: Path, checkpoint: bytes) -> bytes:
 
 def _remove(*files: Path) -> None:
     for file in files:
-        with suppress(OSError):  # Windows cannot delete an open file; the next new file does it
+        # Windows cannot delete an open file. The next `create` tries again.
+        with suppress(OSError):
             remove_file(file)
 
 
 def _sync(path: Path) -> None:
+    """Sync a file or a directory. Windows cannot sync a directory."""
     is_directory = path.is_dir()
     if is_directory and sys.platform == "win32":
         return

@@ -1,4 +1,29 @@
-"""The records of timers and effects, which are both called jobs."""
+"""The records of timers and effects, which are both called jobs.
+
+Millions of jobs can wait, so the leader keeps none in memory. It must find a job by its name, and
+the next due job without a search. So each job has two records in the store:
+
+- The `JobRecord`, under its name.
+- Its place: an index entry whose key sorts by time. A dead letter has its place in a separate list.
+  All other jobs have it in a queue.
+
+All timers share one pair of queues, and each effect has a pair, so that an effect at its limit of
+`concurrency` delays no other job. The first queue of a pair is sorted by `time`, on the wall clock.
+The second one is sorted by `retry_at`, in elapsed time.
+
+For example, a timer for 12:00 is WAITING in the first queue. At 12:00 its attempt begins: it
+becomes RUNNING, and moves to the second queue. If the command succeeds, the timer is deleted. If
+the leader fails, the next leader finds the timer at `retry_at`.
+
+Further records count the jobs, in total and for each command and effect, store the current period
+of each periodic command, and pause all jobs after a restore.
+
+Invariants:
+
+- Each job has exactly one place, which follows from its fields.
+- Only `Jobs.replace` changes a job, so its record, its place and the counts always agree.
+- `Jobs` only collects changes. The transaction of its caller stores them.
+"""
 
 from __future__ import annotations
 
@@ -13,43 +38,48 @@ from msgspec import Struct, msgpack
 from raftify.objects.store.records import FRAMEWORK, Changes, Reader, after_prefix
 
 _JOBS: Final = FRAMEWORK + b"j"
-#: Exists while no job may start.
+#: This record exists while the jobs are paused, so that none starts.
 PAUSED: Final = _JOBS + b"p"
 #: The `Membership.restore_id` that has caused the last pause.
 _RESTORE_ID: Final = _JOBS + b"i"
-#: Followed by a periodic command: `Period`.
+#: Followed by the name of a periodic command. The value is a `Period`.
 PERIODS: Final = _JOBS + b"e"
-#: Followed by the name: `JobRecord`.
+#: Followed by the name of a job. The value is a `JobRecord`.
 RECORDS: Final = _JOBS + b"r"
-#: Followed by the name of a dead letter.
+#: Followed by the name of a dead letter: its place. The value is empty.
 DEAD: Final = _JOBS + b"d"
-#: Followed by the effect (empty for all timers), the clock, `_POSITION` and the name.
-#: The value is empty unless the job is running.
+#: The place of a job in a queue. Followed by the effect (empty for all timers), a zero byte, "t"
+#: for `time` or "r" for `retry_at`, `_POSITION` and the name. The value is "r" while the job is
+#: running, and otherwise empty.
 _QUEUES: Final = _JOBS + b"q"
-#: Followed by "c" and a command, or by "e" and an effect: the number of the jobs that need it.
+#: Followed by "c" and a command, or by "e" and an effect. The value is the number of the jobs that
+#: need this code, without dead letters.
 _USES: Final = _JOBS + b"u"
-#: The numbers of the jobs that are not dead, and of the others.
+#: The number of the jobs that wait or run, and the number of the dead letters.
 WAITING_COUNT: Final = _JOBS + b"w"
 _DEAD_COUNT: Final = _JOBS + b"x"
 
-#: Followed by its command: the name of the job of a period.
+#: The job of a periodic command has this prefix and the command as its name.
 PERIODIC_PREFIX: Final = "periodic:"
-#: For the name of a job and of an effect. A key of a queue has both.
+#: The limit for the name of a job and for that of an effect. The key of a place contains both, and
+#: must fit into `MAX_KEY_BYTES`.
 MAX_NAME_BYTES: Final = 200
-#: Positive numbers in this format have the order of their bytes.
+#: A time in a key. For numbers that are not negative, the bytes sort like the numbers.
 TIME: Final = struct.Struct(">d")
-#: The time and the order of a job.
+#: The position of a job in its queue: its time, and `JobRecord.order`.
 _POSITION: Final = struct.Struct(">dQI")
 
 
 class JobState(IntEnum):
-    #: It waits for `time`.
+    """What a job waits for."""
+
+    #: The job waits for its `time`.
     WAITING = 0
-    #: An attempt has begun. If its leader does not end it, the next one follows at `retry_at`.
+    #: An attempt has begun. If no transaction ends it, the next attempt follows at `retry_at`.
     RUNNING = 1
-    #: It waits for `retry_at`: after a failed attempt, or because it has no `time`.
+    #: The job waits for `retry_at`: after a failed attempt, or because it has no `time`.
     DELAYED = 2
-    #: It is a dead letter, and waits for an operator.
+    #: The job is a dead letter, and waits for an operator.
     DEAD = 3
 
 
@@ -59,14 +89,19 @@ class JobRecord(Struct, array_like=True, frozen=True):
     Attributes:
         name: is unique among the stored jobs. By default it is the key.
         key: is unique among all jobs of all clusters.
-        order: the revision of its command, and its number in it. It sorts jobs with equal times.
+        order: the revision that has scheduled the job, and the job's number in that transaction. It
+            sorts jobs with equal times.
         time: the earliest start on the leader's wall clock, in seconds since the Unix epoch, or 0.
-        command, call: the name and the encoded call of the command. An effect can lack them.
+        command, call: the name and the encoded call of the command. For an effect, this is the
+            command of `then`, and both are empty without one.
         effect, effect_call: the same for the effect. They are empty for a timer.
-        retry_at: in elapsed time, so that a wrong wall clock cannot delay a repetition for years.
-        unfinished: the attempts of a timer that have exceeded the time limit or lost their process.
+        retry_at: the start of the next attempt, in seconds of elapsed time. On the wall clock, one
+            wrong clock could delay the attempt for years.
+        attempts: the number of the attempts that have begun.
+        unfinished: the number of a timer's attempts that have exceeded the time limit, or have lost
+            their process or their leader.
         error: the cause of the last failure.
-        failed_at: when it last became a dead letter, on the leader's wall clock.
+        failed_at: when the job last became a dead letter, on the leader's wall clock.
     """
 
     name: str
@@ -89,6 +124,7 @@ class Period(Struct, array_like=True, frozen=True):
     """The current period of a periodic command.
 
     Attributes:
+        start: in seconds since the Unix epoch, on the leader's wall clock.
         end: the time of the next run, for operators. It is 0 if the leader lacks the command.
         cron, interval: the expression and the zone of a `Cron`, or the seconds of a `timedelta`.
     """
@@ -104,11 +140,13 @@ _decode_period: Final = msgpack.Decoder(Period).decode
 
 
 class Jobs:
-    """Reads the jobs in `view`, and collects changes of them. Scans do not show these changes.
+    """Reads the jobs in `view`, and collects changes of them.
+
+    `get`, `counts` and `is_paused` include the collected changes. The methods that scan do not.
 
     Attributes:
-        records: the changes.
-        growth: the bytes by which they enlarge the store.
+        records: the collected changes. None deletes a record.
+        growth: the bytes by which the changed jobs enlarge the store.
     """
 
     def __init__(self, view: Reader) -> None:
@@ -121,7 +159,10 @@ class Jobs:
         return None if data is None else decode_job(data)
 
     def replace(self, old: JobRecord | None, new: JobRecord | None) -> None:
-        """Store `new` instead of `old`, which is the stored job with its name."""
+        """Store `new` instead of `old`, which must be the stored job with the same name.
+
+        With None as `old`, this adds a job. With None as `new`, it deletes one.
+        """
         counts: dict[bytes, int] = {}
         for job, sign in ((old, -1), (new, 1)):
             if job is not None:
@@ -137,10 +178,11 @@ class Jobs:
                 self.records[counter] = b"%d" % count if count else None
 
     def queue(self, effect: str, *, is_retry: bool) -> Iterator[tuple[float, str]]:
-        """Yield the times and names of the timers, or of the jobs of one effect, in their order.
+        """Yield the times and names of the jobs in one queue, the earliest first.
 
         Args:
-            is_retry: those with `retry_at` instead of those that wait for their `time`.
+            effect: the name of an effect, or "" for the timers.
+            is_retry: selects the queue that is sorted by `retry_at`, instead of by `time`.
         """
         prefix = _queue_prefix(effect, is_retry=is_retry)
         for key, _ in self._view.scan(prefix, after_prefix(prefix)):
@@ -150,9 +192,13 @@ class Jobs:
             )
 
     def listed(self, low: bytes) -> Iterator[tuple[bytes, bytes]]:
-        """Yield the places from `low` on, and their encoded jobs: dead letters, then the queues."""
+        """Yield the place and the encoded `JobRecord` of each job, from the place `low` on.
+
+        The dead letters come first, and then the queues.
+        """
         for prefix in (DEAD, _QUEUES):
             for place, _ in self._view.scan(max(low, prefix), after_prefix(prefix)):
+                # The name of the job is the end of its place.
                 start = len(DEAD)
                 if prefix == _QUEUES:
                     start = place.index(b"\0", len(prefix)) + 2 + _POSITION.size
@@ -169,7 +215,10 @@ class Jobs:
             self.records[key] = data
 
     def count_due(self, time: float, elapsed: float, limit: int) -> int:
-        """Count up to `limit` jobs that were due before these clocks, and are not running."""
+        """Count the jobs that were due before `time` or `elapsed`, and are not running.
+
+        The count stops at `limit`.
+        """
         places = chain.from_iterable(
             self._view.scan(prefix, prefix + TIME.pack(max(0.0, end)))
             for effect in ("", *self.effects())
@@ -205,7 +254,10 @@ class Jobs:
 
 
 def pause_after_restore(view: Reader, restore_id: str) -> Changes | None:
-    """Return the changes that pause the jobs, once for each restore. So a drill sends no mail."""
+    """Return the changes that pause the jobs, or None unless `restore_id` is a new restore.
+
+    A backup is often restored only as a test, and that cluster must not send the mails again.
+    """
     if not restore_id or view.get(_RESTORE_ID) == restore_id.encode():
         return None
     return Changes({PAUSED: b"", _RESTORE_ID: restore_id.encode()})
@@ -216,6 +268,7 @@ def _queue_prefix(effect: str, *, is_retry: bool) -> bytes:
 
 
 def _place_of(job: JobRecord) -> bytes:
+    """Return the key of the job in its queue, or in the list of dead letters."""
     if job.state is JobState.DEAD:
         return DEAD + job.name.encode()
     is_retry = job.state is not JobState.WAITING
@@ -224,6 +277,7 @@ def _place_of(job: JobRecord) -> bytes:
 
 
 def _counters_of(job: JobRecord) -> list[bytes]:
+    """Return the keys of the counts that include this job."""
     if job.state is JobState.DEAD:
         return [_DEAD_COUNT]
     uses = (b"c", job.command), (b"e", job.effect)

@@ -1,4 +1,26 @@
-"""LmdbRecords: records with checksums in one LMDB file, whose writes do not wait for the disk."""
+"""LmdbRecords: records with checksums in one LMDB file, whose writes do not wait for the disk.
+
+LMDB has no checksums. If a leader read a damaged record, its command would copy the wrong value to
+all members. So each stored value ends with a CRC-32 of its key and its data, and each read verifies
+it.
+
+Damage can also make a record look absent. For example, a bit flips in the key "b", between "a" and
+"c". A lookup of "b" finds nothing, and a command would create the record again. So a search also
+verifies the two records beside its position, and their order. A scan verifies the order of its
+keys, and a scan of the whole file also compares their number with LMDB's count.
+
+Writes are not synced, because the log is durable (see `directory.py`). A background thread still
+syncs a large file from time to time. Otherwise the kernel would write many pages at once, and the
+syncs of the log would wait for them.
+
+Invariants:
+
+- `write` is one LMDB transaction, and a reader sees the file as it was when the reader was opened.
+- Damage is reported to `on_damage`, and raises StorageCorrupted. A failed background sync is also
+  reported as damage.
+- Each other failed write raises StorageFull and changes nothing, so it can be repeated.
+- Any thread can close a reader, also while another thread uses it. Later reads raise StorageError.
+"""
 
 from __future__ import annotations
 
@@ -22,22 +44,26 @@ if TYPE_CHECKING:
     from lmdb import _StatDict
 
 LOCK_SUFFIX: Final = "-lock"
-#: The number of open readers in all processes, and an upper limit for the size of their table.
+#: The maximum number of open readers in all processes.
 _MAX_READERS: Final = 4096
+#: An upper bound for the size of LMDB's lock file, which has the table of these readers.
 _LOCK_FILE_BYTES: Final = (_MAX_READERS + 64) * 64
 _MIN_MAP_BYTES: Final = 64 << 20
 #: On Windows, the sparse file has the length of its map, and copy programs write all of it.
 _MAX_MAP_BYTES: Final = min(64 << 30 if sys.platform == "win32" else 8 << 40, sys.maxsize // 2)
-#: A stored value ends with the CRC-32 of its key and itself. The CRC-32 of all three is this.
+#: A stored value ends with the CRC-32 of its key and its data. The CRC-32 of key, data and this
+#: checksum is always the same number. So a check needs no copy of the data without its checksum.
 _RESIDUE: Final = 0x2144DF1C
 _OUT_OF_ORDER: Final = "its keys are not in order"
-#: A scan reads few records at first, because many callers need only one. Then it reads more.
+#: A scan reads records in batches. The first batch is small, because many callers need only one
+#: record. Each later one is four times as large, up to these limits for records and bytes.
 _FIRST_BATCH: Final = 2
 _MAX_BATCH: Final = 256
 _BATCH_BYTES: Final = 1 << 18
 #: A thread syncs a large file after about this number of changed bytes. Otherwise the kernel writes
 #: the changes of half a minute at once, and the syncs of the log wait for them.
 _UNSYNCED_BYTES: Final = 16 << 20
+#: The errors of LMDB that mean a damaged file.
 _DAMAGE: Final = (
     lmdb.CorruptedError,
     lmdb.PageNotFoundError,
@@ -50,12 +76,12 @@ _DAMAGE: Final = (
 
 
 class LmdbRecords:
-    """One thread writes, and any thread or process reads.
+    """One LMDB file with records. One thread writes, and any thread or process reads.
 
     The file is closed by `close`, or when this object and all of its readers are gone.
 
     Args:
-        on_damage: receives the description of a bad record, before StorageCorrupted is raised.
+        on_damage: receives the description of the damage, before StorageCorrupted is raised.
     """
 
     def __init__(
@@ -66,6 +92,7 @@ class LmdbRecords:
         self._readers: WeakSet[_LmdbReader] = WeakSet()
         self._lock = Lock()
         self._syncing: Thread | None = None
+        #: An estimate of the bytes that have changed since the last background sync began.
         self._unsynced_bytes = 0
         with self._errors("open", StorageError if readonly else StorageFull):
             if not readonly:
@@ -93,6 +120,8 @@ class LmdbRecords:
         try:
             with self._environment.begin(write=True) as transaction:
                 cursor = transaction.cursor()
+                # Merge the changes, so that each key is written once. Before a range is deleted,
+                # the earlier changes must be in the file.
                 merged: dict[bytes, bytes | None] = {}
                 for change in changes:
                     for low, high in change.ranges:
@@ -106,11 +135,13 @@ class LmdbRecords:
             raise self.translate(error, "write to", StorageFull) from error
         self.size_bytes = _size_of(stat)
         if self.size_bytes > 2 * _UNSYNCED_BYTES:
-            # Each record can change a page, and LMDB copies the pages above it.
+            # Estimate the changed pages: one for each record, and the pages above them, which LMDB
+            # copies.
             pages = len(merged) + 2 * stat["depth"]
             self._sync_later(pages * stat["psize"] + sum(len(v or b"") for v in merged.values()))
 
     def _sync_later(self, changed_bytes: int) -> None:
+        """Count `changed_bytes`, and start a background sync if it is due and none is running."""
         self._unsynced_bytes += changed_bytes
         is_busy = self._syncing is not None and self._syncing.is_alive()
         if self._unsynced_bytes > _UNSYNCED_BYTES and not is_busy:
@@ -123,7 +154,8 @@ class LmdbRecords:
     def _sync_or_report(self) -> None:
         try:
             self.sync()
-        except StorageError as error:  # Linux drops the pages, and the next sync would succeed
+        # After a failed sync, Linux drops the changed pages, and the next sync would succeed.
+        except StorageError as error:
             self.damaged(str(error))
 
     def append(self, items: list[tuple[bytes, bytes]]) -> None:
@@ -152,7 +184,7 @@ class LmdbRecords:
             self._environment.close()
 
     def damaged(self, problem: str) -> StorageCorrupted:
-        """Report a damage, and return its error."""
+        """Report damage to `on_damage`, and return the error that the caller raises."""
         text = f"{self.path} is damaged: {problem}"
         if (report := self.on_damage) is not None:
             report(text)
@@ -184,7 +216,11 @@ class LmdbRecords:
 
 
 def _allocate_lock_file(path: Path) -> None:
-    """LMDB writes to it through a memory map. On a full disk, that would end with SIGBUS."""
+    """Give the lock file its disk space now.
+
+    LMDB writes to this file through a memory map. On a full disk, such a write ends the process
+    with SIGBUS.
+    """
     with open(path, "ab", opener=private_opener) as file:
         file.write(bytes(max(_LOCK_FILE_BYTES - file.tell(), 0)))
 
@@ -205,7 +241,8 @@ def _open_environment(path: Path, *, readonly: bool) -> lmdb.Environment:
                 mode=FILE_MODE,
                 max_readers=_MAX_READERS,
             )
-        except lmdb.MemoryError:  # the address space is limited
+        # The address space of the process is limited.
+        except lmdb.MemoryError:
             if size <= _MIN_MAP_BYTES:
                 raise
             size //= 4
@@ -216,6 +253,7 @@ def _size_of(stat: _StatDict) -> int:
 
 
 def _update(cursor: lmdb.Cursor[bytes], records: dict[bytes, bytes | None]) -> None:
+    """Write `records` with their checksums. None deletes a record."""
     sealed = []
     for key, value in records.items():
         if value is not None:
@@ -228,7 +266,10 @@ def _update(cursor: lmdb.Cursor[bytes], records: dict[bytes, bytes | None]) -> N
 def _delete_range(
     records: LmdbRecords, cursor: lmdb.Cursor[bytes], low: bytes, high: bytes
 ) -> None:
-    """LMDB uses an emptied page again at once, so the memory does not grow with the range."""
+    """Delete the records with `low <= key < high`.
+
+    LMDB uses an emptied page again at once, so the memory does not grow with the range.
+    """
     if next(_search(records, cursor, low), None):
         while b"" < cursor.key() < high:  # the key is empty after the last record
             cursor.delete()
@@ -237,7 +278,10 @@ def _delete_range(
 
 
 class _LmdbReader:
-    """A read transaction. The lock keeps `close` from freeing it during a call of LMDB."""
+    """A `StoreReader` with one read transaction of LMDB.
+
+    The lock keeps `close` on another thread from freeing the transaction during a call of LMDB.
+    """
 
     def __init__(self, records: LmdbRecords, transaction: lmdb.Transaction[bytes]) -> None:
         self._open: tuple[LmdbRecords, lmdb.Transaction[bytes]] | None = records, transaction
@@ -250,6 +294,7 @@ class _LmdbReader:
             records, transaction = self._open
             try:
                 if (stored := transaction.get(key)) is None:
+                    # Check that the record is really missing, and not hidden by a damaged key.
                     found, stored = next(_search(records, transaction.cursor(), key), (b"", b""))
                     if found != key:
                         return None
@@ -279,7 +324,11 @@ class _LmdbReader:
             self._check_count(total)
 
     def _check_count(self, found: int) -> None:
-        """A damaged page can hide records, and a snapshot without them would replace the log."""
+        """Report damage unless a scan of the whole file has found as many records as LMDB counts.
+
+        A damaged page can hide records. A snapshot without them would replace the log, and the
+        records would be lost.
+        """
         with self._lock:
             if self._open is None:
                 raise StorageError(CLOSED)
@@ -290,7 +339,7 @@ class _LmdbReader:
     def _read(
         self, low: bytes, high: bytes, count: int, *, reverse: bool
     ) -> tuple[list[tuple[bytes, bytes]], bool]:
-        """Return the first records of a range, and True if it has no others."""
+        """Return up to `count` records from the start of a range, and True if it has no more."""
         items: list[tuple[bytes, bytes]] = []
         size = 0
         with self._lock:
@@ -300,7 +349,8 @@ class _LmdbReader:
             try:
                 start = high if reverse else low
                 for key, stored in _search(records, transaction.cursor(), start, reverse=reverse):
-                    # First the checksum: a damaged key must not end the scan.
+                    # Verify before the comparison with the bounds. Otherwise a damaged key could
+                    # end the scan early without an error.
                     if crc32(stored, crc32(key)) != _RESIDUE:
                         raise _bad_record(records, key)
                     if items and (key >= items[-1][0] if reverse else key <= items[-1][0]):
@@ -325,10 +375,11 @@ class _LmdbReader:
 def _search(
     records: LmdbRecords, cursor: lmdb.Cursor[bytes], key: bytes, *, reverse: bool = False
 ) -> Iterator[tuple[bytes, bytes]]:
-    """Iterate from `key` on, or with `reverse` over the records before it.
+    """Return an iterator over the records from `key` on, or with `reverse` over those before it.
 
-    A damaged key misleads the search, so that an existing record seems to be missing. The search
-    then ends beside the damaged record, or between two records that do not enclose `key`.
+    A damaged key misleads LMDB's search, so that an existing record seems to be missing. The search
+    then ends beside the damaged record, or between two records that do not enclose `key`. This
+    function detects both cases, and raises StorageCorrupted.
     """
     following = cursor.item() if cursor.set_range(key) else None
     previous = cursor.item() if (cursor.prev() if following else cursor.last()) else None
@@ -344,7 +395,7 @@ def _search(
 
 
 def _verify(records: LmdbRecords, key: bytes, stored: bytes) -> None:
-    """A scan has this check inline, which saves a call for each record."""
+    """Raise StorageCorrupted for a wrong checksum. `_read` has this check inline, for speed."""
     if crc32(stored, crc32(key)) != _RESIDUE:
         raise _bad_record(records, key)
 

@@ -1,4 +1,18 @@
-"""MemoryRecords: sorted records in memory, with views that later writes do not change."""
+"""MemoryRecords: sorted records in memory, with views that later writes do not change.
+
+A member without a data directory needs what LMDB gives the others: a reader on another thread must
+see one consistent version while `apply` writes. A copy of all records for each write would be too
+slow. So the records are divided into pages of consecutive keys, and a write copies only the list of
+the pages and the pages that it changes.
+
+For example, a reader has the pages [A, B, C], and a write changes a key in B. The new version is
+[A, B', C]. The reader keeps B, and needs no lock.
+
+Invariants:
+
+- A version and its pages never change after `write` has published them.
+- The first page always exists and starts at the empty key, so each key belongs to one page.
+"""
 
 from __future__ import annotations
 
@@ -10,14 +24,14 @@ from typing import Final, NamedTuple
 from raftify.errors import StorageError
 from raftify.objects.store.records import CLOSED, Changes, StoreReader
 
-#: A page with twice as many records is split.
+#: A page that reaches twice this number of records is split into pages of this size.
 _PAGE_RECORDS: Final = 128
 
 
 class _Pages(NamedTuple):
-    """One version of the records. It is never changed: a write copies the pages that it touches."""
+    """One version of the records."""
 
-    #: Page `i` has the keys from `starts[i]` on. The first start is empty.
+    #: Page `i` has the keys from `starts[i]` up to the next start.
     starts: list[bytes]
     #: Each page is in key order.
     pages: list[dict[bytes, bytes]]
@@ -48,6 +62,7 @@ class MemoryRecords:
 def _delete_range(version: _Pages, low: bytes, high: bytes) -> None:
     first, end = bisect_right(version.starts, low) - 1, bisect_left(version.starts, high)
     if first < end:
+        # Only the first and the last of these pages can have keys outside of the range.
         outer = version.pages[first] | version.pages[end - 1]
         _replace(version, first, end, [item for item in outer.items() if not low <= item[0] < high])
 
@@ -65,6 +80,7 @@ def _update(version: _Pages, records: Mapping[bytes, bytes | None]) -> None:
 def _replace(version: _Pages, first: int, end: int, items: list[tuple[bytes, bytes]]) -> None:
     """Replace the pages from `first` to before `end` by pages with the sorted `items`."""
     step = _PAGE_RECORDS if len(items) >= 2 * _PAGE_RECORDS else 2 * _PAGE_RECORDS
+    # An empty page is dropped, unless it is the first one.
     offsets = range(0, len(items) if first else max(len(items), 1), step)
     version.pages[first:end] = [dict(items[offset : offset + step]) for offset in offsets]
     start = version.starts[first]

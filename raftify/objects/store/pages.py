@@ -1,4 +1,13 @@
-"""The query with which a tool reads the records of a cluster in pages, without the user's class."""
+"""The query with which a tool reads the records of a cluster in pages, without the user's class.
+
+The tool sends a `PageRequest` for a range of one field, for the sizes of the tables, or for the
+jobs. Any member answers with a `RecordPage`: the first encoded records, and the stored shape, with
+which the tool can show them (`values/display.py`). If `has_more` is set, the tool requests the rest
+of the range. Each page is a separate read, so the pages can show different revisions.
+
+A request cannot select the other records of the framework, because the sessions and the idempotency
+keys contain the results of other callers.
+"""
 
 from __future__ import annotations
 
@@ -13,6 +22,7 @@ from raftify.objects.store.records import COUNT, SHAPE, Reader, after_prefix, fi
 #: Begins the query and its response. No MessagePack value, and so no call, begins with 0xC1.
 PAGE_PREFIX: Final = b"\xc1records"
 MAX_PAGE_RECORDS: Final = 1000
+#: A page takes no further record above this size.
 _PAGE_BYTES: Final = 1 << 18
 
 
@@ -20,8 +30,8 @@ class PageRequest(Struct, frozen=True):
     """Selects records with `low <= key < high`. The keys lack the prefix of their field.
 
     Attributes:
-        field: a stored name. Without it, the keys are the prefixes of the tables, and the values
-            are their counts. The other records of the framework, such as sessions, are secret.
+        field: the stored name of a field. With "", the keys are the prefixes of the tables, and the
+            values are their numbers of records.
         has_jobs: selects the jobs from the place `low` on instead; see `Jobs.listed`.
     """
 
@@ -37,7 +47,12 @@ class PageRequest(Struct, frozen=True):
 
 
 class RecordPage(Struct):
-    """The first records of a request, and the stored shape."""
+    """The first records that a request selects, and the stored shape.
+
+    Attributes:
+        has_more: the range has further records.
+        are_jobs_paused, periods: are set only for a request with `has_jobs`.
+    """
 
     shape: bytes | None
     records: list[tuple[bytes, bytes]] = []

@@ -1,4 +1,21 @@
-"""The keys of the records, the interface that reads them, and the log entry that changes them."""
+"""The keys of the records, the interface that reads them, and the log entry that changes them.
+
+The store is one sorted map from bytes to bytes. A plain field is one record, whose key is the
+stored name and a zero byte. The records of a table have this prefix, followed by the encoded key
+(`values/keys.py`), so a table is one range. The keys of the framework begin with a zero byte.
+
+The leader computes an entry before the earlier entries are committed. If one of those is lost, the
+later entry has read data that never existed. So each entry has an id, and names the entry that it
+was computed on as its `base`. For example, entry (3, 8) has the base (3, 7). If the log refuses (3,
+7) but accepts (3, 8), the stored `Head` still has the id (3, 6). Each member then rejects (3, 8),
+and the leader executes its requests again.
+
+Invariants:
+
+- No two executions have the same id.
+- An accepted entry changes its records, its sessions and the `Head` in one write. A rejected entry
+  changes nothing.
+"""
 
 from __future__ import annotations
 
@@ -9,24 +26,24 @@ from msgspec import Struct, msgpack
 
 #: LMDB's limit. A command checks it, because `apply` cannot refuse a record.
 MAX_KEY_BYTES: Final = 511
-#: Above all keys.
+#: A bound that is higher than all keys.
 END: Final = b"\xff" * (MAX_KEY_BYTES + 1)
 
 #: The keys of the framework begin with this byte. No name of a field does.
 FRAMEWORK: Final = b"\0"
-#: The encoded `Head`.
+#: The key of the encoded `Head`.
 HEAD: Final = FRAMEWORK + b"h"
-#: The encoded shape of the class.
+#: The key of the encoded shape of the class.
 SHAPE: Final = FRAMEWORK + b"t"
-#: Followed by the prefix of a table: the number of its records, in decimal digits.
+#: Followed by the prefix of a table. The value is the number of its records, in decimal digits.
 COUNT: Final = FRAMEWORK + b"n"
-#: The sessions and their results.
+#: The prefix of the sessions and their results.
 SESSIONS: Final = FRAMEWORK + b"s"
 
 #: The message of the StorageError that a closed `StoreReader` raises.
 CLOSED: Final = "the view of the records is closed"
 
-#: The term, and a counter that never goes back within it. It is unique for each execution.
+#: Identifies one execution of a batch: the term, and a counter that never goes back within it.
 EntryId = tuple[int, int]
 
 
@@ -54,7 +71,10 @@ class Reader(Protocol):
 
 
 class StoreReader(Reader, Protocol):
-    """A `Reader` of the store at one moment. It keeps old pages, so it must be closed soon."""
+    """A `Reader` of the store at one moment.
+
+    Close it soon: LMDB keeps the old pages for it, so the file grows while it is open.
+    """
 
     def close(self) -> None:
         """End the view, on any thread and also twice. Later accesses raise StorageError."""
@@ -64,10 +84,12 @@ class Head(Struct, array_like=True, frozen=True):
     """The values of the last accepted entry.
 
     Attributes:
+        id: the id of that entry. The next entry must have it as its `base`.
         revision: the number of the last transaction.
         time: the leader's wall clock, in seconds since the Unix epoch. It never goes back.
         elapsed: the seconds that leaders have measured.
-        cluster_uid: differs from that of the running cluster after a recovery.
+        cluster_uid: of the cluster that has written the entry. After a recovery or a restore, it
+            differs from that of the running cluster until the leader's first entry.
         recoveries: the number of recoveries and restores that `revision` includes.
     """
 
@@ -79,7 +101,7 @@ class Head(Struct, array_like=True, frozen=True):
     recoveries: int = 0
 
 
-# Optimized: without `gc`, the collector runs less often. These objects are in no reference cycle.
+# With `gc=False`, the garbage collector runs less often. These objects are in no reference cycle.
 class Changes(Struct, array_like=True, gc=False):
     """Changes of records. The ranges are deleted first. The value None deletes a record."""
 
@@ -111,5 +133,6 @@ _decode_head: Final = msgpack.Decoder(Head).decode
 
 
 def read_head(reader: Reader) -> Head:
+    """Return the stored `Head`, or that of an empty store."""
     data = reader.get(HEAD)
     return Head() if data is None else _decode_head(data)

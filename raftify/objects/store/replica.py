@@ -1,4 +1,26 @@
-"""Replica: the state machine that stores the changed records of each entry."""
+"""Replica: the state machine that stores the changed records of each entry.
+
+The leader has already run the commands, so an entry (`ChangeEntry`) contains only changed records.
+`apply` writes them, and needs no class of the user. So a member with any release can apply each
+entry, and a restart runs no command again.
+
+`apply` makes two checks. The leader's own program must have proposed the entry, because a client
+could otherwise write any record. And the entry must have been computed on the current state. For
+example, the stored head has the id (3, 6), and an entry has the base (3, 7). Its predecessor was
+lost, so each member rejects it.
+
+The replica also opens readers for commands and reads, writes and installs snapshots, computes the
+digest that members compare, and opens and closes the file at a start and a stop. The other parts of
+the member report their problems to the node through it.
+
+Invariants:
+
+- An entry is stored completely, with its sessions and its head, or not at all.
+- A snapshot and a digest come from one reader, so `apply` continues while they are computed.
+- A received snapshot is written to new records, which replace the old ones only when complete.
+- After a bad record was found, `damage` is set. No reader is opened until the node has rebuilt the
+  records, and no checkpoint is stored.
+"""
 
 from __future__ import annotations
 
@@ -49,10 +71,10 @@ class Replica(PersistentStateMachine):
         #: The head and the encoded shape of the applied state. Any thread can read them.
         self.head = Head()
         self.shape: bytes | None = None
-        #: This object has stored a job. Until then, the member saves the reads that count them.
+        #: True after this object has had a job. Until then, the member need not count the jobs.
         self.has_used_jobs = False
-        #: Is called on the state machine's thread with the previous head, after each accepted
-        #: entry. The entry is None if the records were replaced.
+        #: Is called on the state machine's thread after each accepted entry, with the previous head
+        #: and the entry. It gets None as the entry after all records were replaced.
         self.on_applied: Callable[[Head, ChangeEntry | None], None] = lambda _head, _entry: None
         #: Returns why the member's class cannot use the stored shape, or "". The node calls it on
         #: its event loop.
@@ -74,7 +96,8 @@ class Replica(PersistentStateMachine):
             StorageCorrupted: the records are damaged, and not yet rebuilt. The reader raises it for
                 a bad record.
         """
-        records = self.records  # first, because a rebuild can begin at any moment
+        # Take the records before the check, because a rebuild can begin at any moment.
+        records = self.records
         if damage := self.damage:
             raise StorageCorrupted(f"this member rebuilds its records: {damage}")
         return records.reader()
@@ -141,6 +164,7 @@ class Replica(PersistentStateMachine):
         return replica
 
     def _fill(self, blocks: Iterable[list[tuple[bytes, bytes]]]) -> None:
+        """Replace the records by new ones with these sorted blocks."""
         if self._directory is not None:
             self._use(self._directory.create(blocks))
             return
@@ -164,6 +188,7 @@ class Replica(PersistentStateMachine):
         self.records, self.head, self.shape = records, head, shape
         self.size_bytes = records.size_bytes
         if isinstance(old, LmdbRecords):
+            # Damage that a late reader finds in the old file must not cause another rebuild.
             old.on_damage = None
         self.on_applied(previous, None)
 

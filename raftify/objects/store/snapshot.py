@@ -1,7 +1,10 @@
-"""The snapshot of the records. Equal records have equal bytes, so it is also their digest's input.
+"""The format of a snapshot of the records.
 
-A line with the format is followed by blocks. Each has its size in four bytes, and a MessagePack
-list of keys and values in key order. The size 0 ends the snapshot.
+A line with the name and the version of the format is followed by blocks. Each block has its size in
+four bytes, and a MessagePack list of keys and values in key order. The size 0 ends the snapshot.
+Only one block is in memory at a time, so the records can be larger than the memory.
+
+Equal records give equal bytes, so the members also hash these bytes to compare their states.
 """
 
 from __future__ import annotations
@@ -18,7 +21,8 @@ from raftify.objects.store.records import END, MAX_KEY_BYTES, Reader
 
 _FORMAT_NAME: Final = b"raftify records "
 MAGIC: Final = _FORMAT_NAME + b"1\n"
-#: A block takes about a millisecond, during which the other threads wait for the GIL.
+#: The limits of one block. It takes about a millisecond, during which other threads wait for the
+#: GIL.
 _BLOCK_RECORDS: Final = 1000
 _BLOCK_BYTES: Final = 1 << 18
 _READ_BYTES: Final = 1 << 20
@@ -58,7 +62,9 @@ def read_records(file: BinaryIO) -> Iterator[list[tuple[bytes, bytes]]]:
         StorageCorrupted: it is damaged.
     """
     if (start := file.read(len(MAGIC))) != MAGIC:
-        while file.read(_READ_BYTES):  # the file verifies its checksum at its end
+        # The file verifies its checksum at its end. Read it all, so that damage is reported as
+        # damage, and not as another format.
+        while file.read(_READ_BYTES):
             pass
         if start.startswith(_FORMAT_NAME):
             raise StorageError(
@@ -86,8 +92,9 @@ def read_records(file: BinaryIO) -> Iterator[list[tuple[bytes, bytes]]]:
 
 
 def _read(file: BinaryIO, size: int) -> bytes:
+    """Return exactly `size` bytes. Read them in parts, because a damaged size can be huge."""
     parts = []
-    while size and (part := file.read(min(size, _READ_BYTES))):  # a damaged size can be huge
+    while size and (part := file.read(min(size, _READ_BYTES))):
         parts.append(part)
         size -= len(part)
     if size:
@@ -96,5 +103,9 @@ def _read(file: BinaryIO, size: int) -> bytes:
 
 
 def _release_gil() -> None:
-    """Otherwise each of the many thread switches of a write would wait for 5 ms."""
+    """Let the other threads run between two blocks.
+
+    A command passes between threads several times. Beside a thread that only computes, each of
+    these steps would wait for Python's switch interval of 5 ms.
+    """
     time.sleep(0)
