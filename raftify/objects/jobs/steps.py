@@ -133,7 +133,8 @@ class StepTransaction:
         self._view = Overlay(view)
         self._context = context
         self._origin = origin = context._origin
-        self._now, self._elapsed = origin.wall_clock, origin.elapsed
+        self._now = origin.wall_clock
+        self._elapsed = origin.elapsed
         self._available_bytes = available_bytes
         self._jobs = Jobs(self._view)
         self._outcome = CommandOutcome(b"", "")
@@ -215,7 +216,8 @@ class StepTransaction:
         cron = f"{every.expression} {every.zone}" if isinstance(every, Cron) else ""
         if last is not None and last.cron != cron:
             last = None
-        start, name = now if last is None else last.start, PERIODIC_PREFIX + command
+        start = now if last is None else last.start
+        name = PERIODIC_PREFIX + command
         # A clock that was wrong must not stop it for years. A small skew must not repeat a period.
         if last is None or (start > now and start > next_time(every, next_time(every, now))):
             start, old = now, self._jobs.get(name)
@@ -320,10 +322,12 @@ class StepTransaction:
 
     def _fail(self, job: JobRecord, error: str, *, is_unfinished: bool = False) -> JobRecord:
         """End a failed attempt. Return the job that is stored then."""
-        error, unfinished = short_line(error), job.unfinished + (is_unfinished and not job.effect)
+        error = short_line(error)
+        unfinished = job.unfinished + (is_unfinished and not job.effect)
         limit = limits_of(job.effect).attempts if job.effect else TIMER_ATTEMPTS
         is_last = job.attempts >= limit or unfinished >= MAX_UNFINISHED
-        method, failure = self._definition.commands.get(job.command), EffectFailure(error, job.key)
+        method = self._definition.commands.get(job.command)
+        failure = EffectFailure(error, job.key)
         if is_last and job.effect and method is not None and method.accepts_first(failure):
             try:
                 call = method.with_first(job.call, failure)
@@ -334,10 +338,8 @@ class StepTransaction:
                 return self._pass_outcome(job, call)
             except RaftifyError as other:
                 error = short_line(f"{error}; {other}")
-        state, retry_at = (
-            JobState.DEAD if is_last else JobState.DELAYED,
-            self._retry_at(job.attempts),
-        )
+        state = JobState.DEAD if is_last else JobState.DELAYED
+        retry_at = self._retry_at(job.attempts)
         return self._change(job, state=state, retry_at=retry_at, unfinished=unfinished, error=error)
 
     def _pass_outcome(self, job: JobRecord, call: bytes) -> JobRecord:
