@@ -1,4 +1,24 @@
-"""EffectRuns: calls the functions of effects, within their limits."""
+"""EffectRuns: calls the functions of effects, within their limits.
+
+An effect is code of the user that can fail, hang or call `sys.exit`. None of this may harm the
+member. `attempt` runs one attempt: an `async` effect as a task on the event loop, and each other
+effect on a new thread. It turns the result, the exception or the timeout into an `EndEffect`, which
+the scheduler submits as a transaction. If the job has a `then`, the result becomes the first
+argument of that command.
+
+A coroutine is cancelled after its timeout, but a thread cannot be. For example, `charge` has
+`concurrency=2` and `timeout=30`, and one call blocks for 100 s. Its attempt fails after 30 s, and
+its late result is ignored. But the call counts in `busy` for all 100 s, so only one other call of
+`charge` can run meanwhile.
+
+Invariants:
+
+- `attempt` raises no exception of the effect, and changes no record.
+- A call counts in `busy` until its code has ended, also after a timeout or a lost leadership.
+- An effect or a command that this release lacks fails the attempt, before any code runs.
+- A result that the command of `then` does not accept is a fatal error, so that the effect, which
+  has happened, is not repeated.
+"""
 
 from __future__ import annotations
 
@@ -25,16 +45,17 @@ from raftify.objects.values.methods import describe_error, split_call
 #: Seconds between two log lines about the failures of one effect.
 _LOG_INTERVAL: Final = 60.0
 
-#: The result of a function, or its exception. SystemExit in a task would end the event loop.
+#: The result of a function, or its exception. The exception is returned and not raised, because
+#: SystemExit in a task would end the event loop.
 _Ending = tuple[object, BaseException | None]
 
 
 class EffectRuns:
-    """Runs attempts on the event loop and on threads. It outlives a leadership, as threads can.
+    """Runs the attempts of effects. It outlives a leadership, because a thread can, too.
 
     Attributes:
         busy: for each effect, the number of its calls that have not ended.
-        on_free: is called after the end of each.
+        on_free: is called after the end of each call, so that the scheduler starts the next job.
     """
 
     def __init__(
@@ -53,7 +74,10 @@ class EffectRuns:
         self._logged_at: dict[str, float] = {}
 
     async def attempt(self, job: JobRecord, context: Context) -> EndEffect:
-        """Run the effect of `job` once. Cancelling this call cancels a coroutine."""
+        """Run the effect of `job` once, and return the step that ends the attempt.
+
+        Cancelling this call also cancels an `async` effect. A thread continues.
+        """
         end = partial(EndEffect, job.name, job.key, job.attempts)
         effect, command = EFFECTS.get(job.effect), self._definition.commands.get(job.command)
         if effect is None or (job.command and command is None):
@@ -73,6 +97,7 @@ class EffectRuns:
     async def _call(
         self, effect: EffectFunction[..., Any, Any], job: JobRecord, context: Context
     ) -> _Ending:
+        """Call the function, and wait for its end or for the timeout of the effect."""
         function = partial(call_function, effect, job, context)
         call: asyncio.Future[_Ending]
         if any(map(inspect.iscoroutinefunction, (effect._function, inspect.unwrap(effect)))):
@@ -94,6 +119,7 @@ class EffectRuns:
 
     def _on_done(self, effect: str, thread: InterruptibleExecutor | None, _call: object) -> None:
         if thread is not None:
+            # End the thread, which has served only this call.
             thread.interrupt(asyncio.CancelledError)
         self.busy[effect] -= 1
         self.on_free()
@@ -109,6 +135,7 @@ class EffectRuns:
 
 
 def call_function(effect: EffectFunction[..., Any, Any], job: JobRecord, context: Context) -> Any:
+    """Call an effect with the arguments of `job`, and set `context()` for the task or thread."""
     EFFECT_CONTEXT.set(context)
     args, kwargs = effect._method.decode_arguments(split_call(job.effect_call)[1], is_job=True)
     return effect._function(*args, **kwargs)

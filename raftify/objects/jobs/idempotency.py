@@ -1,4 +1,23 @@
-"""Calls with an idempotency key. The key and the result are records of the call's transaction."""
+"""Calls with an idempotency key. The key and the result are records of the call's transaction.
+
+A session recognizes only the repetitions of its own client. But a browser can send a payment again,
+to another process. So a caller can pass a key. The transaction of the first call stores the key
+with a hash of the call and with the result.
+
+For example, `pay(10)` with the key "k1" returns 7. A second `pay(10)` with "k1" does not run, and
+gets 7, too. `pay(20)` with "k1" gets KeyReused. After 24 hours of elapsed time, the key counts as
+new. A second record for each key is sorted by this time, so that `expire_keys` finds the old keys.
+The scheduler's `Claim` calls it.
+
+Invariants:
+
+- The key is stored in the same transaction as the changes of its command, so a command takes effect
+  at most once for each key within `KEY_SECONDS`.
+- Only a return value or a declared exception is stored. After another failure the key stays unused,
+  because a repetition can succeed.
+- The large results of all keys have a limit in total. Above it, the key is stored without its
+  result, and a repetition gets OutcomeUnknown instead of running.
+"""
 
 from __future__ import annotations
 
@@ -23,18 +42,21 @@ KEY_PREFIX: Final = b"\xc1"
 #: Seconds of elapsed time for which a key is stored.
 KEY_SECONDS: Final = 24 * 3600.0
 _MAX_KEY_BYTES: Final = 255
-#: A program cannot delete keys, so the results above this size have a limit in total.
+#: The results above the first size may have the second size in total. A program cannot delete keys,
+#: so it could not free this space.
 _SMALL_RESULT_BYTES: Final = 16 << 10
 _MAX_LARGE_BYTES: Final = 256 << 20
-#: Expired keys are deleted in steps of this size, and this number of seconds late, to save entries.
+#: One transaction deletes at most this number of expired keys.
 _EXPIRY_STEP: Final = 128
+#: Seconds for which the deletion of an expired key waits, so that one entry deletes many keys.
 _EXPIRY_DELAY: Final = 60.0
 
-#: Followed by the key: `_Answer`.
+#: Followed by the idempotency key. The value is an `_Answer`.
 _ANSWERS: Final = FRAMEWORK + b"ka"
-#: Followed by the time of the expiry and the key: the size of a large result, or no value.
+#: Followed by `_Answer.expires` and the idempotency key. The value is the size of a large result,
+#: and is empty for a small one.
 _EXPIRIES: Final = FRAMEWORK + b"ke"
-#: The sum of these sizes.
+#: The sum of the sizes of all large results.
 _LARGE_BYTES: Final = FRAMEWORK + b"kl"
 
 _DROPPED: Final = encode_failure(
@@ -47,6 +69,13 @@ _DROPPED: Final = encode_failure(
 
 
 class _Answer(Struct, array_like=True):
+    """What is stored for a key.
+
+    Attributes:
+        digest: the hash of the call, without the arguments that have their default.
+        expires: in seconds of elapsed time.
+    """
+
     command: str
     digest: bytes
     result: bytes
@@ -85,6 +114,7 @@ def run_with_key(
         earlier = _decode_answer(stored)
         if earlier.expires > context.elapsed:
             return _without_changes(earlier.result if earlier.digest == digest else _reuse(earlier))
+        # The key has expired, but is not deleted yet. The new answer replaces it.
         records[place := _EXPIRIES + TIME.pack(earlier.expires) + key] = None
         _count_large(view, records, -int(view.get(place) or 0))
     outcome = run_command(definition, view, call, context)
@@ -108,7 +138,7 @@ def run_with_key(
 
 
 def _count_large(view: Reader, records: dict[bytes, bytes | None], change: int) -> bool:
-    """Add `change` to the bytes of the large results. Return False if they would be too many."""
+    """Add `change` to the bytes of the large results. Return False if that exceeds the limit."""
     if change:
         total = change + int(records.get(_LARGE_BYTES, view.get(_LARGE_BYTES)) or 0)
         if change > 0 and total > _MAX_LARGE_BYTES:
@@ -122,6 +152,7 @@ def _without_changes(result: bytes) -> CommandOutcome:
 
 
 def _reuse(earlier: _Answer) -> bytes:
+    """Return the failure for a key that belongs to another call."""
     return encode_failure(
         KeyReused(
             f"this key belongs to an earlier call of `{earlier.command}`, and this call has "
@@ -137,6 +168,7 @@ def expire_keys(view: Reader, elapsed: float) -> tuple[Changes, float]:
     for place, large in islice(view.scan(_EXPIRIES, after_prefix(_EXPIRIES)), _EXPIRY_STEP):
         expires = TIME.unpack_from(place, len(_EXPIRIES))[0]
         due = round(expires + _EXPIRY_DELAY, 6)  # `elapsed` has whole microseconds
+        # The oldest key waits for the delay. All other expired keys are then deleted with it.
         if (expires if changes.records else due) > elapsed:
             return changes, due
         changes.records[place] = None

@@ -1,4 +1,20 @@
-"""What an operator sees of the jobs, and the request with which an operator changes them."""
+"""What an operator sees of the jobs, and the request with which an operator changes them.
+
+A job has no caller that would see its failure. So `report_jobs` reads the stored jobs about once a
+second on each member. It puts the numbers of waiting, late and dead jobs into the node's report,
+from which `status` and the metrics take them. It also reports four problems:
+
+- The jobs are paused after a restore.
+- There are dead letters.
+- Jobs are late: they have been due for `_LATE_SECONDS`, and have not started.
+- Jobs need a command or an effect that the release of this member lacks.
+
+Only the leader reports the first three, because they concern the whole cluster. Each member reports
+the last one, so that the operator learns it before this member becomes leader.
+
+`raftify-cli jobs` sends `operate_request` to retry or drop a dead letter, or to resume the jobs.
+`checked_step` admits it only from an administrator, and the executor runs it as a transaction.
+"""
 
 from __future__ import annotations
 
@@ -24,7 +40,7 @@ from raftify.raft.service import Caller
 OPERATE_PREFIX: Final = b"\xc1jobs"
 #: A job is late if it has been due for these seconds, and has not started.
 _LATE_SECONDS: Final = 5.0
-#: Further late jobs are not counted, because each one costs a read.
+#: The count of late jobs stops at this number, because each one costs a read.
 _MAX_LATE: Final = 1000
 #: Seconds between two counts.
 _INTERVAL: Final = 1.0
@@ -63,7 +79,11 @@ def checked_step(request: bytes, caller: Caller) -> Operate:
 
 
 class _Summary(NamedTuple):
-    """`missing` names the commands and effects that jobs need, and that this release lacks."""
+    """The result of one count.
+
+    Attributes:
+        missing: names the commands and effects that jobs need, and that this release lacks.
+    """
 
     waiting: int = 0
     dead: int = 0
@@ -86,6 +106,8 @@ async def report_jobs(
     """
     replica = raft.state_machine()
     _publish(replica, _Summary(), is_leader=False)
+    # The last head that this member has seen as leader, and the difference between the elapsed
+    # time and the monotonic clock at that moment.
     head, offset = None, 0.0
     while True:
         if replica.has_used_jobs or definition.periods:
@@ -102,6 +124,7 @@ async def report_jobs(
 
 
 def _summarize(definition: Definition, now: tuple[float, float] | None, view: Reader) -> _Summary:
+    """Count the jobs. `now` has the wall clock and the elapsed time, or is None on a follower."""
     jobs = Jobs(view)
     waiting, dead = jobs.counts()
     missing = [
@@ -114,13 +137,13 @@ def _summarize(definition: Definition, now: tuple[float, float] | None, view: Re
         if name not in known
     ]
     late = jobs.count_due(now[0] - _LATE_SECONDS, now[1] - _LATE_SECONDS, _MAX_LATE) if now else 0
-    # A program without jobs must not need a command after its restore.
+    # Each restore pauses the jobs. If the program has none, the operator need not resume them.
     is_paused = jobs.is_paused() and bool(waiting or definition.periods)
     return _Summary(waiting, dead, late, is_paused, ", ".join(missing[:5]))
 
 
 def _publish(replica: Replica, summary: _Summary, *, is_leader: bool) -> None:
-    """Only the leader reports the problems of the cluster, so that `status` shows each once."""
+    """Put the counts and the problems into the node's report, and end the solved problems."""
     waiting, dead, late, is_paused, missing = summary
     replica.reported_counts = {
         "jobs_waiting": waiting,

@@ -1,4 +1,24 @@
-"""Scheduler: starts the jobs that are due, while this member leads. It stores no job in memory."""
+"""Scheduler: starts the jobs that are due, while this member leads.
+
+The jobs are records, and only the executor can read them consistently with the running commands. So
+the scheduler keeps no waiting job in memory. It submits a `Claim` step, which begins the attempts
+of the due jobs and returns them, together with the time of the next job. The scheduler then submits
+a `RunTimer` for each timer, starts a task for each effect, and sleeps.
+
+For example, a claim at 11:00 finds only a timer for 12:00, and writes nothing. At 11:10, a command
+schedules a timer for 11:30, so the pipeline calls `wake` with this time. At 11:30, the next claim
+returns that timer. The end of an effect also wakes the scheduler, because another job of that
+effect may wait for its `concurrency`.
+
+Invariants:
+
+- A job's code starts only after the claim that begins its attempt is applied.
+- One claim is in progress at a time. The steps are executed in order, so the next claim follows the
+  runs of the claimed timers.
+- Each claim lists the attempts of effects that this leader still runs, so that they do not count as
+  lost.
+- The end of the leadership cancels the attempts. The next leader finds them in the records.
+"""
 
 from __future__ import annotations
 
@@ -17,16 +37,17 @@ from raftify.objects.store.jobs import JobRecord
 
 #: Seconds between two readings of the wall clock while a timer waits, because the clock can jump.
 _CLOCK_INTERVAL: Final = 1.0
-#: A shorter wait may not advance the clocks, so the task would spin.
+#: The shortest wait, in seconds. A shorter one may not advance the clocks, so the task would spin.
 _MIN_WAIT: Final = 0.001
-#: Seconds between two claims at most. A new idempotency key causes none, but it must expire.
+#: The longest time between two claims, in seconds. A claim also deletes expired idempotency keys,
+#: and a new key does not wake the scheduler.
 _MAX_PAUSE: Final = 3600.0
 #: Seconds until the next claim after a failed step.
 _RETRY_DELAY: Final = 0.5
 
 
 class Scheduler:
-    """Sends a `Claim` when the next job is due. A claim that finds none writes nothing.
+    """Submits a `Claim` when the next job is due, and starts the claimed jobs.
 
     Args:
         submit: executes a step after the earlier ones. Its future is done when it is applied.
@@ -44,13 +65,14 @@ class Scheduler:
         self._effects = effects
         self._background = effects.background
         effects.on_free = self.wake
-        #: The attempts of effects, by key, until their end is applied.
+        #: The attempts of effects, by the key of their job, until their `EndEffect` is applied.
         self._attempts: dict[str, asyncio.Task[None]] = {}
+        #: The next claim is due at this time of the wall clock, or at this elapsed time.
         self._next_time = self._next_elapsed = math.inf
         self._changed = asyncio.Event()
 
     def wake(self, time: float = 0.0) -> None:
-        """Look for jobs when the wall clock reaches `time`, or earlier."""
+        """Submit a claim at the latest when the wall clock reaches `time`. The default is at once."""
         if time < self._next_time:
             self._next_time = time
             self._changed.set()
@@ -76,7 +98,9 @@ class Scheduler:
                 attempt.cancel()
 
     async def _claim(self) -> None:
+        """Submit one claim, start its jobs, and note when the next claim is due."""
         self._next_time = math.inf
+        # The unary plus omits the effects whose count is zero.
         step = Claim({**+self._effects.busy}, {*self._attempts})
         claimed = decode_claimed(await self._submit(step))
         self._next_elapsed = min(claimed.next_elapsed, self._clocks()[1] + _MAX_PAUSE)
@@ -90,15 +114,19 @@ class Scheduler:
                 self._background.add(attempt, f"run the effect {job.effect}")
                 attempt.add_done_callback(partial(self._on_attempt_end, job.key))
             else:
-                # The next claim follows in the same entry. It also finds a run that has failed.
+                # Do not wait for the run, so that the next claim can share its entry. That claim
+                # also finds the time of the next attempt if the command has failed.
                 run = self._submit(RunTimer(job.name, job.key, job.attempts, job.command))
                 run.add_done_callback(lambda run: run.cancelled() or run.exception())
                 self.wake()
-        await asyncio.sleep(0)  # the attempts count themselves as busy
+        # Let the new tasks start, so that the next claim has their calls in `busy`.
+        await asyncio.sleep(0)
 
     async def _attempt(self, job: JobRecord, context: Context) -> None:
         end = await self._effects.attempt(job, context)
-        with suppress(RaftifyError):  # the attempt then counts as lost
+        # If the end is not stored, a later claim finds the job still running, and counts the
+        # attempt as lost.
+        with suppress(RaftifyError):
             await self._submit(end)
 
     def _on_attempt_end(self, key: str, attempt: asyncio.Task[None]) -> None:
@@ -107,10 +135,12 @@ class Scheduler:
         self.wake()
 
     async def _wait_until_due(self, claimed_at: float) -> None:
+        """Wait until the next claim is due. `claimed_at` is the wall clock before the last claim."""
         while True:
             time, elapsed = self._clocks()
             left = min(self._next_time - round(time, 6), self._next_elapsed - round(elapsed, 6))
-            # If the clock has gone back, the periods may have to begin again.
+            # If the wall clock has gone back, claim at once: the stored periods may lie far in the
+            # future, and must then begin again.
             if left <= 0 or time < claimed_at:
                 return
             left = max(left, _MIN_WAIT)

@@ -1,7 +1,31 @@
 """The transactions with which the leader begins and ends the attempts of jobs.
 
-An attempt is committed before its code runs. So a timer that stops its leader uses up its attempts,
-and cannot stop one leader after the other forever.
+A timer can crash its leader. If the next leader simply ran it again, it would stop one leader after
+the other forever. So an attempt is committed before its code runs, and the attempts are limited.
+The executor runs four kinds of steps, like commands:
+
+- `Claim` marks the due jobs as RUNNING, counts their attempt, and returns them. It also creates the
+  jobs of periodic commands, and deletes expired idempotency keys.
+- `RunTimer` runs the command of a timer, and deletes the timer.
+- `EndEffect` stores the outcome of an effect. With a `then`, the effect becomes a timer for that
+  command. Without one, a success deletes the job.
+- `Operate` retries or drops a dead letter, or resumes the jobs after a restore.
+
+For example, node 1 commits attempt 1 of a timer, and crashes in its command. Node 2 finds the timer
+still RUNNING at its `retry_at`. It counts an unfinished attempt, and claims the timer without other
+timers. The third unfinished attempt makes the timer a dead letter. An ordinary failure is repeated
+after 1 s, 2 s, 4 s and so on, until the last attempt makes it a dead letter, too.
+
+Invariants:
+
+- The changes of a timer's command and the deletion of the timer are one transaction, so a timer
+  takes effect at most once.
+- A step has no effect if its job was cancelled or replaced: the name and the key must match. The
+  attempt must match, too, unless the step reports that an effect has happened.
+- After its result is stored, an effect does not run again, even if the command of `then` fails.
+- A job never starts before its `time` on the leader's wall clock, and none is claimed during a
+  pause.
+- A periodic command has at most one job, and runs once for any number of missed periods.
 """
 
 from __future__ import annotations
@@ -32,15 +56,18 @@ from raftify.objects.store.jobs import (
 from raftify.objects.store.records import Changes, Reader
 from raftify.objects.values.methods import encode_failure, failure_message, is_failure
 
-#: The attempts of a timer. With their delays, they outlast a rolling release of eight minutes.
+#: The maximum number of attempts of a timer. Their delays add up to more than eight minutes, so a
+#: timer survives a rolling release during which the leader lacks its command.
 TIMER_ATTEMPTS: Final = 10
-#: A timer also ends after this number of unfinished attempts, because each stops all commands.
+#: A timer also becomes a dead letter after this number of attempts that did not end, for example by
+#: a crash or the time limit. The limit is low, because each such attempt stops all commands.
 MAX_UNFINISHED: Final = 3
-#: Seconds before the second attempt, and before later ones at most.
+#: Seconds before the second attempt. The delay doubles with each attempt, up to the maximum.
 _FIRST_DELAY: Final = 1.0
 _MAX_DELAY: Final = 600.0
-#: One `Claim` changes about this number of jobs for each queue, and these bytes for all.
+#: One `Claim` takes at most this number of timers, and of jobs of each effect.
 _CLAIM_JOBS: Final = 64
+#: A `Claim` takes no further job above this size, because it writes each job to the log again.
 _CLAIM_BYTES: Final = 256 << 10
 #: About the bytes of a job's records without its calls.
 _JOB_BYTES: Final = 512
@@ -52,7 +79,8 @@ class Claim(Struct, array_like=True, tag=True):
 
     Attributes:
         busy: for each effect, the number of its calls that have not ended on this member.
-        running: the keys of the effects whose attempts this leader will end.
+        running: the keys of the jobs whose effects this leader still runs. Such an attempt is not
+            lost, even if its `retry_at` has passed.
     """
 
     busy: dict[str, int] = {}
@@ -60,10 +88,13 @@ class Claim(Struct, array_like=True, tag=True):
 
 
 class Claimed(Struct, array_like=True):
-    """The jobs whose attempts have begun, and the wall clock and elapsed time for the next `Claim`.
+    """The result of a `Claim`.
 
     Attributes:
-        context: the revision, the time and the elapsed time for the effects.
+        jobs: the jobs whose attempts have begun.
+        next_time, next_elapsed: the next `Claim` is due at this time of the wall clock, or at this
+            elapsed time. 0 means at once.
+        context: the revision, the time and the elapsed time for `context()` in the effects.
     """
 
     jobs: list[JobRecord] = []
@@ -99,11 +130,15 @@ class EndEffect(Struct, array_like=True, tag=True):
 
     @property
     def is_final(self) -> bool:
+        """True if the effect must not run again: it has succeeded, or the error is fatal."""
         return self.is_fatal or not self.error
 
 
 class Operate(Struct, array_like=True, tag=True):
-    """The command of an operator. Its result is empty, or a failure."""
+    """The request of an operator: retry or drop the dead letter `name`, or resume all jobs.
+
+    Its result is empty, or a failure.
+    """
 
     action: Literal["retry", "drop", "resume"]
     name: str = ""
@@ -115,7 +150,11 @@ decode_claimed: Final = msgpack.Decoder(Claimed).decode
 
 
 def limits_of(effect: str) -> EffectLimits:
-    """An unknown effect has the default limits. Its attempts fail, until a leader has it."""
+    """Return the limits of an effect.
+
+    An effect that this release lacks has the default limits. Its attempts fail, until a leader has
+    the effect.
+    """
     return EFFECTS[effect]._limits if effect in EFFECTS else EffectLimits()
 
 
@@ -123,7 +162,7 @@ class StepTransaction:
     """Computes the changes of one step.
 
     Args:
-        available_bytes: what the quota admits for the command of a timer.
+        available_bytes: the bytes that the storage quota still admits for the command of a timer.
     """
 
     def __init__(
@@ -133,6 +172,7 @@ class StepTransaction:
         self._view = Overlay(view)
         self._context = context
         self._origin = origin = context._origin
+        #: The leader's own wall clock, which can go back, unlike `Context.now`.
         self._now = origin.wall_clock
         self._elapsed = origin.elapsed
         self._available_bytes = available_bytes
@@ -144,7 +184,8 @@ class StepTransaction:
         """Return the outcome of `step`.
 
         Args:
-            failure: why the command of a `RunTimer` has not ended. It then does not run again.
+            failure: is set if an earlier execution of this `RunTimer` has exceeded its time limit
+                or lost its process. The command does not run again, and the attempt fails.
 
         Raises:
             Interrupted, StorageError: as for `run_command`.
@@ -157,7 +198,8 @@ class StepTransaction:
             is_current = job.state is JobState.RUNNING and job.attempts == step.attempt
             if isinstance(step, RunTimer) and is_current:
                 self._run_timer(job, failure)
-            # An earlier attempt can still report that the effect has happened.
+            # Also accept the late success of an earlier attempt, so that the effect is not
+            # repeated.
             elif isinstance(step, EndEffect) and job.effect and (is_current or step.is_final):
                 self._end_effect(job, step)
         self._flush()
@@ -171,6 +213,7 @@ class StepTransaction:
             self._jobs.records = {}
 
     def _change(self, job: JobRecord, **values: object) -> JobRecord:
+        """Store `job` with other values, and return it. Report a new dead letter for the log."""
         if values.get("state") is JobState.DEAD:
             values["failed_at"] = self._now
         changed = structs.replace(job, **values)
@@ -183,6 +226,7 @@ class StepTransaction:
         return changed
 
     def _retry_at(self, attempts: int) -> float:
+        """Return the elapsed time for the next attempt, after this number of attempts."""
         delay = min(_FIRST_DELAY * 2.0 ** min(attempts - 1, 32), _MAX_DELAY)
         return round(self._elapsed + delay, 6)
 
@@ -200,31 +244,41 @@ class StepTransaction:
             period = self._start_period(command, number, periods.pop(command, None))
             self._jobs.set_period(command, period)
             claimed.next_time = min(claimed.next_time, period.end)
-        for command, period in periods.items():  # the next leader can have the command again
+        # This release lacks the remaining periodic commands. Keep their periods, because the next
+        # leader can have them again.
+        for command, period in periods.items():
             self._jobs.set_period(command, structs.replace(period, end=0.0))
         self._flush()
+        # "" selects the timers, which have no limit of concurrency.
         for effect in ("", *self._jobs.effects()):
             free = limits_of(effect).concurrency - step.busy.get(effect, 0) if effect else math.inf
-            if free > 0:  # otherwise the end of a call causes the next `Claim`
+            # Without room, the end of a running call causes the next `Claim`.
+            if free > 0:
                 self._claim_from_queue(effect, min(free, _CLAIM_JOBS), step.running, claimed)
         return claimed
 
     def _start_period(self, command: str, number: int, last: Period | None) -> Period:
         """Create the job of a periodic command if it is due. Return the current period."""
         every, now = self._definition.periods[command], self._now
-        # A nightly command that moves from 02:00 to 03:00 must not run at its deployment at noon.
+        # A changed `Cron` begins a new period. Otherwise a nightly command that moves from 02:00 to
+        # 03:00 would run at once when it is deployed at noon.
         cron = f"{every.expression} {every.zone}" if isinstance(every, Cron) else ""
         if last is not None and last.cron != cron:
             last = None
         start = now if last is None else last.start
         name = PERIODIC_PREFIX + command
-        # A clock that was wrong must not stop it for years. A small skew must not repeat a period.
+        # Begin again if the stored start is more than two periods in the future: a wrong clock has
+        # written it, and the command could wait for years. A smaller difference can be the skew
+        # between two leaders, and a new beginning would run a period twice.
         if last is None or (start > now and start > next_time(every, next_time(every, now))):
             start, old = now, self._jobs.get(name)
             if old is not None and old.time > now and old.state is not JobState.DEAD:
-                self._jobs.replace(old, None)  # later periods would wait for it
+                # The wrong clock has also created this job. It would block all later periods.
+                self._jobs.replace(old, None)
         elif (due := next_time(every, start)) <= now:
             start, old = period_start(every, due, now), self._jobs.get(name)
+            # Skip this period if the last job still waits or runs. The new job replaces a dead
+            # letter, unless that one has hung or crashed: the command then waits for an operator.
             if old is None or (old.state is JobState.DEAD and old.unfinished < MAX_UNFINISHED):
                 call = self._definition.commands[command].encode_call((), {})
                 job = self._origin.new_job(number, due)
@@ -235,9 +289,12 @@ class StepTransaction:
     def _claim_from_queue(
         self, effect: str, free: float, running: set[str], claimed: Claimed
     ) -> None:
+        """Begin the attempts of up to `free` due timers, or due jobs of one effect."""
         taken = 0.0
         for job in self._due_jobs(effect, running, claimed):
-            # Any timer of the lost batch can have stopped the leader. Alone, it harms no other one.
+            # A due timer that is still RUNNING has lost its attempt, and any timer of that claim
+            # can have stopped the leader. So each one is now claimed without other timers. If it
+            # stops the leader again, the others lose no attempt.
             is_suspect = not effect and job.state is JobState.RUNNING
             if taken >= free or self._claimed_bytes > _CLAIM_BYTES or (is_suspect and taken):
                 claimed.next_time = 0.0
@@ -250,7 +307,10 @@ class StepTransaction:
                 claimed.next_time = 0.0
 
     def _due_jobs(self, effect: str, running: set[str], claimed: Claimed) -> Iterator[JobRecord]:
-        """Yield the due jobs of a queue. At its end, note the time of the next one."""
+        """Yield the due jobs: first those that wait for `retry_at`, then those with a `time`.
+
+        The time of the first job that is not due is noted in `claimed`.
+        """
         retries = 0
         for time, name in self._jobs.queue(effect, is_retry=True):
             if time > self._elapsed:
@@ -258,7 +318,8 @@ class StepTransaction:
                 break
             if (job := self._jobs.get(name)) is not None and job.key not in running:
                 yield job
-                # Timers that schedule each other for now must leave room for those with a time.
+                # This queue gets only half of a claim. It also has the jobs without a time, and
+                # timers that schedule each other for now would otherwise block those with a time.
                 if (retries := retries + 1) == _CLAIM_JOBS // 2:
                     claimed.next_time = 0.0
                     break
@@ -270,11 +331,16 @@ class StepTransaction:
                 yield job
 
     def _begin_attempt(self, job: JobRecord) -> JobRecord | None:
+        """Mark a due job as RUNNING, and return it. Return None if it must not run now.
+
+        A job that is RUNNING already has lost its last attempt, which counts as a failure.
+        """
         if job.state is JobState.RUNNING:
             job = self._fail(job, _LOST, is_unfinished=True)
             if job.state is not JobState.DELAYED:
                 return None
-        if job.time > self._now:  # an earlier attempt had another clock
+        # An earlier attempt began on a clock that was ahead. Wait until the time has really come.
+        if job.time > self._now:
             self._change(job, state=JobState.WAITING)
             return None
         attempts = job.attempts + 1
@@ -285,13 +351,15 @@ class StepTransaction:
     # -- the end of attempts ----------------------------------------------------------------
 
     def _run_timer(self, job: JobRecord, failure: str) -> None:
+        """Run the command of a timer and delete the timer, or store the failure of the attempt."""
         if failure:
             self._fail(job, failure, is_unfinished=True)
             return
-        if job.time > self._now:  # the clock has gone back
+        # The wall clock has gone back since the claim. This does not count as an attempt.
+        if job.time > self._now:
             self._change(job, state=JobState.WAITING, attempts=job.attempts - 1)
             return
-        # The command can schedule a job with the same name, so it sees this one deleted.
+        # The command can schedule a job with the same name, so it must see this timer as deleted.
         deletion, view = Jobs(self._view), Overlay(self._view)
         deletion.replace(job, None)
         view.update(Changes(deletion.records))
@@ -305,6 +373,7 @@ class StepTransaction:
         elif outcome.growth > 0 and outcome.size > self._available_bytes:
             self._fail(job, f"`{job.command}` would exceed the storage quota")
         else:
+            # The command's records have priority, because it has computed them after the deletion.
             own = outcome.changes.records if outcome.changes else {}
             outcome.add_records({k: v for k, v in deletion.records.items() if k not in own})
             outcome.result = b""
@@ -321,7 +390,11 @@ class StepTransaction:
             self._jobs.replace(job, None)
 
     def _fail(self, job: JobRecord, error: str, *, is_unfinished: bool = False) -> JobRecord:
-        """End a failed attempt. Return the job that is stored then."""
+        """End a failed attempt, and return the job that is stored then.
+
+        The job is delayed until its next attempt. After the last attempt, it becomes a dead letter.
+        But an effect whose `then` accepts an `EffectFailure` becomes a timer for that command.
+        """
         error = short_line(error)
         unfinished = job.unfinished + (is_unfinished and not job.effect)
         limit = limits_of(job.effect).attempts if job.effect else TIMER_ATTEMPTS
@@ -343,7 +416,10 @@ class StepTransaction:
         return self._change(job, state=state, retry_at=retry_at, unfinished=unfinished, error=error)
 
     def _pass_outcome(self, job: JobRecord, call: bytes) -> JobRecord:
-        """Replace an effect by a timer. If the command fails, the effect does not run again."""
+        """Replace an effect by a timer for its `then`, which is due at once. Return the timer.
+
+        If that command fails, only the command is repeated, and not the effect.
+        """
         timer = JobRecord(
             job.name, job.key, job.order, 0.0, job.command, call,
             state=JobState.DELAYED, retry_at=self._elapsed,
@@ -354,6 +430,7 @@ class StepTransaction:
     # -- operators --------------------------------------------------------------------------
 
     def _operate(self, step: Operate) -> None:
+        # Wake the scheduler, because a job may be due after this step.
         self._outcome.next_job = 0.0
         if step.action == "resume":
             self._jobs.records[PAUSED] = None
