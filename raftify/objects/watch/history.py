@@ -186,7 +186,9 @@ class ChangeHistory:
         """
         await self._catch_up(request.after)
         # The first update is due at once: it shows that this member has accepted the watch.
-        after, reported, due = request.after, -1, self._loop.time()
+        after = request.after
+        reported = -1
+        due = self._loop.time()
         # Optimized: an entry without these bytes has no selected key, so it is not decoded.
         prefix = _common_prefix(request.low[:MAX_KEY_BYTES], request.high)
         while not self._has_ended:
@@ -254,11 +256,9 @@ def _common_prefix(low: bytes, high: bytes) -> bytes:
 
 def _select(transaction: LoggedTransaction, request: WatchRequest) -> LoggedTransaction | None:
     # The records of the framework have the results of other callers.
-    low, high, changes = (
-        max(request.low, after_prefix(FRAMEWORK)),
-        request.high,
-        transaction.changes,
-    )
+    low = max(request.low, after_prefix(FRAMEWORK))
+    high = request.high
+    changes = transaction.changes
     records = {key: value for key, value in changes.records.items() if low <= key < high}
     ranges = [(start, stop) for start, stop in changes.ranges if start < high and low < stop]
     if not (records or ranges):
