@@ -1,1 +1,6 @@
-"""Watches: the recent changes of a member, and the form in which a program receives them."""
+"""Watches: the recent changes of a member, and the form in which a program receives them.
+
+history.py  on each member: keeps the recent transactions, and selects those of a watch
+remote.py   in a client: follows a member's stream, and continues on another member
+change.py   `Change`, which decodes a transaction with the user's class
+"""

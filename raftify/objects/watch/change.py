@@ -1,4 +1,13 @@
-"""`Change`: one transaction with the types of the user's class, and the filter of a watch."""
+"""`Change`: one transaction with the types of the user's class, and the filter of a watch.
+
+A member sends the changed records as bytes, and selects them by a range of stored keys, so it needs
+no class for a watch. The watching program translates in both directions: `watched_keys` turns the
+arguments of `watch` into that range, and `Change` decodes the records on demand.
+
+A program names a field with a function, such as `lambda bank: bank.accounts`, so that a type
+checker knows the types of the keys and values. The function never gets a real state. It gets a
+`_Fields` object, whose attributes only identify the fields.
+"""
 
 from __future__ import annotations
 
@@ -15,7 +24,7 @@ from raftify.objects.values.shape import Field
 
 S = TypeVar("S", bound=State)
 
-#: The keys of all fields. No text in UTF-8 has the last byte.
+#: The range of the keys of all fields. No name in UTF-8 begins with the byte 0xFF.
 _ALL_FIELDS: Final = after_prefix(FRAMEWORK), b"\xff"
 
 
@@ -49,7 +58,8 @@ class Change(Generic[S]):
         names = [name for name, field in self._definition.fields.items() if self._has(field)]
         return f"<Change {self.revision} by {self.command!r} of {', '.join(names)}>"
 
-    # With `Table`, whose values are invariant, mypy would reject `dict(change.records(...))`.
+    # The hint has `Mapping` instead of `Table`. The values of a `Table` are invariant, so mypy
+    # would reject `dict(change.records(...))`.
     def records(self, table: Callable[[S], Mapping[K, V]], /) -> ItemsView[K, V | None]:
         """Return the changed keys of a table with their new values, in key order.
 
@@ -108,8 +118,10 @@ class Change(Generic[S]):
         return bool(self._records_of(field) or self._ranges_of(field))
 
     def _records_of(self, field: Field) -> list[tuple[bytes, bytes | None]]:
+        """Return the changed records of a field, in key order."""
         records, prefix = self._changes.records, field.prefix
-        # A table that was a plain field has the deletion of that record at its prefix.
+        # The record of a plain field is the prefix itself, and those of a table are longer. When a
+        # dict becomes a table, the same transaction has both, and only one kind belongs to `field`.
         keys = (k for k in records if k.startswith(prefix) and (k == prefix) == (field.key is None))
         return [(key, records[key]) for key in sorted(keys)]
 
@@ -125,6 +137,8 @@ class _Fields:
 
 
 class _Selected:
+    """An attribute of `_Fields`. It has no other attribute, so `bank.accounts["a"]` is an error."""
+
     __slots__ = ("_raftify_field",)
 
     def __init__(self, field: Field) -> None:
@@ -132,6 +146,7 @@ class _Selected:
 
 
 def _field_of(definition: Definition, select: Callable[[Any], object]) -> Field:
+    """Return the field that the function `select` returns, or raise ConfigError."""
     try:
         return cast("_Selected", select(_Fields(definition)))._raftify_field
     except (AttributeError, TypeError):
@@ -142,6 +157,7 @@ def _field_of(definition: Definition, select: Callable[[Any], object]) -> Field:
 
 
 def _table_of(definition: Definition, select: Callable[[Any], object]) -> tuple[Field, KeyCodec]:
+    """Like `_field_of`, for a table. Also return the codec of its keys."""
     field = _field_of(definition, select)
     if field.key is None:
         raise ConfigError(f"`{field.name}` is not a Table: use `Change.value` for a plain field")
@@ -159,6 +175,7 @@ def watched_keys(
 ) -> tuple[bytes, bytes]:
     """Return the range of stored keys for the arguments of `watch`, or raise ConfigError."""
     filters = (key is not None) + (prefix is not None) + (start is not None or stop is not None)
+    # A table allows one filter. Without a table, none is allowed.
     if filters > (table is not None):
         raise ConfigError("give a table, and only one of `key`, `prefix` and `start` with `stop`")
     if table is None:

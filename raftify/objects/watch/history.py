@@ -1,4 +1,26 @@
-"""ChangeHistory: the recent transactions of one member, from which its watches read."""
+"""ChangeHistory: the recent transactions of one member, from which its watches read.
+
+A queue for each watch would let a slow watch fill the memory or delay `apply`. So each member keeps
+one list of its recently applied transactions, in memory and limited in bytes. A watch is only a
+position in this list: a revision. It reads at its own speed, and selects the changes in its range
+of keys. Revisions are equal on all members, so a watch can continue on another member.
+
+For example, the history has the changes after revision 100, up to 180. A watch after 150 gets 151
+to 180, and then waits. A watch after 90 gets ChangesLost. A watch after 200 comes from a member
+that is ahead, so it waits until this member has caught up with the leader. If revision 200 does not
+exist then, a recovery has lost it, and the watch gets ChangesLost.
+
+The watches decode on the event loop. They do this in small steps, one watch at a time, so that they
+do not delay the heartbeats.
+
+Invariants:
+
+- The history has each transaction that has changed records after `_start`, up to `_head`. It begins
+  again after a restart, a recovery, or a snapshot that skips revisions.
+- A watch gets each selected change once and in order, or ChangesLost. It never skips one.
+- A watch sees only applied changes, and no record of the framework.
+- `apply` never waits for a watch to read.
+"""
 
 from __future__ import annotations
 
@@ -36,20 +58,21 @@ from raftify.raft.api.raft import Raft
 
 #: The query for `ChangeHistory.position`. No call begins with this byte.
 POSITION_QUERY: Final = b"\xc1position"
-#: Above this size, the history drops its oldest quarter.
+#: Above this size in bytes, the history drops its oldest quarter.
 MAX_BYTES = 16 << 20
 #: The memory of an entry in addition to its encoded transactions.
 _ENTRY_BYTES: Final = 128
-#: In its turn, a watch decodes entries up to this size, or a single larger one.
+#: In one step, a watch decodes entries until they reach this size.
 _STEP_BYTES: Final = 64 << 10
-#: After a step with many records, all watches pause for about the time that the step has taken.
-#: Otherwise a few requests for old changes would keep the event loop busy for minutes.
+#: After a step with this number of records, all watches pause for about the time that the step has
+#: taken. Otherwise a few requests for old changes would keep the event loop busy for minutes.
 _MANY_RECORDS: Final = 1000
+#: The estimated time for one record, from which that pause is computed.
 _RECORD_SECONDS: Final = 1e-6
-#: Seconds after which a watch learns its position although no change has matched. Otherwise it
-#: could not continue on another member.
+#: Seconds after which a watch gets its new position although no change has matched. With an old
+#: position, it would get ChangesLost when it continues on another member.
 _PROGRESS_SECONDS: Final = 0.5
-#: Seconds until a watch asks the leader again.
+#: Seconds until a watch that is ahead of this member repeats a failed request for the read index.
 _RETRY_INTERVAL: Final = 0.1
 
 _decode_transactions: Final = msgpack.Decoder(list[LoggedTransaction]).decode
@@ -79,7 +102,8 @@ class WatchUpdate(Struct, array_like=True):
 class _Recent(NamedTuple):
     """The last revision and the encoded transactions of one entry.
 
-    Optimized: bytes need no estimate of their size, and no work of the garbage collector.
+    The transactions are kept as bytes, which have an exact size and cause no work for the garbage
+    collector.
     """
 
     revision: int
@@ -88,17 +112,19 @@ class _Recent(NamedTuple):
 
 
 class ChangeHistory:
-    """Has all transactions between two revisions. A slow watch never delays `apply`.
+    """Keeps the recent transactions of a member, and serves its watches.
 
-    The state machine's thread adds the entries. Use the methods on the event loop.
+    The state machine's thread adds the entries. Use the public methods on the event loop.
     """
 
     def __init__(self, raft: Raft[Replica]) -> None:
         self._raft = raft
         self._replica = raft.state_machine()
         self._loop = asyncio.get_running_loop()
+        #: Protects the entries and the positions, which two threads use.
         self._lock = Lock()
-        #: One watch decodes in each iteration of the event loop. Hundreds would delay heartbeats.
+        #: A watch holds this lock for one step, so only one watch decodes in each iteration of the
+        #: event loop. Hundreds of steps in one iteration would delay the heartbeats.
         self._turn = asyncio.Lock()
         self._entries: list[_Recent] = []
         self._bytes = 0
@@ -112,13 +138,15 @@ class ChangeHistory:
             self._start = self._head.revision
 
     def _on_applied(self, previous: Head, entry: ChangeEntry | None) -> None:
+        """Add an applied entry, and wake the watches. This runs on the state machine's thread."""
         head = self._replica.head
         with self._lock:
             if head.revision <= self._head.revision:
-                return  # for example, while the records are rebuilt from the log
+                # The history has this revision already, for example during a rebuild from the log.
+                return
             has_other_uid = previous.cluster_uid not in ("", head.cluster_uid)
             if entry is None or has_other_uid or previous.recoveries != head.recoveries:
-                # A snapshot or a recovery has replaced the records.
+                # A snapshot or a recovery has skipped revisions, so the history begins again.
                 self._entries, self._bytes, self._start = [], 0, head.revision
             elif entry.transactions:
                 has_ranges = any(each.changes.ranges for each in entry.transactions)
@@ -147,6 +175,7 @@ class ChangeHistory:
                 self._changed.set()
 
     async def _wait_for_change(self, head: Head) -> None:
+        """Wait until the history has a newer head than `head`, or has ended."""
         with self._lock:
             if self._head is not head or self._has_ended:
                 return
@@ -154,7 +183,11 @@ class ChangeHistory:
         await changed.wait()
 
     async def position(self) -> bytes:
-        """Return the encoded `WatchUpdate` after which a new watch begins."""
+        """Return the encoded `WatchUpdate` after which a new watch begins.
+
+        After a recovery, wait for the leader's first entry. A position before that entry has the
+        old cluster uid, so the watch would get ChangesLost.
+        """
         while self._is_before_recovery(head := self._head) and not self._has_ended:
             await self._wait_for_change(head)
         return msgpack.encode(WatchUpdate(head.revision, head.cluster_uid))
@@ -169,7 +202,8 @@ class ChangeHistory:
             request = msgpack.decode(data, type=WatchRequest)
         except (DecodeError, UnicodeError) as error:
             raise UnsupportedCommand(f"this is not the request of a watch: {error}") from None
-        # Longer bounds select the same keys, and would stay in memory.
+        # The client chooses the sizes, and the request stays in memory. Shorten it: longer bounds
+        # select the same keys.
         request.low, request.high = request.low[: len(END)], request.high[: len(END)]
         request.cluster_uid = request.cluster_uid[: len(END)]
         del data
@@ -185,11 +219,14 @@ class ChangeHistory:
         No variable refers to an update after its `yield`, so an unread watch needs no memory.
         """
         await self._catch_up(request.after)
-        # The first update is due at once: it shows that this member has accepted the watch.
+        # `after` is the position of the watch, and `reported` the position in its last update. An
+        # update without changes is sent at the time `due`. The first one is due at once, to show
+        # that this member has accepted the watch.
         after = request.after
         reported = -1
         due = self._loop.time()
-        # Optimized: an entry without these bytes has no selected key, so it is not decoded.
+        # Each selected key begins with these bytes. An entry that does not contain them, and has no
+        # deleted range, need not be decoded.
         prefix = _common_prefix(request.low[:MAX_KEY_BYTES], request.high)
         while not self._has_ended:
             head, pending = await self._step(request, after, prefix)
@@ -206,7 +243,11 @@ class ChangeHistory:
     async def _step(
         self, request: WatchRequest, after: int, prefix: bytes
     ) -> tuple[Head, list[WatchUpdate]]:
-        """Return the last head, and the update in a list from which the caller can remove it."""
+        """Select the changes of the next entries after the revision `after`.
+
+        Return the head of the history, and a list with the one update. The caller pops the update
+        when it yields it, so that no variable keeps it in memory.
+        """
         async with self._turn:
             head, last, entries = self._read(after, request.cluster_uid)
             decoded = [
@@ -233,7 +274,11 @@ class ChangeHistory:
                 raise _lost(revision, f"the cluster is at {self._head.revision} after a recovery")
 
     def _read(self, after: int, cluster_uid: str) -> tuple[Head, int, list[_Recent]]:
-        """Return the last head, and the next entries with the revision at their end."""
+        """Return the head, the revision that a step reaches, and the entries of that step.
+
+        Raises:
+            ChangesLost: the history does not continue at the revision `after`.
+        """
         with self._lock:
             head, entries = self._head, self._entries
             if cluster_uid not in ("", head.cluster_uid):
@@ -255,7 +300,8 @@ def _common_prefix(low: bytes, high: bytes) -> bytes:
 
 
 def _select(transaction: LoggedTransaction, request: WatchRequest) -> LoggedTransaction | None:
-    # The records of the framework have the results of other callers.
+    """Return the part of `transaction` that `request` selects, or None."""
+    # Never show the records of the framework, because they contain the results of other callers.
     low = max(request.low, after_prefix(FRAMEWORK))
     high = request.high
     changes = transaction.changes

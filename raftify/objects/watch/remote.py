@@ -1,4 +1,18 @@
-"""The watch of a client, which continues on another member after a failure."""
+"""The watch of a client, which continues on another member after a failure.
+
+Each update from a member has the position after it: a revision and the cluster uid. The client
+keeps the last position in its request. For example, the stream from node 1 breaks after revision
+150. The client opens a stream to node 2 with `after=150`, and the program sees no gap and no
+repetition.
+
+Errors are handled in three ways:
+
+- While no member can be reached, the client tries again without a limit, with a growing delay.
+- After ChangesLost or Overloaded, another member may have a longer history or fewer watches. So the
+  client makes as many attempts as it has addresses, and further ones after Overloaded. If none
+  brings an update, it raises the first error.
+- Each other error ends the watch at once.
+"""
 
 from __future__ import annotations
 
@@ -22,15 +36,16 @@ from raftify.errors import (
 from raftify.objects.watch.history import WatchRequest, WatchUpdate
 from raftify.raft.client import RaftServiceClient
 
-#: After Overloaded, for about five seconds. A member has no room to send one large change to many
-#: watches at the same time.
+#: The additional attempts after Overloaded, which take about five seconds. This error can be brief:
+#: a member has no room to send one large change to many watches at the same time.
 _FURTHER_ATTEMPTS: Final = 16
 
 
 def decode_update(data: bytes) -> WatchUpdate:
     """Decode the response of a member, or raise MalformedMessage."""
     try:
-        msgpack.decode(data, type=Raw)  # otherwise a false length of an array is allocated
+        # Check the lengths first. The decoder would allocate any length that an array claims.
+        msgpack.decode(data, type=Raw)
         return msgpack.decode(data, type=WatchUpdate)
     except (DecodeError, RecursionError, UnicodeError) as error:
         raise MalformedMessage(f"cannot decode the changes of a watch: {error}") from None
@@ -40,10 +55,11 @@ async def follow_cluster(
     client: RaftServiceClient, request: WatchRequest
 ) -> AsyncGenerator[WatchUpdate, None]:
     """Yield the changes that `request` selects. Wait while no member can be reached."""
-    # The delays need no other seed, because clients notice a failure at different times.
+    # This seed is sufficient: clients notice a failure at different times, so their attempts are
+    # spread even with equal delays.
     random = Random(request.after)
     backoff = Backoff(random)
-    #: The errors since the first refusal, without an update in between.
+    # The first ChangesLost or Overloaded since the last update, and all errors after it.
     errors: list[RaftifyError] = []
     while True:
         try:
@@ -55,7 +71,7 @@ async def follow_cluster(
                 backoff, errors = Backoff(random), []
                 yield update
         except (ChangesLost, Overloaded) as error:
-            errors.append(error)  # another member may have a longer history, or fewer watches
+            errors.append(error)
         except RaftifyError as error:
             if not (is_retryable(error) or isinstance(error, DeadlineExceeded | NodeStopped)):
                 raise
