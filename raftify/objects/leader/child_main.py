@@ -160,7 +160,8 @@ def _prepare_forks() -> None:
 
 def _run_child(control: socket.socket, channel: int, executor: _ChildExecutor) -> None:
     """Fork a child, and end it when the member asks for that or is gone."""
-    (stack_input, stack_output), template = os.pipe(), os.getpid()
+    (stack_input, stack_output) = os.pipe()
+    template = os.getpid()
     if (child := os.fork()) == 0:
         try:
             control.close()

@@ -207,7 +207,8 @@ class Executor:
     def _start(
         self, job: ExecutorJob, head: Head, view: Overlay, batch: Batch
     ) -> ChangeEntry | None:
-        is_recovered, transactions = head.cluster_uid not in ("", job.cluster_uid), []
+        is_recovered = head.cluster_uid not in ("", job.cluster_uid)
+        transactions = []
         recoveries = max(head.recoveries + is_recovered, job.recoveries)
         revision = head.revision + (recoveries - head.recoveries) * RECOVERY_STEP
         try:

@@ -72,11 +72,13 @@ def shape_changes(definition: Definition, view: Reader) -> Changes | None:
     Raises:
         MalformedMessage: a dict has a key that its table does not accept.
     """
-    shape, data = definition.shape, view.get(SHAPE)
+    shape = definition.shape
+    data = view.get(SHAPE)
     stored = Shape(0, {}, b"") if data is None else Shape.decode(data)
     if stored.name == shape.name:
         return None
-    changes, size = Changes({SHAPE: shape.after(stored).encode()}), 0
+    changes = Changes({SHAPE: shape.after(stored).encode()})
+    size = 0
     step: dict[bytes, bytes | None] = {}
     for field in _former_dicts(definition, stored):
         records = _table_records(field, view)
@@ -210,7 +212,8 @@ class ShapeSwitch:
         self._refusal = ""
         #: The state on which the transaction of the switch has failed, and the reason.
         self._failure: tuple[EntryId, str] | None = None
-        self._next_trial, self._trials = 0.0, 0
+        self._next_trial = 0.0
+        self._trials = 0
         self._replica.shape_problem = self._problem
 
     def _stored(self) -> _Stored | None:
@@ -313,7 +316,8 @@ class ShapeSwitch:
             return False
         self._next_trial = now + _TRIAL_INTERVAL
         # Voters with one release decide alike, so each release has its turn.
-        releases, self._trials = sorted({versions[i] for i in others}), self._trials + 1
+        releases = sorted({versions[i] for i in others})
+        self._trials = self._trials + 1
         release = releases[self._trials % len(releases)]
         await leadership.transfer([i for i in others if versions[i] == release])
         return True

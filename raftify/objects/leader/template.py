@@ -99,7 +99,8 @@ class Template:
     def __init__(self, code: ClassCode, replica: Replica) -> None:
         assert replica.path is not None
         self._code = code
-        records, level = os.fsencode(replica.path), logging.getLogger().level
+        records = os.fsencode(replica.path)
+        level = logging.getLogger().level
         self._launch = Launch(code.reference, code.digests, records, level, logs_json())
         self._process: subprocess.Popen[bytes] | None = None
         self._socket: socket.socket | None = None
