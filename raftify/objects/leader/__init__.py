@@ -1,1 +1,11 @@
-"""The leader executes the requests of all callers, and appends their changes to the log."""
+"""The leader executes the requests of all callers, and appends their changes to the log.
+
+pipeline.py    on the event loop: queues the requests, appends the entries, answers the callers
+executor.py    runs a batch of requests as transactions, and returns their entry
+sessions.py    recognizes a repeated request
+shapes.py      decides whether this member's class may run commands on the stored data
+threads.py     runs the executor on a thread
+child.py       runs the executor in a child process instead
+template.py    the member's side of the process that forks these children
+child_main.py  the program of that process and of the children
+"""

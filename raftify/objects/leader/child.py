@@ -1,4 +1,24 @@
-"""ChildRunner: runs the executor in a child process, which a signal can end at any moment."""
+"""ChildRunner: runs the executor in a child process, which a signal can end at any moment.
+
+A thread cannot stop C code that holds the GIL, and its crash ends the member. With
+`subprocess=True`, the commands therefore run in a child process (decision 38). The runner sends
+each `ExecutorJob` over a socket, and receives its `Batch`. The child reads the member's LMDB file
+directly. A task keeps one child ready, and lets the `Template` fork a new one after its end.
+
+For example, a job has five requests, and the child crashes in the third. The position of the
+running request is in shared memory, so the runner sets the `failure` of only that request, and
+cancels the future of the job. The pipeline executes all five again, in a new child. The third one
+then gets CommandFailed without running. After the time limit, the pipeline marks the request itself
+and calls `abandon`, which ends the child. In both cases, the child's stack is logged.
+
+Invariants:
+
+- There is at most one child, and it has at most one job.
+- The child never writes to the store, so its end loses only work that is not appended.
+- A child always has the member's code. If the template has ended and cannot import that code again,
+  a thread runs the commands from then on, and the status reports it.
+- Damage that the child finds in the current file is reported to the `Replica`.
+"""
 
 from __future__ import annotations
 
@@ -22,12 +42,14 @@ from raftify.objects.leader.threads import ThreadRunner, Threads
 from raftify.objects.state.definition import Definition
 from raftify.objects.store.replica import Replica
 
-#: Seconds before the next start, if children end without a command as the cause.
+#: Seconds before the next child is started. The delay doubles while children end or cannot start
+#: without a command as the cause.
 _MIN_DELAY: Final = 0.05
 _MAX_DELAY: Final = 5.0
-#: A job takes no further request above this size. The child may execute only the first one, and the
-#: others would be copied again for each batch.
+#: A job takes no further request above this size. The child may execute only the first request, and
+#: the others would be copied to it again for each batch.
 _JOB_BYTES: Final = 256 << 10
+#: The number of lines of a child's stack that are logged.
 _STACK_LINES: Final = 14
 _WARNING: Final = "child process"
 
@@ -35,7 +57,12 @@ _decode_reply: Final = msgpack.Decoder(JobReply).decode
 
 
 class _Job(NamedTuple):
-    """A job without a reply. `records` is `Replica.records` at its start."""
+    """A job whose reply has not arrived.
+
+    Attributes:
+        records: `Replica.records` at the start of the job. If they were replaced since, damage that
+            the child reports may be in the old file.
+    """
 
     job: ExecutorJob
     future: asyncio.Future[Batch]
@@ -43,13 +70,10 @@ class _Job(NamedTuple):
 
 
 class ChildRunner:
-    """Implements `Runner` with a child process. If the child ends, only its running command fails.
-
-    The future of its job is then cancelled, so that the other requests are executed again. If no
-    child can have the member's code any more, a thread runs the commands.
+    """Implements `Runner` with a child process.
 
     Args:
-        template: is started. The runner closes it.
+        template: must be started. The runner closes it.
     """
 
     def __init__(
@@ -64,7 +88,9 @@ class ChildRunner:
         self._logger = logger
         self._replica = replica
         self._create_thread = partial(ThreadRunner, definition, replica, threads)
+        #: Runs all jobs after the runner has found that no child can have the member's code.
         self._thread: ThreadRunner | None = None
+        #: The socket of the current child. While it is None, a job waits for the next child.
         self._channel: Channel | None = None
         self._job: _Job | None = None
         self._delay = 0.0
@@ -107,6 +133,7 @@ class ChildRunner:
             self._job = None
 
     async def _supervise(self) -> None:
+        """Start one child after the other, until `close`, or until a thread must replace them."""
         while True:
             await asyncio.sleep(self._delay)
             self._delay = min(max(2 * self._delay, _MIN_DELAY), _MAX_DELAY)
@@ -140,6 +167,7 @@ class ChildRunner:
             channel.close()
 
     def _finish(self, reply: JobReply) -> None:
+        """Complete the future of the current job with the child's reply."""
         job, self._job, self._delay = self._job, None, 0.0
         if job is None or job.future.done():
             return
@@ -151,6 +179,12 @@ class ChildRunner:
         job.future.set_exception(StorageError(reply.error))
 
     async def _end_child(self, *, is_lost: bool) -> None:
+        """Kill the child if it still runs, log its stack, and release its readers of the store.
+
+        Args:
+            is_lost: the child has ended by itself. Its running request fails, and its job is
+                cancelled.
+        """
         requests = self._job.job.requests if self._job is not None else []
         ending = await self._template.end_child()
         if is_lost:
@@ -171,6 +205,7 @@ class ChildRunner:
 
 
 def _describe_exit(code: int) -> str:
+    """Return the cause for an exit code, which is negative after a signal."""
     with suppress(ValueError):
         return f"the signal {signal.Signals(-code).name}"
     return f"the exit code {code}"

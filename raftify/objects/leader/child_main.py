@@ -1,13 +1,26 @@
 """The program of the template process, and of the children that it forks to run commands.
 
-The template imports the class once and runs no command. So each child starts in milliseconds, and
-has the same code, also after a deploy has replaced the files. The template opens neither the
-store nor gRPC, which do not survive a fork.
+A child that is killed must be replaced quickly, and by one with the same code. A new interpreter
+would need seconds for its imports, and after a deploy it would import other files. A fork of the
+member is unsafe, because gRPC and LMDB do not survive it. So a template process imports the class
+once, and forks each child from that state in milliseconds (decision 38). The messages are::
 
     member -> template    `Launch`; the answer is "" or the reason why the class is unusable
                           a byte with a socket: fork a child that serves this socket
                           a byte: end the child; the answer is `Ending`
     member -> child       `ExecutorJob`; the answer is `JobReply`
+
+For example, a command exceeds its time limit, and the member asks the template to end the child.
+The template sends SIGUSR2, on which the child writes its stack to a pipe. The template then kills
+the child, and answers with the exit code and the stack. The member asks for a new child.
+
+Invariants:
+
+- The template runs no command, opens neither the store nor gRPC, and has one child at a time.
+- The template refuses a class whose shape or whose commands' bytecode differs from the member's.
+- A child opens the store only for reading. On Linux, it gets about half of the memory at most.
+- Both processes ignore `STOP_SIGNALS`, so commands run until the member has stopped. Both end when
+  the member is gone.
 """
 
 from __future__ import annotations
@@ -46,13 +59,16 @@ from raftify.objects.store.records import StoreReader
 
 #: A message begins with its length, in this number of bytes.
 LENGTH_BYTES: Final = 8
-#: A terminal or a service manager sends them to all processes. The member ends its children last.
+#: A terminal or a service manager sends these signals to all processes of a program. The template
+#: and the child ignore them, because the member needs its child until it has stopped.
 STOP_SIGNALS: Final = ("SIGINT", "SIGTERM", "SIGHUP")
 #: Seconds for a child to write its stack.
 _STACK_TIMEOUT: Final = 0.5
 #: An idle child closes the store after these seconds, so that a replaced file frees its space.
 _IDLE_SECONDS: Final = 2.0
+#: The option of Linux's `prctl` that sends a process a signal when its parent ends.
 _PR_SET_PDEATHSIG: Final = 1
+#: The memory limit of a container, below /sys/fs/cgroup, for cgroups v2 and v1.
 _MEMORY_LIMIT_FILES: Final = ("memory.max", "memory/memory.limit_in_bytes")
 
 #: True in the template and its children.
@@ -60,7 +76,12 @@ is_child = False
 
 
 class Launch(Struct):
-    """The class, its `digests_of` in the member, `Replica.path`, and how the member logs."""
+    """The first message to the template: which class it imports, and how it logs.
+
+    Attributes:
+        digests: the result of `digests_of` in the member.
+        records: `Replica.path`, as bytes.
+    """
 
     reference: ClassReference
     digests: dict[str, bytes]
@@ -77,7 +98,7 @@ class Ending(Struct):
 
 
 class JobReply(Struct, array_like=True):
-    """The batch of a job, or the message of a StorageError."""
+    """The batch of a job, or the message of a StorageError. `is_damage` means StorageCorrupted."""
 
     batch: Batch | None
     error: str = ""
@@ -85,22 +106,26 @@ class JobReply(Struct, array_like=True):
 
 
 def frame(message: object) -> bytes:
+    """Return the encoded `message`, with its length in front."""
     data = msgpack.encode(message)
     return len(data).to_bytes(LENGTH_BYTES) + data
 
 
 def digests_of(definition: Definition) -> dict[str, bytes]:
     """Return what two processes compare to find out whether they have the same class."""
-    # The name omits the defaults: one such as `datetime.now()` differs in each process.
+    # Compare the name of the shape, which omits the defaults. A default such as `datetime.now()`
+    # differs in each process.
     digests = {"the shape of the data": definition.shape.name.encode()}
     for name, method in definition.commands.items():
         code = getattr(inspect.unwrap(method.function), "__code__", None)
-        if code is not None and "@pytest_ar" not in code.co_names:  # pytest rewrites `assert`
+        # pytest rewrites `assert` only in the member's process, so such bytecode always differs.
+        if code is not None and "@pytest_ar" not in code.co_names:
             digests[f"the command {name}"] = sha256(_describe(code).encode()).digest()
     return digests
 
 
 def _describe(value: object) -> str:
+    """Return a text for bytecode or one of its constants that is equal in each process."""
     if isinstance(value, CodeType):
         return repr([value.co_code, value.co_names, *map(_describe, value.co_consts)])
     return repr(sorted(map(repr, value)) if isinstance(value, frozenset) else value)
@@ -110,7 +135,12 @@ def _describe(value: object) -> str:
 
 
 def main(control_descriptor: int, position_descriptor: int) -> NoReturn:
-    """Serve the member until it closes its socket."""
+    """Run the template, until the member closes its socket.
+
+    Args:
+        control_descriptor: the socket to the member.
+        position_descriptor: a file that the member also maps, for `Executor.position`.
+    """
     global is_child  # noqa: PLW0603 - a property of the process
     is_child = True
     _end_with_parent()
@@ -135,6 +165,7 @@ def main(control_descriptor: int, position_descriptor: int) -> NoReturn:
 
 
 def _load(launch: Launch) -> Definition:
+    """Import the class. Raise ConfigError if it differs from the member's class."""
     definition = definition_of(load_class(launch.reference))
     digests = digests_of(definition)
     for part, digest in launch.digests.items():
@@ -144,8 +175,9 @@ def _load(launch: Launch) -> Definition:
 
 
 def _prepare_forks() -> None:
-    # The member has blocked the signals, so that none arrives before this point. Unlike SIG_IGN,
-    # a handler is not passed on to the programs that a command starts.
+    """Set up the signals, the output and the garbage collector that each child inherits."""
+    # The member has blocked these signals, so none arrives before this point. They get an empty
+    # handler, because SIG_IGN would be passed on to the programs that a command starts.
     for name in STOP_SIGNALS:
         signal.signal(signal.Signals[name], lambda *_: None)
         signal.siginterrupt(signal.Signals[name], False)  # noqa: FBT003 - positional only
@@ -166,9 +198,12 @@ def _run_child(control: socket.socket, channel: int, executor: _ChildExecutor) -
         try:
             control.close()
             _end_with_parent()
+            # If the template has ended before `_end_with_parent`, no signal would end this child.
             if os.getppid() == template:
                 _limit_memory()
-                # These handlers need no GIL. After them, the signal ends the process.
+                # Write the stack after a crash and after SIGUSR2. These handlers need no GIL, so
+                # they also work in C code that holds it. After the handler, the signal ends the
+                # process.
                 faulthandler.enable(stack_output, all_threads=False)
                 faulthandler.register(signal.SIGUSR2, stack_output, all_threads=False, chain=True)
                 executor.serve(socket.socket(fileno=channel))
@@ -196,7 +231,10 @@ def _run_child(control: socket.socket, channel: int, executor: _ChildExecutor) -
 
 
 def _end_with_parent() -> None:
-    """On other systems, the template ends its child when the member's socket is closed."""
+    """Let Linux kill this process when its parent ends.
+
+    On other systems, the template ends itself and its child when the member's socket is closed.
+    """
     if sys.platform == "linux":
         ctypes.CDLL(None).prctl(_PR_SET_PDEATHSIG, signal.SIGKILL)
 
@@ -226,8 +264,9 @@ def _read(channel: socket.socket, size: int) -> bytearray:
 def _limit_memory() -> None:
     """Let a command fail with MemoryError when it has half of the memory, on Linux.
 
-    If the memory ends earlier, the kernel kills this process first. That alone is not sufficient,
-    because Kubernetes then kills all processes of the container.
+    If the memory is exhausted earlier, the kernel kills this process first, because of its OOM
+    score. The score alone is not sufficient, because Kubernetes then kills all processes of the
+    container.
     """
     import resource  # noqa: PLC0415 - Windows does not have it
 
@@ -238,6 +277,7 @@ def _limit_memory() -> None:
         with suppress(OSError, ValueError):  # "max" means no limit
             memory = min(memory, int(Path("/sys/fs/cgroup", name).read_text()))
     with suppress(OSError):
+        # The sixth number is the size of the data and the stack, in pages.
         used = int(Path("/proc/self/statm").read_text().split()[5]) * mmap.PAGESIZE
         soft, hard = resource.getrlimit(resource.RLIMIT_DATA)
         if soft == resource.RLIM_INFINITY:
@@ -245,7 +285,11 @@ def _limit_memory() -> None:
 
 
 class _ChildExecutor(Executor):
-    """Reads the member's file, and keeps `position` in memory that it shares with the member."""
+    """The executor of a child. It reads the member's file.
+
+    Its `position` is in shared memory, so the member can read it while a command holds the GIL, and
+    after a crash.
+    """
 
     def __init__(self, definition: Definition, records: Path, shared: memoryview) -> None:
         self._records = records
@@ -265,10 +309,12 @@ class _ChildExecutor(Executor):
         return self._readers()
 
     def serve(self, channel: socket.socket) -> NoReturn:
+        """Answer the member's jobs. Raises EOFError or ConnectionError when the socket is closed."""
         channel.set_inheritable(False)
         decode = msgpack.Decoder(ExecutorJob).decode
         while True:
             if not _is_readable(channel.fileno(), _IDLE_SECONDS):
+                # Drop the open file. The next job opens the current one.
                 self._readers = open_readers(self._records)
                 gc.collect()
             job = decode(_receive(channel))

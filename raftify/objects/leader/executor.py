@@ -1,4 +1,31 @@
-"""Executor: runs requests as transactions, and returns their log entry. It has no thread."""
+"""Executor: runs requests as transactions, and returns their log entry.
+
+If each command waited for the commit of the previous one, a cluster would run one command for each
+round trip. So the executor runs a batch of requests in sequence, puts their changes into one entry,
+and can start the next batch at once. It keeps its entries until they are applied. A command reads
+one snapshot of the store, and on top of it an overlay with these entries and with the earlier
+commands of its batch.
+
+For example, the store has applied entry (3, 7), and (3, 8) is being replicated. The next batch
+reads the store and the changes of (3, 8). Its entry (3, 9) gets the base (3, 8), so `apply` rejects
+it if (3, 8) is lost. The pipeline then sets `is_reset`, and sends the requests again.
+
+A request opens a session, calls a command, or is a step of a timer or an effect. An `ExecutorJob`
+without requests produces the entry that a leader may need first: it stores the shape and the
+cluster uid, advances the revision after a recovery, and pauses the jobs after a restore.
+
+The executor is synchronous, and has no thread. A `Runner` calls it on a thread or in a child
+process, one `ExecutorJob` at a time.
+
+Invariants:
+
+- The executor never writes to the store. Its results are valid only if `apply` accepts the entry.
+- Each executed command gets the next revision, also if it fails, and its session stores the result
+  in the same entry. A repeated request gets the stored result, and does not run.
+- A command that would exceed the quota leaves no trace: no change, revision or stored result.
+- The time and the elapsed time of the commands never go back.
+- A batch has a limit in bytes and in seconds, so it may answer only the first requests.
+"""
 
 from __future__ import annotations
 
@@ -32,16 +59,20 @@ from raftify.objects.store.records import (
 from raftify.objects.values.methods import encode_failure
 from raftify.raft.client.session import Session
 
-#: A batch takes no further request above this size or duration, so that its callers do not wait.
+#: A batch takes no further request above this size, so that its first callers do not wait long.
 _BATCH_BYTES: Final = 1 << 20
-#: Each entry costs the members milliseconds. With short batches, a busy leader would create more
-#: entries, and get busier still.
+#: The same limit for the duration of a batch. It is not shorter, because each entry costs the
+#: members milliseconds: with short batches, a busy leader would create more entries, and get busier
+#: still.
 _BATCH_SECONDS: Final = 0.05
-#: It takes no further step of a job after these seconds, because callers wait and jobs can.
+#: After these seconds, a batch takes no further step of a timer or an effect. Callers wait for the
+#: batch, and a delay of a job matters less.
 _STEP_SECONDS: Final = 0.01
-#: The last transaction of a batch can have the full size, and the sessions need some space.
+#: The maximum size of an entry: a batch that is almost full, a last transaction of the full size,
+#: and room for the sessions.
 MAX_ENTRY_BYTES: Final = 2 * _BATCH_BYTES + MAX_TRANSACTION_BYTES
-#: A recovery can lose transactions. Their revisions, which are fencing tokens, are not used again.
+#: Each recovery adds this to the revision. A recovery can lose transactions, and their revisions
+#: must not be used again, because programs use them as fencing tokens.
 RECOVERY_STEP: Final = 10**9
 #: The value of `Executor.position` while no command runs.
 IDLE: Final = -1
@@ -51,7 +82,9 @@ class Request(Struct, array_like=True, gc=False):
     """A request of a `Session`, with the leader's clocks at its arrival.
 
     Attributes:
-        failure: if it is set, the command does not run, and fails with this message.
+        time, monotonic: the leader's wall clock and monotonic clock, in seconds.
+        failure: is set after the command has exceeded its time limit or lost its process. The
+            command then does not run again, and fails with this message.
         is_step: `data` is a `JobStep` of the leader itself.
         owner: `Caller.owner`. The owner in the header of `data` is not verified, and is ignored.
     """
@@ -65,15 +98,19 @@ class Request(Struct, array_like=True, gc=False):
 
 
 class ExecutorJob(Struct, array_like=True):
-    """The input for one entry. Without requests, it stores the cluster's UID and the shape.
+    """The input for one entry. It has no relation to the jobs that commands schedule.
+
+    Without requests, its entry stores the cluster uid and the shape.
 
     Attributes:
-        elapsed_offset: converts `Request.monotonic` to the elapsed time of the cluster.
-        is_reset: the earlier batches are applied or will never be, so the overlay is emptied.
-        available_bytes: what the quota admits for transactions that enlarge the data.
-        recoveries: `entry_recoveries`. It also counts the lost clusters between a backup and its
+        id: the id for the new entry.
+        elapsed_offset: is added to `Request.monotonic` to get the elapsed time of the cluster.
+        is_reset: each earlier entry is applied or will never be, so the overlay is emptied.
+        available_bytes: the bytes that the quota admits for transactions that enlarge the data.
+        recoveries: `entry_recoveries` of the state machine. A new cluster uid shows only one
+            recovery. This number also counts the clusters that were lost between a backup and its
             restore, but only after the first entry of the new cluster.
-        restore_id: that of the `Membership`.
+        restore_id: `Membership.restore_id`. A new value pauses the timers and effects.
     """
 
     id: EntryId
@@ -87,12 +124,14 @@ class ExecutorJob(Struct, array_like=True):
 
 
 class Batch(Struct, array_like=True):
-    """The output of a `ExecutorJob`.
+    """The output of an `ExecutorJob`.
 
     Attributes:
         entry: the encoded `ChangeEntry`. It is empty if no request needs one.
-        results: of the first requests. Callers get them only when `apply` has accepted the entry.
-        enlarges: a transaction enlarges the data, so the entry must not use the reserve.
+        results: one for each of the first requests of the job. The other requests were not
+            executed. Callers get the results only when `apply` has accepted the entry.
+        enlarges: a transaction enlarges the data. The entry then must not use the reserve of the
+            quota, which is kept for deletions.
         warning: about a field that is too large, or why the shape cannot be stored.
         next_job: the earliest time of the jobs that its commands have scheduled.
         job_failure: describes one of the jobs whose last attempt has failed, or is "".
@@ -120,16 +159,18 @@ class _Draft:
     revision: int
     time: float
     elapsed: float
+    #: An upper bound for the bytes of the changes and the results so far.
     size: int = 0
-    #: The claims that have found no job.
+    #: The number of `Claim` steps that have changed nothing. They need no entry.
     idle: int = 0
 
     def context(self, request: Request) -> Context:
+        """Return the `Context` for the transaction with the next revision."""
         uid = self.job.cluster_uid
         return Context(self.revision + 1, self.time, self.elapsed, None, request.time, uid)
 
     def add(self, outcome: CommandOutcome) -> None:
-        """Add the transaction with the next revision."""
+        """Add the changes of the transaction with the next revision, and show them in `view`."""
         batch, changes = self.batch, outcome.changes
         if changes is not None:
             self.view.update(changes)
@@ -159,9 +200,12 @@ class Executor:
         self._definition = definition
         self._open_reader = open_reader
         self._clock = clock
+        #: The entries of this executor that were not applied at the start of the last job, in
+        #: order.
         self._pending: list[ChangeEntry] = []
-        #: For the time limit, on another thread: the running request, and its snapshot.
+        #: The index of the running request in its job. Another thread reads it for the time limit.
         self.position = IDLE
+        #: The snapshot of the last job. Another thread closes it after the time limit.
         self.reader: StoreReader | None = None
 
     def run(self, job: ExecutorJob) -> Batch:
@@ -174,7 +218,8 @@ class Executor:
         try:
             if job.is_reset:
                 self._pending = []
-            # The id and the records must come from the same snapshot.
+            # Take the applied id from the same snapshot as the records. With a newer id, the
+            # overlay would drop changes that this snapshot does not have.
             head = self._trim(read_head(reader))
             view = Overlay(reader)
             for pending in self._pending:
@@ -195,7 +240,10 @@ class Executor:
         return batch
 
     def _trim(self, head: Head) -> Head:
-        """Keep the entries that can still follow the applied `head`. Return the last head."""
+        """Keep only the pending entries that continue the applied `head`. Return the last head.
+
+        Each other entry is applied already, or `apply` will reject it because of its base.
+        """
         chain = []
         for entry in self._pending:
             if entry.base == head.id:
@@ -207,6 +255,7 @@ class Executor:
     def _start(
         self, job: ExecutorJob, head: Head, view: Overlay, batch: Batch
     ) -> ChangeEntry | None:
+        """Return the entry for a job without requests, or None if the shape cannot be stored."""
         is_recovered = head.cluster_uid not in ("", job.cluster_uid)
         transactions = []
         recoveries = max(head.recoveries + is_recovered, job.recoveries)
@@ -227,6 +276,7 @@ class Executor:
     def _execute(
         self, job: ExecutorJob, head: Head, view: Overlay, batch: Batch
     ) -> ChangeEntry | None:
+        """Answer requests until the batch is full. Return their entry, or None if none is needed."""
         sessions = Sessions(view, max(head.elapsed, job.requests[0].monotonic + job.elapsed_offset))
         draft = _Draft(job, view, sessions, batch, [], head.revision, head.time, head.elapsed)
         clock, results = self._clock, batch.results
@@ -240,7 +290,8 @@ class Executor:
             if draft.size > _BATCH_BYTES or clock() > end:
                 break
         self.position = IDLE
-        # An entry for refused requests would use up the reserve that deletions need.
+        # Write no entry if all requests were refused by the quota or were idle claims. Entries for
+        # refused requests would use up the reserve that deletions need.
         if results.count(Refusal.QUOTA) + draft.idle == len(results):
             return None
         new = Head(
@@ -249,7 +300,9 @@ class Executor:
         return ChangeEntry(head.id, new, draft.transactions, sessions.finish())
 
     def _answer(self, draft: _Draft, request: Request) -> bytes | Refusal:
-        # Optimized: each call of `max` would cost a simple command 1 to 2 percent of its time.
+        """Return the result of one request. Run its command unless its session has the answer."""
+        # The clocks never go back. Each call of `max` would cost a simple command 1 to 2 percent of
+        # its time.
         if request.time > draft.time:
             draft.time = request.time
         if (elapsed := request.monotonic + draft.job.elapsed_offset) > draft.elapsed:
@@ -260,6 +313,7 @@ class Executor:
         if parts is None or parts[1] > MAX_NUMBER:
             return Refusal.INVALID
         session_id, number, lowest_pending, call = parts
+        # The id 0 requests a new session.
         if not session_id:
             origin = f"{draft.job.id} {self.position} {request.time}"
             return draft.sessions.open(request.owner, origin)
@@ -286,6 +340,7 @@ class Executor:
         return outcome.result
 
     def _step(self, draft: _Draft, request: Request) -> bytes:
+        """Run a step of a timer or an effect. It has no session, because only the leader sends it."""
         step, available = decode_step(request.data), draft.job.available_bytes - draft.size
         transaction = StepTransaction(
             self._definition, draft.view, draft.context(request), available

@@ -1,6 +1,27 @@
 """Only a member with the stored shape executes commands. This module changes that shape.
 
-A member with another shape would drop the fields that it does not know, without an error.
+During a rolling release, the members have different classes. A leader with an old class would drop
+the fields that it does not know, without an error. So the store contains the shape of the data
+(`values/shape.py`), and a leader with another shape runs no command. `ShapeSwitch` decides what it
+does instead, and `shape_changes` computes the transaction of a switch.
+
+For example, three members have release 1. Node 1 gets release 2 and is elected. Node 2 still has
+the stored shape, so node 1 transfers the leadership to it. When no reachable voter has the stored
+shape any more, and a majority has the new one, the leader stores the new shape. That transaction
+adds the defaults of new fields, deletes removed fields, and turns dicts into tables. If a switch is
+not allowed, the leader tries another voter, or refuses the commands with the reason.
+
+Reads do not wait for the switch. `ShapeView` shows them the records as they would be after it.
+
+Invariants:
+
+- No switch happens while a reachable voter has the stored shape, so the old release can return
+  until its last voter has stopped.
+- A switch needs the new shape on a majority. Otherwise the next leader might be unable to execute.
+- A change that would make records unreadable is always refused. A loss of data needs `removes` in
+  the class, or an administrator's `accept-shape`, which is valid only while that request waits.
+- A member whose class would misread the records, or lacks a stored field that is not in `removes`,
+  refuses reads.
 """
 
 from __future__ import annotations
@@ -47,11 +68,13 @@ _CHECK_INTERVAL: Final = 0.02
 _SHAPE_INTERVAL: Final = 1.0
 #: Seconds between two checks of the dicts that become tables. Each decodes them completely.
 _DICT_INTERVAL: Final = 30.0
-#: Seconds between two handovers to a member that may be unable to execute, too.
+#: Seconds between two leader transfers to a member that may be unable to execute, too.
 _TRIAL_INTERVAL: Final = 2.0
-#: The records of a former dict that one entry stores. The last one can exceed it.
+#: One entry stores this number of bytes of a dict that becomes a table, and at most one record
+#: more.
 _STEP_BYTES: Final = 1 << 20
-#: An error has at most 1000 bytes, and must have room for the advice.
+#: The limit for the list of obstacles in an error. An error has at most 1000 bytes, and must have
+#: room for the advice.
 _MAX_LIST_BYTES: Final = 500
 
 
@@ -66,8 +89,9 @@ def accept_request(name: str, *, is_confirmed: bool) -> bytes:
 def shape_changes(definition: Definition, view: Reader) -> Changes | None:
     """Return the next transaction towards the shape of `definition`, or None if it is stored.
 
-    A large dict needs several. The old release ignores their records, and only the last one stores
-    the shape.
+    A large dict needs several transactions to become a table. The first ones only add records of
+    the table, which the old release ignores. The last one deletes the dict and stores the shape. So
+    the old release can still return between them.
 
     Raises:
         MalformedMessage: a dict has a key that its table does not accept.
@@ -82,8 +106,10 @@ def shape_changes(definition: Definition, view: Reader) -> Changes | None:
     step: dict[bytes, bytes | None] = {}
     for field in _former_dicts(definition, stored):
         records = _table_records(field, view)
+        # The deletion of the dict and the count of the table belong to the last transaction.
         changes.records |= {key: records.pop(key) for key in (field.prefix, COUNT + field.prefix)}
-        # An earlier step has stored these. The old release may have changed the dict since.
+        # Skip the records that an earlier transaction has stored. The old release may have changed
+        # the dict since, so write changed records again, and delete those that the dict has lost.
         for key, value in view.scan(field.prefix + b"\0", after_prefix(field.prefix)):
             if records.setdefault(key, None) == value:
                 del records[key]
@@ -113,12 +139,14 @@ def _former_dicts(definition: Definition, stored: Shape) -> list[Field]:
 
 
 def _table_records(field: Field, view: Reader) -> dict[bytes, bytes | None]:
+    """Return the changes that replace the stored dict of `field` by a table with its count."""
     data = view.get(field.prefix)
     records: dict[bytes, bytes | None] = dict(field.records_of_dict(data) if data else ())
     return records | {field.prefix: None, COUNT + field.prefix: b"%d" % len(records)}
 
 
 def _refused_key(former_dicts: list[Field], view: Reader) -> str:
+    """Return why one of these dicts cannot become a table, or ""."""
     try:
         for field in former_dicts:
             _table_records(field, view)
@@ -128,7 +156,10 @@ def _refused_key(former_dicts: list[Field], view: Reader) -> str:
 
 
 class _WithTables(Reader):
-    """Shows each former dict as its table. A read pays only for those that it uses."""
+    """A `Reader` that shows stored dicts as the tables that this member's class declares.
+
+    A dict is converted at its first use, so a read pays only for those that it uses.
+    """
 
     def __init__(self, below: Reader, former_dicts: list[Field]) -> None:
         self._below = below
@@ -153,7 +184,11 @@ class _WithTables(Reader):
 
 
 class _Stored(NamedTuple):
-    """A stored shape, as one class sees it."""
+    """A stored shape, and the result of its comparison with this member's class.
+
+    Attributes:
+        former_dicts: the tables of the class that are still stored as dicts.
+    """
 
     shape: Shape
     obstacles: Obstacles
@@ -165,6 +200,7 @@ class ShapeView:
 
     def __init__(self, definition: Definition) -> None:
         self._definition = definition
+        #: Each read needs the comparison, and the stored shape rarely changes.
         self.compare = lru_cache(maxsize=2)(self._compare)
 
     def _compare(self, data: bytes) -> _Stored:
@@ -195,9 +231,7 @@ class ShapeView:
 class ShapeSwitch:
     """Decides what a leader does whose class does not have the stored shape.
 
-    It prefers a member that has the stored shape, so that the old release can return until its last
-    voter has stopped. Then it switches, if a majority has its shape: another leader could not
-    execute otherwise.
+    On each member, it also reports a conflict between the class and the stored shape.
     """
 
     def __init__(self, raft: Raft[Replica], definition: Definition) -> None:
@@ -205,14 +239,19 @@ class ShapeSwitch:
         self._raft = raft
         self._replica = raft.state_machine()
         self._name, self._shape = definition.name, definition.shape
+        #: The waiting `accept-shape` requests. While one of them waits, a switch may lose data.
         self._approvals: list[asyncio.Future[bytes]] = []
-        #: Approvals whose entry may be in the log. A later leader can commit it.
+        #: The approvals for which a switch has begun. Its entry may be in the log, and a later
+        #: leader can commit it, so their outcome is unknown after a loss of the leadership.
         self._used_approvals: list[asyncio.Future[bytes]] = []
         #: Why this leader neither executes nor switches. It is empty on other members.
         self._refusal = ""
-        #: The state on which the transaction of the switch has failed, and the reason.
+        #: The id of the head on which the transaction of the switch has failed, and the reason. The
+        #: switch is tried again only after the records have changed.
         self._failure: tuple[EntryId, str] | None = None
+        #: The loop time from which `_try_another_member` may transfer the leadership again.
         self._next_trial = 0.0
+        #: The number of these transfers. It selects the next release to try.
         self._trials = 0
         self._replica.shape_problem = self._problem
 
@@ -230,12 +269,19 @@ class ShapeSwitch:
         self._failure = self._replica.head.id, problem
 
     def _problem(self) -> str:
-        """Report a conflict early, while members of the old release still lead."""
+        """Return why this member's class cannot run commands on the stored data, or "".
+
+        A follower reports a conflict, too. So the operator sees it early, while members of the old
+        release still lead.
+        """
         stored = self._stored()
         return self._refusal or (self._conflict(stored.obstacles) if stored else "")
 
     async def check_dicts(self, read: Callable[[Callable[[Reader], str]], Awaitable[str]]) -> None:
-        """Report a key that its future table refuses, while the old release can still delete it.
+        """Report a key of a dict that its future table refuses, until cancelled.
+
+        The report comes before the switch, while a command of the old release can still delete the
+        key.
 
         Args:
             read: runs a function on the stored records, on a thread.
@@ -252,7 +298,14 @@ class ShapeSwitch:
     async def wait_until_allowed(
         self, leadership: Leadership, refuse: Callable[[RaftifyError], None]
     ) -> None:
-        """Return when the leader may store its shape. `refuse` fails the waiting requests."""
+        """Return when the leader may store its shape.
+
+        Until then, try to transfer the leadership to a voter that can execute. The end of the
+        leadership cancels this call.
+
+        Args:
+            refuse: fails the waiting requests. It is called while no voter seems able to execute.
+        """
         try:
             while True:
                 # A store that is being rebuilt has an earlier shape, or none.
@@ -262,12 +315,15 @@ class ShapeSwitch:
                 if stored is None or self.is_done():
                     return
                 conf = self._raft.metrics().membership.conf_state
+                # A joint configuration has two groups of voters, and needs a majority of each.
                 groups = [group for group in (conf.voters, conf.voters_outgoing) if group]
                 reported = leadership.versions()
                 versions = {i: reported[i] for group in groups for i in group if i in reported}
                 self._refusal = ""
                 if able := self._able_members(stored.shape, versions):
                     await leadership.transfer(able)
+                # Decide only when each reachable voter has reported its shape, and these voters are
+                # a majority. A voter that has not reported yet may have the stored shape.
                 elif all(versions.values()) and _is_quorum(groups, [*versions]):
                     same = [i for i, v in versions.items() if name_of(v) == self._shape.name]
                     self._refusal = self._reason(stored.obstacles, groups, same)
@@ -283,9 +339,12 @@ class ShapeSwitch:
             self._refusal = ""
 
     def _able_members(self, stored: Shape, versions: dict[int, bytes]) -> list[int]:
-        """Return the voters that have reported the stored shape."""
+        """Return the voters that have reported the stored shape, preferably with its defaults."""
         exact = [i for i, version in versions.items() if version == stored.fingerprint]
-        if exact or stored.name == self._shape.name:  # else two such members would take turns
+        # If this leader has the stored name, only its defaults keep it from executing. Another
+        # voter with this name and other defaults could have the same problem, and the two would
+        # transfer the leadership back and forth.
+        if exact or stored.name == self._shape.name:
             return exact
         return [i for i, version in versions.items() if name_of(version) == stored.name]
 
@@ -296,10 +355,15 @@ class ShapeSwitch:
         groups: list[tuple[int, ...]],
         versions: dict[int, bytes],
     ) -> bool:
-        """Hand leadership to a voter that may be able to execute or to switch. Return True if so.
+        """Transfer the leadership to a voter that may be able to execute or to switch.
 
-        Only that voter can compare its class with the stored shape. The interval lets callers get
-        the refusal if no voter is able.
+        Only that voter can compare its class with the stored shape. A candidate has another
+        fingerprint than this leader. It has the name of the stored shape, or a shape that a
+        majority has. If this leader cannot decode the stored shape, each other release is a
+        candidate.
+
+        Return False if there is no candidate, or if the last transfer was too recent. The callers
+        then get the refusal, instead of waiting while the leadership moves in a circle.
         """
         names = {i: name_of(version) for i, version in versions.items()}
         others = [
@@ -315,7 +379,7 @@ class ShapeSwitch:
         if not others or now < self._next_trial:
             return False
         self._next_trial = now + _TRIAL_INTERVAL
-        # Voters with one release decide alike, so each release has its turn.
+        # Voters with the same release decide alike, so try the releases one after the other.
         releases = sorted({versions[i] for i in others})
         self._trials = self._trials + 1
         release = releases[self._trials % len(releases)]
@@ -323,7 +387,7 @@ class ShapeSwitch:
         return True
 
     def _reason(self, obstacles: Obstacles, groups: list[tuple[int, ...]], same: list[int]) -> str:
-        """Return why the switch is refused, or ""."""
+        """Return why the switch is refused, or "". `same` has the voters with the leader's shape."""
         if obstacles.forbidden:
             return self._conflict(obstacles)
         if self._failure and self._failure[0] == self._replica.head.id:
@@ -336,6 +400,7 @@ class ShapeSwitch:
         return "" if any(not f.done() for f in self._approvals) else self._conflict(obstacles)
 
     def _conflict(self, obstacles: Obstacles) -> str:
+        """Return the message for `obstacles` with its advice, or "" if there are none."""
         if not obstacles:
             return ""
         start = f"{self._name} of node {self._raft.get_id()} cannot run commands on the stored data"
@@ -376,6 +441,7 @@ class ShapeSwitch:
         return future
 
     def _answer_when_done(self, future: asyncio.Future[bytes], losses: bytes) -> None:
+        """Answer an approval after the switch or the end of the leadership, and then remove it."""
         if not future.done():
             if self.is_done():
                 future.set_result(losses)
@@ -399,6 +465,7 @@ class ShapeSwitch:
 
 
 def _is_quorum(groups: list[tuple[int, ...]], members: list[int]) -> bool:
+    """Return True if `members` are a majority of each group of voters."""
     return all(2 * len({*group} & {*members}) > len(group) for group in groups)
 
 

@@ -1,4 +1,23 @@
-"""Template: the member's side of the process that forks its children; see `child_main`."""
+"""Template: the member's side of the process that forks its children; see `child_main`.
+
+`start` runs a new interpreter, and waits until it has imported the user's class. `fork` passes one
+end of a new socket to this template process, which forks a child for it. `end_child` lets the
+template kill the child, and returns its exit code and its stack. Eight bytes of shared memory hold
+the position of the child's running request.
+
+The template imports the class from the files, so it could get other code than the member runs. For
+example, the template is killed on Tuesday, and a deploy has replaced the files on Monday. `fork`
+would start a new template with the new release, under a member with the old one. So `ClassCode`
+remembers the size and the modification time of each imported file, and `start` raises ConfigError
+if one has changed.
+
+Invariants:
+
+- The files are checked before and after the import. The template also compares the shape and the
+  bytecode of the commands.
+- The template has at most one child, so call `end_child` before the next `fork`.
+- The environment of the template lacks the variables with the cluster's secret.
+"""
 
 from __future__ import annotations
 
@@ -27,10 +46,13 @@ from raftify.objects.state.definition import Definition
 from raftify.objects.store.replica import Replica
 from raftify.raft.config.protection import SECRET_VARIABLES
 
-#: Seconds for the import of the class, and for the end of a child.
+#: Seconds for the import of the class.
 _START_TIMEOUT: Final = 120.0
+#: Seconds for the template's answer to `end_child`. After that, the template is ended, too.
 _END_TIMEOUT: Final = 10.0
+#: Seconds for the exit of the template, before it is killed.
 _STOP_TIMEOUT: Final = 1.0
+#: The program of the template. Its arguments are two descriptors, and the member's `sys.path`.
 _PROGRAM: Final = (
     f"import sys; sys.path[:] = sys.argv[3:]; from {child_main.__name__} import main; "
     "main(int(sys.argv[1]), int(sys.argv[2]))"
@@ -49,7 +71,7 @@ class ClassCode:
             raise ConfigError("subprocess=True needs a Python interpreter on Linux or macOS")
         self.reference = class_reference(definition.kind)
         self.digests = digests_of(definition)
-        # `getattr` would load a lazy module.
+        # Use only plain modules and `vars`, because `getattr` would load a lazy module.
         modules = [m for m in list(sys.modules.values()) if type(m) is type(sys)]
         self._stamps = _stamps_of(filter(None, (vars(m).get("__file__") for m in modules)))
 
@@ -61,6 +83,7 @@ class ClassCode:
 
 
 def _stamps_of(files: Iterable[str]) -> dict[str, tuple[int, int] | None]:
+    """Return the size and the modification time of each file, or None for a missing one."""
     stamps: dict[str, tuple[int, int] | None] = dict.fromkeys(files)
     for file in stamps:
         with suppress(OSError):
@@ -103,7 +126,9 @@ class Template:
         level = logging.getLogger().level
         self._launch = Launch(code.reference, code.digests, records, level, logs_json())
         self._process: subprocess.Popen[bytes] | None = None
+        #: The socket to the template. The single bytes and the descriptors are sent on it directly.
         self._socket: socket.socket | None = None
+        #: A duplicate of that socket, for the messages.
         self._channel: Channel | None = None
         self._shared = memoryview(bytes(8)).cast("q")
 
@@ -171,7 +196,8 @@ class Template:
         """End the template and its child."""
         if self._socket is not None:
             with self._socket, suppress(OSError):
-                self._socket.shutdown(socket.SHUT_RDWR)  # a fork of the program can have a copy
+                # A fork of the program can have a copy of the socket, so closing is not sufficient.
+                self._socket.shutdown(socket.SHUT_RDWR)
         if self._channel is not None:
             self._channel.close()
         self._socket = self._channel = None
@@ -183,6 +209,7 @@ class Template:
 
 
 def _shared_file() -> BinaryIO:
+    """Return a file without a name, which the member and the template both map."""
     if hasattr(os, "memfd_create"):  # a container may have no directory for temporary files
         return os.fdopen(os.memfd_create("raftify"), "r+b")
     return tempfile.TemporaryFile()
@@ -194,6 +221,7 @@ def _spawn(descriptors: tuple[int, int], path: list[str]) -> subprocess.Popen[by
     arguments = [sys.executable, *flags, "-P", "-c", _PROGRAM, *map(str, descriptors), *path]
     # Commands need no secret, and a program that they start would inherit it.
     environment = {name: text for name, text in os.environ.items() if name not in SECRET_VARIABLES}
+    # The process inherits the blocked signals, so they cannot end it before it has its handlers.
     stop_signals = [signal.Signals[name] for name in child_main.STOP_SIGNALS]
     mask = signal.pthread_sigmask(signal.SIG_BLOCK, stop_signals)
     try:
@@ -205,7 +233,11 @@ def _spawn(descriptors: tuple[int, int], path: list[str]) -> subprocess.Popen[by
 
 
 async def _wait_for_exit(process: subprocess.Popen[bytes]) -> bool:
-    """It uses no thread, because an exit handler cannot start one."""
+    """Return True if the process exits within `_STOP_TIMEOUT`.
+
+    This polls instead of using a thread, because it can run in an exit handler, which cannot start
+    a thread.
+    """
     with suppress(TimeoutError):
         async with asyncio.timeout(_STOP_TIMEOUT):
             while process.poll() is None:  # noqa: ASYNC110 - Popen has no event

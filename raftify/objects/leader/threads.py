@@ -1,4 +1,23 @@
-"""The threads that run the user's code, and their end after a time limit."""
+"""The threads that run the user's code, and their end after a time limit.
+
+Commands and reads run on threads, so that they do not block the event loop. Python cannot kill a
+thread. After a time limit, the member therefore abandons the thread: it logs the stack, raises
+`Interrupted` in the thread, and uses a new thread for later work.
+
+The exception ends a loop in Python, but not a call of C code or the wait for a lock. For example, a
+command calls `time.sleep(3600)`. After its time limit of 5 s, the command fails, and its thread is
+abandoned. One second later the thread is still alive. Such a thread can slow the member down, so
+`Threads` reports it in the status, and a leader tries to transfer its leadership.
+
+`Runner` is the pipeline's interface to the executor. `ThreadRunner` implements it with such a
+thread, and `ChildRunner` with a child process.
+
+Invariants:
+
+- An abandoned thread gets no further work, and its executor is replaced, too.
+- The snapshot of an abandoned executor is closed, so the file of the store does not grow for it.
+- Each thread that does not end causes at most one leader transfer.
+"""
 
 from __future__ import annotations
 
@@ -34,6 +53,7 @@ class Threads:
         self.background = BackgroundTasks(logger)
         #: The number of abandoned threads that still run.
         self.abandoned = 0
+        #: The abandoned threads that were still alive at their first check, with their problems.
         self._stuck: dict[InterruptibleExecutor, str] = {}
         self._raft = raft
         self._logger = logger
@@ -48,12 +68,14 @@ class Threads:
         self.background.add(task, "wait for an interrupted thread")
 
     async def _wait_for_end(self, thread: InterruptibleExecutor, problem: str) -> None:
+        """Report an abandoned thread for as long as it stays alive."""
         await asyncio.sleep(_CHECK_INTERVAL)
         if thread.is_alive():
             raft = self._raft
             self._stuck[thread] = problem
             self._report()
-            # Only once, because all members can have such a thread.
+            # Transfer only once. All members can have such a thread, and the leadership would then
+            # never stay anywhere.
             if raft.is_leader():
                 with suppress(RaftifyError):
                     await raft.transfer_leader()
@@ -81,7 +103,7 @@ class Runner(Protocol):
         """Return `Executor.position`."""
 
     def abandon(self, problem: str) -> None:
-        """End the running job and log `problem`. The next job gets a new executor."""
+        """End the running `ExecutorJob` and log `problem`. The next one gets a new executor."""
 
     async def close(self) -> None:
         """End the executor, also in the middle of a job."""
@@ -116,5 +138,6 @@ class ThreadRunner:
         self._thread.interrupt(Interrupted)
 
     def _close_reader(self) -> None:
+        """Close the executor's snapshot, so that each later read of its command raises."""
         if self._executor.reader is not None:
             self._executor.reader.close()
