@@ -56,7 +56,10 @@ class LayoutComparison:
         removes: Collection[str],
         obstacles: Obstacles,
     ) -> None:
-        self._old, self._new, self._removes, self._obstacles = old, new, removes, obstacles
+        self._old = old
+        self._new = new
+        self._removes = removes
+        self._obstacles = obstacles
         self._seen: set[tuple[int, int]] = set()
 
     def compare(self, old_position: int, new_position: int, path: str) -> None:

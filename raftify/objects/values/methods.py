@@ -123,8 +123,11 @@ class Method:
         raises: tuple[type[Exception], ...] = (),
         time_limit: float | None = None,
     ) -> None:
-        self.function, self.kind, self.label = function, kind, label
-        self.raises, self.time_limit = raises, time_limit
+        self.function = function
+        self.kind = kind
+        self.label = label
+        self.raises = raises
+        self.time_limit = time_limit
         self.name = label.rpartition(".")[2]
         parameters = [*signature_of(function).parameters.values()][kind != "effect" :]
         self._signature = inspect.Signature(parameters)
